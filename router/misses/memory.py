@@ -34,6 +34,8 @@ _MIN_EVIDENCE_BYTES = 80
 _MIN_SEARCHED_BYTES = 128
 _NUM_SEARCHED_PARTS = 3  # The tools, the system prompt and a document.
 _SEVERAL = "several variants"
+# The next turn on the same instance renews only the first and this many last parts, until the map starts a generation.
+_NUM_RENEWED_PARTS = 16
 _NUM_EXCERPTS, _MIN_EXCERPT_BYTES = 3, 32
 
 
@@ -127,33 +129,34 @@ class PromptMemory:
         self.seed = seed
         self._known = RecentHashes[Any](max_hashes)
 
-    def add(self, namespace: str, prompt: Prompt, variant: Variant) -> Match:
-        """Compare a prompt with the earlier ones, and remember it."""
-        get, current, tenant = self._known.get, self._known.current, hash((self.seed, namespace))
+    def add(self, namespace: str, prompt: Prompt, variant: Variant, instance: str = "") -> Match:
+        """Compare a prompt that goes to ``instance`` with the earlier ones, and remember it."""
+        known, tenant, scope = self._known, hash((self.seed, namespace)), hash((self.seed, variant))
+        get, current, previous = known.get, known.current, known.previous
         chain, sizes = list(accumulate(map(hash, enumerate(prompt.hashes)))), prompt.sizes
-        keys, scope = list(map(tenant.__xor__, chain)), hash((self.seed, variant))
-        visit = Visit(variant, len(chain), sum(sizes), prompt.hashes[-1], self._known.generation)
-        depth = bisect_left(keys, True, key=lambda key: key not in current and key not in self._known.previous)
-        match, first_stale = Match(prompt, visit, num_parts=depth, num_bytes=sum(sizes[:depth])), 0
+        visit = Visit(variant, len(chain), sum(sizes), prompt.hashes[-1], known.generation, instance)
+        depth = bisect_left(chain, True, key=lambda each: each ^ tenant not in current and each ^ tenant not in previous)
+        match, num_fresh = Match(prompt, visit, None, depth, visit.num_bytes - sum(sizes[depth:])), 0
         # Most tenants use one variant, which then needs no keys of its own.
         has_variants = get(tenant) not in (None, scope)
         current[tenant] = _SEVERAL if has_variants else scope
-        if depth and (last := get(keys[depth - 1])):
-            match.base = base = last if last.variant == variant else get(keys[depth - 1] ^ scope) or last
+        if depth and (last := get(chain[depth - 1] ^ tenant)):
+            match.base = base = last if last.variant == variant else get(chain[depth - 1] ^ tenant ^ scope) or last
             match.extends = base.num_parts == depth > FIRST_MESSAGE
-            first_stale = depth if last.generation == visit.generation else 0
+            if match.extends and last.generation == visit.generation and last.instance == instance and not has_variants:
+                num_fresh = max(0, depth - _NUM_RENEWED_PARTS)
         if depth < len(chain) and not match.extends:
-            self._find_change(match, [tenant, *keys])
+            self._find_change(match, [tenant, *map(tenant.__xor__, chain)])
         for index in range(len(chain) - 1, depth - 1, -1):
             if get(chain[index] ^ scope) not in (None, tenant):
                 match.foreign_bytes = sum(sizes[: index + 1])
                 break
         current[chain[SYSTEM] ^ scope] = current[chain[-1] ^ scope] = tenant
-        current.update(zip(keys, repeat(visit)))
+        current.update(zip(map(tenant.__xor__, chain[: FIRST_MESSAGE + 1] + chain[num_fresh:]), repeat(visit)))
         if has_variants:
-            current.update(zip(map(scope.__xor__, keys), repeat(visit)))
-        current.update(zip(map(tenant.__xor__, prompt.hashes[first_stale:]), count(first_stale)))
-        self._known.trim()
+            current.update(zip(map((tenant ^ scope).__xor__, chain), repeat(visit)))
+        current.update(zip(map(tenant.__xor__, prompt.hashes[num_fresh:]), count(num_fresh)))
+        known.trim()
         return match
 
     def _search_parts(self, match: Match, roots: Sequence[int]) -> tuple[int, set[int]]:

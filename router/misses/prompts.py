@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from array import array
 from collections.abc import Callable, Hashable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import repeat, takewhile
 from typing import Any, NamedTuple
 
@@ -62,6 +62,7 @@ class Prompt:
         first_index: The index in the request's array of the part at ``FIRST_MESSAGE``. Negative after :meth:`continue_from`.
         is_text: The prompt has no messages, but one text or array of token IDs in their place.
         parts: The text of each part, or None for the messages that only ``split_again`` returns.
+        encoded: The field with the messages as JSON, if it had to be serialized. That saves doing so again for each engine.
     """
 
     hashes: list[int]
@@ -71,6 +72,7 @@ class Prompt:
     is_text: bool
     parts: list[_Text | None]
     split_again: Callable[[], list[_Text]] = list
+    encoded: Mapping[str, msgspec.Raw] = field(default_factory=dict)
 
     def get_part(self, index: int) -> _Text:
         if self.parts[index] is None:
@@ -166,6 +168,8 @@ class Splitter:
         options = () if _OPTION_FIELDS.isdisjoint(body) else _hash_options(body, self._seed)
         hashes = list(map(xxh3_64_intdigest, parts, repeat(self._seed)))
         prompt = Prompt(hashes, sizes, options, num_system, items is None, [*parts])
+        if items and type(value) is list:
+            prompt.encoded = {name: msgspec.Raw(b"[%b]" % b",".join(items))}
         if start:
             prompt.continue_from(start.hashes, start.sizes)
             prompt.parts[FIRST_MESSAGE : FIRST_MESSAGE + len(start.hashes)] = [None] * len(start.hashes)

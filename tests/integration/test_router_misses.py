@@ -1,5 +1,7 @@
 """The causes of cache misses reach the admin API and the metrics, and those of other tenants only an admin."""
 
+import json
+
 import pytest
 
 from tests.fakes.vllm import vllm_cluster
@@ -28,6 +30,15 @@ async def test_stream_without_usage_is_attributed_from_its_prefill():
         for prompt in (f"{PROMPT}abc", f"{PROMPT}abcdefg"):
             (await router.ask(prompt=prompt, stream=True)).raise_for_status()
         assert await list_misses(router) == [{"new_content": 643}, {"below_block": 3, "new_content": 4}]
+
+
+@pytest.mark.parametrize("extra", ["", ', "temperature": NaN', f', "tools": ["{"x" * 20_000}"], "top_p": NaN'])
+async def test_messages_that_were_serialized_once_reach_both_engines_unchanged(extra):
+    body = f'{{"model": "m", "messages": [{{"role": "user", "content": "é \\ud800"}}, [1e400]]{extra}}}'
+    async with vllm_cluster([{}], [{}]) as router:
+        (await router.http.post("/v1/chat/completions", content=body)).raise_for_status()
+        received = [server.asked[-1].body["messages"] for server in (*router.prefill, *router.decode)]
+        assert received == [json.loads(body)["messages"]] * 2
 
 
 @pytest.mark.parametrize(

@@ -183,6 +183,7 @@ class MockEngine:
             "remote_block_ids": [list(range(-(-len(tokens) // BLOCK_TOKENS)))],
             "remote_engine_id": f"engine-{self._port}",
             "remote_request_id": request_id,
+            "remote_prefill_cached_tokens": num_cached,
             "remote_host": HOST,
             "remote_port": self._port,
             "tp_size": 1,

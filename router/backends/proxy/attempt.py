@@ -55,6 +55,7 @@ class ProxyAttempt(ABC, Generic[M]):
         self._feedback, self._mover = request.run.feedback, backend.mover
         self._monitors = {name: backend.monitors[name] for name in pair.key}
         self._body = request.call.body
+        self._encoded = {} if request.transcript else request.encoded  # A continuation has other messages.
         self._journal, self._trail = request.journal, request.trail
         self._is_resumed = request.is_resumed
         self._prefills_output = self._is_resumed and pair.prefill.can_resume  # Otherwise the decode instance computes its KV.

@@ -84,12 +84,15 @@ def is_json(raw: bytes) -> bool:
 
 
 def write(value: object) -> bytes:
-    """Serialize any result of :func:`parse` without changing its meaning. Raises InvalidRequestError."""
+    """Serialize any result of :func:`parse` without changing its meaning. It may contain ``msgspec.Raw``.
+
+    Raises InvalidRequestError.
+    """
     try:
         try:
             return msgspec.json.encode(value)
         except (ValueError, TypeError):
-            return json.dumps(value, separators=(",", ":")).encode()
+            return json.dumps(value, separators=(",", ":"), default=lambda raw: parse(bytes(raw))).encode()
     except RecursionError:
         raise InvalidRequestError("the body is nested too deeply") from None
 

@@ -101,7 +101,7 @@ class MissTracker:
         if (prompt := self._prompt) is not None:
             base = monitor.cache.models[0] if monitor.cache.models else model
             variant = Variant(base, model if model in monitor.adapters else "", prompt.options)
-            self._match, self._prompt = self._ledger.memory.add(self._namespace, prompt, variant), None
+            self._match, self._prompt = self._ledger.memory.add(self._namespace, prompt, variant, monitor.instance.label), None
             if self._path in (MESSAGES_PATH, RESPONSES_PATH):
                 self._sent = Sent.from_prompt(prompt, self._match.visit, hash(self._namespace))
             if self._compared_id and (earlier := self._ledger.sent.get(self._tenant, self._compared_id)):

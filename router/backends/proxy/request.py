@@ -88,6 +88,7 @@ class ProxyRequest(ABC, Generic[B]):
         num_samples: The sequences that its engine generates for the prompt, if it is movable.
         sampler: The continuous audit, if it is on.
         misses: Explains its cache misses, if it is a client's request with one prompt.
+        encoded: Fields of the call's body that are already serialized.
     """
 
     max_attempts = MAX_ATTEMPTS
@@ -120,6 +121,7 @@ class ProxyRequest(ABC, Generic[B]):
         self.num_samples = 1
         self.move_targets: dict[str, int] = {}
         self.misses: MissTracker | None = None
+        self.encoded: Mapping[str, object] = {}
         self._ranks: Mapping[str, int] = {}  # Those of the latest attempt.
         self._obstacle: str | None = None
         self._backend, self.sampler = backend, backend.sampler
@@ -145,7 +147,7 @@ class ProxyRequest(ABC, Generic[B]):
         options = call.path == MESSAGES_PATH, self._backend.engine != SGLANG
         # A thread would cost more than the new messages of a conversation do.
         prompt = await offload(call.size // 4, ledger.splitter.split, call.body, *options)
-        self.misses = MissTracker(ledger, self.run, call.path, call.body, prompt, tenant)
+        self.misses, self.encoded = MissTracker(ledger, self.run, call.path, call.body, prompt, tenant), prompt.encoded
 
     def start(self, pair: Pair) -> Attempt:
         if self._backend.history:

@@ -72,7 +72,7 @@ class SglangRequest(ProxyRequest[SglangBackend]):
     async def prepare(self) -> Demand:
         splits, registry = self.call.path in SPLIT_PATHS, self._backend.cluster.registry
         if splits and self._backend.history is not None and not self._prefixes:
-            self._hash_prompt(serialize_prompt(self.call.body))
+            self._hash_prompt(serialize_prompt({**self.call.body, **self.encoded}))
         hits = await self._estimate_hits()
         if splits and not registry.serves(self._model, SGLANG) and not registry.is_away(self._model):
             known = {model for each in self._backend.monitors.values() for model in each.instance.models}
@@ -121,7 +121,12 @@ class _Attempt(ProxyAttempt[Monitor]):
         if self._call.audit:
             common = bodies.add_order(self._call.path, common, self._call.audit.fields, self._room)
         body, self._decode_body = bodies.build_pair(
-            common, source.bootstrap_host, source.bootstrap_port, self._room, is_retry=is_retry, decode_fields=fields
+            {**common, **self._encoded},
+            source.bootstrap_host,
+            source.bootstrap_port,
+            self._room,
+            is_retry=is_retry,
+            decode_fields=fields,
         )
         if self._offer:  # The decode instance gets the KV from the one that the request is leaving.
             await self._run.emit(steps.DecodeReady())

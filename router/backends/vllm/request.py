@@ -70,11 +70,11 @@ class VllmRequest(ProxyRequest[VllmBackend]):
             self.num_samples = n
         self.response_id = ""  # On the Responses API, that of the response which the client is receiving.
         self.origin_headers: dict[str, str] = {}  # They select the rank on which the latest decode request ran.
-        if backend.history is not None and call.path in SPLIT_PATHS:
-            self._hash_prompt(prompt := bodies.serialize_prompt(call.body))
-            self._prompt_size = measure_prompt(call.body, prompt)
 
     async def prepare(self) -> Demand:
+        if self._backend.history is not None and self.call.path in SPLIT_PATHS and self._prompt_size is None:
+            self._hash_prompt(text := bodies.serialize_prompt({**self.call.body, **self.encoded}))
+            self._prompt_size = measure_prompt(self.call.body, text)
         if self._has_samples:  # Once they have different output, they need different KV.
             splits = self._backend.splits_samples(self.model)
             self._unsplittable = None if splits and not self.is_resumed else "several_prompts"
@@ -255,7 +255,7 @@ class _Attempt(ProxyAttempt[Monitor]):
         self._monitors[self._decode].note_request(self._source.client.name if self._params else None, request=self)
 
     def _build_decode_body(self) -> Outgoing | None:
-        call, body = self._call, {**self._body, **self._get_decode_fields()}
+        call, body = self._call, {**self._body, **self._encoded, **self._get_decode_fields()}
         if call.path == "/v1/responses":
             # vLLM uses this as the response's ID. The tag lets any router find the instance again, without keeping state.
             request = self._vllm_request
@@ -301,7 +301,7 @@ class _Attempt(ProxyAttempt[Monitor]):
 
     async def _send_prefill(self, claim: Mapping[str, Any] | None) -> dict[str, Any]:
         """Run the prefill request and return its transfer parameters, which are empty if the instance kept no KV."""
-        fields = {**self._body, **self._trail.get_fields()} if self._trail and self._prefills_output else self._body
+        fields = {**self._body, **self._encoded, **(self._trail.get_fields() if self._trail and self._prefills_output else {})}
         with await self._open(self._prefill, bodies.for_prefill(fields, claim, **self._get_prompt_params())) as response:
             answer = await response.read()
         if len(answer) > MAX_INLINE_BYTES:  # Its bulk, such as the prompt's token IDs, is not needed.
