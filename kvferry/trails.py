@@ -74,6 +74,8 @@ class Feature(StrEnum):
     """SGLang's ``/ready`` fails because its last ``/health`` did, and not because of a pause."""
     OFFERS = "offers"
     """The engine makes and accepts an :class:`Offer`."""
+    CACHE = "cache"
+    """The engine serves :mod:`kvferry.cache_changes`."""
     SILENT = "silent"
     """The router keeps silent events from the client."""
 

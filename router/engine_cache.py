@@ -2,30 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Hashable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import takewhile
 
-import numpy as np
-
 from kvferry.keys import Namespace
 from kvferry.kvstore.pool.block_map import CellState, Columns, build_map
-from kvferry.router.tokens import HAS_CORE, Tokens
 from kvferry.stored import MapBlocks, TierMap
-from kvferry.transfer import native
+from kvferry.transfer.prefix_hashes import hash_blocks, shorten_hash
 from kvferry.types import PoolCounts
 
 __all__ = ["EngineCache", "PromptTotals", "hash_blocks"]
-
-
-def hash_blocks(parent: Hashable, tokens: Sequence[int] | Tokens, block_size: int) -> list[int]:
-    """Return a hash chain over the full blocks. An engine's own hashes depend on its configuration and may be randomly seeded."""
-    if HAS_CORE:
-        packed = tokens if isinstance(tokens, np.ndarray) else np.fromiter(tokens, np.int64).astype(np.uint32)
-        return native.prompts.chain_hashes(parent if isinstance(parent, int) else hash(parent), packed, block_size)
-    tokens = tokens.tolist() if isinstance(tokens, np.ndarray) else tokens
-    ends = range(block_size, len(tokens) + 1, block_size)
-    return [parent := hash((parent, *tokens[end - block_size : end])) for end in ends]
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,18 +65,18 @@ class EngineCache:
     def clear(self) -> None:
         self._by_engine_hash: dict[int, int] = {}
         self._slot_of: dict[int, int] = {}
-        self._contents: dict[int, tuple[Namespace, float]] = {}  # By slot: the namespace, and when the block was stored.
+        self._contents: dict[int, tuple[Namespace | None, float]] = {}  # By slot: the namespace if known, and when it was stored.
         self._free: list[int] = []
 
     def translate(self, engine_hash: int | bytes) -> int | None:
         """Return the router's hash of a cached block, given the engine's."""
-        return self._by_engine_hash.get(_shorten(engine_hash))
+        return self._by_engine_hash.get(shorten_hash(engine_hash))
 
     def get_namespace(self, block: int) -> Namespace | None:
         return self._contents[self._slot_of[block]][0] if block in self._slot_of else None
 
-    def add(self, engine_hashes: Sequence[int | bytes], blocks: Sequence[int], namespace: Namespace, now: float) -> None:
-        self._by_engine_hash.update(zip(map(_shorten, engine_hashes), blocks, strict=True))
+    def add(self, engine_hashes: Sequence[int | bytes], blocks: Sequence[int], namespace: Namespace | None, now: float) -> None:
+        self._by_engine_hash.update(zip(map(shorten_hash, engine_hashes), blocks, strict=True))
         content = namespace, now
         for block in blocks:
             if block not in self._slot_of:
@@ -98,7 +85,7 @@ class EngineCache:
 
     def remove(self, engine_hashes: Iterable[int | bytes]) -> None:
         for each in engine_hashes:
-            if (block := self._by_engine_hash.pop(_shorten(each), None)) is not None and block in self._slot_of:
+            if (block := self._by_engine_hash.pop(shorten_hash(each), None)) is not None and block in self._slot_of:
                 self._free.append(self._slot_of.pop(block))
                 del self._contents[self._free[-1]]
 
@@ -126,7 +113,3 @@ class EngineCache:
             )
 
         return build_map("engine", range(counts.total), describe, wanted)
-
-
-def _shorten(engine_hash: int | bytes) -> int:
-    return int.from_bytes(engine_hash[-8:]) if isinstance(engine_hash, bytes) else engine_hash % (1 << 64)

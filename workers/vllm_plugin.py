@@ -30,11 +30,13 @@ def register() -> None:
 
 
 def _add_middleware(original: Callable[..., None], /, args: Any, app: Any, *rest: Any, **options: Any) -> None:
-    """Put the middleware that resumes streams inside vLLM's own, and therefore behind its authentication."""
+    """Put the middleware that resumes streams, and the cache's route, behind vLLM's authentication."""
     if getattr(args, "kv_transfer_config", None) is not None and not hasattr(app.state, "kvferry"):
         from kvferry.workers.resume.middleware import ResumeMiddleware
+        from kvferry.workers.vllm.compat.cache_feed import add_route
         from kvferry.workers.vllm.resume.server import ServerAdapter
 
         app.state.kvferry = ServerAdapter(app.state)
         app.add_middleware(ResumeMiddleware, adapter=app.state.kvferry)
+        add_route(app)
     original(args, app, *rest, **options)

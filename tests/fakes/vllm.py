@@ -16,9 +16,11 @@ from typing import Any
 import httpx
 from aiohttp import web
 
+from kvferry import cache_changes
 from kvferry.control import Empty
 from kvferry.launch import cluster
 from kvferry.proto.codec import api, rpc
+from kvferry.trails import FEATURES_HEADER, Feature
 from tests.fakes import https
 from tests.fakes.cluster import FakeCluster, eventually, serving
 from tests.integration.daemons import ROOT
@@ -78,6 +80,7 @@ class FakeVllm:
     num_cut: int = 0
     responses: dict[str, str] = field(default_factory=dict)
     events_endpoint: str = ""
+    cache_log: Any = None
     token_seconds: float = 0.0
     asked: list[Asked] = field(default_factory=list)
     fetched: int = 0
@@ -98,6 +101,10 @@ class FakeVllm:
             num_cut = f'vllm:request_success_total{{engine="0",finished_reason="abort"}} {self.num_cut}.0\n'
             metrics = format_metrics(self.steps, self.block_size, self.fetched, self.lost, self.num_blocks)
             return web.Response(text=metrics + num_cut)
+        if self.cache_log and request.path == "/health":
+            return web.Response(headers={FEATURES_HEADER: Feature.CACHE})
+        if self.cache_log and request.path == cache_changes.PATH:
+            return web.Response(body=self.cache_log.read(request.query["after"]))
         if request.path == "/is_paused":
             return web.Response(status=404) if self.paused is None else web.json_response({"is_paused": self.paused})
         if request.path == "/kv_event_sources":

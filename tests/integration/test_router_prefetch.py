@@ -6,7 +6,7 @@ import contextlib
 import pytest
 
 from kvferry.config import Placement
-from kvferry.control import Empty
+from kvferry.control import Acquire, Empty
 from kvferry.errors import PeerUnavailableError, ProtocolError
 from kvferry.kvstore.daemon.sidecar import Sidecar
 from kvferry.proto.codec import api
@@ -151,3 +151,24 @@ async def test_a_failing_prefetch_costs_no_request_and_is_not_repeated(tmp_path,
                 await eventually(lambda: prefetcher.plans and prefetcher._paused_until, "the prefetch was tried")
             assert (responses[0].json()["kvferry"]["attempts"], len(prefetches)) == (1, 2)
         assert (await fleet.http.get("/ready")).json()["whole"]
+
+
+async def test_a_restore_shows_in_the_waterfall_and_the_savings(tmp_path):
+    async with store_fleet(tmp_path) as fleet:
+        for name in ("p1", "p2", "d"):
+            await fleet.add(name)
+        await store_and_list(fleet, "p1")
+        hold = fleet.servers["d"].hold = asyncio.Event()
+        running = asyncio.create_task(fleet.ask())
+        await eventually(lambda: fleet.servers["d"].asked, "the request is decoding")
+        [request_id] = [each.id for each in fleet.cluster.router.admin._admission.running]
+        await fleet.workers["p2"][0].call(api.ACQUIRE, Acquire(f"{request_id}/prefill", compute_keys(PROMPT), NUM_BLOCKS))
+        hold.set()
+        await running
+        await eventually(lambda: fleet.cluster.router.admin._requests.find(request_id), "the request is on record")
+        explained = await fleet.admin("ExplainRequest", request_id=request_id)
+        [restore] = [each for each in explained["request"]["stages"] if each["name"] == "restore"]
+        assert restore["detail"] == f"{NUM_BLOCKS} blocks from another instance on p2"
+        assert explained["lookups"][0]["restoreSeconds"] > 0
+        saved = (await fleet.admin("GetSavings"))["saved"]
+        assert [each["name"] for each in saved if int(each["numTokens"])] == ["peer"]

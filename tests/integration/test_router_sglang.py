@@ -25,11 +25,18 @@ class FakeSglang:
     async def handle(self, request):
         if request.path == "/ready" and self.unready_features is not None:
             return web.Response(status=503, headers={FEATURES_HEADER: self.unready_features})
+        if request.path == "/metrics":
+            counts = (("device", 30), ("host", 10), ("storage", 16))
+            cached = "".join(
+                f'sglang:cached_tokens_total{{cache_source="{name}",model_name="tiny"}} {n}.0\n' for name, n in counts
+            )
+            return web.Response(text=f'# HELP\nsglang:prompt_tokens_total{{is_streaming="false"}} 100.0\n{cached}')
         if request.method == "GET":
+            timed = {"total_prefill_busy_us": 22_000_000, "total_prefill_uncached_tokens": 44}
             load = {"timestamp": time.time(), "num_running_reqs": 0, "num_used_tokens": 40, "max_total_num_tokens": 160}
             flags = {"mode": self.mode, "bootstrap_port": 9001, "transfer_backend": "kvferry"}
             info = {"page_size": 16, "weight_version": "1", "served_model_name": "tiny"}
-            info["loads"] = [load | {"dp_rank": rank} for rank in range(self.num_ranks)]
+            info["loads"] = [load | timed | {"dp_rank": rank} for rank in range(self.num_ranks)]
             info["launch_command"] = "--api-key secret"
             info["data"] = [{"id": "/checkpoints/step-1"}]
             return web.json_response(info | {f"disaggregation_{name}": value for name, value in flags.items()} | self.info)
@@ -55,6 +62,20 @@ async def serve_pair(prefill_mode="prefill", num_ranks=(1, 1), prefill_info=None
             records = cluster.router.cluster.registry.records
             await eventually(lambda: sum(each.was_probed for each in records.values()) == 2, "both are probed", 60)
             yield cluster, prefill, decode
+
+
+async def test_savings_come_from_the_prefill_instances_metrics():
+    async with serve_pair(prefill_info={"enable_metrics": True}) as (cluster, _, _):
+
+        async def get_savings():
+            return (await cluster.http.post("/admin/api/GetSavings", json={})).json()
+
+        async def is_read():
+            return (await get_savings())["numPromptTokens"] == "100"
+
+        await eventually(is_read, "the metrics are read", 60)
+        saved = [(each["name"], each["numTokens"], each["seconds"]) for each in (await get_savings())["saved"]]
+        assert saved[:2] == [("engine", "40", 20), ("memory", "16", 8)]
 
 
 async def test_both_instances_get_the_routers_room_and_the_tenants_salt():

@@ -12,6 +12,7 @@ import pytest
 from playwright.sync_api import expect
 
 from kvferry.bench.dashboard.paint import launch_browser
+from tests.e2e.cluster_process import wait_until
 from tests.fakes.vllm import free_port, router_process
 from tests.integration.daemons import eventually
 from tests.tiny_models import tiny_llama
@@ -37,13 +38,15 @@ def read_recipe(directory, role):
     return config
 
 
-def check_dashboard(url, num_prompts):
+def check_dashboard(url, prefill, num_prompts):
     """Each prompt was found once in the store and once in the prefill engine. The decode engine's hits save no prefill."""
     with launch_browser() as browser, open_dashboard(browser, url, key=None, view=None) as ui:
         for source in ("Engine cache", "Host memory"):
             expect(ui.row("Saved by caches", source)).to_contain_text(re.compile(rf"%{192 * num_prompts:,}[\d.]+ [µm]?s"))
         expect(ui.page.get_by_label("Summary")).to_contain_text("Healthy")
         expect(ui.row("Lost to misses", "never stored")).to_contain_text(f"{192 * num_prompts:,}")
+        ui.show("Placement")
+        wait_until(lambda: ui.count_cells(prefill, "cached", "Engine cache"), 60, "the engine's blocks are shown")
 
 
 async def test_nixl_pair_gains_the_store_and_the_dashboard(tmp_path, monkeypatch):
@@ -80,8 +83,22 @@ async def test_nixl_pair_gains_the_store_and_the_dashboard(tmp_path, monkeypatch
         ]
         assert (await admin("GetCluster"))["warnings"] == []
         assert await router.generate(prompts) == expected  # Now the engine has them.
-        await asyncio.to_thread(check_dashboard, str(observer.http.base_url).rstrip("/"), len(prompts))
+        await asyncio.to_thread(check_dashboard, str(observer.http.base_url).rstrip("/"), instances[0]["name"], len(prompts))
         assert (await admin("ListRequests"))["requests"] == []
         command = sys.executable, "-m", "kvferry.cli", "blocks", "--json", f"--router={observer.http.base_url}"
         pools = {each["node"]: each["pool"] for each in json.loads(await asyncio.to_thread(subprocess.check_output, command))}
         assert pools[f"{instances[0]['name']}.store0"]["cached"] == 6 * len(prompts)
+
+        # A router that starts now has missed everything, as after a restart.
+        late = Server(await stack.enter_async_context(router_process([prefill.url], [decode.url])))
+
+        async def count_cached():
+            listed = (await late.post("/admin/api/ListInstances", instance=prefill.url)).json()["instances"]
+            return next((each["counts"]["cached"] for each in listed[0]["tiers"] if not each["isUnknown"]), None)
+
+        async def has_cached(num_blocks):
+            return await count_cached() == num_blocks
+
+        await eventually(lambda: has_cached(6 * len(prompts)), "the new router knows the engine's cache", 60)
+        await prefill.reset_prefix_cache()
+        await eventually(lambda: has_cached(0), "the reset is noticed", 60)

@@ -1,5 +1,6 @@
 """Instances of ``vllm serve`` that start their own sidecars."""
 
+import asyncio
 import contextlib
 import os
 import re
@@ -8,10 +9,14 @@ from pathlib import Path
 
 import httpx
 import pytest
+from playwright.sync_api import expect
 
+from kvferry.bench.dashboard.paint import launch_browser
+from tests.e2e.cluster_process import wait_until
 from tests.integration.daemons import eventually
 from tests.process_table import find_processes, get_parent, list_descendants, read_command
 from tests.tiny_models import tiny_llama
+from tests.ui.dashboard import open_dashboard
 from tests.vllm.conftest import PYTHON
 from tests.vllm.deployment import Deployment, Instance
 from tests.vllm.fleet import expected_tokens, make_prompts
@@ -49,6 +54,15 @@ async def check_kill(instance, pid):
     await eventually(is_clean, "nothing is left of the instance", 90)
 
 
+def check_dashboard(url, names):
+    """The engines have no --kv-events-config, and yet their caches are on the map."""
+    with launch_browser() as browser, open_dashboard(browser, url, key=None, view=None) as ui:
+        expect(ui.page.get_by_label("Summary")).to_contain_text(re.compile(r"Healthy.*saved[\d.]+ [µm]?s"))
+        ui.show("Placement")
+        wait_until(lambda: all(ui.count_cells(each, "cached", "Engine cache") for each in names), 60, "the blocks are shown")
+        ui.check_layout()
+
+
 @pytest.mark.parametrize("parallelism", ["--tensor-parallel-size=2", "--data-parallel-size=2"])
 async def test_replicas_on_one_host_run_and_clean_up_their_own_sidecars(tmp_path, parallelism):
     model = tiny_llama(tmp_path / "tiny", head_dim=32)
@@ -65,6 +79,9 @@ async def test_replicas_on_one_host_run_and_clean_up_their_own_sidecars(tmp_path
         prompts = make_prompts("managed")
         async with decode.counts(received=len(prompts), lost=0):
             assert await router.generate(prompts) == expected_tokens(model, prompts)
+        if "data" in parallelism:
+            await router.generate(prompts)
+            await asyncio.to_thread(check_dashboard, str(router.http.base_url).rstrip("/"), [each["name"] for each in instances])
 
         os.kill(find_sidecar(decode)[0], signal.SIGKILL)
         before = await decode.read_counter("kvferry_received_prompts")

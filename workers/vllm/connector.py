@@ -23,6 +23,7 @@ from kvferry.workers.vllm.cache.rank import read_groups
 from kvferry.workers.vllm.chunks import StagingPlanner
 from kvferry.workers.vllm.compat import api
 from kvferry.workers.vllm.compat.api import can_load_replayed_windows
+from kvferry.workers.vllm.compat.cache_feed import follow_pool, has_feed
 from kvferry.workers.vllm.compat.caches import (
     CacheGroup,
     can_resume_prompts,
@@ -312,6 +313,8 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
     def bind_gpu_block_pool(self, gpu_block_pool: BlockPool) -> None:
         """Receive vLLM's block pool. Despite the name, this is also called on CPUs."""
         self._scheduler.bind_pool(gpu_block_pool)
+        if has_feed(self._vllm_config):
+            follow_pool(gpu_block_pool)
         self._staging = StagingPlanner(gpu_block_pool, self._groups, self._topology.num_ranks, is_staged=self._is_staged)
         # Another connector may still read freed blocks, and orders that only with the compute stream.
         self._overlaps = OverlapPlanner(watch_fenced_steps()) if self._is_staged and not self._has_siblings else None

@@ -16,8 +16,10 @@ from kvferry.types import PoolCounts, request_of
 __all__ = ["describe_member", "list_holds", "list_instances", "list_tenants"]
 
 _ENGINE_NOTES = {
-    True: "From the engine's KV events. Positions are not its block IDs, and age counts from when a block was cached.",
-    False: "Only running requests are shown. Enable the engine's KV events to see its cached prefixes.",
+    True: "Positions are not the engine's block IDs, and age counts from when the router learned of a block. "
+    "With --kv-events-config and a separate sidecar, blocks from before the router started are missing.",
+    False: "Start the engine with --kv-events-config, or vLLM with the sidecar setting. The router needs a --placement other "
+    "than load, and for an engine with an API key, --engine-api-key-file.",
 }
 
 

@@ -54,7 +54,10 @@ class CacheMirror:
         block_size: Tokens per block, or 0 until the first block is stored.
         is_complete: No event was missed since the cache was last empty, so a block that is absent here is not cached.
         cleared_at: When the engine last dropped all blocks, and ``removed_at`` when it last evicted any.
+        is_delayed: Changes arrive some seconds late.
     """
+
+    is_delayed = False
 
     def __init__(self, endpoint: str, cache: EngineCache) -> None:
         self.endpoint = endpoint
@@ -124,7 +127,7 @@ class CacheMirror:
             parent = scope if previous is None else self._cached.translate(previous)
             if (tokens := event["token_ids"]) and isinstance(tokens[0], list):  # With EAGLE, SGLang pairs each with the next.
                 tokens = [pair[0] for pair in tokens]
-            hashes = hash_blocks(parent, tokens, self.block_size)
+            hashes = [] if parent is None else hash_blocks(parent, tokens, self.block_size)
             if parent is None or len(hashes) != len(event["block_hashes"]):  # Sliding-window layers skip blocks.
                 self.is_complete = False
             else:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any, ClassVar, Self
 
@@ -13,6 +13,7 @@ from pydantic_core import from_json
 from kvferry.errors import KvferryError, OverloadedError, PeerUnavailableError
 from kvferry.node import NodeInfo, WorkerInfo
 from kvferry.router.backends.proxy.client import Client
+from kvferry.router.backends.proxy.kv_events import CacheMirror
 from kvferry.router.backends.proxy.rank_events import InstanceMirror
 from kvferry.router.blame import apply_health
 from kvferry.router.cluster import Cluster
@@ -136,13 +137,13 @@ class ProxyMonitor:
     def _rename_models(self, cards: list[dict[str, Any]]) -> None:
         """Change the names in the instance's model list to those that clients use."""
 
-    def _follow_events(self, endpoints: list[str]) -> None:
+    def _follow_events(self, endpoints: list[str], create: Callable[[str, EngineCache], CacheMirror] = CacheMirror) -> None:
         """Subscribe to the KV events of each rank, or to none if one of them has no reachable endpoint."""
         if self.mirror is not None and self.mirror.endpoints != endpoints:
             self.mirror.close()
             self.mirror = None
         if self.mirror is None and endpoints and all(endpoints):
-            self.mirror = InstanceMirror(endpoints, self.cache)
+            self.mirror = InstanceMirror(endpoints, self.cache, create)
 
     def _report_load(self, num_requests: Sequence[int], capacity_tokens: int) -> None:
         """Apply the number of running and waiting requests of each data-parallel rank, and the capacity of all together."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from bisect import bisect_left
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 from kvferry.keys import Namespace
 from kvferry.router.backends.proxy.kv_events import CacheMirror
@@ -15,12 +15,14 @@ __all__ = ["InstanceMirror"]
 class InstanceMirror:
     """Subscriptions to the publisher of each rank, which together keep ``cache`` current."""
 
-    def __init__(self, endpoints: Sequence[str], cache: EngineCache) -> None:
+    def __init__(
+        self, endpoints: Sequence[str], cache: EngineCache, create: Callable[[str, EngineCache], CacheMirror] = CacheMirror
+    ) -> None:
         num_holders: dict[int, int] = {}
         caches = [cache] if len(endpoints) == 1 else [_RankCache(cache, num_holders) for _ in endpoints]
         self.endpoints = endpoints
-        self.ranks = [CacheMirror(endpoint, each) for endpoint, each in zip(endpoints, caches, strict=True)]
         self._cached, cache.has_events = cache, True
+        self.ranks = [create(endpoint, each) for endpoint, each in zip(endpoints, caches, strict=True)]
 
     @property
     def block_size(self) -> int:
@@ -53,7 +55,7 @@ class _RankCache(EngineCache):
         self._release(self._slot_of)
         super().clear()
 
-    def add(self, engine_hashes: Sequence[int | bytes], blocks: Sequence[int], namespace: Namespace, now: float) -> None:
+    def add(self, engine_hashes: Sequence[int | bytes], blocks: Sequence[int], namespace: Namespace | None, now: float) -> None:
         for block in blocks:
             self._num_holders[block] = self._num_holders.get(block, 0) + (block not in self)
         super().add(engine_hashes, blocks, namespace, now)

@@ -15,6 +15,7 @@ import re
 from collections import Counter
 from collections.abc import Mapping
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from pydantic_core import from_json, to_json
@@ -24,6 +25,7 @@ from kvferry.router.backends.proxy.client import Client
 from kvferry.router.backends.proxy.kv_events import resolve_endpoint
 from kvferry.router.backends.proxy.monitor import DIAGNOSIS_SECONDS, ProxyMonitor
 from kvferry.router.backends.vllm.aborts import find_abort
+from kvferry.router.backends.vllm.cache_feed import PolledMirror, list_endpoints
 from kvferry.router.backends.vllm.handoffs import HandoffHealth
 from kvferry.router.blame import HungError, StoppingError, recast
 from kvferry.router.cluster import Cluster
@@ -162,7 +164,9 @@ class Monitor(ProxyMonitor):
                 if health >= 300 and listing != 200 and not self.requires_key:  # A proxy may expose only /v1.
                     raise PeerUnavailableError("the URL is not a vLLM server", where=where, why=f"/health returned HTTP {health}")
                 has_rescaled = self.mirror is not None and len(self.mirror.ranks) != len(self.rank_loads)
-                if follows_events and (next_scrape == -math.inf or has_rescaled):
+                if follows_events and Feature.CACHE in self.features and not self.requires_key:
+                    self._follow_events(list_endpoints(len(self.rank_loads)), partial(PolledMirror, self.client))
+                elif follows_events and (next_scrape == -math.inf or has_rescaled):
                     with contextlib.suppress(PeerUnavailableError):
                         self._subscribe((await self.client.fetch("/kv_event_sources"))[1])
                 if follows_load or self.cache.wants_totals or self._pending_since < math.inf or now() >= next_scrape:

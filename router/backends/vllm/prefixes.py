@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import ChainMap
-from collections.abc import Container, Hashable, Mapping
+from collections.abc import Container, Mapping
 from dataclasses import replace
 from itertools import islice
 from operator import attrgetter
@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 from kvferry.keys import BlockKey, Fingerprint, Namespace
 from kvferry.node import NodeInfo
 from kvferry.router.api.bulk import offload
+from kvferry.router.backends.vllm.cache_feed import RecentBlocks
 from kvferry.router.backends.vllm.monitor import Monitor
 from kvferry.router.backends.vllm.tokenizing import NotTokenizedError, Tokenizer
 from kvferry.router.cluster import Cluster
@@ -59,6 +60,7 @@ class PrefixFinder:
         self._cluster, self._is_predictive = cluster, is_predictive
         self._index = Index(cluster.directory, cluster.clock)
         self._tokenizer = Tokenizer(cluster.clock)
+        self._recent = RecentBlocks()
         self._monitors: dict[str, Monitor] = {}
         self._publishers: dict[str, Monitor] = {}
         self._stores: dict[_KeySpace, dict[str, NodeAddress]] = {}  # By instance name.
@@ -150,16 +152,24 @@ class PrefixFinder:
                 return self._monitors[min(map(registry.records.__getitem__, tracked), key=attrgetter("load")).instance.name]
         return None
 
-    def _apply_events(self, hits: dict[str, float], root: Hashable, tokens: Tokens) -> dict[int, list[int]]:
+    def _apply_events(self, hits: dict[str, float], root: tuple[str, ...], tokens: Tokens) -> dict[int, list[int]]:
         chains: dict[int, list[int]] = {}
+        num_recent: dict[int, int] = {}  # By block size.
+        has_delay = False
         min_ratio = MIN_HIT_RATIO if len(self._publishers) > _MAX_FULL_SEARCHES else 0
         for name, monitor in self._publishers.items():
             if (mirror := monitor.mirror) and (size := mirror.block_size):
                 blocks = chains.get(size) or chains.setdefault(size, hash_blocks(root, tokens, size))
-                if mirror.is_complete:
-                    hits.pop(name, None)
+                if mirror.is_complete and (expected := hits.pop(name, 0.0)) and mirror.ranks[0].is_delayed:
+                    if size not in num_recent:
+                        num_recent[size] = self._recent.count_leading(blocks, self._cluster.clock.now())
+                    if num_recent[size]:  # The mirror may not have these blocks yet, so the history still counts for them.
+                        hits[name] = min(expected, num_recent[size] * size / len(tokens))
+                has_delay |= mirror.ranks[0].is_delayed
                 if blocks and blocks[int(min_ratio * len(blocks))] in monitor.cache:
                     hits[name] = max(hits.get(name, 0.0), mirror.count_cached(blocks) * size / len(tokens))
+        for blocks in chains.values() if has_delay else ():
+            self._recent.add(blocks, self._cluster.clock.now())
         return chains
 
     async def _find_stored(

@@ -19,6 +19,7 @@ from kvferry.workers.engine_check import intercept
 from kvferry.workers.resume.middleware import CURRENT, ResumeMiddleware
 from kvferry.workers.resume.stream import Stream
 from kvferry.workers.vllm.compat import resume as compat
+from kvferry.workers.vllm.compat.cache_feed import has_feed
 from kvferry.workers.vllm.compat.runtime import find_handoff_sibling
 from kvferry.workers.vllm.resume.scheduler import PARAM, can_continue
 
@@ -71,7 +72,7 @@ class ServerAdapter:
             return set()
         transfer = engine.kv_transfer_config
         has_sibling = transfer.kv_connector == "MultiConnector" and find_handoff_sibling(transfer)
-        features = set() if has_sibling else {Feature.SAMPLES}
+        features = (set() if has_sibling else {Feature.SAMPLES}) | ({Feature.CACHE} if has_feed(engine) else set())
         if why := compat.find_server_obstacle(engine):
             log.warning("only streams of plain text can continue on another instance, because %s", why)
             return features

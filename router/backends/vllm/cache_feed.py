@@ -1,0 +1,89 @@
+"""Mirrors the prefix cache of a vLLM that starts its own sidecar, by polling its API server. This needs no KV events."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import time
+from bisect import bisect_left
+from collections.abc import Sequence
+
+import msgspec
+
+from kvferry.cache_changes import PATH, CacheChanges
+from kvferry.errors import KvferryError
+from kvferry.keys import NO_NAMESPACE
+from kvferry.router.backends.proxy.client import Client
+from kvferry.router.backends.proxy.kv_events import CacheMirror
+from kvferry.router.engine_cache import EngineCache
+
+__all__ = ["PolledMirror", "RecentBlocks", "list_endpoints"]
+
+_POLL_SECONDS = 2.0
+# This covers a poll, and a prefill that started a little after its request was routed.
+_RECENT_SECONDS = 5.0
+# The engine responds between two steps.
+_TIMEOUT_SECONDS = 60.0
+
+_decode = msgspec.msgpack.Decoder(CacheChanges).decode
+
+
+def list_endpoints(num_ranks: int) -> list[str]:
+    return [f"{PATH}?rank={rank}" for rank in range(max(1, num_ranks))]
+
+
+class PolledMirror(CacheMirror):
+    """One data-parallel rank's cache. The first response lists all of it, so a router that has restarted knows it too."""
+
+    is_delayed = True
+
+    def __init__(self, client: Client, endpoint: str, cache: EngineCache) -> None:
+        super().__init__(endpoint, cache)
+        self._client, cache.has_events = client, False
+        self.removed_at = math.inf  # Evictions are reported too late to rule one out as the cause of a miss.
+
+    async def _subscribe(self) -> None:
+        cursor = ""
+        while True:
+            try:
+                async with asyncio.timeout(_TIMEOUT_SECONDS):
+                    status, body = await self._client.fetch(f"{self.endpoint}&after={cursor}", self._client.key.get_headers())
+                changes = _decode(body) if status == 200 else None
+            except (KvferryError, TimeoutError, msgspec.DecodeError):  # The health check reports an instance that is down.
+                changes = None
+            if changes is None:
+                self._stop()
+            else:
+                self._apply_changes(changes)
+            cursor = changes.cursor if changes else ""
+            await asyncio.sleep(_POLL_SECONDS)
+
+    def _apply_changes(self, changes: CacheChanges) -> None:
+        cache, now = self._cached, time.monotonic()
+        if changes.is_snapshot:
+            cache.clear()
+        self.block_size, self.is_complete, cache.has_events = changes.block_tokens, changes.is_complete, True
+        cache.block_tokens = changes.block_tokens or cache.block_tokens
+        cache.remove(changes.removed)
+        for blocks, namespace in ((changes.stored, NO_NAMESPACE), (changes.salted, None)):
+            cache.add([*blocks], [*blocks.values()], namespace, now)
+
+
+class RecentBlocks:
+    """The blocks of the prompts that were looked up in the last ``_RECENT_SECONDS``, and some that are up to twice as old."""
+
+    def __init__(self) -> None:
+        self._new, self._old = set[int](), set[int]()
+        self._period = -math.inf
+
+    def add(self, blocks: Sequence[int], now: float) -> None:
+        self._expire(now)
+        self._new.update(blocks)
+
+    def count_leading(self, blocks: Sequence[int], now: float) -> int:
+        self._expire(now)
+        return bisect_left(blocks, True, key=lambda each: each not in self._new and each not in self._old)
+
+    def _expire(self, now: float) -> None:
+        if (period := now // _RECENT_SECONDS) != self._period:
+            self._new, self._old, self._period = set(), self._new if period == self._period + 1 else set(), period

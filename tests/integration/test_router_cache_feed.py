@@ -1,0 +1,88 @@
+"""The prefix cache of a vLLM that starts its own sidecar, as routers see it without KV events."""
+
+import random
+from types import SimpleNamespace
+
+import msgspec
+import pytest
+
+from kvferry.cache_changes import CacheChanges
+from kvferry.transfer.prefix_hashes import hash_blocks
+from kvferry.workers.vllm.cache_log import CacheLog
+from tests.fakes.cluster import eventually
+from tests.fakes.vllm import vllm_cluster
+
+SIZE = 32
+PROMPT = "0123456789abcdef" * 16
+GOLDEN = [-2478236613047387908, -4448182167542504124]
+
+
+def make_event(kind, **fields):
+    return type(kind, (SimpleNamespace,), {})(medium="GPU", lora_name=None, **fields)
+
+
+def store(text, index, salt=""):
+    """Return vLLM's event for one block of a prompt with a token for each byte."""
+    name, parent = (hash((salt, text[: end * SIZE])) for end in (index + 1, index))
+    fields = {"token_ids": list(text[index * SIZE : (index + 1) * SIZE].encode()), "block_size": SIZE}
+    extra_keys = [(salt,) if salt and not index else None]
+    return make_event(
+        "BlockStored", block_hashes=[name], parent_block_hash=parent if index else None, extra_keys=extra_keys, **fields
+    )
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_a_reader_has_exactly_the_cached_blocks_whenever_it_polls(seed):
+    rng, log, cursor, mirror = random.Random(seed), CacheLog(max_changes=6), "", {}
+    lengths = {(letter * 8 * SIZE, salt): 0 for letter in "ab" for salt in ("", "secret")}
+    for _ in range(300):
+        (text, salt), draw = rng.choice([*lengths]), rng.random()
+        if draw < 0.5 and lengths[text, salt] < 8:
+            log.apply([store(text, lengths[text, salt], salt)])
+            lengths[text, salt] += 1
+        elif draw < 0.8 and lengths[text, salt]:
+            lengths[text, salt] -= 1
+            log.apply([make_event("BlockRemoved", block_hashes=store(text, lengths[text, salt], salt).block_hashes)])
+        elif draw < 0.81:
+            log.apply([make_event("AllBlocksCleared")])
+            lengths = dict.fromkeys(lengths, 0)
+        else:
+            body = log.read(cursor)
+            assert b"secret" not in body
+            changes = msgspec.msgpack.decode(body, type=CacheChanges)
+            mirror = {name: block for name, block in mirror.items() if not changes.is_snapshot and name not in changes.removed}
+            mirror, cursor = mirror | changes.stored | changes.salted, changes.cursor
+            chains = (hash_blocks((salt,) * bool(salt), [*text.encode()], SIZE)[:n] for (text, salt), n in lengths.items())
+            assert sorted(mirror.values()) == sorted(block for chain in chains for block in chain)
+
+
+def test_hashes_are_the_same_in_every_process_with_or_without_the_core(monkeypatch):
+    arguments = ("salt",), [0, 1, 2**32 - 1, 3, 4], 2
+    assert hash_blocks(*arguments) == GOLDEN
+    monkeypatch.setattr("kvferry.transfer.prefix_hashes._HAS_CORE", False)
+    assert hash_blocks(*arguments) == GOLDEN
+
+
+async def test_a_new_router_routes_by_blocks_from_before_its_start_and_sees_evictions(monkeypatch):
+    monkeypatch.setattr("kvferry.router.backends.vllm.prefixes._TOKENIZE_SECONDS", 30)
+    monkeypatch.setattr("kvferry.router.backends.vllm.cache_feed._POLL_SECONDS", 0.02)
+    monkeypatch.setattr("kvferry.router.backends.vllm.cache_feed._RECENT_SECONDS", 1e-6)
+    logs, events = [CacheLog(64), CacheLog(64)], [store(PROMPT, index) for index in range(8)]
+    logs[1].apply(events)
+    async with vllm_cluster([{"cache_log": each} for each in logs], [{}]) as router:
+        urls = [each.url for each in router.prefill]
+        await router.until(lambda body: body["whole"] and all(body["prefill"].values()))
+        caches = [router.cluster.router.backend.vllm.monitors[url].cache for url in urls]
+
+        async def route(prompt):
+            return {(await router.ask(prompt=prompt)).json()["kvferry"]["prefill"] for _ in range(3)}
+
+        await eventually(lambda: len(caches[1]) == 8, "the router has read the cache")
+        assert await route(PROMPT) == {urls[1]}
+        logs[1].apply(make_event("BlockRemoved", block_hashes=each.block_hashes) for each in events[1:])
+        logs[0].apply(events[:4])
+        await eventually(lambda: [*map(len, caches)] == [4, 1], "the router has read the changes")
+        assert await route(PROMPT) == {urls[0]}
+
+        monkeypatch.setattr("kvferry.router.backends.vllm.cache_feed._RECENT_SECONDS", 1e12)
+        assert len(await route("new " * 64)) == 1, "the history counts until the engine has had time to report"

@@ -1,0 +1,41 @@
+"""The hashes under which routers know the blocks in an engine's own cache. Engines send them, so they must not change. Pure."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from collections.abc import Sequence
+
+import numpy as np
+import numpy.typing as npt
+
+from kvferry.transfer import native
+
+__all__ = ["hash_blocks", "shorten_hash"]
+
+_HAS_CORE = native.prompts is not None
+_MASK = (1 << 64) - 1
+
+
+def hash_blocks(parent: int | tuple[str, ...], tokens: Sequence[int] | npt.NDArray[np.uint32], block_size: int) -> list[int]:
+    """Return a hash chain over the full blocks. An engine's own hashes depend on its configuration and may be randomly seeded.
+
+    ``parent`` is the hash of the previous block or, at the start of a prompt, the adapter's name and the cache salt, if any.
+    """
+    if not isinstance(parent, int):
+        parent = int.from_bytes(hashlib.blake2b(json.dumps(parent).encode(), digest_size=8).digest(), signed=True)
+    packed = tokens if isinstance(tokens, np.ndarray) else np.fromiter(tokens, np.int64).astype(np.uint32)
+    if _HAS_CORE:
+        return native.prompts.chain_hashes(parent, packed, block_size)
+    state, hashes = parent & _MASK, []
+    for block in packed[: len(packed) // block_size * block_size].reshape(-1, block_size).tolist():
+        for token in block:
+            state = (state + token + 1) * 0x9E3779B97F4A7C15 & _MASK
+            state ^= state >> 29
+        hashes.append(state - (state >> 63 << 64))
+    return hashes
+
+
+def shorten_hash(engine_hash: int | bytes) -> int:
+    """Return the same 64 bits of an engine's own hash, whether it publishes that as bytes or as a number."""
+    return int.from_bytes(engine_hash[-8:]) if isinstance(engine_hash, bytes) else engine_hash & _MASK

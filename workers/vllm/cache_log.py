@@ -1,0 +1,81 @@
+"""Follows vLLM's prefix cache through its KV events, so that a router can ask for changes or, after a restart, for all. Pure."""
+
+from __future__ import annotations
+
+import secrets
+from collections import deque
+from collections.abc import Iterable
+from itertools import islice
+from typing import Any
+
+import msgspec
+
+from kvferry.cache_changes import CacheChanges
+from kvferry.transfer.prefix_hashes import hash_blocks, shorten_hash
+
+__all__ = ["CacheLog"]
+
+
+class CacheLog:
+    """The blocks of the first KV cache group, and the last ``max_changes`` that were stored or removed."""
+
+    def __init__(self, max_changes: int) -> None:
+        self._changed: deque[int] = deque(maxlen=max_changes)
+        self._block_tokens = 0
+        self._clear()
+
+    def apply(self, events: Iterable[Any]) -> None:
+        for event in events:
+            kind = type(event).__name__
+            if kind == "AllBlocksCleared":
+                self._clear()
+            elif event.medium not in ("GPU", None) or getattr(event, "group_idx", None):
+                continue  # vLLM calls its own cache "GPU" on every device.
+            elif kind == "BlockRemoved":
+                self._note(names := [*map(shorten_hash, event.block_hashes)])
+                for name in names:
+                    self._stored.pop(name, None)
+                    self._salted.pop(name, None)
+            elif kind == "BlockStored" and event.block_size >= self._block_tokens:  # A smaller one is part of a block.
+                self._store(event)
+
+    def read(self, after: str) -> bytes:
+        """Return the encoded :class:`CacheChanges` since a cursor."""
+        epoch, _, position = after.partition("-")
+        num_changes = self._position - int(position) if epoch == self._epoch and position.isdecimal() else -1
+        is_snapshot = not 0 <= num_changes <= len(self._changed)
+        stored, salted, removed = self._stored, self._salted, list[int]()
+        if not is_snapshot:
+            names = set(islice(reversed(self._changed), num_changes))
+            stored, salted = ({name: each[name] for name in names if name in each} for each in (stored, salted))
+            removed = [*(names - stored.keys() - salted.keys())]
+        cursor = f"{self._epoch}-{self._position}"
+        changes = CacheChanges(cursor, is_snapshot, self._is_complete, self._block_tokens, stored, salted, removed)
+        return msgspec.msgpack.encode(changes)
+
+    def _clear(self) -> None:
+        self._epoch, self._position, self._is_complete = secrets.token_hex(8), 0, True
+        self._stored: dict[int, int] = {}
+        self._salted: dict[int, int] = {}
+        self._changed.clear()
+
+    def _store(self, event: Any) -> None:
+        self._block_tokens = event.block_size
+        parent: int | tuple[str, ...] | None
+        if event.parent_block_hash is None:  # The extra keys of a first block are its adapter's name, its media and its salt.
+            parent = tuple(map(str, (event.extra_keys or [None])[0] or ()))
+            blocks = self._salted if len(parent) > bool(event.lora_name) else self._stored
+        else:
+            previous = shorten_hash(event.parent_block_hash)
+            blocks = self._salted if previous in self._salted else self._stored
+            parent = blocks.get(previous)
+        hashes = [] if parent is None else hash_blocks(parent, event.token_ids, event.block_size)
+        if len(hashes) != len(event.block_hashes):  # Sliding-window layers skip blocks.
+            self._is_complete = False
+            return
+        self._note(names := [*map(shorten_hash, event.block_hashes)])
+        blocks.update(zip(names, hashes, strict=True))
+
+    def _note(self, names: list[int]) -> None:
+        self._changed.extend(names)
+        self._position += len(names)

@@ -1,0 +1,76 @@
+"""Connects the :class:`~kvferry.workers.vllm.cache_log.CacheLog` to vLLM's block pool, and to a route of its API server."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from typing import Any
+
+from kvferry.cache_changes import PATH
+from kvferry.workers.engine_check import intercept
+from kvferry.workers.vllm.cache_log import CacheLog
+from kvferry.workers.vllm.compat.runtime import find_on_stack
+from kvferry.workers.vllm.compat.types import BlockPool, VllmConfig
+
+__all__ = ["add_route", "follow_pool", "has_feed"]
+
+log = logging.getLogger(__name__)
+
+_METHOD = "kvferry_read_cache"  # The API server can call any method of an engine core by its name.
+
+
+def has_feed(engine: VllmConfig) -> bool:
+    """Return whether the engine starts its own sidecar. Other deployments configure vLLM's KV events."""
+    settings = engine.kv_transfer_config.kv_connector_extra_config
+    children = [child.get("kv_connector_extra_config") or {} for child in settings.get("connectors", ())]
+    return any("sidecar" in each for each in (settings, *children))
+
+
+def follow_pool(pool: BlockPool) -> None:
+    """Turn on the pool's KV events for the engine core that is being created. vLLM publishes them only if it was told to."""
+    if (core := find_on_stack("EngineCore")) is None:
+        return
+    if not (hasattr(pool, "enable_kv_cache_events") and hasattr(pool, "take_events")):
+        log.warning("routers cannot see the prefix cache of this vLLM release without --kv-events-config")
+        setattr(core, _METHOD, lambda _: None)
+        return
+    cache_log, is_published, unpublished = CacheLog(len(pool.blocks)), pool.enable_kv_cache_events, list[Any]()
+    pool.enable_kv_cache_events, take_events = True, pool.take_events
+
+    def collect() -> None:
+        if events := take_events():
+            cache_log.apply(events)
+            unpublished.extend(events if is_published else ())
+
+    def take(_: Callable[[], list[Any]]) -> list[Any]:
+        collect()
+        events, unpublished[:] = unpublished[:], ()
+        return events
+
+    def read(after: str) -> bytes:
+        collect()  # A reset of an idle engine's cache has no step that would take its event.
+        return cache_log.read(after)
+
+    intercept(pool, "take_events", take)
+    setattr(core, _METHOD, read)
+
+
+def add_route(app: Any) -> None:
+    """Serve the changes of each data-parallel engine's cache from vLLM's FastAPI application."""
+    from starlette.responses import Response  # type: ignore[import-not-found, unused-ignore]  # vLLM depends on it.
+
+    async def serve(request: Any) -> Any:
+        client = getattr(getattr(app.state, "engine_client", None), "engine_core", None)
+        engines, rank = dict(enumerate(getattr(client, "core_engines", ()))), request.query_params.get("rank", "0")
+        engine = engines.get(int(rank)) if rank.isdecimal() and len(rank) < 9 else None
+        if engine is None or (call := getattr(client, "_call_utility_async", None)) is None:
+            return Response(status_code=404)
+        try:
+            # vLLM logs an error if the result arrives for a call that was cancelled.
+            changes = await asyncio.shield(call(_METHOD, request.query_params.get("after", "")[:64], engine=engine))
+        except Exception:  # noqa: BLE001 - vLLM raises a plain Exception for a failed call, and others once its engine has died.
+            return Response(status_code=503)
+        return Response(changes, media_type="application/msgpack") if changes else Response(status_code=404)
+
+    app.add_route(PATH, serve, methods=["GET"], include_in_schema=False)
