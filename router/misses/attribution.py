@@ -83,9 +83,9 @@ def attribute(match: Match, seen: Circumstances) -> tuple[Miss, ...]:
 
     reusable = estimate_reusable(match)
     whole = min(reusable, total - 1) // block * block  # The last token is always computed.
-    if seen.num_stored // block * block > max(position, whole) and not (seen.has_states or seen.bypass):
-        reusable = whole = min(seen.num_stored, total - 1) // block * block  # Another router has sent it.
-        add(whole, *_explain_store(seen, position) or (Cause.SLOW_FETCH, ""))
+    stored = min(seen.num_stored, total - 1) // block * block
+    if stored > max(position, whole) and not (seen.has_states or seen.bypass):  # This router has forgotten it, or never saw it.
+        add(stored, *_explain_store(seen, position) or (Cause.SLOW_FETCH, ""))
     elif match.base and position < whole:
         cause, detail = _explain_loss(match, match.base, seen, reusable)
         if cause is not Cause.BELOW_BLOCK:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from enum import StrEnum
+from operator import attrgetter
 from typing import NamedTuple
 
 __all__ = ["Cause", "Miss", "hide_other_tenants"]
@@ -77,12 +78,15 @@ class Miss(NamedTuple):
     detail: str = ""
 
 
+_get_cause = attrgetter("cause")
+
+
 def hide_other_tenants(misses: Sequence[Miss]) -> Sequence[Miss]:
     """Return a request's misses as they would be if no other tenant existed. Use this for everyone but admins.
 
     Otherwise a tenant could send a guessed prompt, and learn whether another one has sent it.
     """
-    if all(each.cause is not Cause.OTHER_TENANT for each in misses):
+    if Cause.OTHER_TENANT not in map(_get_cause, misses):
         return misses
     merged = Cause.OTHER_TENANT, Cause.NEW_CONTENT
     num_new = sum(each.num_tokens for each in misses if each.cause in merged)

@@ -205,7 +205,10 @@ def _serialize(value: object) -> _Text:
 def _split_value(value: Any) -> list[_Text] | None:
     """Return the items of an array, or a string as a user's message. Return None for other values, and beyond the limits."""
     if type(value) is list:
-        return list(map(write, value)) if len(value) <= _MAX_MESSAGES else None
+        try:
+            return list(map(msgspec.json.encode, value)) if len(value) <= _MAX_MESSAGES else None
+        except (ValueError, TypeError, RecursionError):
+            return list(map(write, value))
     if len(text := _serialize(value)) > _MAX_BYTES:
         return None
     return [b"".join((b'{"role":"user","content":', text, b"}"))] if text[:1] == b'"' else _split_array(text, _MAX_MESSAGES)
@@ -224,7 +227,7 @@ def _split_array(text: _Text, max_items: int) -> list[_Text] | None:
 def _prepare(parts: list[_Text], *, is_anthropic: bool) -> tuple[list[_Text], list[int]]:
     """Return the parts as they are hashed, and their sizes."""
     joined = b"".join(parts)
-    if is_anthropic or _HINT_WORD in joined:
+    if is_anthropic or (b"_" in joined and _HINT_WORD in joined):  # One byte is much faster to search for.
         parts = [_normalize(bytes(each), is_anthropic=is_anthropic) for each in parts]
     sizes = list(map(len, parts))
     if max(sizes, default=0) > _MIN_MEDIA_BYTES and b'"data' in joined:

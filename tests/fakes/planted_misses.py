@@ -128,7 +128,7 @@ async def calling(url, block_tokens):
         yield [Caller(sdks, api, block_tokens) for api in (OPENAI, ANTHROPIC)]
 
 
-async def plant_changes(caller):
+async def plant_changes(caller, *, takes_template_arguments=True):
     """Plant the causes that a caller controls. The model's template must have :func:`render_settings`."""
     chat = Chat(tuple(map(write_text, (70, 10, 90))), write_text(70), (write_text(30), write_text(30)))
     first = await caller.expect(chat, None, "new_content", "comparison_response_not_found", None)
@@ -139,8 +139,9 @@ async def plant_changes(caller):
     edited = replace(chat, turns=(chat.turns[0], write_text(10), chat.turns[2]))
     await caller.expect(edited, first, "message_changed", "input_changed", "messages_changed", "message 1")
     await caller.expect(replace(chat, turns=chat.turns[2:]), first, "history_truncated", "context_compacted", "messages_changed")
-    styled = replace(chat, extra={"chat_template_kwargs": {"style": "terse"}})
-    await caller.expect(styled, first, "options_changed", "input_changed", "unavailable", "chat_template_kwargs")
+    if takes_template_arguments:
+        styled = replace(chat, extra={"chat_template_kwargs": {"style": "terse"}})
+        await caller.expect(styled, first, "options_changed", "input_changed", "unavailable", "chat_template_kwargs")
     salted = replace(chat, extra={"cache_salt": write_text(8)})
     await caller.expect(salted, first, "salt_changed", "prompt_cache_key_changed", "unavailable")
     foreign = replace(chat, tenant=write_text(8))

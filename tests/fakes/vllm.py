@@ -240,7 +240,7 @@ def format_metrics(steps: int, block_size: int = 32, received: int = 0, lost: in
     labels = '{engine="0",model_name="m"}'
     return (
         f"# TYPE vllm:kv_cache_usage_perc gauge\nvllm:kv_cache_usage_perc{labels} {steps / 1e6}\n"
-        f'vllm:cache_config_info{{_block_size_resolved="True",block_size="{block_size}",mamba_block_size="8",'
+        f'vllm:cache_config_info{{_block_size_resolved="True",block_size="{block_size}",hash_block_size="8",'
         f'num_gpu_blocks="{num_blocks}"}} 1.0\n'
         f"vllm:kvferry_received_prompts_total{labels} {received}.0\nvllm:kvferry_lost_prompts_total{labels} {lost}.0\n"
     )

@@ -1,12 +1,19 @@
 """The causes of cache misses reach the admin API and the metrics, and those of other tenants only an admin."""
 
+import asyncio
 import json
 
 import pytest
 
+from kvferry.control import Acquire
+from kvferry.proto.codec import api
+from tests.fakes.cluster import eventually
+from tests.fakes.stores import STORE_BLOCKS, compute_keys, store_fleet
 from tests.fakes.vllm import vllm_cluster
+from tests.integration.daemons import LAYOUT
 
 PROMPT, ADMIN_KEY = "0123456789abcdef" * 40, "an-admin-key-for-the-tests"
+STORED = PROMPT[: 8 * LAYOUT.block_tokens]
 
 
 async def list_misses(router, key=""):
@@ -30,6 +37,49 @@ async def test_stream_without_usage_is_attributed_from_its_prefill():
         for prompt in (f"{PROMPT}abc", f"{PROMPT}abcdefg"):
             (await router.ask(prompt=prompt, stream=True)).raise_for_status()
         assert await list_misses(router) == [{"new_content": 643}, {"below_block": 3, "new_content": 4}]
+
+
+async def get_largest_miss(fleet):
+    misses = (await fleet.admin("ListRequests"))["requests"][0]["misses"]
+    largest = max(misses, key=lambda each: each["numTokens"])
+    return largest["cause"], largest["detail"]
+
+
+async def test_prefix_that_a_store_has_but_did_not_deliver(tmp_path, monkeypatch):
+    monkeypatch.setattr("kvferry.router.backends.vllm.prefixes._TOKENIZE_SECONDS", 30)
+    monkeypatch.setattr("kvferry.router.scheduling.index._LOOKUP_SECONDS", 30)
+    async with store_fleet(tmp_path) as fleet:
+        await asyncio.gather(fleet.add("p0"), fleet.add("p1"), fleet.add("d", has_store=False))
+        await fleet.store("p0", STORED)
+
+        async def is_listed():
+            return [each.blocks for each in await fleet.cluster.directory.locate(compute_keys(STORED))] == [8]
+
+        await eventually(is_listed, "the directory lists the prompt", 30)
+        (await fleet.ask(prompt=STORED)).raise_for_status()
+        assert (await get_largest_miss(fleet))[0] == "slow_fetch"
+
+
+async def test_sidecar_says_when_it_evicted_a_prefix(tmp_path, monkeypatch):
+    monkeypatch.setattr("kvferry.router.backends.proxy.miss_tracking._LOOKUP_SECONDS", 30)
+    async with store_fleet(tmp_path) as fleet:
+        await asyncio.gather(fleet.add("p"), fleet.add("d", has_store=False))
+        prefill, ledger, lookups = fleet.servers["p"], fleet.cluster.router.backend.vllm.misses, []
+        complete, request_lookup = prefill._complete, ledger.request_lookup
+        monkeypatch.setattr(prefill, "_complete", lambda body: {"id": "cmpl-again", **complete(body)})
+        monkeypatch.setattr(ledger, "request_lookup", lambda *given: lookups.append(request_lookup(*given)) or lookups[-1])
+        (await fleet.ask(prompt=STORED)).raise_for_status()
+        await fleet.store("p", STORED)
+        await fleet.store("p", "x" * STORE_BLOCKS * LAYOUT.block_tokens)
+        prefill._cache.clear()
+        await fleet.workers["p"][0].call(api.ACQUIRE, Acquire("cmpl-again-0-12345678/prefill", compute_keys(STORED), 8, ""))
+        hold = fleet.servers["d"].hold = asyncio.Event()
+        asking = asyncio.create_task(fleet.ask(prompt=STORED))
+        await eventually(lambda: lookups and lookups[0].done(), "the store has responded", 30)
+        hold.set()
+        (await asking).raise_for_status()
+        cause, detail = await get_largest_miss(fleet)
+        assert (cause, detail.startswith("evicted from the store"), len(lookups)) == ("evicted", True, 1)
 
 
 @pytest.mark.parametrize("extra", ["", ', "temperature": NaN', f', "tools": ["{"x" * 20_000}"], "top_p": NaN'])

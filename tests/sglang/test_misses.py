@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.fakes.planted_misses import Chat, calling, plant_changes, render_settings, write_text
+from tests.fakes.planted_misses import OPENAI, Chat, calling, plant_changes, render_settings, write_text
 from tests.sglang.servers import PAGE_SIZE, Servers
 from tests.sglang.test_resume import AGENT_FLAGS
 from tests.tiny_models import add_tool_calls, tiny_llama
@@ -23,7 +23,7 @@ async def test_planted_misses_are_named(router, index):
     async with calling(router.url, PAGE_SIZE) as callers:
         caller = callers[index]
         first = await caller.send(chat := Chat((write_text(100),)))
-        await plant_changes(caller)
+        await plant_changes(caller, takes_template_arguments=caller.api == OPENAI)
         for _ in range(6):  # The cache has 4,096 tokens.
             await caller.send(Chat((write_text(600),)))
         await caller.expect(chat, first, "evicted", "unavailable", None, "last used")

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
+import logging
 import math
 import re
 import secrets
@@ -30,6 +30,8 @@ from kvferry.stored import LookupPart
 from kvferry.types import RequestId
 
 __all__ = ["MissLedger", "MissTracker"]
+
+log = logging.getLogger(__name__)
 
 _LOOKUP_SECONDS = 1.0
 # A call to a sidecar costs about a fifth of a request, so each request earns this many, and a few can be saved up.
@@ -118,13 +120,15 @@ class MissTracker:
         if self._is_finished:
             return
         visit, monitor = self._match.visit, self._monitor
-        with contextlib.suppress(ValueError, TypeError, AttributeError, OverflowError):
+        try:
             self._counts = usage.count(found or usage.find_trailing_usage(response) or {})
+        except (ValueError, TypeError, AttributeError, OverflowError):
+            self._counts = None
         visit.ready_at = visit.used_at = self._ledger.cluster.clock.now()
         visit.num_computed = monitor.num_computed
         if monitor.store and self._read_counts():
             num_lost = estimate_reusable(self._match) - visit.num_cached
-            is_lost = num_lost > max(monitor.cache.block_tokens, 0 if self._match.extends else visit.num_cached)
+            is_lost = num_lost > max(_get_hit_tokens(monitor), 0 if self._match.extends else visit.num_cached)
             if is_lost and (engine_id := _RESPONSE_ID.search(response, 0, 256)):
                 self._lookup = self._ledger.request_lookup(monitor.store.control, engine_id[1].decode())
 
@@ -156,6 +160,8 @@ class MissTracker:
         self._is_finished = True
         try:
             self._attribute()
+        except Exception:  # The response is complete without its causes.
+            log.exception("internal error while attributing cache misses")
         finally:
             self._match.prompt.release()
 
@@ -201,10 +207,9 @@ class MissTracker:
 
     def _describe_circumstances(self) -> Circumstances:
         monitor, flight, lookup, cache = self._monitor, self._flight, self._lookup, self._monitor.cache
-        store = monitor.store.worker if monitor.store else None  # Its blocks end where those of all layers do.
         seen = Circumstances(
             self._dispatched_at,
-            monitor.hit_tokens or (store.layout.block_tokens if store else cache.block_tokens) or 1,
+            _get_hit_tokens(monitor),
             (1 - cache.usage) * cache.num_blocks * cache.block_tokens / len(monitor.rank_loads),
             monitor.has_states,
             self._bypass or ("" if monitor.has_prefix_cache or monitor.store else "the instance has no prefix cache"),
@@ -220,6 +225,12 @@ class MissTracker:
         if lookup and lookup.done() and not lookup.cancelled():
             seen.lookup = lookup.result()
         return seen
+
+
+def _get_hit_tokens(monitor: ProxyMonitor) -> int:
+    """Return the granularity of an instance's hits. Its store's blocks end where those of all its layers do."""
+    store = monitor.store.worker if monitor.store else None
+    return monitor.hit_tokens or (store.layout.block_tokens if store else monitor.cache.block_tokens) or 1
 
 
 def _needs_prompt_logprobs(body: Mapping[str, Any]) -> bool:

@@ -46,6 +46,7 @@ class ProxyMonitor:
         has_states: Its model has recurrent layers.
         reports_hits: Whether its usage has the cached tokens, if it omits them for a miss too. Otherwise None.
         reset_at: When it last seemed to restart.
+        weights: A value that changes with its weights, or None if they are unknown.
         num_computed: The tokens that it has computed for this router.
     """
 
@@ -70,13 +71,8 @@ class ProxyMonitor:
         self.has_prefix_cache, self.has_states = True, False
         self.reports_hits: bool | None = None
         self.reset_at = -math.inf
+        self.weights: object = None
         self._cluster = cluster
-
-    @property
-    def weights(self) -> object:
-        """A value that changes with the instance's weights, or None if they are unknown."""
-        kv_format = self.instance.kv_format
-        return dict(kv_format.settings).get("weight_version") or kv_format.fingerprint
 
     def apply_announcement(self, node: NodeInfo, worker: WorkerInfo, role: Role) -> None:
         """Adopt the KV format that the instance's sidecar announces. The instance's own model list takes precedence."""
@@ -155,4 +151,5 @@ class ProxyMonitor:
 
     def _update(self, **changes: Any) -> None:
         self.instance = replace(self.instance, **changes)
+        self.weights = dict(self.instance.kv_format.settings).get("weight_version") or self.instance.kv_format.fingerprint
         self._cluster.registry.update_instance(self.instance, self._cluster.clock.now())
