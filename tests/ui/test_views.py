@@ -11,7 +11,11 @@ import pytest
 from google.protobuf.json_format import MessageToJson
 from playwright.sync_api import expect
 
-from kvferry.proto.admin_pb2 import Hold, ListHoldsResponse
+from kvferry.proto.admin_pb2 import Hold, ListHoldsResponse, ListInstancesResponse
+from kvferry.router.admin.control.fleet import Member
+from kvferry.router.admin.control.usage import describe_member
+from kvferry.router.admin.service import Reply
+from kvferry.router.engine_cache import EngineCache
 from tests.e2e.cluster_process import wait_until
 from tests.ui.cluster import MARKUP, PREFILLS, make_prompt, suspended
 from tests.ui.dashboard import ADMIN_KEY, VIEWS, open_dashboard
@@ -124,3 +128,11 @@ def test_views_are_accessible_unclipped_and_show_markup_as_text(browser, cluster
         ui.expected_errors.append("ExplainRequest")
         ui.page.goto(f"{cluster.url}/admin#/requests?id={request_id}")
         expect(ui.panel("Request details")).to_contain_text(request_id)
+
+
+def test_an_engine_cache_that_the_router_cannot_see_names_the_remedy(ui, tmp_path):
+    body = Reply(ListInstancesResponse(instances=[describe_member(Member("blind", [], EngineCache()))])).json
+    ui.page.route("**/ListInstances", lambda route: route.fulfill(body=body, content_type="application/json"))
+    expect(ui.card("blind")).to_contain_text(re.compile("contents unknown.*--kv-events-config"))
+    ui.page.screenshot(path=tmp_path / "unknown.png")
+    ui.check_layout()

@@ -1,5 +1,7 @@
 """The dashboard's placement and request views in Chromium, over ``kvferry up --engine vllm``."""
 
+import re
+
 import pytest
 from playwright.sync_api import expect
 
@@ -27,7 +29,7 @@ def cluster(tmp_path):
         yield cluster
 
 
-def test_placement_and_request_views_show_live_data(cluster):
+def test_placement_and_request_views_show_live_data(cluster, tmp_path):
     with launch_browser() as browser, open_dashboard(browser, cluster.url) as ui:
         expect(ui.panel("Prefixes")).to_contain_text("No stored prefixes")
         request_id = cluster.complete(prompt=_PROMPT, max_tokens=4, kv_namespace="acme").raise_for_status().json()["id"]
@@ -46,7 +48,12 @@ def test_placement_and_request_views_show_live_data(cluster):
         expect(details).to_contain_text("336 KiB, shm")  # 7 blocks of 48 KiB
         expect(details).to_contain_text("never stored 6 blocks")
         expect(ui.row("Request details", "prefill-0")).to_contain_text("chosen")
+        expect(details.get_by_role("list", name="Misses")).to_contain_text("new content 200 tokens")
+        ui.page.screenshot(path=tmp_path / "request.png")
         ui.check_layout()
+
+        ui.show("Overview")
+        expect(ui.row("Lost to misses", "new content")).to_contain_text(re.compile(r"%200[\d.]+ [µm]?s"))
 
         ui.show("Placement")
         ui.search(request_id)
