@@ -85,7 +85,8 @@ async def test_prefix_is_read_from_disk_while_queued(tmp_path, prefetches):
         await store_and_list(fleet, "p", "acme")
 
         async def is_on_disk():
-            return (await call(f"{fleet.controls['p']}#store0", api.GET_STATUS, Empty())).disk.blocks == NUM_BLOCKS
+            disk = (await call(f"{fleet.controls['p']}#store0", api.GET_STATUS, Empty())).disk
+            return disk is not None and disk.blocks == NUM_BLOCKS
 
         await eventually(is_on_disk, "the prompt is written through", 30)
         await fleet.store("p", "x" * STORE_BLOCKS * LAYOUT.block_tokens)
