@@ -23,6 +23,8 @@ _FITS_PER_DISK = 8  # while as many blocks leave memory as the disk holds
 _MIN_FIT_INTERVAL = 128  # sampled keys
 _MODEL_SECONDS_PER_DISK = 64.0  # while the index is used once per slot
 _MAX_USES_PER_SLOT = 32
+# Shorter lifetimes move the order toward LRU. That limits what a noisy estimate costs where the classes hardly differ.
+_SHRINKAGE = 0.5
 
 
 class Lifetimes:
@@ -52,7 +54,7 @@ class Lifetimes:
                 self._waiting.popitem(last=False)
             if release > self._room and not release % max(self._room // _FITS_PER_DISK, _MIN_FIT_INTERVAL):
                 seconds = self._model.fit_lifetimes(self._room, now * self._seconds_per_use)
-                self._lifetimes = (seconds / self._seconds_per_use).clip(0, self.max_lifetime).astype(int).tolist()
+                self._lifetimes = (_SHRINKAGE * seconds / self._seconds_per_use).clip(0, self.max_lifetime).astype(int).tolist()
         return self._lifetimes[class_]
 
     def end(self, key: BlockKey, now: int) -> None:

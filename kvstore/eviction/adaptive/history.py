@@ -108,7 +108,10 @@ class History:
         """Divide a chain where its past changes, and count the reuses. A session's next turn joins its earlier ones."""
         parts: list[_Part] = []
         end, before = 0, None
-        for past, group in groupby(map(self._recent.get, keys, map(self._earlier.get, keys))):
+        pasts = list(map(self._recent.get, keys))
+        if self._earlier and not all(pasts):
+            pasts = [past or self._earlier.get(key) for past, key in zip(pasts, keys, strict=True)]
+        for past, group in groupby(pasts):
             first, end = end, end + len(list(group))
             if past is not None:
                 num_turns, pause = self._count_reuse(
