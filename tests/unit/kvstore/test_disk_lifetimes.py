@@ -30,8 +30,10 @@ def count_hits(index, trace):
 
 def test_keeps_the_sessions_that_will_return_and_follows_a_reversal():
     index = make_index()
-    for trace in (generate_sessions(1, 0, 300, lasting=4, once=16), generate_sessions(2, 0, 700, lasting=8, once=7)):
-        assert count_hits(index, trace) > 1.3 * count_hits(DiskIndex(NUM_SLOTS), trace)
+    before, after = generate_sessions(1, 0, 300, lasting=4, once=16), generate_sessions(3, 0, 300, lasting=8, once=7)
+    assert count_hits(index, before) > 2 * count_hits(DiskIndex(NUM_SLOTS), before)
+    count_hits(index, generate_sessions(2, 0, 700, lasting=8, once=7))  # This replaces what the model remembers.
+    assert count_hits(index, after) > 2 * count_hits(DiskIndex(NUM_SLOTS), after)
     index.check_invariants()
 
 
