@@ -29,7 +29,7 @@ def read_boolean(variable: str) -> bool:
     """Read a boolean environment variable, which defaults to false. Exit with a message if its value is invalid."""
     text = os.environ.get(variable, "")
     # Share the runtime's parser without importing the package, whose dependencies may not be installed yet.
-    parse_bool = runpy.run_path(str(Path(__file__).parent / "kvferry/values.py"))["parse_bool"]
+    parse_bool = runpy.run_path(str(Path(__file__).parent / "kvferry/common/values.py"))["parse_bool"]
     try:
         return bool(text.strip()) and parse_bool(text)
     except ValueError as error:

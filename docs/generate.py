@@ -9,11 +9,12 @@ from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-from kvferry import cli, metrics
+from kvferry import cli
 from kvferry.cli import benches, blocks, sim
+from kvferry.common import metrics
+from kvferry.common.options import PROCESS_VARIABLES, Option, description_of, grouped_options
 from kvferry.config import Common
 from kvferry.errors import Reason, Stage
-from kvferry.options import PROCESS_VARIABLES, Option, description_of, grouped_options
 from kvferry.stored import MissReason
 from kvferry.types import Path as DataPath
 

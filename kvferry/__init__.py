@@ -1,6 +1,6 @@
 """KV-cache transfer for prefill/decode disaggregation.
 
-The top-level modules define the types, errors and configuration that the subpackages share. They import no subpackage.
+The top-level modules define the supported types and errors, and ``common`` has the helpers that the other subpackages share.
 The Python client (docs/start/client.md) is imported when one of its names is first used.
 """
 
@@ -8,7 +8,7 @@ import importlib
 import sys
 from typing import TYPE_CHECKING
 
-from kvferry.aliases import MOVED_MODULES, MOVED_NAMES, RENAMED_MEMBERS, AliasFinder
+from kvferry._released.aliases import MOVED_MODULES, MOVED_NAMES, RENAMED_MEMBERS, AliasFinder
 
 if TYPE_CHECKING:
     from kvferry.errors import KvferryError

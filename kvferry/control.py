@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from enum import Enum
 
-from kvferry.generation import SamplingParams, Token
+from kvferry.common.protocol.generation import SamplingParams, Token
 from kvferry.handoff import HandoffReport, Ticket
 from kvferry.keys import NO_NAMESPACE, BlockKey, Fingerprint, Namespace
 from kvferry.layout import Layout

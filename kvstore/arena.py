@@ -24,6 +24,7 @@ from pathlib import Path
 import numpy as np
 import numpy.typing as npt
 
+from kvferry.common.memfd import create_memfd, seal_size
 from kvferry.errors import (
     ConfigError,
     KvferryError,
@@ -37,7 +38,6 @@ from kvferry.kvstore import arena_locks
 from kvferry.kvstore.machine_memory import available_memory, free_huge_pages
 from kvferry.kvstore.numa import NumaNode
 from kvferry.kvstore.populating import fill_in_parallel, prefault
-from kvferry.memfd import create_memfd, seal_size
 
 __all__ = ["Arena", "ArenaKind", "AttachedMemory", "attach_arena", "create_arena", "send_arena"]
 

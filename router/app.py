@@ -11,10 +11,10 @@ from aiohttp import web
 from prometheus_client import CONTENT_TYPE_LATEST, generate_latest
 
 from kvferry.clock import SystemClock
+from kvferry.common.metrics import Metrics
 from kvferry.config import RouterConfig
 from kvferry.errors import UnknownModelError
 from kvferry.kvstore.directory import Directory
-from kvferry.metrics import Metrics
 from kvferry.proto.codec.channels import Channels
 from kvferry.router.admin import page, views
 from kvferry.router.admin.link_reports import export_link_metrics
@@ -29,7 +29,7 @@ from kvferry.router.api.exchange import Admission
 from kvferry.router.api.tls import create_server_context
 from kvferry.router.backends.combined import CombinedBackend
 from kvferry.router.backends.proxy.native import NATIVE_RELAY, NativeRelay
-from kvferry.router.cluster import Cluster
+from kvferry.router.fleet.cluster import Cluster
 from kvferry.router.scheduling.plugins import create_policy
 
 __all__ = ["Router"]

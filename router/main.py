@@ -14,24 +14,25 @@ from typing import Any
 
 import uvloop
 
-from kvferry import logs, open_files, security, tracing
+from kvferry import security
 from kvferry.clock import SystemClock
+from kvferry.common import logs, open_files, tracing
+from kvferry.common.lifeline import die_with_parent
+from kvferry.common.redact import redact
 from kvferry.config import RouterConfig
 from kvferry.control import Announce, Empty
 from kvferry.errors import ConfigError
 from kvferry.keys import BlockKey
 from kvferry.kvstore.directory import Directory, EmbeddedDirectory, InventoryDigest, InventoryReport, Replica
-from kvferry.lifeline import die_with_parent
 from kvferry.node import NodeInfo
 from kvferry.proto.codec import api, rpc
-from kvferry.redact import redact
 from kvferry.router.admin.control.search import find_replicas
 from kvferry.router.admin.transports import create_grpc_handlers
 from kvferry.router.api.auth import list_http_warnings
 from kvferry.router.api.connections import count_max_requests
 from kvferry.router.api.exchange import get_idle_seconds
 from kvferry.router.app import Router
-from kvferry.router.lag import RunningClock
+from kvferry.router.fleet.lag import RunningClock
 from kvferry.types import NodeAddress
 
 __all__ = ["DirectoryService", "Router", "run"]

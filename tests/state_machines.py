@@ -13,8 +13,9 @@ from kvferry.errors import CancelledByCallerError, ChecksumMismatchError, Intern
 from kvferry.kvstore import hold_steps
 from kvferry.kvstore.daemon.membership import lifecycle
 from kvferry.node import NodeState
-from kvferry.router import lifecycle as attempt
-from kvferry.router import pairs, steps
+from kvferry.router.fleet import pairs
+from kvferry.router.request import lifecycle as attempt
+from kvferry.router.request import steps
 from kvferry.transfer.exchange import fills, sends
 from kvferry.transfer.grants import table as grants
 from kvferry.transfer.send import peer_links, session

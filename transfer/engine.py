@@ -14,8 +14,11 @@ from types import MappingProxyType
 
 import numpy as np
 
-from kvferry.block_tables import to_array
 from kvferry.clock import Clock
+from kvferry.common.logs import shown
+from kvferry.common.open_files import explain_exhaustion
+from kvferry.common.protocol.block_tables import to_array
+from kvferry.common.protocol.formats import with_token_order
 from kvferry.config import PathPolicy
 from kvferry.errors import (
     CancelledByCallerError,
@@ -29,12 +32,9 @@ from kvferry.errors import (
     Stage,
     Where,
 )
-from kvferry.formats import with_token_order
 from kvferry.handoff import Grant, Ticket
 from kvferry.keys import NO_NAMESPACE, Namespace
 from kvferry.layout import Layout
-from kvferry.logs import shown
-from kvferry.open_files import explain_exhaustion
 from kvferry.transfer.integrity.checksummer import Checks, begin_checksums
 from kvferry.transfer.integrity.checksums import checked_blocks
 from kvferry.transfer.plan import Blocks, Offsets, Plans, shorten_prefix

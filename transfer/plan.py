@@ -14,8 +14,8 @@ from typing import NamedTuple
 
 import numpy as np
 
+from kvferry.common.protocol.formats import find_handoff_differences, suggest_fix
 from kvferry.errors import FingerprintMismatchError, LayoutMismatchError, ProtocolError, Stage, Where
-from kvferry.formats import find_handoff_differences, suggest_fix
 from kvferry.handoff import PagesReady
 from kvferry.keys import Fingerprint
 from kvferry.layout import Axis, Layout, Shard, differences, render_differences

@@ -22,14 +22,14 @@ from typing import Protocol
 
 from msgspec import Struct
 
-from kvferry import open_files
+from kvferry.common import open_files
+from kvferry.common.logs import shown
+from kvferry.common.refusals import Refusals
 from kvferry.errors import ConfigError, KvferryError, PeerUnavailableError, ProtocolError, Reason, Stage, Where
 from kvferry.handoff import PagesReady
 from kvferry.keys import Fingerprint
 from kvferry.layout import Layout
-from kvferry.logs import shown
 from kvferry.node import Port, Refusal
-from kvferry.refusals import Refusals
 from kvferry.transfer.native.status import Event, EventKind, Status
 from kvferry.transfer.polling import start_polling
 from kvferry.transfer.protocol.sockets import parse_host_port

@@ -15,8 +15,8 @@ from dataclasses import dataclass
 import numpy as np
 import numpy.typing as npt
 
+from kvferry.common.memfd import is_shrink_sealed
 from kvferry.errors import InternalError, ProtocolError
-from kvferry.memfd import is_shrink_sealed
 from kvferry.node import RailUse
 from kvferry.transfer import native
 from kvferry.transfer.native.verbs import register_iova

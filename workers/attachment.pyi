@@ -1,4 +1,4 @@
-# Type checkers read this supported path here. At run time, kvferry/aliases.py serves it.
+# Type checkers read this supported path here. At run time, kvferry/_released/aliases.py serves it.
 
 from kvferry.workers.session.attachment import Attachment, DaemonBlocks, attach_memory, keep_attached, request_pool
 

@@ -13,8 +13,8 @@ from functools import cache, wraps
 from types import ModuleType
 from typing import Any
 
+from kvferry.common.options import untested_engine_allowed
 from kvferry.errors import ConfigError
-from kvferry.options import untested_engine_allowed
 
 __all__ = ["Need", "check_engine", "find_missing", "intercept"]
 

@@ -16,16 +16,17 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import TypeVar
 
-from kvferry import __version__, tracing
+from kvferry import __version__
+from kvferry.common import tracing
+from kvferry.common.options import parse
+from kvferry.common.printable import escape_unprintable
+from kvferry.common.redact import redact
 from kvferry.config import DaemonConfig, DemoConfig, DoctorConfig, DrainConfig, RouterConfig, UpCommandConfig, WorkerConfig
 from kvferry.config.links import LinksConfig
 from kvferry.config.mtls import CertsConfig
 from kvferry.config.verify import VerifyConfig
 from kvferry.errors import KvferryError
 from kvferry.launch.status import EXIT_CUT_OFF, EXIT_INTERRUPTED, EXIT_USER, exit_status
-from kvferry.options import parse
-from kvferry.printable import escape_unprintable
-from kvferry.redact import redact
 
 __all__ = ["main"]
 

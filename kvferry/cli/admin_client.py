@@ -18,6 +18,7 @@ from google.protobuf import json_format
 from google.protobuf.message import Message
 
 from kvferry.clock import SystemClock
+from kvferry.common.text_files import parse_secret, read_file
 from kvferry.config.admin import AdminClientOptions
 from kvferry.errors import (
     ConfigError,
@@ -38,7 +39,6 @@ from kvferry.router.admin.control.fleet import Fleet
 from kvferry.router.admin.control.paging import MAX_PAGE_SIZE
 from kvferry.router.admin.control.plane import ControlPlane
 from kvferry.router.api.keys import check_key
-from kvferry.text_files import parse_secret, read_file
 
 __all__ = ["AdminClient", "RouterApi", "connect", "connect_directly"]
 

@@ -10,8 +10,8 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
+from kvferry.common.lifeline import die_with_parent
 from kvferry.errors import InternalError
-from kvferry.lifeline import die_with_parent
 
 __all__ = ["Prompt", "generate"]
 

@@ -23,11 +23,11 @@ from kvferry.bench.store.config import BenchStoreConfig
 from kvferry.bench.transfer.config import BenchConfig
 from kvferry.bench.vllm.config import BenchVllmConfig
 from kvferry.bench.weights.config import BenchWeightsConfig
+from kvferry.common.options import parse
+from kvferry.common.redact import redact
+from kvferry.common.values import parse_choice
 from kvferry.config import Common
 from kvferry.errors import ConfigError
-from kvferry.options import parse
-from kvferry.redact import redact
-from kvferry.values import parse_choice
 
 __all__ = ["run"]
 

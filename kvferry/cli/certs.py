@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from datetime import timedelta
 
+from kvferry.common.printable import escape_unprintable
 from kvferry.config.mtls import CertsConfig
 from kvferry.errors import ConfigError
-from kvferry.printable import escape_unprintable
 from kvferry.security import PeerRole
 from kvferry.security.authority import Authority, read_hosts
 from kvferry.security.credentials import CERT_FILE, KEY_FILE

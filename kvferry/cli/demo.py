@@ -18,12 +18,12 @@ from rich.table import Table
 
 from kvferry.cli.baseline import Prompt, generate
 from kvferry.cli.demo_vllm import VllmDemo
+from kvferry.common.terminal import create_console, join_lines, styled
 from kvferry.config import DemoConfig, Engine
 from kvferry.errors import ConfigError, InternalError
 from kvferry.launch.cluster import processes
 from kvferry.launch.runner import RunningCluster, with_cluster
 from kvferry.launch.status import EXIT_FAILED
-from kvferry.terminal import create_console, join_lines, styled
 
 __all__ = ["run"]
 

@@ -13,9 +13,9 @@ from kvferry import __version__
 from kvferry.cli.checks import gpu, memory, mtls, network, pair, rdma, software
 from kvferry.cli.checks.device_paths.check import DevicePathCheck
 from kvferry.cli.checks.row import Row, State
+from kvferry.common.terminal import create_console, join_lines, styled
 from kvferry.config import DoctorConfig
 from kvferry.launch.status import EXIT_FAILED
-from kvferry.terminal import create_console, join_lines, styled
 from kvferry.transfer.verbs.adapters import find_expected_ports
 from kvferry.types import Path
 

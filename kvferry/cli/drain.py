@@ -8,13 +8,13 @@ from pathlib import Path
 
 from kvferry import security
 from kvferry.cli.admin_client import AdminClient, RouterApi, connect_directly
+from kvferry.common.printable import escape_unprintable
+from kvferry.common.redact import redact
 from kvferry.config import DrainConfig
 from kvferry.errors import ConfigError
 from kvferry.kvstore.socket_paths import resolve_socket_dir
 from kvferry.launch.status import EXIT_FAILED
-from kvferry.printable import escape_unprintable
 from kvferry.proto import admin_pb2 as pb
-from kvferry.redact import redact
 
 __all__ = ["run"]
 

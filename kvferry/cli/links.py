@@ -15,17 +15,17 @@ from kvferry import security
 from kvferry.cli.admin_client import AdminClient, RouterApi
 from kvferry.cli.blocks.tables import ago, new_console, new_table
 from kvferry.clock import SystemClock
+from kvferry.common.protocol.links import format_rate
+from kvferry.common.terminal import join_lines, styled
 from kvferry.config.links import LinksConfig
 from kvferry.errors import PeerUnavailableError
 from kvferry.launch.status import EXIT_FAILED
-from kvferry.links import format_rate
 from kvferry.proto import admin_pb2 as pb
 from kvferry.proto.codec.channels import Channels
 from kvferry.router.admin.control.fleet import Fleet
 from kvferry.router.admin.control.links import probe_links
 from kvferry.router.links.monitor import LinkMonitor
 from kvferry.router.links.tracker import LinkTracker
-from kvferry.terminal import join_lines, styled
 
 __all__ = ["print_matrix", "run"]
 

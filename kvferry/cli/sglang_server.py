@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import runpy
 
-from kvferry.lifeline import die_with_parent
+from kvferry.common.lifeline import die_with_parent
 
 if __name__ == "__main__":  # SGLang's own processes import this module again.
     die_with_parent()

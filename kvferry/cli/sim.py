@@ -7,12 +7,12 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from kvferry.bench.router.live.config import LiveConfig
+from kvferry.common.options import parse
+from kvferry.common.redact import redact
+from kvferry.common.values import parse_choice
 from kvferry.config import Common
 from kvferry.errors import ConfigError
-from kvferry.options import parse
-from kvferry.redact import redact
 from kvferry.sim.config import CompareConfig, PlanConfig
-from kvferry.values import parse_choice
 
 __all__ = ["ACTIONS", "run"]
 

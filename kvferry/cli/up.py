@@ -12,7 +12,8 @@ from pathlib import Path
 
 from rich.console import Console
 
-from kvferry.audits import KEY_VARIABLE
+from kvferry.common.protocol.audits import KEY_VARIABLE
+from kvferry.common.terminal import create_console, join_lines
 from kvferry.config import Engine, UpCommandConfig, UpConfig
 from kvferry.errors import ConfigError
 from kvferry.launch.cluster import ProcessSpec, free_port, processes
@@ -20,7 +21,6 @@ from kvferry.launch.gpus import list_gpus, place_on_gpus
 from kvferry.launch.runner import RunningCluster, with_cluster
 from kvferry.launch.sglang_cluster import build_sglang_processes
 from kvferry.launch.vllm_cluster import vllm_processes
-from kvferry.terminal import create_console, join_lines
 
 __all__ = ["run"]
 

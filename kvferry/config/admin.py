@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
+from kvferry.common.options import option
 from kvferry.config.mtls import MtlsOptions
-from kvferry.options import option
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, repr=False)

@@ -7,10 +7,10 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import partial
 
-from kvferry import values
+from kvferry.common import values
+from kvferry.common.options import option
 from kvferry.config.choices import Bandwidth
 from kvferry.config.mtls import MtlsOptions
-from kvferry.options import option
 
 _admission_option = partial(option, group="admission")
 

@@ -6,11 +6,11 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import ClassVar
 
-from kvferry import values
+from kvferry.common import values
+from kvferry.common.values import format_size, name_list, parse_size
 from kvferry.keys import Namespace
 from kvferry.layout import Layout
 from kvferry.types import Path as DataPath
-from kvferry.values import format_size, name_list, parse_size
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,13 +10,13 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from kvferry import lifeline, logs, values
+from kvferry.common import lifeline, logs, values
+from kvferry.common.options import option
+from kvferry.common.redact import redact
+from kvferry.common.values import name_list, parse_duration, parse_size
 from kvferry.config.choices import Bandwidth, PathPolicy, Placement, Quota
 from kvferry.errors import ConfigError
-from kvferry.options import option
-from kvferry.redact import redact
 from kvferry.types import DiskWrite, Verify
-from kvferry.values import name_list, parse_duration, parse_size
 
 DEFAULT_POOL_BYTES = 1 << 30
 # Independent of TMPDIR, which may differ between a sidecar and its engine. Both check that the directory is private.

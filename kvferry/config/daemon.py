@@ -7,7 +7,8 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from kvferry import values
+from kvferry.common import values
+from kvferry.common.values import name_list, parse_duration, parse_size
 from kvferry.config.choices import Bandwidth, PathPolicy, Quota
 from kvferry.config.common import (
     DEFAULT_SOCKET_DIR,
@@ -31,7 +32,6 @@ from kvferry.config.common import (
 from kvferry.config.mtls import MtlsOptions
 from kvferry.config.rdma import RdmaOptions
 from kvferry.types import DiskWrite, Eviction, Role, Verify
-from kvferry.values import name_list, parse_duration, parse_size
 
 NO_ENGINE_URL = "none"
 

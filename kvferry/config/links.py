@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from kvferry import values
+from kvferry.common import values
+from kvferry.common.options import option
 from kvferry.config.admin import AdminClientOptions
-from kvferry.options import option
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, repr=False)

@@ -7,7 +7,9 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from kvferry import values
+from kvferry.common import values
+from kvferry.common.options import option
+from kvferry.common.values import parse_size, parse_target
 from kvferry.config.choices import Bandwidth, Engine, PathPolicy, Placement, Quota
 from kvferry.config.common import (
     arena_dir_option,
@@ -35,9 +37,7 @@ from kvferry.config.common import (
     verify_option,
 )
 from kvferry.config.rdma import RdmaOptions
-from kvferry.options import option
 from kvferry.types import DiskWrite, Verify
-from kvferry.values import parse_size, parse_target
 
 
 def _parse_engine(text: str) -> Engine:

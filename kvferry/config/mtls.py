@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import MISSING, dataclass
 from pathlib import Path
 
-from kvferry import values
+from kvferry.common import values
+from kvferry.common.options import option
 from kvferry.config.common import Common
-from kvferry.options import option
 
 _MAX_DAYS = 3650
 

@@ -7,10 +7,10 @@ from dataclasses import dataclass, fields
 from functools import partial
 from typing import Any
 
-from kvferry import values
+from kvferry.common import values
+from kvferry.common.options import option
 from kvferry.config.common import Common
 from kvferry.config.rdma_settings import DEFAULT_RDMA, DeviceList, GpuDevices, Protection, RdmaSettings
-from kvferry.options import option
 
 _option = partial(option, group="RDMA", metavar="N")
 

@@ -8,7 +8,9 @@ from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
-from kvferry import values
+from kvferry.common import values
+from kvferry.common.options import option
+from kvferry.common.values import parse_duration, parse_size
 from kvferry.config.admission import AdmissionOptions, objective_warnings
 from kvferry.config.choices import Engine, Placement, SharePrompts
 from kvferry.config.common import (
@@ -22,8 +24,6 @@ from kvferry.config.common import (
     request_timeout_option,
     routing_option,
 )
-from kvferry.options import option
-from kvferry.values import parse_duration, parse_size
 
 _file_option = partial(option, None, group="security", metavar="FILE")
 

@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import MISSING, dataclass
 
-from kvferry import values
+from kvferry.common import values
+from kvferry.common.options import option, some_of
+from kvferry.common.values import parse_size
 from kvferry.config.admin import AdminClientOptions
 from kvferry.config.choices import PathPolicy
 from kvferry.config.common import (
@@ -13,10 +15,8 @@ from kvferry.config.common import (
 )
 from kvferry.config.mtls import MtlsOptions
 from kvferry.config.rdma import RdmaOptions
-from kvferry.options import option, some_of
 from kvferry.types import DevicePath
 from kvferry.types import Path as DataPath
-from kvferry.values import parse_size
 
 _MAX_PROMPT_TOKENS = 131_072
 _MAX_PATH_SECONDS = 3600

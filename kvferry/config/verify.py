@@ -6,9 +6,9 @@ from dataclasses import dataclass
 from enum import Enum
 from pathlib import Path
 
-from kvferry import values
+from kvferry.common import values
+from kvferry.common.options import option, some_of
 from kvferry.config.admin import AdminClientOptions
-from kvferry.options import option, some_of
 
 
 class Check(Enum):

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from dataclasses import MISSING, dataclass
 from pathlib import Path
 
-from kvferry import values
+from kvferry.common import values
 from kvferry.config.common import (
     advertise_option,
     chunk_tokens_option,

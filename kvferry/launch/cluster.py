@@ -20,11 +20,11 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from kvferry.common.options import environment_of_children, to_arguments
 from kvferry.config import DaemonConfig, RouterConfig, UpConfig, WorkerConfig
 from kvferry.errors import ConfigError, KvferryError
 from kvferry.launch.leftovers import end_group, redirect_temp_files
 from kvferry.launch.restart import GiveUp, RestartPolicy
-from kvferry.options import environment_of_children, to_arguments
 from kvferry.types import Role
 from kvferry.workers.session.guard import remove_dead_socket
 

@@ -10,9 +10,9 @@ from collections.abc import Callable, Mapping
 from http.client import HTTPException
 from typing import Any, TypeVar
 
+from kvferry.common.redact import redact
+from kvferry.common.values import parse_url
 from kvferry.errors import ConfigError, PeerUnavailableError, ProtocolError
-from kvferry.redact import redact
-from kvferry.values import parse_url
 
 __all__ = ["ask_nodes", "get"]
 

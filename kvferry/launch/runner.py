@@ -14,13 +14,13 @@ from typing import Any
 
 from rich.console import Console
 
-from kvferry import logs
+from kvferry.common import logs
+from kvferry.common.lifeline import die_with_parent
+from kvferry.common.terminal import styled
 from kvferry.config import UpConfig
 from kvferry.launch.cluster import Cluster, ProcessSpec, directory_of, free_port, processes, run_directory
 from kvferry.launch.http import get
 from kvferry.launch.status import EXIT_INTERRUPTED
-from kvferry.lifeline import die_with_parent
-from kvferry.terminal import styled
 from kvferry.workers.models import resolve_model
 
 __all__ = ["RunningCluster", "format_url", "until_ready", "with_cluster"]

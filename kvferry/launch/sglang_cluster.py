@@ -10,11 +10,11 @@ from dataclasses import replace
 from importlib.util import find_spec
 from pathlib import Path
 
+from kvferry.common.options import to_arguments
 from kvferry.config import UpCommandConfig, UpConfig
 from kvferry.errors import ConfigError, ModelFilesError
 from kvferry.launch.cluster import ProcessSpec, directory_of, free_port
 from kvferry.launch.vllm_cluster import HOST, configure_sidecars, router_over
-from kvferry.options import to_arguments
 from kvferry.types import Role
 from kvferry.workers.hub import name_of
 from kvferry.workers.models import read_json

@@ -10,11 +10,11 @@ from dataclasses import dataclass, replace
 from importlib.util import find_spec
 from pathlib import Path
 
+from kvferry.common.options import to_arguments
 from kvferry.config import DaemonConfig, RouterConfig, UpCommandConfig, UpConfig
 from kvferry.config.local import ParallelConfig
 from kvferry.errors import ConfigError
 from kvferry.launch.cluster import ROUTER_STOP_SECONDS, ProcessSpec, configure_daemon, directory_of, free_port
-from kvferry.options import to_arguments
 from kvferry.types import Role
 from kvferry.workers.hub import name_of
 

@@ -10,7 +10,7 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from kvferry.router.records import Record
+from kvferry.router.fleet.records import Record
 from kvferry.router.scheduling.policy import Candidates, Choice, Demand, Flight, Forecast, PlacementPolicy, Progress, Rng
 from kvferry.sim.model.spec import EngineSpec
 

@@ -8,13 +8,13 @@ from enum import Enum
 from functools import partial
 from pathlib import Path
 
-from kvferry import values
+from kvferry.common import values
+from kvferry.common.options import option, some_of
+from kvferry.common.values import parse_duration, parse_size
 from kvferry.config import Common
 from kvferry.config.admission import objective_warnings
-from kvferry.options import option, some_of
 from kvferry.sim.model.spec import RackLayout
 from kvferry.sim.presets import GPUS, MODELS
-from kvferry.values import parse_duration, parse_size
 
 __all__ = ["Admission", "CompareConfig", "Dispatch", "OfflineOptions", "PlanConfig", "Scenario", "SimOptions"]
 

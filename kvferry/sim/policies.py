@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import suppress
 
+from kvferry.common.values import parse_choice
 from kvferry.config import Placement
 from kvferry.errors import ConfigError
 from kvferry.router.scheduling import plugins
@@ -12,7 +13,6 @@ from kvferry.router.scheduling.policy import PlacementPolicy
 from kvferry.sim.baselines import ConditionalDynamo, ConditionalLlmD, Dynamo, LlmD, Mooncake, RoundRobin, Sglang
 from kvferry.sim.model.spec import EngineSpec
 from kvferry.sim.results import Objectives
-from kvferry.values import parse_choice
 
 __all__ = ["AUTO_REMOTE", "BUILT_IN", "JOINT_REMOTE", "REIMPLEMENTED", "create_policy", "resolve_policy"]
 

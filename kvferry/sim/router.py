@@ -15,8 +15,8 @@ from simpy import Environment, Event
 
 from kvferry.router.admission.controller import Controller, Entry, Limits
 from kvferry.router.backends.vllm.overlap import Overlap
-from kvferry.router.instances import VLLM, Instance, KvFormat
-from kvferry.router.registry import Registry
+from kvferry.router.fleet.instances import VLLM, Instance, KvFormat
+from kvferry.router.fleet.registry import Registry
 from kvferry.router.scheduling.history import RoutingHistory, hash_prefixes
 from kvferry.router.scheduling.policy import Demand, Failures, Flight, PlacementPolicy
 from kvferry.router.scheduling.scheduler import Scheduler

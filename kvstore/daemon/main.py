@@ -15,13 +15,14 @@ from collections.abc import AsyncIterator
 from dataclasses import replace
 from typing import cast
 
-from kvferry import logs, open_files, security, tracing
+from kvferry import security
+from kvferry.common import logs, open_files, tracing
+from kvferry.common.lifeline import die_with_parent
+from kvferry.common.priority import go_first
 from kvferry.config import DEFAULT_SOCKET_DIR, DaemonConfig, require_reachable
 from kvferry.errors import ConfigError
 from kvferry.kvstore.daemon.pools.node import Node
 from kvferry.kvstore.daemon.sidecar import Sidecar
-from kvferry.lifeline import die_with_parent
-from kvferry.priority import go_first
 
 __all__ = ["run", "serve"]
 

@@ -23,8 +23,8 @@ from pathlib import Path
 from random import SystemRandom
 from typing import Any, cast
 
-from kvferry import logs, open_files
 from kvferry.clock import SystemClock
+from kvferry.common import logs, open_files
 from kvferry.config import DEFAULT_POOL_BYTES, DaemonConfig
 from kvferry.config.daemon import NO_ENGINE_URL
 from kvferry.control import OpenedPool, OpenPool, OpenRank, PoolPurpose, RankPools

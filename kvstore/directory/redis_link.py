@@ -19,10 +19,10 @@ from redis.asyncio.sentinel import MasterNotFoundError, Sentinel
 from redis.backoff import NoBackoff
 from redis.exceptions import RedisClusterException, RedisError
 
+from kvferry.common.redact import redact
+from kvferry.common.text_files import parse_secret, read_file
 from kvferry.errors import ConfigError, PeerUnavailableError, Where
 from kvferry.kvstore.directory.redis_url import RedisUrl, parse_redis_url
-from kvferry.redact import redact
-from kvferry.text_files import parse_secret, read_file
 
 __all__ = ["RedisLink", "Script"]
 

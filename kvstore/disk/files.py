@@ -20,7 +20,7 @@ import numpy as np
 import numpy.typing as npt
 import xxhash
 
-from kvferry import logs
+from kvferry.common import logs
 from kvferry.errors import ConfigError
 from kvferry.kvstore.disk.formats import list_formats
 from kvferry.kvstore.disk.records import (

@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from kvferry import logs
+from kvferry.common import logs
 from kvferry.kvstore.disk.records import DESCRIPTION_BYTES, RECORD_BYTES, described_differences, is_header, make_header
 from kvferry.kvstore.disk.rows import CHUNK_SLOTS, Rows, Slots, parse_rows
 

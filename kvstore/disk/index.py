@@ -14,6 +14,7 @@ from types import MappingProxyType
 
 import numpy as np
 
+from kvferry.common.protocol.tail_keys import is_tail
 from kvferry.keys import KEY_BYTES, BlockKey
 from kvferry.kvstore.disk.free_slots import FreeSlots
 from kvferry.kvstore.disk.key_table import NONE, Children
@@ -24,7 +25,6 @@ from kvferry.kvstore.disk.reported import ReportedKeys
 from kvferry.kvstore.disk.rows import CHECKSUM, PARENT, TENANT, TURN, Slots, has_parent, list_keys, make_rows
 from kvferry.kvstore.disk.victims import Victims
 from kvferry.kvstore.pool.journal import Journal, Removal, Stored
-from kvferry.tail_keys import is_tail
 
 __all__ = ["DiskIndex", "Keep", "SlotBusyError"]
 

@@ -7,10 +7,10 @@ from collections.abc import Callable
 
 import numpy as np
 
+from kvferry.common.protocol.tail_keys import mark_tail
 from kvferry.keys import KEY_BYTES, BlockKey
 from kvferry.kvstore.disk.index import DiskIndex
 from kvferry.kvstore.disk.rows import KEY, PARENT, TURN, Mask, Rows, Slots, has_parent
-from kvferry.tail_keys import mark_tail
 
 __all__ = ["KeyPattern", "select_ends", "select_newest", "select_roots"]
 

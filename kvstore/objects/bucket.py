@@ -23,10 +23,10 @@ from obstore.exceptions import BaseError, PermissionDeniedError
 from obstore.store import HTTPStore, S3Store, from_url
 
 from kvferry.clock import Clock
+from kvferry.common.logs import shown
+from kvferry.common.redact import redact
 from kvferry.errors import ConfigError, DeadlineExceededError, KvferryError, PeerUnavailableError, Where
 from kvferry.kvstore.objects.cooldown import Cooldown
-from kvferry.logs import shown
-from kvferry.redact import redact
 
 if TYPE_CHECKING:
     from obstore.store import ObjectStore, RetryConfig

@@ -14,7 +14,7 @@ import numpy as np
 import numpy.typing as npt
 import xxhash
 
-from kvferry.extra_keys import get_page_id, is_extra
+from kvferry.common.protocol.extra_keys import get_page_id, is_extra
 from kvferry.keys import BlockKey, Fingerprint
 from kvferry.kvstore.disk.backlog import Backlog
 from kvferry.kvstore.disk.records import RECORD_BYTES, Record, describe, read_records

@@ -22,7 +22,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from types import MappingProxyType
 
-from kvferry.block_tables import to_set
+from kvferry.common.protocol.block_tables import to_set
 from kvferry.control import Acquired
 from kvferry.errors import OutOfBlocksError, ProtocolError
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace, get_tenant

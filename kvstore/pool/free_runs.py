@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterator
 from itertools import compress
 from typing import cast
 
-from kvferry.block_tables import BlockSet
+from kvferry.common.protocol.block_tables import BlockSet
 from kvferry.kvstore.holds import holds_true
 from kvferry.types import BlockId
 

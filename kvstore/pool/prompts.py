@@ -12,13 +12,13 @@ from collections.abc import Callable, Collection, Container, Mapping, Sequence
 from dataclasses import replace
 from typing import TypeVar
 
+from kvferry.common.protocol.tail_keys import is_tail
 from kvferry.errors import ConfigError, InvalidRequestError
 from kvferry.keys import NO_NAMESPACE, BlockKey
 from kvferry.kvstore.disk.records import Record
 from kvferry.kvstore.holds import Block
 from kvferry.kvstore.pool import BlockPool, chains
 from kvferry.stored import StoredPrompt, StoredPrompts
-from kvferry.tail_keys import is_tail
 from kvferry.types import BlockState, Pin
 
 __all__ = [

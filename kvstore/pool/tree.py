@@ -17,7 +17,7 @@ class Tree:
 
     A *tail* is a short chain with what a hybrid model's windows and recurrent states need at one block of a prefix, its
     *boundary*. It hangs off that prefix but does not extend it. Tails of nearby boundaries may share blocks. Their keys are
-    marked (:mod:`kvferry.tail_keys`).
+    marked (:mod:`kvferry.common.protocol.tail_keys`).
 
     Callers write only ``anchors``.
 

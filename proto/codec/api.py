@@ -8,6 +8,7 @@ from typing import Any
 
 from google.protobuf.message import Message
 
+from kvferry.common.protocol.generation import Token, WorkerLoad
 from kvferry.control import (
     Acquire,
     Acquired,
@@ -49,7 +50,6 @@ from kvferry.control import (
     TakeOver,
 )
 from kvferry.errors import Stage
-from kvferry.generation import Token, WorkerLoad
 from kvferry.handoff import HandoffReport, RankPool, Ticket
 from kvferry.keys import BlockKey
 from kvferry.kvstore.directory.placements import InventoryDigest, InventoryReport, Replica

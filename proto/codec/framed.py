@@ -25,7 +25,7 @@ from typing import Any, TypeVar, cast
 
 from google.protobuf.message import DecodeError, Message
 
-from kvferry import tracing
+from kvferry.common import tracing
 from kvferry.errors import (
     CancelledByCallerError,
     DeadlineExceededError,

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar
 
 from google.protobuf.message import DecodeError
 
-from kvferry import tracing
+from kvferry.common import tracing
 from kvferry.control import Empty, HandOver, OpenRank, Piece, Pull, Pulled, Segment
 from kvferry.errors import CancelledByCallerError, KvferryError, PeerUnavailableError, ProtocolError, Stage, Where
 from kvferry.handoff import DataEndpoint, Grant, HandoffReport, Ticket

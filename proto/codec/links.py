@@ -1,12 +1,11 @@
-"""The messages of LinkService. Their fields have the names of the records in :mod:`kvferry.links`."""
+"""The messages of LinkService. Their fields have the names of the records in :mod:`kvferry.common.protocol.links`."""
 
 from __future__ import annotations
 
 from dataclasses import asdict
 from typing import Any
 
-from kvferry.control import Empty
-from kvferry.links import (
+from kvferry.common.protocol.links import (
     MAX_ORDERS,
     AvoidedRail,
     CloseProbe,
@@ -18,6 +17,7 @@ from kvferry.links import (
     ReportLinks,
     SentTransfer,
 )
+from kvferry.control import Empty
 from kvferry.proto import links_pb2 as pb
 from kvferry.proto.codec import shared
 from kvferry.proto.codec.rpc import Rpc, Wire

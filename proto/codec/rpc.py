@@ -21,14 +21,14 @@ from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection
 
 from kvferry import security
+from kvferry.common.listen_errors import explain_listen_failure
+from kvferry.common.refusals import Refused
 from kvferry.errors import InternalError, KvferryError, PeerUnavailableError, ProtocolError, Stage, Where
-from kvferry.listen_errors import explain_listen_failure
 from kvferry.node import Refusal
 from kvferry.proto.codec.errors import from_rpc_error, to_status
 from kvferry.proto.codec.places import Places
 from kvferry.proto.codec.spans import add_trace, continue_trace
 from kvferry.proto.codec.tls import Guard, SecureChannel
-from kvferry.refusals import Refused
 
 __all__ = [
     "ROUTE_KEY",

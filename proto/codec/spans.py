@@ -7,7 +7,7 @@ from typing import Any
 
 import grpc.aio
 
-from kvferry import tracing
+from kvferry.common import tracing
 
 __all__ = ["add_trace", "continue_trace"]
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import asdict
 
+from kvferry.common.protocol.generation import FinishReason, SamplingParams, Token, TokenLogprob, WorkerLoad
 from kvferry.control import (
     DecodeWork,
     HandOver,
@@ -13,7 +14,6 @@ from kvferry.control import (
     PromptKeys,
     Segment,
 )
-from kvferry.generation import FinishReason, SamplingParams, Token, TokenLogprob, WorkerLoad
 from kvferry.keys import Namespace
 from kvferry.proto import worker_pb2
 from kvferry.proto.codec.shared import (

@@ -9,10 +9,11 @@ import sys
 from dataclasses import asdict
 from typing import Any
 
-from kvferry.audits import Action
+from kvferry.common.protocol.audits import Action
+from kvferry.common.protocol.sketches import Outcome
+from kvferry.common.redact import redact
 from kvferry.errors import InvalidRequestError, KvferryError, NotFoundError, NoWorkersError
 from kvferry.proto import admin_pb2 as pb
-from kvferry.redact import redact
 from kvferry.router.api.tenants import Tenant
 from kvferry.router.audit.auditor import Audit, Auditor, Served
 from kvferry.router.audit.engines import CALL_SECONDS, Target, build_body
@@ -22,8 +23,7 @@ from kvferry.router.backends.sglang.backend import SglangBackend
 from kvferry.router.backends.sglang.request import SglangRequest
 from kvferry.router.backends.vllm.backend import VllmBackend
 from kvferry.router.backends.vllm.request import VllmRequest
-from kvferry.router.instances import Pair
-from kvferry.sketches import Outcome
+from kvferry.router.fleet.instances import Pair
 
 __all__ = ["audit_prompt"]
 

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Any
 
-from kvferry.audits import Action
+from kvferry.common.protocol.audits import Action
 from kvferry.control import EvictPrompt
 from kvferry.errors import KvferryError, PeerUnavailableError, Stage, Where
 from kvferry.proto import admin_pb2 as pb
@@ -20,7 +20,7 @@ from kvferry.router.admin.control.search import find_prefix
 from kvferry.router.admin.events import EventLog
 from kvferry.router.audit.auditor import Audit, Auditor, Finding
 from kvferry.router.backends.proxy.request import ProxyRequest
-from kvferry.router.cluster import Cluster
+from kvferry.router.fleet.cluster import Cluster
 from kvferry.stored import LocateBlocks, LocatedBlocks
 
 __all__ = ["Findings"]

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
+from kvferry.common.redact import redact
 from kvferry.node import NodeInfo
-from kvferry.redact import redact
 from kvferry.router.admin.events import EventLog
-from kvferry.router.cluster import Cluster
-from kvferry.router.records import Record
+from kvferry.router.fleet.cluster import Cluster
+from kvferry.router.fleet.records import Record
 
 __all__ = ["Health", "HealthTracker", "describe_state", "describe_store_error", "get_severity", "list_node_warnings"]
 

@@ -5,11 +5,11 @@ from __future__ import annotations
 import logging
 from collections import Counter
 
+from kvferry.common.logs import shown
+from kvferry.common.metrics import Metrics
 from kvferry.config import RouterConfig
-from kvferry.logs import shown
-from kvferry.metrics import Metrics
 from kvferry.router.admin.events import EventLog
-from kvferry.router.cluster import Cluster
+from kvferry.router.fleet.cluster import Cluster
 from kvferry.router.links.incidents import Incident
 from kvferry.router.links.monitor import LinkMonitor
 from kvferry.router.links.tracker import LinkTracker

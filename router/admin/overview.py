@@ -5,16 +5,16 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
+from kvferry.common.redact import redact
 from kvferry.handoff import HandoffRecord
 from kvferry.proto import admin_pb2 as pb
-from kvferry.redact import redact
 from kvferry.router.admin.control.fleet import Member, list_pools
 from kvferry.router.admin.control.usage import describe_member
 from kvferry.router.admin.health import Health, describe_state, get_severity, list_node_warnings
 from kvferry.router.admin.views import is_whole
-from kvferry.router.cluster import Cluster
-from kvferry.router.coverage import list_gaps
-from kvferry.router.registry import Registry
+from kvferry.router.fleet.cluster import Cluster
+from kvferry.router.fleet.coverage import list_gaps
+from kvferry.router.fleet.registry import Registry
 from kvferry.types import is_probe
 
 __all__ = ["describe_cluster", "describe_instances"]

@@ -13,9 +13,9 @@ from kvferry.handoff import HandoffReport
 from kvferry.proto import admin_pb2 as pb
 from kvferry.router.admin.control.paging import take_page
 from kvferry.router.api.exchange import Exchange
-from kvferry.router.instances import Pair
+from kvferry.router.fleet.instances import Pair
 from kvferry.router.misses.causes import Miss
-from kvferry.router.timeline import Span, Timeline
+from kvferry.router.request.timeline import Span, Timeline
 
 __all__ = ["FinishedRequest", "RequestLog"]
 

@@ -10,11 +10,11 @@ from collections.abc import Hashable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from enum import Enum
 
-from kvferry.metrics import Metrics
+from kvferry.common.metrics import Metrics
 from kvferry.node import NodeStatus
 from kvferry.proto import admin_pb2 as pb
 from kvferry.router.admin.control.fleet import Member
-from kvferry.router.engine_cache import PromptTotals
+from kvferry.router.fleet.engine_cache import PromptTotals
 from kvferry.router.misses.causes import Cause, Miss
 from kvferry.stored import STORE_SOURCES, MissReason, NamespaceUse
 from kvferry.types import Role

@@ -15,8 +15,8 @@ from google.protobuf.message import Message
 from pydantic_core import to_json
 
 from kvferry import __version__
+from kvferry.common.logs import shown
 from kvferry.config import RouterConfig
-from kvferry.logs import shown
 from kvferry.proto import admin_pb2 as pb
 from kvferry.router.admin import overview
 from kvferry.router.admin.audits import audit_prompt

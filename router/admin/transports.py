@@ -12,12 +12,12 @@ from google.protobuf import json_format
 from google.protobuf.message import Message
 from pydantic_core import from_json
 
+from kvferry.common.redact import redact
 from kvferry.errors import InvalidRequestError, KvferryError, NotFoundError, PermissionDeniedError, UnauthenticatedError
 from kvferry.proto import admin_pb2 as pb
 from kvferry.proto.codec import rpc
 from kvferry.proto.codec.admin import HTTP_PREFIX, METHODS
 from kvferry.proto.codec.errors import CODES
-from kvferry.redact import redact
 from kvferry.router.admin.service import AdminService
 from kvferry.router.api.auth import AccessError, Authenticator, KeyRole, Principal, get_principal
 from kvferry.router.api.errors import HTTP, json_response

@@ -6,15 +6,15 @@ from collections.abc import Iterable, Sequence
 from dataclasses import asdict
 from typing import Any
 
+from kvferry.common.metrics import Metrics
+from kvferry.common.redact import redact
 from kvferry.errors import KvferryError
 from kvferry.handoff import HandoffRecord
-from kvferry.metrics import Metrics
 from kvferry.node import Holding, NodeInfo, NodeState, NodeStatus, WorkerInfo
-from kvferry.redact import redact
 from kvferry.router.admin.health import list_node_warnings
 from kvferry.router.admin.watch import Answer
-from kvferry.router.coverage import assess_models, list_gaps
-from kvferry.router.registry import Incompatible, PairState, PairStatus, Record, Registry
+from kvferry.router.fleet.coverage import assess_models, list_gaps
+from kvferry.router.fleet.registry import Incompatible, PairState, PairStatus, Record, Registry
 from kvferry.types import PoolCounts, Role, is_probe, request_of
 
 __all__ = ["count_nodes", "is_whole", "readiness", "state"]

@@ -6,14 +6,14 @@ import asyncio
 from dataclasses import dataclass
 
 from kvferry.clock import Clock
+from kvferry.common.metrics import Metrics
 from kvferry.control import Empty
 from kvferry.errors import KvferryError
-from kvferry.metrics import Metrics
 from kvferry.node import NodeInfo, NodeStatus
 from kvferry.proto.codec import api, rpc
 from kvferry.proto.codec.channels import Channels
 from kvferry.router.admin.control.fleet import Pool
-from kvferry.router.registry import Registry
+from kvferry.router.fleet.registry import Registry
 
 __all__ = ["Answer", "Watch"]
 

@@ -10,8 +10,8 @@ from itertools import islice
 from typing import NamedTuple
 
 from kvferry.router.admission.queue import Entry, TenantQueue
-from kvferry.router.instances import ANY_MODEL
-from kvferry.router.records import Record
+from kvferry.router.fleet.instances import ANY_MODEL
+from kvferry.router.fleet.records import Record
 from kvferry.router.scheduling.demand import Demand
 from kvferry.router.scheduling.forecast import Prediction
 from kvferry.router.scheduling.scheduler import Scheduler

@@ -7,13 +7,13 @@ import math
 from collections.abc import Callable
 
 from kvferry.clock import Clock
+from kvferry.common.metrics import Metrics
+from kvferry.common.open_files import create_limit_error
 from kvferry.config.admission import AdmissionOptions
 from kvferry.errors import OverloadedError, Stage, Where
-from kvferry.metrics import Metrics
-from kvferry.open_files import create_limit_error
 from kvferry.router.admission.controller import Cause, Controller, Entry, Limits, Rejection
 from kvferry.router.admission.pressure import measure_pressure
-from kvferry.router.lag import RunningClock
+from kvferry.router.fleet.lag import RunningClock
 from kvferry.router.scheduling.scheduler import Scheduler
 
 __all__ = ["Entry", "Gate"]

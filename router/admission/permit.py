@@ -6,8 +6,8 @@ from collections.abc import Callable
 from typing import Protocol
 
 from kvferry.errors import Reason
-from kvferry.router import steps
 from kvferry.router.admission.gate import Entry, Gate
+from kvferry.router.request import steps
 from kvferry.router.scheduling.demand import Demand
 
 __all__ = ["Lookahead", "Permit"]

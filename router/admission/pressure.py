@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from kvferry.router.admission.controller import Controller, Limits
-from kvferry.router.records import Record
+from kvferry.router.fleet.records import Record
 from kvferry.router.scheduling.scheduler import Scheduler
 
 __all__ = ["Pressure", "measure_pressure"]

@@ -14,16 +14,16 @@ from aiohttp import web
 from aiohttp.typedefs import Handler
 from multidict import CIMultiDict
 
-from kvferry.audits import choose_key
+from kvferry.common.metrics import Metrics
+from kvferry.common.protocol.audits import choose_key
+from kvferry.common.text_files import parse_secret, parse_toml, read_file
 from kvferry.config import RouterConfig
 from kvferry.errors import ConfigError
-from kvferry.metrics import Metrics
 from kvferry.router.api.errors import access_error_response
 from kvferry.router.api.headers import build_inbound
 from kvferry.router.api.keys import AccessError, KeyRole, Principal, check_key, hash_key, parse_keys
 from kvferry.security import is_loopback
 from kvferry.security.reloading import Reloading, TransientError
-from kvferry.text_files import parse_secret, parse_toml, read_file
 
 __all__ = [
     "AccessError",

@@ -20,7 +20,7 @@ from typing import Any, cast
 from aiohttp import web
 from aiohttp.http import HttpProcessingError
 
-from kvferry import open_files
+from kvferry.common import open_files
 from kvferry.router.api.errors import plain_error_response
 
 __all__ = ["ClientConnection", "ClientSite", "count_max_requests"]

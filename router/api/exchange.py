@@ -17,7 +17,8 @@ from aiohttp.http import StreamWriter
 from prometheus_client import Counter, Histogram
 from pydantic_core import to_json
 
-from kvferry import tracing
+from kvferry.common import tracing
+from kvferry.common.logs import shown
 from kvferry.config import RouterConfig
 from kvferry.errors import (
     DeadlineExceededError,
@@ -30,7 +31,6 @@ from kvferry.errors import (
     Stage,
     Where,
 )
-from kvferry.logs import shown
 from kvferry.router.api.auth import AccessError, get_engine_headers, get_principal
 from kvferry.router.api.bulk import Outgoing, to_payload, write_in_slices
 from kvferry.router.api.delivery import Delivery
@@ -38,9 +38,9 @@ from kvferry.router.api.errors import error_response, frame_stream_error, plain_
 from kvferry.router.api.folds import Folds
 from kvferry.router.api.sse import DONE
 from kvferry.router.api.tenants import NAMESPACE_HEADER, Tenant
-from kvferry.router.cluster import Cluster
-from kvferry.router.dispatch import Run
-from kvferry.router.lag import Countdowns
+from kvferry.router.fleet.cluster import Cluster
+from kvferry.router.fleet.lag import Countdowns
+from kvferry.router.request.dispatch import Run
 
 __all__ = ["DONE", "Admission", "Endpoint", "Exchange", "get_idle_seconds"]
 

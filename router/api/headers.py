@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from multidict import CIMultiDict
 
-from kvferry.trails import ACTION_HEADER
+from kvferry.common.protocol.trails import ACTION_HEADER
 
 __all__ = ["add_field", "build_inbound", "filter_headers", "is_utf8"]
 

@@ -9,9 +9,9 @@ from dataclasses import dataclass
 from enum import Enum
 from typing import Any
 
+from kvferry.common.values import parse_enum
 from kvferry.keys import derive_namespace, is_derived
 from kvferry.router.api.tenants import MAX_NAMESPACE, Tenant
-from kvferry.values import parse_enum
 
 __all__ = ["AccessError", "KeyRole", "Principal", "check_key", "hash_key", "parse_keys"]
 

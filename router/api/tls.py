@@ -5,8 +5,8 @@ from __future__ import annotations
 import ssl
 from pathlib import Path
 
+from kvferry.common.metrics import Metrics
 from kvferry.errors import ConfigError
-from kvferry.metrics import Metrics
 from kvferry.security.reloading import Reloading
 
 __all__ = ["create_server_context"]

@@ -12,7 +12,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from kvferry.audits import Action, Order, Sketch
+from kvferry.common.protocol.audits import Action, Order, Sketch
+from kvferry.common.protocol.sketches import Outcome, Verdict, WrongPage, judge, measure_max_error
 from kvferry.errors import ConfigError, KvferryError, NotFoundError
 from kvferry.router.api.tenants import Tenant
 from kvferry.router.audit.engines import Target
@@ -20,8 +21,7 @@ from kvferry.router.audit.marks import Mark
 from kvferry.router.backends.proxy.backend import ProxyBackend
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
 from kvferry.router.backends.proxy.request import ProxyRequest
-from kvferry.router.instances import Pair
-from kvferry.sketches import Outcome, Verdict, WrongPage, judge, measure_max_error
+from kvferry.router.fleet.instances import Pair
 
 __all__ = ["Audit", "Auditor", "Finding", "Served"]
 

@@ -8,15 +8,15 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from kvferry.audits import PARAM, Action, Order, Sketch
+from kvferry.common.protocol.audits import PARAM, Action, Order, Sketch
 from kvferry.errors import DeadlineExceededError, ProtocolError, Where
 from kvferry.router.backends.proxy.bodies import parse, write
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
 from kvferry.router.backends.proxy.ranks import RANK_HEADER
 from kvferry.router.backends.sglang.bodies import add_order
 from kvferry.router.backends.sglang.named_ranks import RANK
-from kvferry.router.instances import SGLANG
-from kvferry.router.lag import running_timeout
+from kvferry.router.fleet.instances import SGLANG
+from kvferry.router.fleet.lag import running_timeout
 
 __all__ = ["CALL_SECONDS", "Target", "build_body"]
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
-from kvferry.router.instances import Pair
+from kvferry.router.fleet.instances import Pair
 
 __all__ = ["Mark", "Sampler"]
 

@@ -8,12 +8,12 @@ import random
 from collections.abc import Awaitable, Callable
 from typing import Any
 
-from kvferry.audits import Action
+from kvferry.common.protocol.audits import Action
+from kvferry.common.protocol.sketches import Outcome
 from kvferry.errors import KvferryError
 from kvferry.router.audit.auditor import Audit, Auditor
 from kvferry.router.backends.proxy.request import ProxyRequest
-from kvferry.router.cluster import Cluster
-from kvferry.sketches import Outcome
+from kvferry.router.fleet.cluster import Cluster
 
 __all__ = ["OVERHEAD_TOKENS", "Budget", "ContinuousAudit"]
 

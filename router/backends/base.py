@@ -8,9 +8,9 @@ from typing import Any, Protocol
 from kvferry.errors import KvferryError
 from kvferry.handoff import HandoffReport
 from kvferry.node import NodeInfo
-from kvferry.router.instances import Instance, Pair
+from kvferry.router.fleet.instances import Instance, Pair
+from kvferry.router.request.steps import Event, Part
 from kvferry.router.scheduling.policy import Demand
-from kvferry.router.steps import Event, Part
 
 __all__ = ["Attempt", "Backend", "Ending", "Request"]
 
@@ -68,7 +68,7 @@ class Attempt(Protocol):
         """Run decode, emitting Decoded for each piece of output."""
 
     async def diagnose(self, part: Part, error: KvferryError) -> KvferryError:
-        """Check the instances briefly after a step has failed, and return the error that :mod:`~kvferry.router.blame` judges."""
+        """Check the instances briefly after a step has failed, and return the error that ``fleet.blame`` judges."""
 
     def abort(self, why: str) -> None:
         """Release, in the background, any KV blocks that decode has not consumed. Idempotent; called after every attempt."""

@@ -27,9 +27,9 @@ from kvferry.router.backends.sglang import endpoints as sglang_endpoints
 from kvferry.router.backends.sglang.backend import SglangBackend
 from kvferry.router.backends.vllm import endpoints as vllm_endpoints
 from kvferry.router.backends.vllm.backend import VllmBackend
-from kvferry.router.cluster import Cluster
-from kvferry.router.engine_cache import EngineCache
-from kvferry.router.instances import REFERENCE, SGLANG, VLLM, Instance, Pair
+from kvferry.router.fleet.cluster import Cluster
+from kvferry.router.fleet.engine_cache import EngineCache
+from kvferry.router.fleet.instances import REFERENCE, SGLANG, VLLM, Instance, Pair
 
 __all__ = ["CombinedBackend"]
 

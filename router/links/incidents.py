@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from statistics import median
 from typing import NamedTuple
 
-from kvferry.links import format_rate
+from kvferry.common.protocol.links import format_rate
 from kvferry.router.links.matrix import LinkMatrix
 from kvferry.router.links.polish import MIN_PEERS, End, Scope, attribute
 from kvferry.router.links.series import LinkSeries, diagnose

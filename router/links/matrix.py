@@ -7,7 +7,7 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from statistics import median_high
 
-from kvferry.links import Probe
+from kvferry.common.protocol.links import Probe
 from kvferry.router.links.polish import MIN_PEERS, End
 from kvferry.router.links.series import LinkSeries
 

@@ -8,8 +8,8 @@ import logging
 from collections.abc import Callable, Sequence
 
 from kvferry.clock import Clock
+from kvferry.common.protocol.links import LinkReport, ReportLinks
 from kvferry.errors import KvferryError
-from kvferry.links import LinkReport, ReportLinks
 from kvferry.node import NodeInfo
 from kvferry.proto.codec import links, rpc
 from kvferry.proto.codec.channels import Channels

@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from statistics import median, median_high, median_low
 from typing import NamedTuple
 
-from kvferry.links import Probe
+from kvferry.common.protocol.links import Probe
 from kvferry.router.links.polish import End
 from kvferry.transfer.fabric.diagnosis import Cause, Diagnosis, Signal, classify
 

@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping
 from statistics import fmean
 
-from kvferry.links import MAX_ORDERS, AvoidedRail
+from kvferry.common.protocol.links import MAX_ORDERS, AvoidedRail
 from kvferry.router.links.health import LinkHealth
 from kvferry.router.links.incidents import Incident
 from kvferry.router.links.matrix import LinkMatrix

@@ -10,8 +10,8 @@ from dataclasses import dataclass, field, replace
 from itertools import islice
 from operator import attrgetter
 
+from kvferry.common.protocol.links import MAX_ORDERS, AvoidedRail, LinkReport, Probe, ProbeOrder, ReportLinks
 from kvferry.errors import KvferryError, ProtocolError
-from kvferry.links import MAX_ORDERS, AvoidedRail, LinkReport, Probe, ProbeOrder, ReportLinks
 from kvferry.node import NodeInfo
 from kvferry.router.links.health import LinkHealth
 from kvferry.router.links.incidents import Incident, Incidents

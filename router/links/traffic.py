@@ -6,7 +6,7 @@ from collections import defaultdict, deque
 from collections.abc import Collection, Iterator
 from statistics import median
 
-from kvferry.links import SentTransfer
+from kvferry.common.protocol.links import SentTransfer
 
 __all__ = ["TrafficScreen"]
 

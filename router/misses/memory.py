@@ -23,8 +23,8 @@ from xxhash import xxh3_64_intdigest
 
 from kvferry.router.misses.causes import Cause
 from kvferry.router.misses.prompts import FIRST_MESSAGE, SYSTEM, TOOLS, Options, Prompt
-from kvferry.router.recent import RecentHashes
 from kvferry.router.scheduling.history import hash_prefixes
+from kvferry.router.scheduling.recent import RecentHashes
 
 __all__ = ["Change", "Match", "PromptMemory", "Variant", "Visit", "name_change"]
 

@@ -15,7 +15,7 @@ from xxhash import xxh3_64_intdigest
 
 from kvferry.router.backends.proxy.bodies import count_text_bytes, write
 from kvferry.router.backends.proxy.raw import Raw
-from kvferry.router.recent import RecentHashes
+from kvferry.router.scheduling.recent import RecentHashes
 
 __all__ = ["FIRST_MESSAGE", "SYSTEM", "TOOLS", "Options", "Prompt", "Splitter"]
 

@@ -6,9 +6,9 @@ import math
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
-from kvferry.router.blame import Target
-from kvferry.router.instances import Pair
-from kvferry.router.registry import Record, Registry
+from kvferry.router.fleet.blame import Target
+from kvferry.router.fleet.instances import Pair
+from kvferry.router.fleet.registry import Record, Registry
 from kvferry.router.scheduling.demand import Demand, Failures
 
 __all__ = ["Candidates", "find_candidates", "has_alternative"]

@@ -6,7 +6,7 @@ from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from kvferry.errors import KvferryError
-from kvferry.router.instances import REFERENCE
+from kvferry.router.fleet.instances import REFERENCE
 
 __all__ = ["Demand", "Failures"]
 

@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable, Sequence
 from enum import Enum
 
-from kvferry.router.instances import Pair
+from kvferry.router.fleet.instances import Pair
 from kvferry.router.scheduling.estimates.engines import prefill_features
 from kvferry.router.scheduling.estimates.network import Transfer
 from kvferry.router.scheduling.estimates.stalls import Stream

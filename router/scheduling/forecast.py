@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from kvferry.router.records import Record
+from kvferry.router.fleet.records import Record
 from kvferry.router.scheduling.demand import Demand
 from kvferry.router.scheduling.estimates.engines import Backlog, Profile, prefill_features
 from kvferry.router.scheduling.estimates.network import Network

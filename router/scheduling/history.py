@@ -8,7 +8,7 @@ from itertools import accumulate, pairwise
 
 from xxhash import xxh3_64_intdigest
 
-from kvferry.router.recent import RecentHashes
+from kvferry.router.scheduling.recent import RecentHashes
 
 __all__ = ["RoutingHistory", "hash_prefixes"]
 

@@ -7,12 +7,12 @@ import math
 from collections.abc import Awaitable, Mapping, Sequence
 
 from kvferry.clock import Clock
+from kvferry.common.logs import shown
+from kvferry.common.redact import redact
 from kvferry.errors import KvferryError
 from kvferry.keys import BlockKey
 from kvferry.kvstore.directory import Directory, EmbeddedDirectory, Replica
-from kvferry.logs import shown
-from kvferry.redact import redact
-from kvferry.router.lag import running_timeout
+from kvferry.router.fleet.lag import running_timeout
 from kvferry.types import NodeAddress
 
 __all__ = ["Index"]

@@ -9,7 +9,7 @@ from heapq import merge
 from itertools import tee
 from operator import attrgetter, itemgetter
 
-from kvferry.router.records import Record
+from kvferry.router.fleet.records import Record
 from kvferry.router.scheduling.policy import MIN_HIT_RATIO, Candidates, Choice, Demand, Forecast, PlacementPolicy, Rng
 
 __all__ = ["LeastLoad"]

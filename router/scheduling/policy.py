@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
-from kvferry.router.records import Record
+from kvferry.router.fleet.records import Record
 from kvferry.router.scheduling.candidates import Candidates
 from kvferry.router.scheduling.demand import Demand, Failures
 from kvferry.router.scheduling.flight import Flight, Progress

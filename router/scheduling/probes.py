@@ -6,8 +6,8 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from itertools import product
 
-from kvferry.router.instances import Pair
-from kvferry.router.records import PairStatus, Record
+from kvferry.router.fleet.instances import Pair
+from kvferry.router.fleet.records import PairStatus, Record
 
 __all__ = ["take_probes"]
 

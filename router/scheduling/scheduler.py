@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Collection
 from operator import itemgetter
 
-from kvferry.router.instances import Instance
-from kvferry.router.registry import Registry
+from kvferry.router.fleet.instances import Instance
+from kvferry.router.fleet.registry import Registry
 from kvferry.router.scheduling.candidates import find_candidates
 from kvferry.router.scheduling.estimates.engines import Profile
 from kvferry.router.scheduling.estimates.network import Network

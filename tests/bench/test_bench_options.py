@@ -6,7 +6,7 @@ from kvferry.bench.transfer.config import BenchPeer
 from kvferry.bench.vllm.config import VllmSetup
 from kvferry.cli import main
 from kvferry.cli.benches import _BENCHES
-from kvferry.options import parse
+from kvferry.common.options import parse
 from kvferry.types import Path
 
 

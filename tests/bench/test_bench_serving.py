@@ -15,10 +15,10 @@ from kvferry.bench.vllm.pairs import Estimate, compare_setups, estimate_median
 from kvferry.bench.vllm.results import Round, Spread, summary
 from kvferry.bench.vllm.setups import build_processes, list_prefill_urls
 from kvferry.cli import main
+from kvferry.common.options import parse
 from kvferry.config import DaemonConfig, RouterConfig
 from kvferry.errors import PeerUnavailableError
 from kvferry.launch.cluster import Cluster
-from kvferry.options import parse
 
 
 def test_round_spans_first_request_to_last_response() -> None:

@@ -4,9 +4,9 @@ from kvferry.bench.transfer.config import BenchConfig
 from kvferry.bench.transfer.results import Row
 from kvferry.bench.transfer.runner import list_contenders
 from kvferry.bench.transfer.sweep import recommend_flags
+from kvferry.common.options import parse
 from kvferry.config import DaemonConfig
 from kvferry.config.rdma_settings import RdmaSettings
-from kvferry.options import parse
 
 
 def test_sweep_recommends_sidecar_flags_for_clear_gains_only():

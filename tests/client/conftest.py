@@ -10,10 +10,10 @@ import numpy as np
 import pytest
 
 import kvferry
+from kvferry.common.options import parse
 from kvferry.config import DaemonConfig
 from kvferry.control import Empty
 from kvferry.kvstore.daemon.main import serve
-from kvferry.options import parse
 from kvferry.proto.codec import api, rpc
 from kvferry.workers.client.jobs import Jobs
 from kvferry.workers.mooncake.store import MooncakeDistributedStore

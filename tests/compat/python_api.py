@@ -45,7 +45,8 @@ def describe(value):
 
 def _resolve_renames(cls, members):
     """Describe each member alias by its target, and give renamed parameters their released names."""
-    table = getattr(sys.modules.get("kvferry.aliases"), "RENAMED_MEMBERS", {})  # Version 0.1 has no aliases.
+    aliases = sys.modules.get("kvferry._released.aliases") or sys.modules.get("kvferry.aliases")
+    table = getattr(aliases, "RENAMED_MEMBERS", {})  # Version 0.1 has no aliases.
     for old, new in table.get(cls.__module__, {}).get(cls.__name__, {}).items():
         member, _, parameter = old.removesuffix(")").partition("(")
         if parameter:

@@ -22,7 +22,8 @@ NAMES = {
 MEMBERS = {"app.box": {"Box": {"__init__(n)": "size", "n": "size", "put": "items.append"}}}
 MAIN = "import sys\nif __name__ == '__main__': print('ran', sys.argv[1:])\n"
 FILES = {
-    "__init__.py": f"import sys, kvferry.aliases as a\nsys.meta_path.insert(0, a.AliasFinder({MODULES}, {NAMES}, {MEMBERS}))",
+    "__init__.py": f"import sys, kvferry._released.aliases as a\n"
+    f"sys.meta_path.insert(0, a.AliasFinder({MODULES}, {NAMES}, {MEMBERS}))",
     "new.py": MAIN + "class New: pass",
     "box.py": "class Box:\n def __init__(self, size): self.size, self.items = size, []",
     "kept.py": MAIN + "def __getattr__(name):\n if name == 'lazy': return 1\n raise AttributeError(name)",

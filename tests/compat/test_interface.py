@@ -8,7 +8,7 @@ import pytest
 
 from kvferry import __version__
 from kvferry.cli import main
-from kvferry.options import native_allowed, native_required
+from kvferry.common.options import native_allowed, native_required
 from tests.compat import probe, python_api, routes, snapshots
 
 WIRING = (

@@ -21,9 +21,9 @@ from typing import Any, Protocol
 import numpy as np
 
 from kvferry.clock import SystemClock
+from kvferry.common.refusals import Refusals
 from kvferry.errors import KvferryError, Where
 from kvferry.handoff import DataEndpoint, PagesReady
-from kvferry.refusals import Refusals
 from kvferry.transfer.receiver import Receiver
 from kvferry.transfer.regions import Regions
 from kvferry.types import Epoch, GrantId

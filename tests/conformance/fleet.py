@@ -11,8 +11,8 @@ import time
 from functools import partial
 from pathlib import Path as FilePath
 
-from kvferry import open_files
 from kvferry.clock import SystemClock
+from kvferry.common import open_files
 from kvferry.config.rdma_settings import DEFAULT_RDMA
 from kvferry.transfer.engine import Engine
 from kvferry.transfer.integrity.checksummer import Checksummer

@@ -17,11 +17,11 @@ import numpy as np
 import numpy.typing as npt
 
 from kvferry.clock import Clock, SystemClock
+from kvferry.common.refusals import Refusals
 from kvferry.errors import KvferryError, Where
 from kvferry.handoff import DataEndpoint, Grant, PagesReady, Ticket
 from kvferry.keys import Fingerprint
 from kvferry.layout import DType, Layout
-from kvferry.refusals import Refusals
 from kvferry.transfer.grants import (
     CheckPages,
     CloseWindow,

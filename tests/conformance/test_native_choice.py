@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from kvferry.options import native_allowed, native_required
+from kvferry.common.options import native_allowed, native_required
 
 CORE = "kvferry.transfer.native._core"
 FALLBACK = "kvferry.transfer.native.fallback.endpoint"

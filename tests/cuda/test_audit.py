@@ -11,7 +11,7 @@ import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves, tree_map
 
-from kvferry.sketches import Outcome, judge
+from kvferry.common.protocol.sketches import Outcome, judge
 from kvferry.workers.vllm.audit import rank
 from kvferry.workers.vllm.audit.messages import SketchTask
 from tests.client.conftest import connect, random_kv, start_sidecar  # noqa: F401 - fixtures

@@ -9,9 +9,9 @@ import pytest
 import yaml
 from cryptography import x509
 
+from kvferry.common.options import parse
 from kvferry.config import DaemonConfig, RouterConfig
 from kvferry.config.verify import VerifyConfig
-from kvferry.options import parse
 from kvferry.types import DevicePath
 from kvferry.workers.vllm import settings as vllm_settings
 from tests.deploy.helm import CHART, HelmError, decode, get_container, helm, render

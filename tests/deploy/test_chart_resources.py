@@ -4,10 +4,10 @@ import json
 
 import pytest
 
+from kvferry.common.options import parse
+from kvferry.common.values import parse_size
 from kvferry.config import RouterConfig
-from kvferry.options import parse
 from kvferry.router.backends.proxy.kv_events import resolve_endpoint
-from kvferry.values import parse_size
 from tests.deploy.helm import CHART, HelmError, find_workload, get_container, helm, list_pod_templates, render
 
 GPU = "nvidia.com/gpu"

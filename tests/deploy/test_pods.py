@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 import httpx
 import pytest
 
-from kvferry.values import parse_size
+from kvferry.common.values import parse_size
 from tests.deploy.enter import CAPABILITIES
 from tests.deploy.helm import decode, get_container, render
 from tests.deploy.kubelet import Pod

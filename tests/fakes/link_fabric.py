@@ -3,9 +3,9 @@
 from collections import Counter, defaultdict
 from random import Random
 
+from kvferry.common.protocol.links import LinkReport, Probe
 from kvferry.handoff import DataEndpoint
 from kvferry.kvstore.daemon.links.schedule import ProbeSchedule
-from kvferry.links import LinkReport, Probe
 from kvferry.node import NodeInfo
 from kvferry.router.links.tracker import LinkTracker
 from kvferry.types import NodeAddress

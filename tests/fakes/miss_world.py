@@ -13,10 +13,10 @@ from os.path import commonprefix
 from types import SimpleNamespace
 
 from kvferry.clock import ManualClock
-from kvferry.metrics import Metrics
+from kvferry.common.metrics import Metrics
 from kvferry.router.backends.proxy import bodies
 from kvferry.router.backends.proxy.miss_tracking import MissLedger, MissTracker
-from kvferry.router.engine_cache import EngineCache
+from kvferry.router.fleet.engine_cache import EngineCache
 
 CHAT, MESSAGES, RESPONSES, TEXT = "/v1/chat/completions", "/v1/messages", "/v1/responses", "/v1/completions"
 EDITS = ("tools_changed", "system_changed", "message_changed", "history_truncated")

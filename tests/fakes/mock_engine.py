@@ -16,16 +16,17 @@ from pathlib import Path
 
 import numpy as np
 
-from kvferry import cli, logs, security, tracing
+from kvferry import cli, security
+from kvferry.common import logs, tracing
+from kvferry.common.lifeline import die_with_parent
+from kvferry.common.options import parse
+from kvferry.common.protocol.generation import FinishReason, Token, WorkerLoad
 from kvferry.config import WorkerConfig
 from kvferry.errors import KvferryError
-from kvferry.generation import FinishReason, Token, WorkerLoad
 from kvferry.handoff import PagesReady
 from kvferry.keys import Fingerprint, block_keys
 from kvferry.layout import DType, Layout
-from kvferry.lifeline import die_with_parent
 from kvferry.node import WorkerInfo
-from kvferry.options import parse
 from kvferry.proto.codec import rpc
 from kvferry.types import decode_owner, prefill_owner
 from kvferry.workers.reference.service import WorkerService

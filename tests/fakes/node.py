@@ -11,9 +11,9 @@ from pathlib import Path as FilePath
 
 import grpc.aio
 
+from kvferry.common.protocol.generation import FinishReason, Token, TokenLogprob, WorkerLoad
 from kvferry.control import DecodeWork, Empty, OpenGrant, PrefillOutput, PrefillWork, RevokeGrant
 from kvferry.errors import KvferryError, OutOfBlocksError, Stage, StaleGrantError, Where
-from kvferry.generation import FinishReason, Token, TokenLogprob, WorkerLoad
 from kvferry.handoff import DataEndpoint, Grant, HandoffOutcome, HandoffRecord, HandoffReport, Ticket
 from kvferry.keys import Fingerprint
 from kvferry.kvstore.directory import EmbeddedDirectory

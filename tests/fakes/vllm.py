@@ -16,11 +16,11 @@ from typing import Any
 import httpx
 from aiohttp import web
 
-from kvferry import cache_changes
+from kvferry.common.protocol import cache_changes
+from kvferry.common.protocol.trails import FEATURES_HEADER, Feature
 from kvferry.control import Empty
 from kvferry.launch import cluster
 from kvferry.proto.codec import api, rpc
-from kvferry.trails import FEATURES_HEADER, Feature
 from tests.fakes import https
 from tests.fakes.cluster import FakeCluster, eventually, serving
 from tests.integration.daemons import ROOT

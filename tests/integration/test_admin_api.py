@@ -12,10 +12,10 @@ import grpc
 import pytest
 
 from kvferry.cli import blocks
+from kvferry.common.options import parse
 from kvferry.config import Common, DaemonConfig
 from kvferry.control import Acquire
 from kvferry.keys import block_keys, namespace_label
-from kvferry.options import parse
 from kvferry.proto import daemon_pb2, directory_pb2
 from kvferry.proto.admin_pb2_grpc import AdminServiceStub
 from kvferry.proto.codec import api, rpc

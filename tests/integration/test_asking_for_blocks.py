@@ -12,10 +12,10 @@ from pathlib import Path as FilePath
 import pytest
 import torch
 
+from kvferry.common.protocol.generation import SamplingParams
 from kvferry.config import PathPolicy
 from kvferry.control import Acquire, DecodeWork, PrefillWork
 from kvferry.errors import CancelledByCallerError, PeerUnavailableError
-from kvferry.generation import SamplingParams
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
 from kvferry.kvstore.daemon.replication.peer_reader import PeerReader
 from kvferry.proto.codec import api

@@ -15,9 +15,9 @@ import pytest
 from kvferry.cli import main
 from kvferry.cli.blocks.options import FindConfig
 from kvferry.cli.blocks.tables import size
+from kvferry.common.options import parse
 from kvferry.config import PathPolicy
 from kvferry.handoff import Ticket
-from kvferry.options import parse
 from kvferry.types import OwnerId
 from tests.fakes.closed_port import reserve_closed_port
 from tests.fakes.cluster import FakeCluster, serving

@@ -3,8 +3,8 @@
 from dataclasses import replace
 from types import SimpleNamespace
 
+from kvferry.common.protocol.extra_keys import ExtraKeys
 from kvferry.control import Acquire, Empty, Seal
-from kvferry.extra_keys import ExtraKeys
 from kvferry.keys import BlockKey
 from kvferry.proto.codec import api
 from tests.fakes import stores
@@ -24,7 +24,7 @@ def test_keys_are_stable():
 
 
 async def test_extra_pools_are_evicted_with_their_pages(tmp_path, monkeypatch):
-    monkeypatch.setattr("kvferry.router.cluster._POLL_SECONDS", 0.02)
+    monkeypatch.setattr("kvferry.router.fleet.cluster._POLL_SECONDS", 0.02)
     monkeypatch.setattr(stores, "get_stage_fingerprint", lambda _: HICACHE)
     objects, state = tmp_path / "objects", STATE.derive(PAGES[-1:])
 

@@ -8,14 +8,14 @@ import subprocess
 import pytest
 
 from kvferry.cli import links as links_cli
+from kvferry.common.options import parse
+from kvferry.common.protocol.links import MAX_ORDERS, AvoidedRail, CloseProbe, ProbeOrder, ReportLinks
 from kvferry.config import PathPolicy
 from kvferry.config.choices import Placement
 from kvferry.config.links import LinksConfig
 from kvferry.control import Empty
 from kvferry.errors import OverloadedError, ProtocolError, StaleGrantError
 from kvferry.kvstore.daemon.links import prober
-from kvferry.links import MAX_ORDERS, AvoidedRail, CloseProbe, ProbeOrder, ReportLinks
-from kvferry.options import parse
 from kvferry.proto.codec import links
 from kvferry.router.links.health import LinkHealth
 from tests import released

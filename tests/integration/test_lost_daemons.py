@@ -10,10 +10,10 @@ from pathlib import Path as FilePath
 
 import torch
 
+from kvferry.common.protocol.generation import SamplingParams, Token
 from kvferry.config import WorkerConfig
 from kvferry.control import PrefillWork
 from kvferry.errors import PeerUnavailableError
-from kvferry.generation import SamplingParams, Token
 from kvferry.keys import NO_NAMESPACE
 from kvferry.types import RequestId, Role
 from kvferry.workers.reference import main

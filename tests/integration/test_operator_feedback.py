@@ -74,7 +74,7 @@ async def test_an_https_certificate_that_fails_to_reload_is_reported(tmp_path):
 async def test_mtls_files_that_fail_to_reload_are_reported(tmp_path, monkeypatch):
     Authority.create().issue(folder := tmp_path / "mtls", "kvferry-sidecar", ["sidecar.kvferry.internal"], timedelta(days=1))
     current, port = Credentials(folder), free_port()
-    for module in ("kvferry.metrics", "kvferry.kvstore.daemon.pools.base"):  # The connections stay in plaintext.
+    for module in ("kvferry.common.metrics", "kvferry.kvstore.daemon.pools.base"):  # The connections stay in plaintext.
         monkeypatch.setattr(f"{module}.get_credentials", lambda: current, raising=False)
     async with admin_api(tmp_path) as admin:
         await admin.add_instance("a", metrics_listen=f"127.0.0.1:{port}")

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from kvferry.generation import SamplingParams
+from kvferry.common.protocol.generation import SamplingParams
 from kvferry.keys import NO_NAMESPACE, block_keys
 from kvferry.router.backends.reference.jobs import Job
 from kvferry.router.backends.reference.text import TextStream

@@ -12,11 +12,11 @@ from types import SimpleNamespace
 import numpy as np
 import pytest
 
-from kvferry.audits import PARAM, Action, Engine, Order, Sketch
 from kvferry.cli import main
+from kvferry.common.protocol.audits import PARAM, Action, Engine, Order, Sketch
+from kvferry.common.protocol.sketches import Part
 from kvferry.errors import ConfigError
 from kvferry.router.audit.sampling import OVERHEAD_TOKENS, Budget
-from kvferry.sketches import Part
 from tests.fakes import https, vllm
 from tests.fakes.cluster import eventually
 from tests.fakes.verify import ADMIN_KEY

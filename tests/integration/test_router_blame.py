@@ -19,8 +19,8 @@ ADAPTED = {"models": ("m", "tuned"), "adapters": ("tuned",)}
 
 @pytest.fixture(autouse=True)
 def _frequent_checks(monkeypatch):
-    monkeypatch.setattr("kvferry.router.cluster._POLL_SECONDS", 0.05)
-    monkeypatch.setattr("kvferry.router.pairs._HEALTH_CHECK_SECONDS", 0.1)
+    monkeypatch.setattr("kvferry.router.fleet.cluster._POLL_SECONDS", 0.05)
+    monkeypatch.setattr("kvferry.router.fleet.pairs._HEALTH_CHECK_SECONDS", 0.1)
 
 
 def count_asked(servers):
@@ -81,7 +81,7 @@ async def test_kv_is_released_by_name_if_the_prefill_response_is_lost():
 
 
 async def test_lost_handoffs_of_an_adapter_suspend_only_that_adapter(monkeypatch):
-    monkeypatch.setattr("kvferry.router.blame._MIN_ERROR_SECONDS", 60.0)
+    monkeypatch.setattr("kvferry.router.fleet.blame._MIN_ERROR_SECONDS", 60.0)
     async with vllm_cluster([ADAPTED], [ADAPTED | {"loses": True}]) as router:
 
         async def is_local():

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
-from kvferry.cache_changes import CacheChanges
+from kvferry.common.protocol.cache_changes import CacheChanges
 from kvferry.transfer.prefix_hashes import hash_blocks
 from kvferry.workers.vllm.cache_log import CacheLog
 from tests.fakes.cluster import eventually

@@ -94,7 +94,7 @@ async def test_announced_instances_join_and_drain(fleet):
 
 
 async def test_ready_badge_and_log_name_the_models_that_cannot_be_disaggregated(fleet, caplog, monkeypatch):
-    monkeypatch.setattr("kvferry.router.cluster._MIN_LOGGED_GAP_SECONDS", 0)
+    monkeypatch.setattr("kvferry.router.fleet.cluster._MIN_LOGGED_GAP_SECONDS", 0)
 
     async def expect_gaps(*gaps):
         body = await fleet.until(lambda body: body["why"] == "; ".join(gaps))

@@ -179,7 +179,7 @@ async def test_a_full_pool_is_waited_for(nodes: list[FakeNode], caplog: pytest.L
 
 
 async def test_a_pool_that_stays_full_is_429(nodes: list[FakeNode], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvferry.router.lifecycle.FULL_SECONDS", 0.5)
+    monkeypatch.setattr("kvferry.router.request.lifecycle.FULL_SECONDS", 0.5)
     nodes[1].script.grant_errors.extend([OutOfBlocksError("full", hint="Wait.")] * 50)
     async with serving(nodes) as cluster:
         response = await cluster.complete()

@@ -9,10 +9,10 @@ from datetime import timedelta
 import httpx
 import pytest
 
+from kvferry.common.metrics import Metrics
 from kvferry.config import RouterConfig
 from kvferry.errors import ConfigError
 from kvferry.keys import get_tenant
-from kvferry.metrics import Metrics
 from kvferry.router.api.auth import Authenticator, list_http_warnings
 from kvferry.router.api.tls import create_server_context
 from kvferry.security import reloading

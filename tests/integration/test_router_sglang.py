@@ -9,8 +9,8 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
+from kvferry.common.protocol.trails import FEATURES_HEADER
 from kvferry.config import Engine
-from kvferry.trails import FEATURES_HEADER
 from tests.fakes.cluster import eventually, serving, stream_events
 
 

@@ -131,7 +131,7 @@ async def test_client_transfer_params_are_dropped() -> None:
 
 async def test_prefill_fails_over_and_then_falls_back_to_decode(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("_MIN_COOLDOWN_SECONDS", "_MAX_COOLDOWN_SECONDS"):
-        monkeypatch.setattr(f"kvferry.router.registry.{name}", 60.0)
+        monkeypatch.setattr(f"kvferry.router.fleet.registry.{name}", 60.0)
     async with vllm_cluster() as router:
         router.prefill[0].status = 500
         assert (await router.ask()).json()["text"] == ANSWER

@@ -14,6 +14,7 @@ import numpy as np
 import pytest
 
 from kvferry.cli import blocks
+from kvferry.common.options import parse
 from kvferry.config import Common, DaemonConfig, PathPolicy
 from kvferry.control import Drain, Empty, FindBlocks
 from kvferry.errors import NotFoundError, PeerUnavailableError, StaleGrantError
@@ -23,7 +24,6 @@ from kvferry.kvstore.daemon.links import ahead
 from kvferry.kvstore.daemon.main import serve
 from kvferry.kvstore.daemon.membership import lifecycle
 from kvferry.kvstore.directory.node_json import node_from_json, node_to_json
-from kvferry.options import parse
 from kvferry.proto.codec import api, rpc
 from kvferry.transfer.regions import Regions
 from kvferry.types import Role

@@ -11,10 +11,10 @@ from typing import Any
 import pytest
 import torch
 
+from kvferry.common.protocol.generation import SamplingParams
 from kvferry.config import PathPolicy, WorkerConfig
 from kvferry.control import PrefillWork
 from kvferry.errors import KvferryError
-from kvferry.generation import SamplingParams
 from kvferry.keys import NO_NAMESPACE
 from kvferry.kvstore.daemon.pools.base import WorkerSession
 from kvferry.kvstore.daemon.pools.node import Node

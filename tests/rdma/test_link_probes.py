@@ -2,7 +2,7 @@
 
 import asyncio
 
-from kvferry.links import AvoidedRail, ProbeOrder, ReportLinks
+from kvferry.common.protocol.links import AvoidedRail, ProbeOrder, ReportLinks
 from kvferry.proto.codec import links
 from tests.integration.daemons import Daemon, eventually
 from tests.integration.test_sidecar import cluster_in, hand_off

@@ -111,7 +111,7 @@ def check_model(model, layout, sizes, socket_dir):
             write(rank)
     with serve(model, layout, sizes[0], socket_dir) as ranks:
         read(ranks)
-        assert import_module("kvferry.extra_keys").may_have_extras(ranks[0].backend._client.spec.fingerprint)
+        assert import_module("kvferry.common.protocol.extra_keys").may_have_extras(ranks[0].backend._client.spec.fingerprint)
     with serve(model, layout, sizes[1], socket_dir) as ranks:
         if MODELS[model][1]:
             read(ranks)

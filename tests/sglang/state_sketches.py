@@ -11,7 +11,7 @@ import numpy as np
 import torch
 from sglang.srt.disaggregation import utils
 
-from kvferry.sketches import Outcome, judge
+from kvferry.common.protocol.sketches import Outcome, judge
 from kvferry.workers.sglang.rows import view_rows
 from kvferry.workers.sglang.sketcher import Prompt, Sketcher
 from tests.sglang import state_pools

@@ -8,9 +8,9 @@ from concurrent.futures import Future
 from dataclasses import dataclass, field
 from random import Random
 
+from kvferry.common.protocol.generation import WorkerLoad
 from kvferry.control import Acquire, Acquired, DecodeWork, Extend, PrefillWork, Seal
 from kvferry.errors import KvferryError, OutOfBlocksError
-from kvferry.generation import WorkerLoad
 from kvferry.handoff import PagesReady
 from kvferry.keys import Fingerprint, Namespace, block_keys
 from kvferry.proto.codec import api

@@ -9,7 +9,7 @@ from functools import lru_cache
 import numpy as np
 import numpy.typing as npt
 
-from kvferry.generation import FinishReason, Token
+from kvferry.common.protocol.generation import FinishReason, Token
 from kvferry.keys import Fingerprint
 from kvferry.layout import DType, Layout
 from kvferry.types import BlockId

@@ -19,6 +19,7 @@ from unittest import mock
 import numpy as np
 import numpy.typing as npt
 
+from kvferry.common.metrics import Metrics
 from kvferry.config import PathPolicy, Placement
 from kvferry.control import Attached
 from kvferry.errors import KvferryError, PeerUnavailableError
@@ -38,12 +39,11 @@ from kvferry.kvstore.daemon.tiers.costs import CostModel
 from kvferry.kvstore.directory import EmbeddedDirectory
 from kvferry.kvstore.pool import idle
 from kvferry.layout import Layout
-from kvferry.metrics import Metrics
 from kvferry.node import WorkerInfo
 from kvferry.proto.codec import rpc
 from kvferry.proto.codec.channels import Channels
 from kvferry.router.backends.reference.backend import ReferenceBackend
-from kvferry.router.cluster import Cluster
+from kvferry.router.fleet.cluster import Cluster
 from kvferry.router.main import DirectoryService
 from kvferry.transfer import engine as engine_module
 from kvferry.transfer import native

@@ -22,8 +22,8 @@ from kvferry.kvstore.holds import Hold
 from kvferry.kvstore.pool import BlockPool
 from kvferry.kvstore.pool.deadlines import Deadlines
 from kvferry.kvstore.pool.free_runs import FreeRuns
-from kvferry.router import instances
-from kvferry.router.lifecycle import Attempts
+from kvferry.router.fleet import instances
+from kvferry.router.request.lifecycle import Attempts
 from kvferry.transfer import plan
 from kvferry.transfer.grants import GrantState, GrantTable, arrivals
 from kvferry.transfer.grants import table as grants

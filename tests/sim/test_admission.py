@@ -9,9 +9,9 @@ from random import Random
 
 import pytest
 
+from kvferry.common.options import parse
 from kvferry.config import RouterConfig
 from kvferry.errors import OverloadedError
-from kvferry.options import parse
 from kvferry.router.backends.vllm.request import Call, VllmRequest
 from tests.sim.test_vllm_backend import simulate  # noqa: F401
 from tests.sim.vllm_world import STEP_SECONDS

@@ -9,10 +9,10 @@ from random import Random
 import pytest
 
 from kvferry.errors import DeadlineExceededError, InvalidRequestError, PeerUnavailableError
-from kvferry.router import blame, lag
 from kvferry.router.admission.controller import Limits
 from kvferry.router.backends.vllm import request
 from kvferry.router.backends.vllm.request import Call, VllmRequest
+from kvferry.router.fleet import blame, lag
 from tests.sim.vllm_world import INVALID, simulate
 
 NAMES = ("p0", "p1", "d0", "d1")

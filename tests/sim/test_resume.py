@@ -9,8 +9,17 @@ from random import Random
 import msgspec
 import pytest
 
+from kvferry.common.protocol.trails import (
+    ACTION_HEADER,
+    AFTER_SAMPLE,
+    FEATURES_HEADER,
+    FIELD,
+    OTHER_SAMPLES,
+    Action,
+    Output,
+    Record,
+)
 from kvferry.errors import KvferryError, Reason
-from kvferry.trails import ACTION_HEADER, AFTER_SAMPLE, FEATURES_HEADER, FIELD, OTHER_SAMPLES, Action, Output, Record
 from kvferry.workers.resume.stream import Stream
 from tests.sim import vllm_world
 from tests.sim.vllm_world import format_token

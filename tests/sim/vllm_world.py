@@ -8,16 +8,16 @@ from collections import defaultdict
 from itertools import count
 from random import Random
 
+from kvferry.common.metrics import Metrics
+from kvferry.common.protocol.trails import FEATURES_HEADER
 from kvferry.config import RouterConfig
 from kvferry.errors import PeerUnavailableError, Where
 from kvferry.kvstore.directory import EmbeddedDirectory
-from kvferry.metrics import Metrics
 from kvferry.proto.codec.channels import Channels
 from kvferry.router.api.exchange import get_idle_seconds
 from kvferry.router.backends.vllm.backend import VllmBackend
 from kvferry.router.backends.vllm.request import Call, VllmRequest
-from kvferry.router.cluster import Cluster
-from kvferry.trails import FEATURES_HEADER
+from kvferry.router.fleet.cluster import Cluster
 from tests.fakes.vllm import format_metrics
 from tests.sim.loop import SimClock, SimLoop
 

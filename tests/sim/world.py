@@ -11,10 +11,10 @@ from dataclasses import dataclass, field, replace
 from random import Random
 from typing import Any, cast
 
+from kvferry.common.protocol.generation import SamplingParams
 from kvferry.config import PathPolicy, Placement
 from kvferry.control import Drain as DrainRequest
 from kvferry.errors import KvferryError, Reason, Stage
-from kvferry.generation import SamplingParams
 from kvferry.keys import Fingerprint, Namespace
 from kvferry.kvstore.daemon.membership.announcer import CHECK_SECONDS, TTL_SECONDS
 from kvferry.kvstore.directory import EmbeddedDirectory
@@ -22,7 +22,7 @@ from kvferry.layout import DType
 from kvferry.proto.codec import api, rpc
 from kvferry.router.backends.reference.backend import ReferenceBackend
 from kvferry.router.backends.reference.jobs import Job
-from kvferry.router.registry import PairState
+from kvferry.router.fleet.registry import PairState
 from kvferry.types import Role
 from tests.sim.control_net import ControlNet
 from tests.sim.data_net import DataNet, Violation

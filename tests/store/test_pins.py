@@ -4,12 +4,12 @@ import time
 
 import pytest
 
+from kvferry.common.protocol.tail_keys import mark_tail
 from kvferry.control import Acquire, Lease, ListPrompts, PinPrompt
 from kvferry.errors import ConfigError
 from kvferry.kvstore.daemon.tiers import keeper
 from kvferry.kvstore.pool.pin_file import SavedPin, parse_pins
 from kvferry.proto.codec import api
-from kvferry.tail_keys import mark_tail
 from kvferry.types import Pin
 from tests.client.conftest import wait_until
 from tests.store.conftest import POOL, chain, restart

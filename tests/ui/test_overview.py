@@ -4,7 +4,7 @@ import re
 
 from playwright.sync_api import expect
 
-from kvferry.metrics import Metrics
+from kvferry.common.metrics import Metrics
 from kvferry.proto import admin_pb2 as pb
 from kvferry.router.admin.savings import Savings
 from kvferry.router.admin.service import Reply

@@ -15,7 +15,7 @@ from kvferry.proto.admin_pb2 import Hold, ListHoldsResponse, ListInstancesRespon
 from kvferry.router.admin.control.fleet import Member
 from kvferry.router.admin.control.usage import describe_member
 from kvferry.router.admin.service import Reply
-from kvferry.router.engine_cache import EngineCache
+from kvferry.router.fleet.engine_cache import EngineCache
 from tests.e2e.cluster_process import wait_until
 from tests.ui.cluster import MARKUP, PREFILLS, make_prompt, suspended
 from tests.ui.dashboard import ADMIN_KEY, VIEWS, open_dashboard

@@ -8,7 +8,7 @@ import pytest
 from prometheus_client import generate_latest
 
 from kvferry.cli import main
-from kvferry.metrics import SIDECAR_PREFIX, SIDECAR_TABLE, Metrics
+from kvferry.common.metrics import SIDECAR_PREFIX, SIDECAR_TABLE, Metrics
 
 generate = runpy.run_path(str(Path(__file__).parents[2] / "docs" / "generate.py"))["main"]
 

@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 
 from kvferry.layout import Axis, differences
-from kvferry.router.instances import VLLM, KvFormat
+from kvferry.router.fleet.instances import VLLM, KvFormat
 from kvferry.types import DevicePath, Verify
 from kvferry.workers.device.base import HostDevice
 from kvferry.workers.vllm.agent import TransferAgent

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Container, Mapping
 from typing import Protocol
 
-from kvferry.digest import find_mismatch
+from kvferry.common.protocol.digest import find_mismatch
 from kvferry.errors import FingerprintMismatchError, KvferryError, LayoutMismatchError, PeerUnavailableError, ProtocolError
 from kvferry.transfer.exchange.messages import Kind, Offer, Request
 from kvferry.transfer.exchange.reading import WHERE, make_ended_error, make_refusal

@@ -11,9 +11,9 @@ from collections.abc import Callable
 from dataclasses import replace
 from itertools import count
 
+from kvferry.common.protocol.formats import has_token_rows
 from kvferry.control import Receive
 from kvferry.errors import KvferryError
-from kvferry.formats import has_token_rows
 from kvferry.handoff import Grant, HandoffReport, Ticket
 from kvferry.layout import Layout
 from kvferry.transfer.exchange.direct import make_path_error, read_layout

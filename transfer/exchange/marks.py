@@ -9,7 +9,7 @@ from __future__ import annotations
 import mmap
 import os
 
-from kvferry.memfd import create_memfd, is_shrink_sealed, memory_fence, seal_size
+from kvferry.common.memfd import create_memfd, is_shrink_sealed, memory_fence, seal_size
 
 __all__ = ["Marks"]
 

@@ -20,7 +20,7 @@ from dataclasses import replace
 
 from msgspec import Struct
 
-from kvferry.block_tables import BlockSet, to_set
+from kvferry.common.protocol.block_tables import BlockSet, to_set
 from kvferry.errors import (
     ChecksumMismatchError,
     DeadlineExceededError,

@@ -18,9 +18,9 @@ from typing import Protocol
 
 import numpy as np
 
+from kvferry.common.logs import shown
 from kvferry.handoff import Grant
 from kvferry.layout import Layout
-from kvferry.logs import shown
 from kvferry.transfer import native
 from kvferry.transfer.integrity.checksums import checked_blocks, checksummed, count_ordered_layers
 from kvferry.transfer.plan import Blocks, find_overlap

@@ -15,7 +15,7 @@ from __future__ import annotations
 import importlib
 from typing import TYPE_CHECKING, Any
 
-from kvferry.options import native_allowed, native_required
+from kvferry.common.options import native_allowed, native_required
 from kvferry.transfer.native.status import Event, EventKind, Status, TrafficNumber, Verb
 
 __all__ = [

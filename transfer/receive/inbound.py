@@ -15,6 +15,8 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 
 from kvferry import security
+from kvferry.common.logs import shown
+from kvferry.common.refusals import Refused
 from kvferry.errors import (
     InternalError,
     KvferryError,
@@ -27,9 +29,7 @@ from kvferry.errors import (
     Where,
 )
 from kvferry.layout import Layout
-from kvferry.logs import shown
 from kvferry.node import Refusal
-from kvferry.refusals import Refused
 from kvferry.transfer.native.verbs import serve_verbs, served_rails
 from kvferry.transfer.plan import require_compatible, require_same_fingerprint
 from kvferry.transfer.protocol.authentication import MIXED_HINT, authenticate_client_in_steps

@@ -6,7 +6,7 @@ from typing import Protocol
 
 import numpy as np
 
-from kvferry.block_tables import to_array
+from kvferry.common.protocol.block_tables import to_array
 from kvferry.handoff import Grant
 from kvferry.layout import Axis, Layout
 from kvferry.transfer import native

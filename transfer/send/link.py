@@ -18,11 +18,11 @@ from functools import partial
 from types import MappingProxyType
 
 from kvferry.clock import Clock
+from kvferry.common.logs import shown
 from kvferry.errors import CancelledByCallerError, InternalError, KvferryError, Stage, Where
 from kvferry.handoff import HandoffReport, PagesReady, Ticket
 from kvferry.keys import NO_NAMESPACE, Namespace
 from kvferry.layout import Layout
-from kvferry.logs import shown
 from kvferry.transfer.integrity.checksummer import RunningChecksums
 from kvferry.transfer.integrity.checksums import MAX_CHECKSUMS, PlacedChecksums, checked_blocks
 from kvferry.transfer.native.status import Status

@@ -5,8 +5,8 @@ from __future__ import annotations
 import logging
 
 from kvferry.clock import Clock
+from kvferry.common.logs import shown
 from kvferry.errors import InternalError
-from kvferry.logs import shown
 from kvferry.transfer.protocol.wire import Identity
 from kvferry.transfer.regions import Regions
 from kvferry.transfer.transport import Transport

@@ -15,8 +15,8 @@ from functools import partial
 from random import Random
 
 from kvferry.clock import Clock
+from kvferry.common.logs import shown
 from kvferry.errors import KvferryError, MemoryUnavailableError, OverloadedError, PeerUnavailableError, Stage, Where
-from kvferry.logs import shown
 from kvferry.transfer import native
 from kvferry.transfer.send.connect import unreached
 from kvferry.transfer.setup_threads import OUTBOUND

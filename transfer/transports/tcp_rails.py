@@ -16,7 +16,7 @@ import weakref
 from collections import Counter
 from collections.abc import Collection, Sequence
 
-from kvferry.links import AvoidedRail
+from kvferry.common.protocol.links import AvoidedRail
 
 __all__ = ["LinkSources", "TcpRails"]
 

@@ -18,6 +18,7 @@ from ipaddress import ip_address
 import numpy as np
 
 from kvferry.clock import Clock
+from kvferry.common.logs import shown
 from kvferry.errors import (
     ConfigError,
     InternalError,
@@ -29,7 +30,6 @@ from kvferry.errors import (
     Where,
 )
 from kvferry.handoff import DataEndpoint
-from kvferry.logs import shown
 from kvferry.transfer.native.verbs import VerbsLink, connect_verbs, try_pair
 from kvferry.transfer.protocol.sockets import close_all
 from kvferry.transfer.protocol.wire import Hello, Identity, RailInfo, RegionInfo

@@ -12,10 +12,10 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
+from kvferry.common.logs import shown
 from kvferry.config import PathPolicy
 from kvferry.config.rdma_settings import DEFAULT_RDMA, RdmaSettings
 from kvferry.errors import ConfigError, KvferryError
-from kvferry.logs import shown
 from kvferry.transfer.native.verbs import require_core
 from kvferry.transfer.verbs.binding import choose_binding
 from kvferry.transfer.verbs.connection import Adapter, QueueAddress, count_rails, sending_queue

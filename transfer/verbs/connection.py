@@ -19,9 +19,9 @@ from dataclasses import dataclass
 from ipaddress import IPv6Address
 from typing import Any
 
+from kvferry.common.logs import shown
 from kvferry.config.rdma_settings import DEFAULT_RDMA
 from kvferry.errors import ConfigError, OverloadedError, PeerUnavailableError, Stage, Where
-from kvferry.logs import shown
 from kvferry.transfer.native.verbs import connect_pair
 from kvferry.transfer.verbs import constants, registration
 from kvferry.transfer.verbs.address import QueueAddress

@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import os
 
-from kvferry.audits import PARAM, Order, choose_key
+from kvferry.common.protocol.audits import PARAM, Order, choose_key
 
 __all__ = ["read_key", "read_order"]
 

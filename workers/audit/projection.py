@@ -12,7 +12,7 @@ from functools import lru_cache
 import numpy as np
 import torch
 
-from kvferry.sketches import NUM_PROJECTIONS, Floats
+from kvferry.common.protocol.sketches import NUM_PROJECTIONS, Floats
 
 __all__ = ["SCALED_LATENT_BYTES", "choose_blocks", "decode_scaled_latent", "derive_seed", "project", "project_blocks"]
 

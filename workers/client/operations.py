@@ -16,14 +16,14 @@ from pathlib import Path
 
 import numpy as np
 
+from kvferry.common.priority import go_first
+from kvferry.common.values import parse_enum, parse_name, parse_size
 from kvferry.control import OpenRank
 from kvferry.errors import InvalidRequestError
 from kvferry.keys import BlockKey, Namespace
 from kvferry.layout import Layout
 from kvferry.node import WorkerInfo
-from kvferry.priority import go_first
 from kvferry.types import DevicePath, Role
-from kvferry.values import parse_enum, parse_name, parse_size
 from kvferry.workers.client.arrays import Array, as_buffer, record_events, require_writable
 from kvferry.workers.client.direct_cache import expose_groups, open_paths
 from kvferry.workers.client.forks import FORK_GUARD

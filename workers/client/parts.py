@@ -9,7 +9,7 @@ from functools import partial
 
 import numpy as np
 
-from kvferry.extra_keys import ExtraKeys
+from kvferry.common.protocol.extra_keys import ExtraKeys
 from kvferry.keys import BlockKey
 from kvferry.layout import CROSS_LAYER
 from kvferry.node import ShardFormat

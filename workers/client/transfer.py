@@ -9,9 +9,9 @@ from concurrent.futures import Future
 from functools import partial
 from pathlib import Path
 
+from kvferry.common.protocol.generation import WorkerLoad
 from kvferry.control import Empty, OpenRank
 from kvferry.errors import ConfigError, InvalidRequestError, PeerUnavailableError
-from kvferry.generation import WorkerLoad
 from kvferry.handoff import HandoffReport
 from kvferry.node import WorkerInfo
 from kvferry.proto.codec import api, rpc

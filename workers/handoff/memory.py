@@ -9,7 +9,7 @@ from typing import Protocol, TypeAlias
 
 import numpy as np
 
-from kvferry import logs
+from kvferry.common import logs
 from kvferry.errors import KvferryError, PeerUnavailableError
 from kvferry.layout import Layout
 from kvferry.transfer.exchange.messages import PageState

@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Protocol
 import torch
 
 from kvferry.clock import Clock, SystemClock
+from kvferry.common.protocol.generation import WorkerLoad
 from kvferry.control import Acquired, DecodeWork, PrefillWork
 from kvferry.errors import (
     ConfigError,
@@ -29,7 +30,6 @@ from kvferry.errors import (
     Stage,
     Where,
 )
-from kvferry.generation import WorkerLoad
 from kvferry.handoff import PagesReady
 from kvferry.keys import BlockKey, Fingerprint, Namespace, block_keys
 from kvferry.types import BlockId, OwnerId, decode_owner, prefill_owner

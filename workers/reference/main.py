@@ -11,11 +11,12 @@ from pathlib import Path
 
 import torch
 
-from kvferry import logs, security, tracing
+from kvferry import security
+from kvferry.common import logs, tracing
+from kvferry.common.lifeline import die_with_parent
 from kvferry.config import WorkerConfig, require_reachable
 from kvferry.errors import ConfigError, PeerUnavailableError
 from kvferry.kvstore.arena import Arena
-from kvferry.lifeline import die_with_parent
 from kvferry.node import WorkerInfo
 from kvferry.proto.codec import rpc
 from kvferry.workers.models import fingerprint, resolve_model

@@ -11,8 +11,8 @@ import struct
 
 import torch
 
+from kvferry.common.protocol.generation import SamplingParams, Token, TokenLogprob
 from kvferry.errors import InternalError
-from kvferry.generation import SamplingParams, Token, TokenLogprob
 
 __all__ = ["restricted", "sample", "uniform"]
 

@@ -17,8 +17,8 @@ from dataclasses import dataclass, field
 from enum import Enum
 from typing import Protocol
 
+from kvferry.common.protocol.generation import FinishReason, SamplingParams, Token
 from kvferry.errors import InternalError, InvalidRequestError, KvferryError, Stage, Where
-from kvferry.generation import FinishReason, SamplingParams, Token
 from kvferry.handoff import PagesReady
 from kvferry.keys import Namespace
 from kvferry.layout import Layout

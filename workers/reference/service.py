@@ -13,7 +13,8 @@ from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from kvferry import tracing
+from kvferry.common import tracing
+from kvferry.common.protocol.generation import Token, WorkerLoad
 from kvferry.control import DecodeWork, Empty, PrefillOutput, PrefillWork, PromptKeys, PushOpen
 from kvferry.errors import (
     CancelledByCallerError,
@@ -24,7 +25,6 @@ from kvferry.errors import (
     Stage,
     Where,
 )
-from kvferry.generation import Token, WorkerLoad
 from kvferry.handoff import HandoffReport, PagesReady
 from kvferry.keys import BlockKey, block_keys
 from kvferry.proto.codec import api, rpc

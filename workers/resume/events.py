@@ -9,7 +9,7 @@ import re
 from collections.abc import Sequence
 from zlib import crc32
 
-from kvferry.trails import Record
+from kvferry.common.protocol.trails import Record
 
 __all__ = ["EventLog"]
 

@@ -13,7 +13,7 @@ from typing import Any, Protocol
 
 import msgspec
 
-from kvferry.trails import ACTION_HEADER, FEATURES_HEADER, FIELD, PATHS, Action, Feature, Offer, Record
+from kvferry.common.protocol.trails import ACTION_HEADER, FEATURES_HEADER, FIELD, PATHS, Action, Feature, Offer, Record
 from kvferry.workers.resume.stream import Stream
 
 __all__ = ["CURRENT", "Adapter", "ResumeMiddleware"]

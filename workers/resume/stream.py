@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Sequence
 
 import msgspec
 
-from kvferry.trails import RECORD_KEY, SILENT_HEAD, WITHHELD_PREFIX, Action, Offer, Output, Record, Withheld
+from kvferry.common.protocol.trails import RECORD_KEY, SILENT_HEAD, WITHHELD_PREFIX, Action, Offer, Output, Record, Withheld
 from kvferry.workers.resume.events import EventLog
 
 __all__ = ["Stream"]

@@ -19,7 +19,8 @@ from typing import Any, TypeVar
 
 import grpc.aio
 
-from kvferry import tracing
+from kvferry.common import tracing
+from kvferry.common.waiting import wait_for_event
 from kvferry.config import DEFAULT_SOCKET_DIR
 from kvferry.control import Acquire, Acquired, Attached, AwaitGrant, Extend, PushOpen, Receive, Seal
 from kvferry.errors import (
@@ -45,7 +46,6 @@ from kvferry.proto.codec import api, rpc
 from kvferry.proto.codec.framed import FramedChannel, has_tag
 from kvferry.transfer.native import Doorbell
 from kvferry.types import BlockId, Epoch, GrantId, OwnerId
-from kvferry.waiting import wait_for_event
 from kvferry.workers.session.tasks import settle
 
 __all__ = ["Attachment", "DaemonBlocks", "Session", "SidecarChannel", "attach_memory", "keep_attached", "request_pool"]

@@ -19,9 +19,9 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import IO
 
+from kvferry.common.options import ENV_PREFIX, environment_of_children
 from kvferry.errors import ConfigError, Stage, Where
 from kvferry.kvstore.numa import reset_memory_policy
-from kvferry.options import ENV_PREFIX, environment_of_children
 from kvferry.workers.session import guard
 from kvferry.workers.session.sidecar_options import format_flags, format_value, name_settings, normalize_options
 

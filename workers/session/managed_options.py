@@ -12,10 +12,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple
 
+from kvferry.common.options import parse
+from kvferry.common.redact import redact
 from kvferry.config import DaemonConfig
 from kvferry.config.daemon import NO_ENGINE_URL
-from kvferry.options import parse
-from kvferry.redact import redact
 from kvferry.types import Role
 from kvferry.workers.session.sidecar_options import format_flags, list_options
 

@@ -7,8 +7,8 @@ import re
 from collections.abc import Iterator, Mapping
 from functools import cache
 
+from kvferry.common.options import Option, grouped_options
 from kvferry.config import DaemonConfig
-from kvferry.options import Option, grouped_options
 
 __all__ = ["format_flags", "format_value", "list_options", "name_settings", "normalize_options", "parse_sidecar_setting"]
 

@@ -10,8 +10,8 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import Any
 
-from kvferry.audits import PARAM, Action, Engine, Order, Sketch
-from kvferry.digest import hash_values
+from kvferry.common.protocol.audits import PARAM, Action, Engine, Order, Sketch
+from kvferry.common.protocol.digest import hash_values
 from kvferry.errors import ConfigError
 from kvferry.types import Role
 from kvferry.workers.audit.host import describe_host, find_port_rate

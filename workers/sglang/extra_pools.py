@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 import torch
 
-from kvferry.extra_keys import ExtraKeys
+from kvferry.common.protocol.extra_keys import ExtraKeys
 from kvferry.workers.client.arrays import Array, copy_rows
 from kvferry.workers.client.parts import PartClient
 from kvferry.workers.device.pages import Bytes, Indices

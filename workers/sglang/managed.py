@@ -8,8 +8,8 @@ import sys
 from functools import cache
 from pathlib import Path
 
+from kvferry.common.values import parse_bool
 from kvferry.errors import ConfigError
-from kvferry.values import parse_bool
 from kvferry.workers.session.embedded import locate_scratch
 from kvferry.workers.session.managed import ManagedSidecar, derive_token
 from kvferry.workers.session.managed_options import ApiServer, EngineFacts

@@ -13,8 +13,8 @@ from typing import Any, NamedTuple
 
 import torch
 
+from kvferry.common.protocol.sketches import Part
 from kvferry.errors import ConfigError
-from kvferry.sketches import Part
 from kvferry.workers.audit.projection import choose_blocks, derive_seed, project_blocks
 from kvferry.workers.client import CacheArray
 from kvferry.workers.sglang.buffers import Buffer, Entry

@@ -11,9 +11,9 @@ from concurrent.futures import Future
 from math import inf
 from typing import TYPE_CHECKING, NamedTuple
 
+from kvferry.common.protocol.generation import WorkerLoad
 from kvferry.control import Empty, OpenRank
 from kvferry.errors import CancelledByCallerError, DeadlineExceededError
-from kvferry.generation import WorkerLoad
 from kvferry.keys import Fingerprint
 from kvferry.node import WorkerInfo
 from kvferry.proto.codec import api, rpc

@@ -10,7 +10,7 @@ from typing import Any
 
 import msgspec
 
-from kvferry.cache_changes import CacheChanges
+from kvferry.common.protocol.cache_changes import CacheChanges
 from kvferry.transfer.prefix_hashes import hash_blocks, shorten_hash
 
 __all__ = ["CacheLog"]

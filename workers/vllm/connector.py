@@ -11,7 +11,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING, Any
 
-from kvferry import tracing
+from kvferry.common import tracing
 from kvferry.errors import ConfigError
 from kvferry.workers.device.adapters import open_device
 from kvferry.workers.device.base import Device

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 from msgspec.structs import replace
 
-from kvferry import logs, tracing
+from kvferry.common import logs, tracing
 from kvferry.errors import CancelledByCallerError, KvferryError, LayoutMismatchError, PeerUnavailableError
 from kvferry.handoff import HandoffReport
 from kvferry.layout import Layout

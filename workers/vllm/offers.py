@@ -10,7 +10,7 @@ from itertools import chain
 
 from msgspec import Struct, field
 
-from kvferry import logs
+from kvferry.common import logs
 from kvferry.control import Piece
 from kvferry.errors import DeadlineExceededError, KvferryError
 from kvferry.keys import Namespace

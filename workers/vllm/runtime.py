@@ -13,11 +13,11 @@ from collections.abc import Callable, Iterable
 from dataclasses import replace
 from typing import TypeVar
 
+from kvferry.common.priority import go_first
 from kvferry.control import Empty, OpenRank
 from kvferry.errors import KvferryError, PeerUnavailableError, Stage, Where
 from kvferry.keys import Fingerprint
 from kvferry.node import WorkerInfo
-from kvferry.priority import go_first
 from kvferry.proto.codec import api, rpc
 from kvferry.types import RequestId
 from kvferry.workers.handoff.direct.paths import DirectPaths

@@ -10,10 +10,10 @@ from dataclasses import replace
 from itertools import chain
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from kvferry.digest import Field, with_field
+from kvferry.common.protocol.digest import Field, with_field
+from kvferry.common.protocol.trails import AFTER_SAMPLE
 from kvferry.errors import InvalidRequestError
 from kvferry.keys import Namespace
-from kvferry.trails import AFTER_SAMPLE
 from kvferry.types import BlockId, RequestId
 from kvferry.workers.vllm.compat.requests import (
     can_hold_back,

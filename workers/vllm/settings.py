@@ -7,10 +7,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from kvferry.config import DEFAULT_SOCKET_DIR
-from kvferry.errors import ConfigError
-from kvferry.types import DevicePath
-from kvferry.values import (
+from kvferry.common.values import (
     file_path,
     parse_address,
     parse_bool,
@@ -20,6 +17,9 @@ from kvferry.values import (
     parse_name,
     parse_size,
 )
+from kvferry.config import DEFAULT_SOCKET_DIR
+from kvferry.errors import ConfigError
+from kvferry.types import DevicePath
 from kvferry.workers.session.sidecar_options import parse_sidecar_setting
 
 __all__ = ["Settings", "parse_weight_version", "settings_of"]

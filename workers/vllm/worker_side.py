@@ -13,8 +13,8 @@ from pathlib import Path
 
 import torch
 
-from kvferry import logs
-from kvferry.digest import Field, hash_values, with_field
+from kvferry.common import logs
+from kvferry.common.protocol.digest import Field, hash_values, with_field
 from kvferry.keys import Fingerprint
 from kvferry.layout import Layout
 from kvferry.node import WorkerInfo

@@ -18,8 +18,8 @@ from transformers import AutoModel, AutoTokenizer
 from kvferry.bench.audit.config import BenchAuditConfig
 from kvferry.bench.audit.faults import BLOCK_TOKENS, FAULTS, compute_kv, perturb, plant, widen_products
 from kvferry.bench.validation import require_at_least
+from kvferry.common.protocol.sketches import MIN_THRESHOLD, Outcome, Part, Verdict, judge, measure_max_error
 from kvferry.router.audit.sampling import OVERHEAD_TOKENS, Budget
-from kvferry.sketches import MIN_THRESHOLD, Outcome, Part, Verdict, judge, measure_max_error
 from kvferry.workers.audit.projection import project
 from kvferry.workers.models import resolve_model
 

@@ -9,7 +9,7 @@ from importlib.util import find_spec
 from kvferry.bench.collective.config import BenchCollectiveConfig
 from kvferry.bench.collective.report import format_lines, plot
 from kvferry.bench.validation import require_at_least, require_values
-from kvferry.charts import check_plot_file
+from kvferry.common.charts import check_plot_file
 from kvferry.errors import ConfigError, InternalError, PeerUnavailableError
 
 __all__ = ["run"]

@@ -8,9 +8,9 @@ from enum import Enum
 from functools import partial
 from pathlib import Path
 
-from kvferry import values
+from kvferry.common import values
+from kvferry.common.options import option, some_of
 from kvferry.config import Common, PathPolicy
-from kvferry.options import option, some_of
 from kvferry.types import Path as DataPath
 
 __all__ = ["BenchCollectiveConfig", "Collective"]

@@ -18,8 +18,8 @@ import numpy as np
 from kvferry.bench.collective.config import BenchCollectiveConfig
 from kvferry.bench.collective.group import Group
 from kvferry.bench.collective.results import KvLoad
+from kvferry.common.options import environment_of_children
 from kvferry.errors import ConfigError, InternalError
-from kvferry.options import environment_of_children
 from kvferry.transfer.fabric.netlink import list_addresses
 from kvferry.workers.client import Client, KVSpec
 

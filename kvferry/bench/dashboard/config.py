@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from kvferry.common.options import option
+from kvferry.common.values import parse_duration
 from kvferry.config import Common
-from kvferry.options import option
-from kvferry.values import parse_duration
 
 __all__ = ["BenchDashboardConfig"]
 

@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from random import Random
 
+from kvferry.common.options import environment_of_children
 from kvferry.config import DaemonConfig
 from kvferry.control import OpenGrant
 from kvferry.errors import PeerUnavailableError
@@ -29,7 +30,6 @@ from kvferry.launch.cluster import free_port
 from kvferry.launch.http import get
 from kvferry.layout import DType, Layout
 from kvferry.node import WorkerInfo
-from kvferry.options import environment_of_children
 from kvferry.transfer.transport import TrafficClass
 from kvferry.types import Pin, RequestId, Role, decode_owner, prefill_owner
 

@@ -28,6 +28,9 @@ from kvferry.bench.directory.config import BACKENDS, BenchDirectoryConfig
 from kvferry.bench.interrupts import run_interruptibly
 from kvferry.bench.validation import require_values
 from kvferry.clock import SystemClock
+from kvferry.common.printable import escape_unprintable
+from kvferry.common.redact import redact
+from kvferry.common.terminal import create_console
 from kvferry.errors import ConfigError, InternalError, PeerUnavailableError
 from kvferry.handoff import DataEndpoint
 from kvferry.keys import BlockKey
@@ -36,9 +39,6 @@ from kvferry.kvstore.directory import Directory, EmbeddedDirectory
 from kvferry.kvstore.directory.inventory import Inventory
 from kvferry.kvstore.pool.journal import Changes, Stored
 from kvferry.node import NodeInfo
-from kvferry.printable import escape_unprintable
-from kvferry.redact import redact
-from kvferry.terminal import create_console
 from kvferry.types import Incarnation, NodeAddress, NodeId
 
 __all__ = ["DirectoryRow", "run"]

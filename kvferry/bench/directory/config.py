@@ -5,9 +5,9 @@ from __future__ import annotations
 from dataclasses import dataclass
 from functools import partial
 
+from kvferry.common.options import option
+from kvferry.common.values import name_list, parse_choice
 from kvferry.config import Common
-from kvferry.options import option
-from kvferry.values import name_list, parse_choice
 
 __all__ = ["BACKENDS", "BenchDirectoryConfig"]
 

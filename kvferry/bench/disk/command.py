@@ -25,6 +25,7 @@ from rich.table import Table
 from kvferry.bench.disk.config import BenchDiskConfig
 from kvferry.bench.disk.index import measure_index
 from kvferry.bench.interrupts import run_interruptibly
+from kvferry.common.options import format_size
 from kvferry.control import Acquire, Acquired, Empty, Seal
 from kvferry.errors import ConfigError, InternalError
 from kvferry.keys import BlockKey, Fingerprint
@@ -34,7 +35,6 @@ from kvferry.kvstore.disk.files import Bytes, measure_slot, open_direct
 from kvferry.kvstore.disk.records import RECORD_BYTES
 from kvferry.layout import DType, Layout
 from kvferry.node import WorkerInfo
-from kvferry.options import format_size
 from kvferry.proto.codec import api, rpc
 from kvferry.types import BlockId, OwnerId, Role
 from kvferry.workers.session.attachment import attach_memory

@@ -6,9 +6,9 @@ from dataclasses import MISSING, dataclass
 from functools import partial
 from pathlib import Path
 
+from kvferry.common.options import option
+from kvferry.common.values import parse_size
 from kvferry.config import Common
-from kvferry.options import option
-from kvferry.values import parse_size
 
 __all__ = ["BenchDiskConfig"]
 

@@ -6,9 +6,9 @@ from dataclasses import MISSING, dataclass
 from functools import partial
 from pathlib import Path
 
+from kvferry.common.options import option
+from kvferry.common.values import parse_duration, size_list
 from kvferry.config import Common
-from kvferry.options import option
-from kvferry.values import parse_duration, size_list
 
 __all__ = ["BenchEvictionConfig"]
 

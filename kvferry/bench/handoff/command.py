@@ -20,8 +20,8 @@ from kvferry.bench.transfer.contenders.registry import Impl, peer_impl
 from kvferry.bench.transfer.dependencies import check_dependencies
 from kvferry.bench.transfer.devices import find_ports
 from kvferry.bench.validation import require_values
+from kvferry.common.priority import go_first
 from kvferry.errors import ConfigError
-from kvferry.priority import go_first
 from kvferry.transfer.native.verbs import require_core
 from kvferry.transfer.transports.native_link import slowness
 from kvferry.types import DevicePath

@@ -9,10 +9,10 @@ from functools import partial
 from pathlib import Path as FilePath
 
 from kvferry.bench.transfer.config import BenchPeer
+from kvferry.common.options import option, some_of
+from kvferry.common.values import file_path, parse_duration, parse_size, size_list
 from kvferry.config.rdma import RdmaOptions
-from kvferry.options import option, some_of
 from kvferry.types import DevicePath, Path, Verify
-from kvferry.values import file_path, parse_duration, parse_size, size_list
 
 __all__ = ["BenchHandoffConfig", "BenchModel", "BenchPath"]
 

@@ -22,10 +22,10 @@ from kvferry.bench.handoff.samples import SETTLE_SECONDS, Contender, Dispatch, S
 from kvferry.bench.transfer.devices import find_ports
 from kvferry.bench.transfer.memory import Region, WrongBytesError
 from kvferry.bench.transfer.processes import Children
+from kvferry.common.options import to_arguments
 from kvferry.config import DaemonConfig, PathPolicy
 from kvferry.kvstore.arena import create_arena
 from kvferry.layout import Layout
-from kvferry.options import to_arguments
 from kvferry.types import DevicePath, RequestId, Role
 
 __all__ = ["Instances"]

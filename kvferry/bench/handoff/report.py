@@ -11,7 +11,7 @@ from kvferry.bench.handoff.config import BenchPath
 from kvferry.bench.handoff.ratios import Ratio
 from kvferry.bench.handoff.results import Cost, Row
 from kvferry.bench.handoff.samples import KVFERRY
-from kvferry.terminal import create_console
+from kvferry.common.terminal import create_console
 
 __all__ = ["show"]
 

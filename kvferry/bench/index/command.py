@@ -24,12 +24,12 @@ from kvferry.bench.index.config import BenchIndexConfig
 from kvferry.bench.index.engine import Engine
 from kvferry.bench.interrupts import run_interruptibly
 from kvferry.bench.validation import require_values
+from kvferry.common.options import to_arguments
+from kvferry.common.terminal import create_console
 from kvferry.config import DaemonConfig
 from kvferry.errors import InternalError, PeerUnavailableError
 from kvferry.launch.cluster import Cluster, ProcessSpec, run_directory
 from kvferry.layout import FUSED, DType, Layout
-from kvferry.options import to_arguments
-from kvferry.terminal import create_console
 from kvferry.types import Eviction
 
 __all__ = ["Row", "run"]

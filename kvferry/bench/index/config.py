@@ -5,10 +5,10 @@ from __future__ import annotations
 from dataclasses import dataclass
 from functools import partial
 
+from kvferry.common.options import option
+from kvferry.common.values import list_of, parse_count, parse_enum
 from kvferry.config import Common, DaemonConfig
-from kvferry.options import option
 from kvferry.types import Eviction
-from kvferry.values import list_of, parse_count, parse_enum
 
 __all__ = ["BenchIndexConfig"]
 

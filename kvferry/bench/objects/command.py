@@ -20,6 +20,7 @@ from rich.table import Table
 
 from kvferry.bench.objects.config import BenchObjectsConfig
 from kvferry.clock import SystemClock
+from kvferry.common.options import format_size
 from kvferry.errors import ConfigError, InternalError, KvferryError, PeerUnavailableError
 from kvferry.keys import BlockKey, Fingerprint
 from kvferry.kvstore.daemon.pools.node import Node
@@ -27,7 +28,6 @@ from kvferry.kvstore.daemon.pools.store import GrantNumbers, Store, Windows
 from kvferry.kvstore.daemon.tiers.costs import CostModel
 from kvferry.kvstore.objects.runs import RUN_BLOCKS, folder_of, name_of
 from kvferry.layout import DType, Layout
-from kvferry.options import format_size
 from kvferry.transfer.regions import Bytes
 from kvferry.types import OwnerId
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 from dataclasses import dataclass
 from functools import partial
 
+from kvferry.common.options import option
+from kvferry.common.values import parse_size
 from kvferry.config import Common
 from kvferry.config.common import object_url_option
-from kvferry.options import option
-from kvferry.values import parse_size
 
 __all__ = ["BenchObjectsConfig"]
 

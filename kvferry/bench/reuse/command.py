@@ -11,7 +11,7 @@ from kvferry.bench.reuse.results import summarize
 from kvferry.bench.reuse.setups import describe_setup, plan_memory, require_packages
 from kvferry.bench.reuse.workload import draw_workload
 from kvferry.bench.validation import require_at_least, require_values
-from kvferry.charts import check_plot_file
+from kvferry.common.charts import check_plot_file
 from kvferry.config import Engine
 from kvferry.errors import ConfigError, InternalError
 from kvferry.launch.cluster import run_directory

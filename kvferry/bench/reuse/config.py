@@ -9,9 +9,9 @@ from enum import Enum
 from functools import partial
 from pathlib import Path
 
+from kvferry.common.options import option, some_of
+from kvferry.common.values import list_of, parse_choice, parse_count, parse_port, parse_size
 from kvferry.config import Engine, UpConfig
-from kvferry.options import option, some_of
-from kvferry.values import list_of, parse_choice, parse_count, parse_port, parse_size
 
 __all__ = ["BenchReuseConfig", "ReuseSetup"]
 

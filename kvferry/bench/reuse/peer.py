@@ -22,18 +22,18 @@ from rich.table import Table
 from kvferry.bench.reuse.config import BenchReuseConfig
 from kvferry.bench.validation import require_at_least, require_values
 from kvferry.clock import SystemClock
+from kvferry.common.metrics import Metrics
+from kvferry.common.protocol.generation import SamplingParams
 from kvferry.errors import InternalError
-from kvferry.generation import SamplingParams
 from kvferry.keys import Namespace, block_keys
 from kvferry.kvstore.daemon.membership.directory_client import GrpcDirectory
 from kvferry.kvstore.directory import Directory
 from kvferry.launch.runner import RunningCluster, with_cluster
-from kvferry.metrics import Metrics
 from kvferry.proto.codec.channels import Channels
 from kvferry.router.backends.reference.backend import ReferenceBackend
 from kvferry.router.backends.reference.jobs import Job
-from kvferry.router.cluster import Cluster
-from kvferry.router.instances import Instance, Pair
+from kvferry.router.fleet.cluster import Cluster
+from kvferry.router.fleet.instances import Instance, Pair
 
 __all__ = ["Row", "run"]
 

@@ -22,10 +22,10 @@ from kvferry.bench.reuse.results import Measurement, Response
 from kvferry.bench.reuse.setups import Memory, build_engine, build_store, remove_shared_memory
 from kvferry.bench.reuse.workload import VOCAB_SIZE, Workload
 from kvferry.bench.vllm.client import read_cpu_seconds
+from kvferry.common.terminal import create_console
 from kvferry.errors import KvferryError, PeerUnavailableError
 from kvferry.launch.cluster import Cluster, ProcessSpec, free_port
 from kvferry.launch.vllm_cluster import HOST
-from kvferry.terminal import create_console
 from kvferry.workers.hub import name_of
 
 __all__ = ["replay"]

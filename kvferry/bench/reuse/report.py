@@ -14,8 +14,8 @@ from kvferry.bench.reuse.results import Ratio, Summary
 from kvferry.bench.reuse.setups import Memory
 from kvferry.bench.reuse.workload import Workload
 from kvferry.bench.vllm.setups import read_thread_settings
-from kvferry.charts import write_figure
-from kvferry.terminal import create_console
+from kvferry.common.charts import write_figure
+from kvferry.common.terminal import create_console
 
 __all__ = ["plot", "print_json", "show"]
 

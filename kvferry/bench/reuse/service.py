@@ -5,7 +5,7 @@ from __future__ import annotations
 import runpy
 import sys
 
-from kvferry.lifeline import die_with_parent
+from kvferry.common.lifeline import die_with_parent
 
 if __name__ == "__main__":
     die_with_parent()

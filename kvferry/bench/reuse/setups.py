@@ -14,10 +14,10 @@ from pathlib import Path
 
 from kvferry.bench.reuse.config import BenchReuseConfig, ReuseSetup
 from kvferry.bench.reuse.workload import Workload
+from kvferry.common.options import to_arguments
 from kvferry.errors import ConfigError
 from kvferry.launch.cluster import ProcessSpec, configure_daemon, free_port
 from kvferry.launch.vllm_cluster import HOST, configure_connector, vllm_server
-from kvferry.options import to_arguments
 from kvferry.types import Role
 
 __all__ = [

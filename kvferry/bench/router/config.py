@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from functools import partial
 
+from kvferry.common.options import option
 from kvferry.config import Common
-from kvferry.options import option
 
 __all__ = ["BenchRouterConfig"]
 

@@ -14,16 +14,16 @@ from zlib import crc32
 from kvferry.bench.router.fleet import describe_node
 from kvferry.bench.router.workload import BLOCK_TOKENS, MODEL, generate_chats, tokenize
 from kvferry.clock import ManualClock
+from kvferry.common.metrics import Metrics
 from kvferry.config import Placement, RouterConfig
 from kvferry.keys import NO_NAMESPACE, block_keys
 from kvferry.kvstore.directory import EmbeddedDirectory, InventoryReport
-from kvferry.metrics import Metrics
 from kvferry.node import NodeInfo
 from kvferry.proto.codec.channels import Channels
 from kvferry.router.backends.proxy.http.session import Session
 from kvferry.router.backends.vllm.backend import VllmBackend
 from kvferry.router.backends.vllm.request import Call, VllmRequest
-from kvferry.router.cluster import Cluster
+from kvferry.router.fleet.cluster import Cluster
 from kvferry.router.main import MAX_YOUNG_OBJECTS
 from kvferry.router.scheduling.plugins import create_policy
 from kvferry.router.scheduling.policy import Failures, Flight

@@ -16,12 +16,12 @@ from aiohttp.http_exceptions import BadHttpMessage
 from pydantic_core import from_json, to_json
 
 from kvferry.bench.router.workload import BLOCK_TOKENS, MODEL, PrefixCache, tokenize
+from kvferry.common.protocol.trails import ACTION_HEADER, FEATURES_HEADER, FIELD, Action, Feature
 from kvferry.handoff import DataEndpoint
 from kvferry.keys import Fingerprint
 from kvferry.layout import DType, Layout
 from kvferry.node import EngineInfo, NodeInfo, WorkerInfo
-from kvferry.router.instances import VLLM
-from kvferry.trails import ACTION_HEADER, FEATURES_HEADER, FIELD, Action, Feature
+from kvferry.router.fleet.instances import VLLM
 from kvferry.types import Incarnation, NodeAddress, NodeId, Role
 
 __all__ = [

@@ -19,10 +19,10 @@ from pydantic_core import to_json
 
 from kvferry.bench.router.engine import HOST, TOKEN
 from kvferry.bench.router.workload import Turn
+from kvferry.common.lifeline import die_with_parent
+from kvferry.common.options import environment_of_children
 from kvferry.errors import ConfigError, PeerUnavailableError
 from kvferry.launch.cluster import directory_of, free_port
-from kvferry.lifeline import die_with_parent
-from kvferry.options import environment_of_children
 
 __all__ = [
     "RouterProcess",

@@ -8,15 +8,15 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 from kvferry import security
+from kvferry.common.lifeline import die_with_parent
+from kvferry.common.options import parse
+from kvferry.common.protocol.generation import FinishReason, Token
 from kvferry.config import WorkerConfig
 from kvferry.control import Acquire, DecodeWork, PrefillOutput, PrefillWork, PushOpen
 from kvferry.errors import PeerUnavailableError
-from kvferry.generation import FinishReason, Token
 from kvferry.keys import Fingerprint
 from kvferry.layout import DType, Layout
-from kvferry.lifeline import die_with_parent
 from kvferry.node import WorkerInfo
-from kvferry.options import parse
 from kvferry.proto.codec import api, rpc
 from kvferry.transfer.send.doorbell import Kind
 from kvferry.types import decode_owner, prefill_owner

@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from enum import Enum
 from functools import partial
 
+from kvferry.common.options import option, some_of
 from kvferry.config import UpConfig
-from kvferry.options import option, some_of
 
 __all__ = ["BenchSglangConfig", "TransferBackend"]
 

@@ -19,8 +19,8 @@ from rich.table import Table
 
 from kvferry.bench.store.config import BenchStoreConfig, Peer
 from kvferry.bench.store.contenders import Contender, Kvferry, KvferryMooncake, Mooncake, Redis
+from kvferry.common.values import format_size
 from kvferry.errors import InternalError
-from kvferry.values import format_size
 from kvferry.workers.device.pages import Bytes
 
 __all__ = ["StoreRow", "run"]

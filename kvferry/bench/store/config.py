@@ -6,9 +6,9 @@ from dataclasses import dataclass
 from enum import Enum
 from functools import partial
 
+from kvferry.common.options import option, some_of
+from kvferry.common.values import parse_size, size_list
 from kvferry.config import Common
-from kvferry.options import option, some_of
-from kvferry.values import parse_size, size_list
 
 __all__ = ["BenchStoreConfig", "Peer"]
 

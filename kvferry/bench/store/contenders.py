@@ -13,9 +13,9 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any, Protocol
 
+from kvferry.common.options import set_foreign_variables
 from kvferry.errors import ConfigError, InternalError
 from kvferry.launch.cluster import free_port
-from kvferry.options import set_foreign_variables
 from kvferry.workers.client import Client, KVSpec
 from kvferry.workers.device.pages import Bytes
 from kvferry.workers.mooncake.store import MooncakeDistributedStore

@@ -18,7 +18,7 @@ from kvferry.bench.transfer.contenders.registry import Impl, make_initiator, mak
 from kvferry.bench.transfer.devices import RdmaPort
 from kvferry.bench.transfer.memory import Region
 from kvferry.bench.transfer.workload import Task, Timing
-from kvferry.lifeline import die_with_parent
+from kvferry.common.lifeline import die_with_parent
 from kvferry.types import Path
 
 __all__ = ["ChildSpec", "Failed", "cpu_clock", "report_failures", "run_initiator", "run_target"]

@@ -27,9 +27,9 @@ from kvferry.bench.transfer.runner import Runner, list_contenders
 from kvferry.bench.transfer.sweep import measure_gains, recommend_flags
 from kvferry.bench.transfer.workload import region_bytes
 from kvferry.bench.validation import require_values
+from kvferry.common.terminal import create_console
 from kvferry.errors import ConfigError, InternalError
 from kvferry.launch.status import EXIT_FAILED
-from kvferry.terminal import create_console
 from kvferry.types import Path
 
 __all__ = ["run"]

@@ -8,10 +8,10 @@ from enum import Enum
 from functools import partial
 from pathlib import Path
 
+from kvferry.common.options import option, some_of
+from kvferry.common.values import name_list, parse_duration, parse_size, size_list
 from kvferry.config.rdma import RdmaOptions
-from kvferry.options import option, some_of
 from kvferry.types import Path as DataPath
-from kvferry.values import name_list, parse_duration, parse_size, size_list
 
 __all__ = ["BenchConfig", "BenchPattern", "BenchPeer"]
 

@@ -25,13 +25,13 @@ from kvferry.bench.transfer.devices import RdmaPort
 from kvferry.bench.transfer.memory import Region, Regions, WrongBytesError
 from kvferry.bench.transfer.processes import Children, PairError, Usage
 from kvferry.clock import SystemClock
+from kvferry.common.refusals import Refusals
 from kvferry.config import PathPolicy
 from kvferry.control import OpenGrant
 from kvferry.handoff import DataEndpoint, PagesReady, Ticket
 from kvferry.keys import Fingerprint
 from kvferry.kvstore.daemon.pools.store import GrantNumbers, Store
 from kvferry.layout import DType, Layout
-from kvferry.refusals import Refusals
 from kvferry.transfer.engine import Engine
 from kvferry.transfer.protocol.wire import Identity
 from kvferry.transfer.receiver import Receiver

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from kvferry.bench.transfer.report import format_impl, size_text
 from kvferry.bench.transfer.results import Row
-from kvferry.charts import check_plot_file, write_figure
+from kvferry.common.charts import check_plot_file, write_figure
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes

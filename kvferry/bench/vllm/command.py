@@ -28,13 +28,13 @@ from kvferry.bench.vllm.pairs import compare_setups, show_comparisons
 from kvferry.bench.vllm.results import Round, show, summary
 from kvferry.bench.vllm.setups import build_processes, describe_setup, list_prefill_urls, read_thread_settings, require_packages
 from kvferry.bench.vllm.streaming import draw_prompts, stream_round
+from kvferry.common.terminal import create_console
 from kvferry.errors import ConfigError, PeerUnavailableError
 from kvferry.launch.cluster import Cluster, free_port, run_directory
 from kvferry.launch.gpus import list_gpus
 from kvferry.launch.http import get
 from kvferry.launch.runner import until_ready
 from kvferry.launch.vllm_cluster import HOST, require_vllm
-from kvferry.terminal import create_console
 from kvferry.workers.hub import name_of
 from kvferry.workers.models import resolve_model
 

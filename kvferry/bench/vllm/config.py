@@ -8,10 +8,10 @@ from dataclasses import dataclass
 from enum import Enum
 from functools import partial
 
+from kvferry.common.options import option, some_of
+from kvferry.common.values import parse_number
 from kvferry.config import UpConfig
 from kvferry.config.local import ParallelConfig
-from kvferry.options import option, some_of
-from kvferry.values import parse_number
 
 __all__ = ["BenchVllmConfig", "LoadClient", "VllmSetup"]
 

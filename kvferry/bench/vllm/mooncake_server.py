@@ -13,7 +13,7 @@ import torch
 from vllm.distributed.kv_transfer.kv_connector.v1.mooncake import mooncake_connector
 from vllm.entrypoints.cli.main import main
 
-from kvferry.lifeline import die_with_parent
+from kvferry.common.lifeline import die_with_parent
 
 _Scheduler = mooncake_connector.MooncakeConnectorScheduler
 _stock_on_new_request, _stock_request_finished = _Scheduler.on_new_request, _Scheduler.request_finished

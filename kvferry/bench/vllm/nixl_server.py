@@ -12,7 +12,7 @@ from functools import partial
 from vllm.distributed import nixl_utils
 from vllm.entrypoints.cli.main import main
 
-from kvferry.lifeline import die_with_parent
+from kvferry.common.lifeline import die_with_parent
 
 nixl_utils.nixl_agent_config = partial(nixl_utils.nixl_agent_config, enable_prog_thread=False)
 

@@ -12,7 +12,7 @@ from rich import box
 from rich.table import Table
 
 from kvferry.bench.vllm.results import Round
-from kvferry.terminal import create_console
+from kvferry.common.terminal import create_console
 
 __all__ = ["Comparison", "Estimate", "compare_setups", "estimate_median", "show_comparisons"]
 

@@ -9,12 +9,12 @@ from importlib.util import find_spec
 from pathlib import Path
 
 from kvferry.bench.vllm.config import BenchVllmConfig, VllmSetup
+from kvferry.common.options import environment_of_children
 from kvferry.config import SharePrompts
 from kvferry.errors import ConfigError
 from kvferry.launch.cluster import ProcessSpec, free_port
 from kvferry.launch.gpus import place_on_gpus
 from kvferry.launch.vllm_cluster import HOST, list_parallel_flags, router_over, vllm_processes, vllm_server
-from kvferry.options import environment_of_children
 from kvferry.types import Role
 
 __all__ = ["build_processes", "describe_setup", "list_prefill_urls", "read_thread_settings", "require_packages"]

@@ -19,9 +19,9 @@ from rich.console import Console
 from rich.table import Table
 
 from kvferry.bench.weights.config import BenchWeightsConfig
+from kvferry.common.lifeline import die_with_parent
+from kvferry.common.options import set_foreign_variables
 from kvferry.errors import ConfigError, InternalError
-from kvferry.lifeline import die_with_parent
-from kvferry.options import set_foreign_variables
 from kvferry.workers.client import Client
 
 try:

@@ -20,8 +20,8 @@ from kvferry.cli.blocks.options import (
     StatesConfig,
     UnpinConfig,
 )
+from kvferry.common.options import grouped_options, parse
 from kvferry.config import DrainConfig
-from kvferry.options import grouped_options, parse
 
 __all__ = ["run"]
 

@@ -13,10 +13,10 @@ from kvferry.cli.blocks.options import (
 )
 from kvferry.cli.blocks.session import build_query, is_key, with_client
 from kvferry.cli.blocks.tables import new_console
+from kvferry.common.printable import escape_unprintable
+from kvferry.common.terminal import create_console
 from kvferry.errors import error_class, read_reason
-from kvferry.printable import escape_unprintable
 from kvferry.proto import admin_pb2 as pb
-from kvferry.terminal import create_console
 
 __all__ = ["run"]
 

@@ -6,9 +6,9 @@ import dataclasses
 import re
 from dataclasses import dataclass
 
+from kvferry.common.options import option
+from kvferry.common.values import list_of, parse_name, parse_target, parse_url
 from kvferry.config.admin import AdminClientOptions
-from kvferry.options import option
-from kvferry.values import list_of, parse_name, parse_target, parse_url
 
 __all__ = [
     "EvictConfig",

@@ -15,8 +15,8 @@ from kvferry.cli.blocks.options import (
 )
 from kvferry.cli.blocks.session import get_optional, report_failures, with_client
 from kvferry.cli.blocks.tables import new_console, new_table
+from kvferry.common.terminal import join_lines, styled
 from kvferry.proto import admin_pb2 as pb
-from kvferry.terminal import join_lines, styled
 
 __all__ = ["run"]
 

@@ -7,7 +7,7 @@ from collections.abc import Collection
 from rich.console import Console
 from rich.table import Table
 
-from kvferry.terminal import create_console
+from kvferry.common.terminal import create_console
 
 __all__ = ["ago", "new_console", "new_table", "size"]
 

@@ -10,9 +10,9 @@ import tempfile
 from pathlib import Path
 
 from kvferry.cli.checks.row import Row, State
+from kvferry.common.redact import redact
 from kvferry.errors import KvferryError
 from kvferry.kvstore.daemon.membership.directory_client import open_directory
-from kvferry.redact import redact
 
 __all__ = ["descriptor_passing", "directory", "http_port", "ipv6", "loopback_tcp", "open_files"]
 

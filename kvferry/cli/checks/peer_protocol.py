@@ -15,8 +15,8 @@ from collections.abc import Callable, Iterator
 from ipaddress import ip_address
 from typing import Any, TypeVar
 
+from kvferry.common.redact import redact
 from kvferry.errors import ConfigError, KvferryError, PeerUnavailableError, ProtocolError, Stage, Where
-from kvferry.redact import redact
 from kvferry.security import Credentials, PeerRole
 from kvferry.transfer.protocol import json_values as checked
 from kvferry.transfer.protocol.authentication import authenticate_client, authenticate_server

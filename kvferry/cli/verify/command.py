@@ -18,11 +18,11 @@ from kvferry.cli.verify.report import build_report, render_html, render_json
 from kvferry.cli.verify.results import NOT_TESTED, RIGHT, Row
 from kvferry.cli.verify.routes import NUM_LOAD_PROMPTS, Job, plan_jobs
 from kvferry.cli.verify.session import Session
+from kvferry.common.terminal import styled
 from kvferry.config.verify import Check, VerifyConfig
 from kvferry.errors import ConfigError, KvferryError, NotFoundError
 from kvferry.launch.status import EXIT_FAILED, EXIT_INTERRUPTED
 from kvferry.proto import admin_pb2 as pb
-from kvferry.terminal import styled
 
 __all__ = ["run"]
 

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from kvferry.links import format_rate
+from kvferry.common.protocol.links import format_rate
 from kvferry.proto import admin_pb2 as pb
 
 __all__ = [

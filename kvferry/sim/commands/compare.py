@@ -7,7 +7,7 @@ from dataclasses import asdict
 from itertools import product
 from statistics import fmean
 
-from kvferry.charts import check_plot_file
+from kvferry.common.charts import check_plot_file
 from kvferry.sim.commands.output import collect, label_policy, print_assumptions, print_json, print_progress, print_table
 from kvferry.sim.commands.plots import plot_comparison
 from kvferry.sim.config import CompareConfig, Scenario

@@ -13,11 +13,11 @@ from typing import Any
 from rich import box
 from rich.table import Table
 
+from kvferry.common.terminal import create_console
 from kvferry.sim.config import SimOptions
 from kvferry.sim.model.spec import ClusterSpec
 from kvferry.sim.policies import REIMPLEMENTED
 from kvferry.sim.results import Objectives, Summary
-from kvferry.terminal import create_console
 
 __all__ = ["collect", "label_policy", "print_assumptions", "print_json", "print_progress", "print_table"]
 

@@ -6,7 +6,7 @@ import math
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, replace
 
-from kvferry.charts import check_plot_file
+from kvferry.common.charts import check_plot_file
 from kvferry.errors import ConfigError
 from kvferry.sim.commands.output import print_assumptions, print_json, print_progress, print_table
 from kvferry.sim.commands.plots import plot_plan

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from statistics import fmean
 
-from kvferry.charts import write_figure
+from kvferry.common.charts import write_figure
 from kvferry.sim.commands.output import collect, label_policy
 from kvferry.sim.config import Scenario
 from kvferry.sim.results import Summary

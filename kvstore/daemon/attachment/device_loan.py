@@ -12,7 +12,7 @@ from contextlib import AsyncExitStack, ExitStack, suppress
 from dataclasses import replace
 from typing import TypeVar
 
-from kvferry import logs
+from kvferry.common import logs
 from kvferry.errors import ConfigError, KvferryError, PeerUnavailableError, ProtocolError, Stage, Where
 from kvferry.kvstore import device_export as protocol
 from kvferry.kvstore.daemon.handoff.data_port import DataPort, wait_readable

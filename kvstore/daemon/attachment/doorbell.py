@@ -12,8 +12,8 @@ import os
 import threading
 from collections.abc import Callable
 
-from kvferry import logs
 from kvferry.clock import Clock
+from kvferry.common import logs
 from kvferry.errors import InternalError, KvferryError, PeerUnavailableError, ProtocolError, Stage, Where
 from kvferry.handoff import Grant
 from kvferry.kvstore.daemon.attachment.push_queues import PushQueues

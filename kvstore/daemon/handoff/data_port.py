@@ -9,10 +9,11 @@ import socket
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 
-from kvferry import open_files, security
+from kvferry import security
+from kvferry.common import open_files
+from kvferry.common.listen_errors import explain_listen_failure
 from kvferry.errors import KvferryError, Reason
 from kvferry.kvstore.daemon.pools.base import BasePool
-from kvferry.listen_errors import explain_listen_failure
 from kvferry.node import Port, Refusal
 from kvferry.transfer.protocol.sockets import FRAME_SECONDS, parse_host_port
 from kvferry.transfer.protocol.wire import HEAD_BYTES, Hello, StartTls, decode, decode_head

@@ -13,7 +13,8 @@ from functools import partial
 from itertools import count
 from typing import Any
 
-from kvferry import logs, security
+from kvferry import security
+from kvferry.common import logs
 from kvferry.control import Empty
 from kvferry.errors import KvferryError, PeerUnavailableError, ProtocolError, Stage, Where
 from kvferry.handoff import Ticket

@@ -7,7 +7,7 @@ import threading
 from collections.abc import Callable
 from functools import partial
 
-from kvferry import tracing
+from kvferry.common import tracing
 from kvferry.control import Receive
 from kvferry.errors import CancelledByCallerError, InternalError, KvferryError, ProtocolError
 from kvferry.handoff import Grant, HandoffReport, PagesReady, Ticket

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple, Protocol
 
-from kvferry import logs, open_files
+from kvferry.common import logs, open_files
 from kvferry.errors import KvferryError, LayoutMismatchError
 from kvferry.handoff import RankPool, Ticket
 from kvferry.kvstore.daemon.threads import in_setup_thread

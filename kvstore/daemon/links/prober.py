@@ -28,6 +28,9 @@ import grpc.aio
 import numpy as np
 
 from kvferry.clock import SystemClock
+from kvferry.common.protocol.links import CloseProbe, PortActivity, Probe, ProbeGrant, ProbeOrder
+from kvferry.common.refusals import Refusals
+from kvferry.common.values import name_list
 from kvferry.config import DaemonConfig
 from kvferry.control import Empty
 from kvferry.errors import ConfigError, KvferryError, OverloadedError, StaleGrantError, Where
@@ -39,9 +42,7 @@ from kvferry.kvstore.daemon.monitoring.fabric import FabricMonitor
 from kvferry.kvstore.daemon.pools.base import BasePool
 from kvferry.kvstore.daemon.threads import OwnThreads, in_own_thread
 from kvferry.layout import DType, Layout
-from kvferry.links import CloseProbe, PortActivity, Probe, ProbeGrant, ProbeOrder
 from kvferry.proto.codec import links, rpc
-from kvferry.refusals import Refusals
 from kvferry.transfer.fabric import netlink
 from kvferry.transfer.fabric.diagnosis import Signal
 from kvferry.transfer.fabric.port_counters import open_counters
@@ -56,7 +57,6 @@ from kvferry.transfer.transports.tcp import TcpOptions, TcpTransport
 from kvferry.transfer.transports.verbs import RdmaTransport
 from kvferry.transfer.verbs.device import Port
 from kvferry.types import Epoch, GrantId, NodeAddress, NodeId, Path
-from kvferry.values import name_list
 
 __all__ = [
     "RECENT_SECONDS",

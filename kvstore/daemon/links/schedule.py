@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from dataclasses import replace
 from zlib import crc32
 
-from kvferry.links import MAX_ORDERS, ProbeOrder
+from kvferry.common.protocol.links import MAX_ORDERS, ProbeOrder
 
 __all__ = ["ProbeSchedule"]
 

@@ -10,15 +10,17 @@ from collections.abc import Iterable
 from dataclasses import replace
 from typing import TypeVar
 
-from kvferry import logs
 from kvferry.clock import SystemClock
+from kvferry.common import logs
+from kvferry.common.protocol.links import MAX_ORDERS, AvoidedRail, LinkReport, Probe, ProbeOrder, ReportLinks, SentTransfer
+from kvferry.common.values import name_list
+from kvferry.common.waiting import wait_for_event
 from kvferry.config import DaemonConfig
 from kvferry.errors import DeadlineExceededError, KvferryError, PeerUnavailableError
 from kvferry.handoff import HandoffReport
 from kvferry.kvstore.daemon.links.prober import Prober, describe_error
 from kvferry.kvstore.daemon.links.schedule import ProbeSchedule
 from kvferry.kvstore.daemon.pools.memory import PoolMemory
-from kvferry.links import MAX_ORDERS, AvoidedRail, LinkReport, Probe, ProbeOrder, ReportLinks, SentTransfer
 from kvferry.proto.codec import links, rpc
 from kvferry.proto.codec.channels import Channels
 from kvferry.transfer.transport import TrafficClass
@@ -26,8 +28,6 @@ from kvferry.transfer.transports.tcp_rails import TcpRails
 from kvferry.transfer.verbs.device import Port
 from kvferry.transfer.verbs.selection import rank_route
 from kvferry.types import is_probe
-from kvferry.values import name_list
-from kvferry.waiting import wait_for_event
 
 __all__ = ["LinkService"]
 

@@ -7,6 +7,7 @@ import logging
 from collections.abc import Callable
 from typing import cast
 
+from kvferry.common.waiting import wait_for_event
 from kvferry.errors import KvferryError, OverloadedError
 from kvferry.kvstore.daemon.pools.store import Store
 from kvferry.kvstore.directory import Directory, EmbeddedDirectory
@@ -14,7 +15,6 @@ from kvferry.kvstore.directory.inventory import Inventory
 from kvferry.kvstore.disk.tiers import Tiers
 from kvferry.node import NodeInfo
 from kvferry.types import NodeAddress
-from kvferry.waiting import wait_for_event
 
 __all__ = ["ANNOUNCE_SECONDS", "CHECK_SECONDS", "TTL_SECONDS", "Announcer", "Reporter"]
 

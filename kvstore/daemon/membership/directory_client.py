@@ -5,13 +5,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Protocol
 
+from kvferry.common.redact import redact
 from kvferry.control import Announce, Empty
 from kvferry.errors import ConfigError, PeerUnavailableError
 from kvferry.keys import BlockKey
 from kvferry.kvstore.directory import Directory, InventoryDigest, InventoryReport, Replica
 from kvferry.node import NodeInfo
 from kvferry.proto.codec import api, rpc
-from kvferry.redact import redact
 from kvferry.types import NodeAddress
 
 __all__ = ["ClosableDirectory", "GrpcDirectory", "open_directory"]

@@ -6,13 +6,13 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
 
-from kvferry import logs
 from kvferry.clock import Clock
+from kvferry.common import logs
+from kvferry.common.waiting import wait_for_event
 from kvferry.control import DrainProgress
 from kvferry.kvstore.daemon.pools.base import BasePool
 from kvferry.kvstore.daemon.replication.migration import Migration
 from kvferry.node import NodeState
-from kvferry.waiting import wait_for_event
 
 __all__ = ["Drain"]
 

@@ -10,14 +10,15 @@ from itertools import product
 
 from prometheus_client import CONTENT_TYPE_LATEST, Counter, Histogram, ProcessCollector, generate_latest
 
-from kvferry import __version__, logs
+from kvferry import __version__
+from kvferry.common import logs
+from kvferry.common.metrics import SIDECAR_PREFIX, SIDECAR_TABLE, Metrics
 from kvferry.errors import KvferryError, Reason
 from kvferry.handoff import HandoffReport
 from kvferry.kvstore.daemon.monitoring.fabric import FabricMonitor, Sample
 from kvferry.kvstore.daemon.monitoring.http import Response, json_response, serve_http
 from kvferry.kvstore.daemon.pools.base import BasePool
 from kvferry.kvstore.daemon.pools.cache import CachePool
-from kvferry.metrics import SIDECAR_PREFIX, SIDECAR_TABLE, Metrics
 from kvferry.node import NodeState, Port, Refusal
 from kvferry.transfer.fabric.diagnosis import Signal
 from kvferry.transfer.transport import TrafficClass

@@ -9,8 +9,10 @@ import math
 from collections.abc import Callable
 from dataclasses import KW_ONLY, dataclass, field, replace
 
-from kvferry import logs
 from kvferry.clock import Clock
+from kvferry.common import logs
+from kvferry.common.refusals import Refusals
+from kvferry.common.waiting import wait_for_event
 from kvferry.control import Attached
 from kvferry.errors import (
     KvferryError,
@@ -35,11 +37,9 @@ from kvferry.kvstore.daemon.threads import in_own_thread
 from kvferry.kvstore.pool import BlockPool, idle
 from kvferry.layout import Layout
 from kvferry.node import NodeInfo, NodeStatus, WorkerInfo
-from kvferry.refusals import Refusals
 from kvferry.security import get_credentials
 from kvferry.transfer.engine import Engine
 from kvferry.types import GrantId, NodeAddress, PoolCounts, Role
-from kvferry.waiting import wait_for_event
 
 __all__ = ["BasePool", "GenerationFactory", "WorkerSession", "supports_order"]
 

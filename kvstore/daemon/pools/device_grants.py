@@ -10,8 +10,8 @@ from typing import Any
 
 import numpy as np
 
-from kvferry import logs
 from kvferry.clock import Clock
+from kvferry.common import logs
 from kvferry.control import Receive
 from kvferry.errors import InternalError, KvferryError, StaleGrantError, Where
 from kvferry.handoff import DataEndpoint, Grant, PagesReady

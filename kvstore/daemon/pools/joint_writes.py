@@ -12,11 +12,11 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from itertools import count
 
+from kvferry.common.logs import shown
 from kvferry.control import Acquired, ReservePart
 from kvferry.keys import BlockKey
 from kvferry.kvstore.daemon.pools.cache import CachePool
 from kvferry.kvstore.daemon.pools.store import Store
-from kvferry.logs import shown
 from kvferry.types import OwnerId
 
 __all__ = ["JointWrites"]

@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 from functools import partial
 from random import Random
 
-from kvferry import logs
 from kvferry.clock import Clock
+from kvferry.common import logs
 from kvferry.errors import ChecksumMismatchError, KvferryError, OutOfBlocksError, Stage, StaleGrantError, Where
 from kvferry.handoff import Grant
 from kvferry.kvstore.pool import BlockPool

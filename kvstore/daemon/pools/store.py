@@ -14,8 +14,8 @@ from dataclasses import dataclass, replace
 from types import MappingProxyType
 from typing import TypeVar
 
-from kvferry import logs
 from kvferry.clock import Clock
+from kvferry.common import logs
 from kvferry.control import Acquired, OpenGrant, Receive
 from kvferry.errors import (
     CancelledByCallerError,

@@ -15,7 +15,7 @@ from random import Random
 
 import grpc.aio
 
-from kvferry import logs
+from kvferry.common import logs
 from kvferry.control import TakeOver
 from kvferry.errors import KvferryError, OutOfBlocksError, PeerUnavailableError, Stage, Where
 from kvferry.handoff import Ticket

@@ -15,6 +15,7 @@ from itertools import count
 from random import Random
 
 from kvferry.clock import Clock
+from kvferry.common.logs import shown
 from kvferry.control import ReadBlocks
 from kvferry.errors import DeadlineExceededError, KvferryError, OutOfBlocksError, StaleGrantError
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
@@ -25,7 +26,6 @@ from kvferry.kvstore.daemon.replication.peers import Offer, Stripe, plan_stripes
 from kvferry.kvstore.daemon.tiers.costs import READ_OVERHEAD_SECONDS
 from kvferry.kvstore.daemon.tiers.restorer import RESTORE_SECONDS
 from kvferry.kvstore.directory import Directory
-from kvferry.logs import shown
 from kvferry.node import NodeInfo
 from kvferry.proto.codec import api, rpc
 from kvferry.proto.codec.channels import Channels

@@ -16,7 +16,7 @@ from dataclasses import replace
 from itertools import count
 from random import Random
 
-from kvferry import logs
+from kvferry.common import logs
 from kvferry.control import CopyProgress, CopyPrompt, FetchBlocks, ReadBlocks
 from kvferry.errors import (
     InvalidRequestError,

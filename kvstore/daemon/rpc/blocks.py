@@ -5,10 +5,10 @@ from __future__ import annotations
 import logging
 from itertools import takewhile
 
-from kvferry import logs
+from kvferry.common import logs
+from kvferry.common.protocol.extra_keys import may_have_extras
 from kvferry.control import EvictPrompt, FindBlocks, ListPrompts, PinPrompt
 from kvferry.errors import ConfigError
-from kvferry.extra_keys import may_have_extras
 from kvferry.kvstore.daemon.pools.base import BasePool
 from kvferry.kvstore.daemon.pools.cache import CachePool
 from kvferry.kvstore.daemon.rpc.catalog import Catalog

@@ -10,8 +10,9 @@ from typing import TypeVar
 
 import numpy as np
 
+from kvferry.common.protocol.extra_keys import get_page_id, is_extra, mark_extra
+from kvferry.common.protocol.tail_keys import is_tail
 from kvferry.control import ListPrompts
-from kvferry.extra_keys import get_page_id, is_extra, mark_extra
 from kvferry.keys import BlockKey, get_tenant
 from kvferry.kvstore.disk.index import DiskIndex
 from kvferry.kvstore.disk.rows import PARENT, TURN, Slots, list_keys
@@ -21,7 +22,6 @@ from kvferry.kvstore.pool import BlockPool, prompts
 from kvferry.kvstore.pool.prompts import Entry
 from kvferry.kvstore.value_heads import MARKER_BYTES, get_marker, mark_head
 from kvferry.stored import StoredPrompts
-from kvferry.tail_keys import is_tail
 
 __all__ = ["Catalog"]
 

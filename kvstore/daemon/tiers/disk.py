@@ -19,7 +19,8 @@ from pathlib import Path
 from types import MappingProxyType
 from typing import NamedTuple, TypeVar
 
-from kvferry import logs
+from kvferry.common import logs
+from kvferry.common.waiting import wait_for_event
 from kvferry.errors import KvferryError, PeerUnavailableError, Where
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
 from kvferry.kvstore.daemon.pools.cache import CachePool
@@ -41,7 +42,6 @@ from kvferry.kvstore.pool import prompts
 from kvferry.node import DiskUse
 from kvferry.transfer.regions import Bytes
 from kvferry.types import DiskWrite, OwnerId
-from kvferry.waiting import wait_for_event
 
 __all__ = ["DiskTier"]
 

@@ -18,7 +18,7 @@ from enum import IntEnum
 from functools import partial
 from itertools import islice, takewhile
 
-from kvferry import logs
+from kvferry.common import logs
 from kvferry.errors import OutOfBlocksError
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace, get_tenant
 from kvferry.kvstore.daemon.pools.store import Store

@@ -11,7 +11,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 
-from kvferry import logs
+from kvferry.common import logs
 from kvferry.errors import ConfigError
 from kvferry.kvstore.daemon.threads import in_own_thread
 from kvferry.kvstore.daemon.tiers.watched_drive import HANG_SECONDS, NOT_RESPONDING, WatchedDrive

@@ -14,7 +14,8 @@ from collections.abc import Collection, Sequence
 from functools import partial
 from pathlib import Path
 
-from kvferry import logs
+from kvferry.common import logs
+from kvferry.common.waiting import wait_for_event
 from kvferry.errors import KvferryError, OutOfBlocksError
 from kvferry.keys import NO_NAMESPACE, BlockKey, get_tenant
 from kvferry.kvstore.daemon.pools.cache import CachePool
@@ -27,7 +28,6 @@ from kvferry.kvstore.pool import BlockPool
 from kvferry.kvstore.pool.pin_file import SavedPin, format_pins, parse_pins
 from kvferry.kvstore.pool.retention import MAX_RETAINED_FRACTION, RetainedPrefixes
 from kvferry.types import OwnerId, Pin
-from kvferry.waiting import wait_for_event
 
 __all__ = ["Keeper"]
 

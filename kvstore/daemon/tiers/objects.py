@@ -17,8 +17,9 @@ from itertools import count, islice
 from typing import TypeVar
 
 from kvferry.clock import Clock
+from kvferry.common.logs import shown
+from kvferry.common.protocol.extra_keys import may_have_extras
 from kvferry.errors import KvferryError
-from kvferry.extra_keys import may_have_extras
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
 from kvferry.kvstore.daemon.pools.cache import CachePool
 from kvferry.kvstore.daemon.pools.store import Store
@@ -28,7 +29,6 @@ from kvferry.kvstore.daemon.tiers.slots import BATCH_BYTES, SlotBuffer, fill
 from kvferry.kvstore.objects.bucket import Ask, Bucket
 from kvferry.kvstore.objects.runs import RUN_BLOCKS, Run, RunBacklog, checksummed, folder_of, locate_extras, name_of, sound
 from kvferry.kvstore.objects.window import MIN_UPLOADS, UploadWindow
-from kvferry.logs import shown
 from kvferry.node import TierUse
 from kvferry.transfer.regions import Bytes
 from kvferry.types import BlockId, OwnerId

@@ -9,10 +9,10 @@ from dataclasses import dataclass
 from enum import IntEnum
 from itertools import groupby, repeat
 
+from kvferry.common.protocol.tail_keys import is_tail
 from kvferry.keys import BlockKey
 from kvferry.kvstore.eviction.adaptive.hazards import ReuseModel
 from kvferry.kvstore.holds import Block
-from kvferry.tail_keys import is_tail
 
 __all__ = ["SHAPE", "History", "Visit"]
 

@@ -10,15 +10,15 @@ from functools import cached_property, partial
 from itertools import pairwise
 from typing import Any, TypeVar
 
+from kvferry.common.redact import redact
 from kvferry.control import Empty
 from kvferry.errors import KvferryError, NotFoundError
 from kvferry.node import NodeStatus, WorkerInfo
 from kvferry.proto import admin_pb2 as pb
 from kvferry.proto.codec import api, rpc
 from kvferry.proto.codec.channels import Channels
-from kvferry.redact import redact
 from kvferry.router.admin.control.memo import Memo
-from kvferry.router.engine_cache import EngineCache
+from kvferry.router.fleet.engine_cache import EngineCache
 from kvferry.types import Role
 
 __all__ = ["Fleet", "Member", "Pool", "Tokenize", "fan_out", "get_instance_name", "list_pools"]

@@ -6,9 +6,9 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import chain
 
+from kvferry.common.redact import redact
 from kvferry.errors import InvalidRequestError, NotFoundError
 from kvferry.proto import admin_pb2 as pb
-from kvferry.redact import redact
 from kvferry.router.links.incidents import Incident
 from kvferry.router.links.matrix import order_ring
 from kvferry.router.links.monitor import LinkMonitor

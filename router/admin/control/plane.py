@@ -11,10 +11,10 @@ from typing import Any
 
 from google.protobuf.message import Message
 
+from kvferry.common.redact import redact
 from kvferry.errors import CancelledByCallerError, InternalError, KvferryError, NotFoundError, OverloadedError
 from kvferry.proto import admin_pb2 as pb
 from kvferry.proto.codec.admin import METHODS
-from kvferry.redact import redact
 from kvferry.router.admin.control import actions, explain, placement, search, usage
 from kvferry.router.admin.control.fleet import Fleet
 from kvferry.router.admin.control.paging import take_page

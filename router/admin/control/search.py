@@ -20,7 +20,7 @@ from kvferry.router.admin.control.fleet import Fleet, Member, Pool, fan_out
 from kvferry.router.admin.control.sglang_pages import name_pages
 from kvferry.router.admin.control.tokenizing import tokenize
 from kvferry.router.api.tenants import Tenant
-from kvferry.router.engine_cache import hash_blocks
+from kvferry.router.fleet.engine_cache import hash_blocks
 from kvferry.stored import LocateBlocks, LocatedBlocks
 from kvferry.types import Role
 

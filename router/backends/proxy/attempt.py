@@ -11,10 +11,10 @@ from collections.abc import Mapping
 from functools import partial
 from typing import Any, Generic, TypeVar
 
-from kvferry import tracing
+from kvferry.common import tracing
+from kvferry.common.protocol.trails import ACTION_HEADER, Action, Withheld
 from kvferry.errors import InvalidRequestError, KvferryError, PeerUnavailableError, Stage, Where
 from kvferry.handoff import HandoffReport
-from kvferry.router import steps
 from kvferry.router.api import sse
 from kvferry.router.api.bulk import MAX_INLINE_BYTES, Outgoing
 from kvferry.router.api.headers import filter_headers
@@ -32,9 +32,9 @@ from kvferry.router.backends.proxy.resume import trail as trails
 from kvferry.router.backends.proxy.resume.moves import Movable
 from kvferry.router.backends.proxy.resume.trail import Trail
 from kvferry.router.backends.proxy.stream import read_events
-from kvferry.router.blame import EngineError, RolloutError
-from kvferry.router.instances import Pair
-from kvferry.trails import ACTION_HEADER, Action, Withheld
+from kvferry.router.fleet.blame import EngineError, RolloutError
+from kvferry.router.fleet.instances import Pair
+from kvferry.router.request import steps
 
 __all__ = ["ProxyAttempt"]
 

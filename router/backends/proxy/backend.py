@@ -11,6 +11,7 @@ from typing import Any, ClassVar, Generic, TypeVar
 
 from pydantic_core import from_json, to_json
 
+from kvferry.common.protocol.trails import Feature
 from kvferry.config import Placement, RouterConfig
 from kvferry.errors import InvalidRequestError, KvferryError, NoWorkersError, PeerUnavailableError, Stage, StaleGrantError, Where
 from kvferry.handoff import HandoffReport
@@ -24,11 +25,10 @@ from kvferry.router.backends.proxy.http.session import Session
 from kvferry.router.backends.proxy.miss_tracking import MissLedger
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
 from kvferry.router.backends.proxy.resume.moves import Mover
-from kvferry.router.cluster import Cluster
-from kvferry.router.instances import ANY_MODEL, Instance, Pair
-from kvferry.router.lag import running_timeout
+from kvferry.router.fleet.cluster import Cluster
+from kvferry.router.fleet.instances import ANY_MODEL, Instance, Pair
+from kvferry.router.fleet.lag import running_timeout
 from kvferry.router.scheduling.history import RoutingHistory
-from kvferry.trails import Feature
 from kvferry.types import RequestId, Role
 
 __all__ = ["ProxyBackend"]

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 import re
 
+from kvferry.common.protocol.trails import SILENT_HEAD
 from kvferry.router.api import sse
-from kvferry.trails import SILENT_HEAD
 
 __all__ = ["TYPED_EVENT_PATHS", "EndDetector", "has_last_event"]
 

@@ -13,7 +13,7 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from kvferry.keys import Namespace
-from kvferry.router.engine_cache import EngineCache, hash_blocks
+from kvferry.router.fleet.engine_cache import EngineCache, hash_blocks
 from kvferry.security import is_loopback
 
 __all__ = ["CacheMirror", "resolve_endpoint"]

@@ -17,14 +17,14 @@ from kvferry.proto.codec import api, rpc
 from kvferry.router.backends.proxy import usage
 from kvferry.router.backends.proxy.bodies import is_set
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
-from kvferry.router.cluster import Cluster
-from kvferry.router.dispatch import Run
+from kvferry.router.fleet.cluster import Cluster
 from kvferry.router.misses import diagnostics
 from kvferry.router.misses.attribution import Circumstances, attribute, estimate_reusable
 from kvferry.router.misses.causes import Cause, Miss, hide_other_tenants
 from kvferry.router.misses.diagnostics import MESSAGES_PATH, RESPONSES_PATH, Comparison, Sent, SentPrompts
 from kvferry.router.misses.memory import Match, PromptMemory, Variant
 from kvferry.router.misses.prompts import FIRST_MESSAGE, Prompt, Splitter
+from kvferry.router.request.dispatch import Run
 from kvferry.router.scheduling.policy import Flight
 from kvferry.stored import LookupPart
 from kvferry.types import RequestId

@@ -10,18 +10,18 @@ from typing import Any, ClassVar, Self
 
 from pydantic_core import from_json
 
+from kvferry.common.protocol.trails import FEATURES_HEADER, Feature
 from kvferry.errors import KvferryError, OverloadedError, PeerUnavailableError
 from kvferry.node import NodeInfo, WorkerInfo
 from kvferry.router.backends.proxy.client import Client
 from kvferry.router.backends.proxy.kv_events import CacheMirror
 from kvferry.router.backends.proxy.rank_events import InstanceMirror
-from kvferry.router.blame import apply_health
-from kvferry.router.cluster import Cluster
-from kvferry.router.engine_cache import EngineCache
-from kvferry.router.instances import ANY_MODEL, Instance, KvFormat, Pair
-from kvferry.router.lag import running_timeout
-from kvferry.router.ranks import RankLoads
-from kvferry.trails import FEATURES_HEADER, Feature
+from kvferry.router.fleet.blame import apply_health
+from kvferry.router.fleet.cluster import Cluster
+from kvferry.router.fleet.engine_cache import EngineCache
+from kvferry.router.fleet.instances import ANY_MODEL, Instance, KvFormat, Pair
+from kvferry.router.fleet.lag import running_timeout
+from kvferry.router.scheduling.ranks import RankLoads
 from kvferry.types import Role
 
 __all__ = ["DIAGNOSIS_SECONDS", "ProxyMonitor"]

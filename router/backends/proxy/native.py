@@ -17,13 +17,13 @@ from typing import Any
 
 from aiohttp import web
 
-from kvferry.metrics import Metrics
+from kvferry.common.metrics import Metrics
+from kvferry.common.protocol.trails import RECORD_KEY
 from kvferry.router.api.connections import ClientConnection
 from kvferry.router.backends.proxy.failover.journal import Journal
 from kvferry.router.backends.proxy.http.response import Source
 from kvferry.router.backends.proxy.resume.trail import Trail
-from kvferry.router.dispatch import Run
-from kvferry.trails import RECORD_KEY
+from kvferry.router.request.dispatch import Run
 from kvferry.transfer import native
 
 __all__ = ["NATIVE_RELAY", "NativeRelay", "NativeStream"]

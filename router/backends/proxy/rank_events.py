@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Sequence
 
 from kvferry.keys import Namespace
 from kvferry.router.backends.proxy.kv_events import CacheMirror
-from kvferry.router.engine_cache import EngineCache
+from kvferry.router.fleet.engine_cache import EngineCache
 
 __all__ = ["InstanceMirror"]
 

@@ -8,8 +8,8 @@ from collections.abc import Mapping, Sequence
 from kvferry.errors import Where
 from kvferry.router.audit.marks import Mark
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
-from kvferry.router.blame import RolloutError
-from kvferry.router.cluster import Cluster
+from kvferry.router.fleet.blame import RolloutError
+from kvferry.router.fleet.cluster import Cluster
 from kvferry.router.scheduling.policy import MIN_HIT_RATIO, Demand, Flight
 
 __all__ = ["RANK_HEADER", "RankAssignment"]

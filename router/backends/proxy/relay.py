@@ -21,7 +21,7 @@ from kvferry.router.backends.proxy.endings import TYPED_EVENT_PATHS, has_last_ev
 from kvferry.router.backends.proxy.keep_alive import KEEP_ALIVE, add_keep_alives
 from kvferry.router.backends.proxy.native import NATIVE_RELAY, NativeStream
 from kvferry.router.backends.proxy.request import COMPLETION_PATHS, ProxyRequest
-from kvferry.router.blame import EngineError
+from kvferry.router.fleet.blame import EngineError
 
 __all__ = ["adopt_request_id", "build_headers", "serve"]
 

@@ -22,10 +22,10 @@ from kvferry.router.backends.proxy.native import NativeStream
 from kvferry.router.backends.proxy.raw import outline
 from kvferry.router.backends.proxy.resume import trail as trails
 from kvferry.router.backends.proxy.resume.trail import Trail
-from kvferry.router.dispatch import Run
-from kvferry.router.instances import SGLANG, Pair
-from kvferry.router.lifecycle import MAX_ATTEMPTS, Rules
+from kvferry.router.fleet.instances import SGLANG, Pair
 from kvferry.router.misses.diagnostics import MESSAGES_PATH
+from kvferry.router.request.dispatch import Run
+from kvferry.router.request.lifecycle import MAX_ATTEMPTS, Rules
 from kvferry.router.scheduling.history import hash_prefixes
 from kvferry.router.scheduling.policy import Demand
 

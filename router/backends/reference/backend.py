@@ -8,9 +8,9 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import aclosing
 from typing import Any
 
+from kvferry.common.protocol.generation import SamplingParams
 from kvferry.config import Placement
 from kvferry.errors import InternalError, ModelFilesError, NoWorkersError, Stage, UnknownModelError, Where
-from kvferry.generation import SamplingParams
 from kvferry.handoff import HandoffReport
 from kvferry.keys import Namespace
 from kvferry.node import NodeInfo, WorkerInfo
@@ -18,10 +18,10 @@ from kvferry.router.backends.reference.jobs import Job, names_directory
 from kvferry.router.backends.reference.request import ReferenceRequest
 from kvferry.router.backends.reference.text import Piece, TextStream
 from kvferry.router.backends.reference.tokenizer import Tokenizers
-from kvferry.router.cluster import Cluster
-from kvferry.router.dispatch import Run
-from kvferry.router.instances import Instance, Pair
-from kvferry.router.lag import running_timeout
+from kvferry.router.fleet.cluster import Cluster
+from kvferry.router.fleet.instances import Instance, Pair
+from kvferry.router.fleet.lag import running_timeout
+from kvferry.router.request.dispatch import Run
 from kvferry.router.scheduling.index import Index
 from kvferry.types import PROBE_PREFIX, Role
 

@@ -10,8 +10,8 @@ from typing import Any
 
 from pydantic_core import from_json
 
+from kvferry.common.protocol.generation import FinishReason, Token
 from kvferry.errors import OverloadedError, Stage, Where
-from kvferry.generation import FinishReason, Token
 from kvferry.node import WorkerInfo
 from kvferry.router.api.errors import json_response
 from kvferry.router.api.exchange import DONE, Endpoint, Exchange
@@ -21,7 +21,7 @@ from kvferry.router.backends.reference.replies import ChatReply, CompletionReply
 from kvferry.router.backends.reference.schema import ChatBody, CompletionBody, parse_body
 from kvferry.router.backends.reference.text import Piece, TextStream
 from kvferry.router.backends.reference.tokenizer import Tokenizers
-from kvferry.router.dispatch import Run
+from kvferry.router.request.dispatch import Run
 
 __all__ = ["create", "tokenize", "usage"]
 

@@ -7,8 +7,8 @@ import secrets
 from dataclasses import dataclass
 from pathlib import PurePosixPath
 
+from kvferry.common.protocol.generation import SamplingParams
 from kvferry.errors import ContextLengthError, InvalidRequestError
-from kvferry.generation import SamplingParams
 from kvferry.keys import Namespace
 from kvferry.router.backends.reference.schema import ChatBody, CompletionBody
 from kvferry.router.backends.reference.tokenizer import ModelText

@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol
 
-from kvferry.generation import FinishReason, Token
+from kvferry.common.protocol.generation import FinishReason, Token
 
 __all__ = ["ChatReply", "CompletionReply", "Reply"]
 

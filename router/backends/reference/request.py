@@ -9,21 +9,21 @@ from collections.abc import Callable
 from contextlib import aclosing
 from dataclasses import replace
 
+from kvferry.common.logs import shown
+from kvferry.common.protocol.generation import Token
 from kvferry.control import DecodeWork, OpenGrant, PrefillWork, RevokeGrant
 from kvferry.errors import DeadlineExceededError, KvferryError, PeerUnavailableError, Stage
-from kvferry.generation import Token
 from kvferry.handoff import HandoffReport, Ticket
 from kvferry.keys import BlockKey, Fingerprint, block_keys
-from kvferry.logs import shown
 from kvferry.node import WorkerInfo
 from kvferry.proto.codec import api, rpc
-from kvferry.router import steps
 from kvferry.router.backends.reference.jobs import Job
 from kvferry.router.backends.reference.text import Piece, TextStream
-from kvferry.router.cluster import Cluster
-from kvferry.router.dispatch import Run
-from kvferry.router.instances import Pair
-from kvferry.router.lifecycle import MAX_ATTEMPTS, Rules
+from kvferry.router.fleet.cluster import Cluster
+from kvferry.router.fleet.instances import Pair
+from kvferry.router.request import steps
+from kvferry.router.request.dispatch import Run
+from kvferry.router.request.lifecycle import MAX_ATTEMPTS, Rules
 from kvferry.router.scheduling.index import Index
 from kvferry.router.scheduling.policy import Demand
 from kvferry.transfer.plan import require_same_fingerprint

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from kvferry.generation import FinishReason, Token
+from kvferry.common.protocol.generation import FinishReason, Token
 
 __all__ = ["Decode", "Detokenizer", "Piece", "StopFilter", "TextStream"]
 

@@ -7,7 +7,7 @@ import asyncio
 from kvferry.router.backends.proxy.backend import ProxyBackend
 from kvferry.router.backends.proxy.client import Client
 from kvferry.router.backends.sglang.monitor import Monitor
-from kvferry.router.instances import SGLANG, Pair
+from kvferry.router.fleet.instances import SGLANG, Pair
 from kvferry.types import Role
 
 __all__ = ["SglangBackend"]

@@ -6,7 +6,7 @@ import re
 from collections.abc import Mapping
 from typing import Any
 
-from kvferry.audits import PARAM
+from kvferry.common.protocol.audits import PARAM
 from kvferry.errors import InvalidRequestError
 from kvferry.router.api.spliced import Outgoing
 from kvferry.router.backends.proxy.bodies import is_batch, splice

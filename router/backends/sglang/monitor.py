@@ -17,16 +17,16 @@ from urllib.parse import urlsplit
 
 from pydantic_core import from_json
 
+from kvferry.common.protocol.trails import Feature
 from kvferry.errors import FingerprintMismatchError, KvferryError, OverloadedError, PeerUnavailableError, Where, WrongRoleError
 from kvferry.router.backends.proxy.client import Client
 from kvferry.router.backends.proxy.kv_events import resolve_endpoint
 from kvferry.router.backends.proxy.monitor import DIAGNOSIS_SECONDS, ProxyMonitor
-from kvferry.router.blame import HungError, RolloutError, StoppingError, UnexplainedError, recast
-from kvferry.router.cluster import Cluster
-from kvferry.router.engine_cache import PromptTotals
-from kvferry.router.instances import SGLANG, Pair
-from kvferry.router.lag import running_timeout
-from kvferry.trails import Feature
+from kvferry.router.fleet.blame import HungError, RolloutError, StoppingError, UnexplainedError, recast
+from kvferry.router.fleet.cluster import Cluster
+from kvferry.router.fleet.engine_cache import PromptTotals
+from kvferry.router.fleet.instances import SGLANG, Pair
+from kvferry.router.fleet.lag import running_timeout
 from kvferry.types import Role
 
 __all__ = ["Monitor"]

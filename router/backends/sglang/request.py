@@ -11,7 +11,6 @@ from dataclasses import replace
 from typing import Any
 
 from kvferry.errors import InvalidRequestError, KvferryError, PeerUnavailableError, Stage, UnknownModelError, Where
-from kvferry.router import steps
 from kvferry.router.api.bulk import Outgoing
 from kvferry.router.backends.base import Ending
 from kvferry.router.backends.proxy.attempt import ProxyAttempt
@@ -24,7 +23,8 @@ from kvferry.router.backends.sglang.backend import SglangBackend
 from kvferry.router.backends.sglang.monitor import Monitor
 from kvferry.router.backends.sglang.named_ranks import PREFILL_RANK, RANK
 from kvferry.router.backends.sglang.prefill_output import PrefillOutput, build_aborted, is_aborted, is_needed
-from kvferry.router.instances import ANY_MODEL, SGLANG, Pair
+from kvferry.router.fleet.instances import ANY_MODEL, SGLANG, Pair
+from kvferry.router.request import steps
 from kvferry.router.scheduling.policy import Demand
 from kvferry.types import RequestId
 

@@ -8,9 +8,10 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from kvferry.common.protocol.formats import strip_placement
+from kvferry.common.protocol.trails import Feature
 from kvferry.config import Placement, RouterConfig, SharePrompts
 from kvferry.errors import KvferryError, PeerUnavailableError, ProtocolError, Stage, Where
-from kvferry.formats import strip_placement
 from kvferry.handoff import HandoffReport
 from kvferry.node import NodeInfo
 from kvferry.proto.codec import api, rpc
@@ -22,10 +23,9 @@ from kvferry.router.backends.vllm.monitor import Monitor
 from kvferry.router.backends.vllm.overlap import Overlap
 from kvferry.router.backends.vllm.prefetch import Prefetcher
 from kvferry.router.backends.vllm.prefixes import PrefixFinder
-from kvferry.router.blame import RolloutError, recast
-from kvferry.router.cluster import Cluster
-from kvferry.router.instances import VLLM, Instance, Pair
-from kvferry.trails import Feature
+from kvferry.router.fleet.blame import RolloutError, recast
+from kvferry.router.fleet.cluster import Cluster
+from kvferry.router.fleet.instances import VLLM, Instance, Pair
 from kvferry.types import RequestId, Role
 
 __all__ = ["VllmBackend"]

@@ -10,12 +10,12 @@ from collections.abc import Sequence
 
 import msgspec
 
-from kvferry.cache_changes import PATH, CacheChanges
+from kvferry.common.protocol.cache_changes import PATH, CacheChanges
 from kvferry.errors import KvferryError
 from kvferry.keys import NO_NAMESPACE
 from kvferry.router.backends.proxy.client import Client
 from kvferry.router.backends.proxy.kv_events import CacheMirror
-from kvferry.router.engine_cache import EngineCache
+from kvferry.router.fleet.engine_cache import EngineCache
 
 __all__ = ["PolledMirror", "RecentBlocks", "list_endpoints"]
 

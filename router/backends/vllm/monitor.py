@@ -20,6 +20,7 @@ from typing import Any
 
 from pydantic_core import from_json, to_json
 
+from kvferry.common.protocol.trails import Feature
 from kvferry.errors import OverloadedError, PeerUnavailableError, Where
 from kvferry.router.backends.proxy.client import Client
 from kvferry.router.backends.proxy.kv_events import resolve_endpoint
@@ -27,12 +28,11 @@ from kvferry.router.backends.proxy.monitor import DIAGNOSIS_SECONDS, ProxyMonito
 from kvferry.router.backends.vllm.aborts import find_abort
 from kvferry.router.backends.vllm.cache_feed import PolledMirror, list_endpoints
 from kvferry.router.backends.vllm.handoffs import HandoffHealth
-from kvferry.router.blame import HungError, StoppingError, recast
-from kvferry.router.cluster import Cluster
-from kvferry.router.engine_cache import PromptTotals
-from kvferry.router.instances import VLLM
-from kvferry.router.lag import running_timeout
-from kvferry.trails import Feature
+from kvferry.router.fleet.blame import HungError, StoppingError, recast
+from kvferry.router.fleet.cluster import Cluster
+from kvferry.router.fleet.engine_cache import PromptTotals
+from kvferry.router.fleet.instances import VLLM
+from kvferry.router.fleet.lag import running_timeout
 from kvferry.types import Role
 
 __all__ = ["Monitor"]

@@ -15,12 +15,12 @@ from kvferry.router.api.bulk import offload
 from kvferry.router.backends.vllm.cache_feed import RecentBlocks
 from kvferry.router.backends.vllm.monitor import Monitor
 from kvferry.router.backends.vllm.tokenizing import NotTokenizedError, Tokenizer
-from kvferry.router.cluster import Cluster
-from kvferry.router.engine_cache import hash_blocks
-from kvferry.router.instances import VLLM
+from kvferry.router.fleet.cluster import Cluster
+from kvferry.router.fleet.engine_cache import hash_blocks
+from kvferry.router.fleet.instances import VLLM
+from kvferry.router.request.tokens import Tokens, hash_keys
 from kvferry.router.scheduling.index import Index
 from kvferry.router.scheduling.policy import MIN_HIT_RATIO, Demand
-from kvferry.router.tokens import Tokens, hash_keys
 from kvferry.types import NodeAddress
 
 __all__ = ["PrefixFinder", "StoredPrefix"]

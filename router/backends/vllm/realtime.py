@@ -14,7 +14,7 @@ from kvferry.router.api.errors import plain_error_response
 from kvferry.router.api.exchange import Exchange
 from kvferry.router.api.headers import filter_headers, is_utf8
 from kvferry.router.backends.vllm.backend import VllmBackend
-from kvferry.router.instances import VLLM
+from kvferry.router.fleet.instances import VLLM
 from kvferry.router.scheduling.policy import Demand, Failures
 
 __all__ = ["PATH", "relay"]

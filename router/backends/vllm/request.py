@@ -9,10 +9,11 @@ import secrets
 from collections.abc import Mapping
 from typing import Any
 
-from kvferry.audits import PARAM
+from kvferry.common.protocol.audits import PARAM
+from kvferry.common.protocol.trails import AFTER_SAMPLE, OTHER_SAMPLES, Action
+from kvferry.common.waiting import wait_for_event
 from kvferry.errors import InternalError, KvferryError, StaleGrantError, Where
 from kvferry.handoff import HandoffReport
-from kvferry.router import steps
 from kvferry.router.api.bulk import MAX_INLINE_BYTES, Outgoing
 from kvferry.router.api.folds import Folds
 from kvferry.router.backends.base import Ending
@@ -30,13 +31,12 @@ from kvferry.router.backends.vllm.overlap import DispatchPlan, is_at
 from kvferry.router.backends.vllm.prefetch import QueuedPrefetch
 from kvferry.router.backends.vllm.prefixes import StoredPrefix
 from kvferry.router.backends.vllm.response_ids import build_id
-from kvferry.router.blame import RolloutError, Scope, StoppingError, find_scope
-from kvferry.router.instances import Pair
-from kvferry.router.lag import running_timeout
+from kvferry.router.fleet.blame import RolloutError, Scope, StoppingError, find_scope
+from kvferry.router.fleet.instances import Pair
+from kvferry.router.fleet.lag import running_timeout
+from kvferry.router.request import steps
+from kvferry.router.request.steps import Part
 from kvferry.router.scheduling.policy import Demand
-from kvferry.router.steps import Part
-from kvferry.trails import AFTER_SAMPLE, OTHER_SAMPLES, Action
-from kvferry.waiting import wait_for_event
 
 __all__ = ["SPLIT_PATHS", "Call", "VllmRequest"]
 

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from kvferry.common.values import parse_duration
 from kvferry.errors import InvalidRequestError
-from kvferry.values import parse_duration
 
 __all__ = ["read_retention"]
 

@@ -13,8 +13,8 @@ from kvferry.router.backends.proxy.bodies import splice
 from kvferry.router.backends.proxy.client import Client
 from kvferry.router.backends.proxy.raw import Raw, outline
 from kvferry.router.backends.vllm.known_prompts import KnownPrompts, Prompt, cut_excerpts, replace_end
-from kvferry.router.lag import running_timeout
-from kvferry.router.tokens import Tokens, parse_tokens, to_tokens
+from kvferry.router.fleet.lag import running_timeout
+from kvferry.router.request.tokens import Tokens, parse_tokens, to_tokens
 
 __all__ = ["NotTokenizedError", "Tokenizer"]
 

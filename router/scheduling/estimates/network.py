@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from itertools import chain
 
-from kvferry.router.instances import Instance
+from kvferry.router.fleet.instances import Instance
 from kvferry.router.links.health import LinkHealth
 from kvferry.router.scheduling.estimates.fits import Ratio
 

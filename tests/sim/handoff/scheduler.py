@@ -11,7 +11,7 @@ from itertools import chain
 from types import SimpleNamespace
 from unittest import mock
 
-from kvferry.digest import Field, with_field
+from kvferry.common.protocol.digest import Field, with_field
 from kvferry.workers.vllm import agent as agent_module
 from kvferry.workers.vllm.agent import TransferAgent
 from kvferry.workers.vllm.chunks import StagingPlanner

@@ -16,9 +16,9 @@ from itertools import count
 from sglang.srt.managers import io_struct as io
 from sglang.srt.sampling.sampling_params import SamplingParams
 
+from kvferry.common.options import parse
 from kvferry.config import DaemonConfig
 from kvferry.kvstore.daemon.main import serve
-from kvferry.options import parse
 from tests.sglang.servers import build_hicache_arguments
 from tests.sim.sglang.instances import Instance
 from tests.sim.sglang.model import continue_prompt

@@ -15,7 +15,7 @@ if __name__ == "__main__" and os.environ.get("PYTHONHASHSEED") != "0":
     # The product iterates over sets of keys, whose order a replay must repeat.
     os.execve(sys.executable, sys.orig_argv, os.environ | {"PYTHONHASHSEED": "0"})  # noqa: S606
 
-from kvferry import open_files
+from kvferry.common import open_files
 from tests.sim.many import new_seeds
 from tests.sim.store.plan import draw_plan
 from tests.sim.store.planted import PLANTED, plant

@@ -8,9 +8,9 @@ from dataclasses import replace
 from pathlib import Path
 
 import kvferry
+from kvferry.common.options import parse
 from kvferry.config import DaemonConfig
 from kvferry.kvstore.daemon.sidecar import Sidecar
-from kvferry.options import parse
 from kvferry.types import DiskWrite, Eviction
 from tests.sim.loop import Life
 from tests.sim.store.oracle import Memory

@@ -15,8 +15,8 @@ from tests.sim.vllm.__main__ import run  # isort: skip  (It sets the environment
 
 import torch
 
-from kvferry.audits import KEY_VARIABLE, PARAM, Action, Order
-from kvferry.sketches import measure_max_error
+from kvferry.common.protocol.audits import KEY_VARIABLE, PARAM, Action, Order
+from kvferry.common.protocol.sketches import measure_max_error
 from kvferry.workers.audit import keeper, projection
 from kvferry.workers.engine_check import intercept
 from kvferry.workers.vllm.audit import scheduler

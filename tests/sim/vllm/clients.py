@@ -10,9 +10,9 @@ from vllm import SamplingParams
 from vllm.lora.request import LoRARequest
 from vllm.v1.request import Request
 
+from kvferry.common.protocol.trails import AFTER_SAMPLE
 from kvferry.errors import KvferryError
 from kvferry.proto.codec import api, rpc
-from kvferry.trails import AFTER_SAMPLE
 from kvferry.workers.vllm.resume.scheduler import PARAM
 from tests.sim.data_net import Violation
 from tests.sim.vllm.caches import find_adapter

@@ -16,9 +16,9 @@ from kvferry.cli.checks.device_paths import check, ranks
 from kvferry.cli.checks.device_paths.verdict import PATHS, Engine, Failure, Fault, Outcome, Rate, describe, recommend
 from kvferry.cli.checks.peer_protocol import Talk
 from kvferry.cli.checks.row import State
+from kvferry.common.options import parse
 from kvferry.config import DoctorConfig
 from kvferry.errors import ProtocolError
-from kvferry.options import parse
 from kvferry.types import DevicePath
 from tests.unit.cli import scripted_rank
 from tests.unit.cli.test_doctor_pair import machine  # noqa: F401 (a fixture)

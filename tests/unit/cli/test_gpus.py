@@ -7,11 +7,11 @@ import pytest
 
 from kvferry.bench.vllm.config import BenchVllmConfig, VllmSetup
 from kvferry.bench.vllm.setups import build_processes
+from kvferry.common.options import parse
 from kvferry.config import UpCommandConfig
 from kvferry.errors import ConfigError
 from kvferry.launch import sglang_cluster, vllm_cluster
 from kvferry.launch.gpus import place_on_gpus
-from kvferry.options import parse
 
 GPUS = ["4", "5", "6", "7", "GPU-a", "GPU-b"]
 

@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
+from kvferry.common.options import parse
 from kvferry.config import DaemonConfig, PathPolicy, RouterConfig, UpCommandConfig, UpConfig, WorkerConfig
 from kvferry.errors import ConfigError
 from kvferry.launch.cluster import processes
 from kvferry.launch.vllm_cluster import vllm_processes
-from kvferry.options import parse
 from kvferry.types import Role
 
 

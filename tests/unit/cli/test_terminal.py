@@ -11,7 +11,7 @@ from kvferry.cli import doctor, main
 from kvferry.cli.blocks.tables import new_console
 from kvferry.cli.checks.row import Row, State
 from kvferry.cli.links import print_matrix
-from kvferry.printable import escape_unprintable
+from kvferry.common.printable import escape_unprintable
 from kvferry.proto import admin_pb2 as pb
 
 TEXT, LITERAL = "a\x1b]0;b\x07\r\n:smile:[/c]", r"a\x1b]0;b\x07\r\n:smile:[/c]"

@@ -5,9 +5,9 @@ from collections import Counter
 import pytest
 from prometheus_client import generate_latest
 
+from kvferry.common.metrics import SIDECAR_TABLE, Metrics
 from kvferry.kvstore.daemon.monitoring.exporter import FabricMetrics
 from kvferry.kvstore.daemon.monitoring.fabric import FabricMonitor, Sample, Usage
-from kvferry.metrics import SIDECAR_TABLE, Metrics
 from kvferry.transfer.fabric.diagnosis import Cause, Signal, classify
 from kvferry.transfer.fabric.port_counters import PortCounters
 from kvferry.transfer.fabric.tcp_info import TcpConnections

@@ -1,7 +1,7 @@
 import pytest
 
+from kvferry.common.values import parse_rate
 from kvferry.transfer.send.rate_limit import Pacer, RateLimiter
-from kvferry.values import parse_rate
 
 RATE = 10**9
 

@@ -6,11 +6,11 @@ from dataclasses import replace
 import pytest
 
 from kvferry.bench.eviction.replay import pool_hits
+from kvferry.common.protocol.tail_keys import mark_tail
 from kvferry.keys import BlockKey
 from kvferry.kvstore.eviction import policy_of
 from kvferry.kvstore.pool import BlockPool
 from kvferry.sim.traces import TraceRequest
-from kvferry.tail_keys import mark_tail
 from kvferry.types import Eviction
 
 NUM_BLOCKS = 400

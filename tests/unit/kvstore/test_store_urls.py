@@ -8,12 +8,12 @@ from urllib.parse import quote
 import pytest
 
 from kvferry.clock import ManualClock
+from kvferry.common.options import parse
 from kvferry.config import UpConfig
 from kvferry.errors import ConfigError, KvferryError, PeerUnavailableError
 from kvferry.kvstore.directory.redis_link import RedisLink, Script
 from kvferry.kvstore.directory.redis_url import parse_redis_url
 from kvferry.kvstore.objects.bucket import Bucket
-from kvferry.options import parse
 from tests.conformance.redis_rig import ClusterRig, Process, SentinelRig, SingleRig
 from tests.fakes.vllm import free_port
 

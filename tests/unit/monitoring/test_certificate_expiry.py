@@ -5,7 +5,7 @@ from datetime import timedelta
 
 import pytest
 
-from kvferry import metrics
+from kvferry.common import metrics
 from kvferry.security import Credentials
 from kvferry.security.authority import Authority
 

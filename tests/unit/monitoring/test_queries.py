@@ -11,7 +11,7 @@ import promql_parser as promql
 import pytest
 import yaml
 
-from kvferry import metrics
+from kvferry.common import metrics
 from kvferry.errors import Reason
 
 ROOT = Path(__file__).parents[3]

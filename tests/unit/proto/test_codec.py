@@ -16,6 +16,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvferry import control, errors
+from kvferry.common.protocol.generation import SamplingParams, Token
 from kvferry.errors import (
     DeadlineExceededError,
     InternalError,
@@ -26,7 +27,6 @@ from kvferry.errors import (
     Reason,
     error_class,
 )
-from kvferry.generation import SamplingParams, Token
 from kvferry.handoff import HandoffReport
 from kvferry.layout import Layout
 from kvferry.node import NodeStatus

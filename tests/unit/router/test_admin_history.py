@@ -6,8 +6,8 @@ from contextlib import aclosing
 import pytest
 from prometheus_client import generate_latest
 
+from kvferry.common.metrics import Metrics
 from kvferry.errors import InvalidRequestError, OverloadedError
-from kvferry.metrics import Metrics
 from kvferry.proto import admin_pb2 as pb
 from kvferry.router.admin.control.fleet import Member
 from kvferry.router.admin.control.memo import Memo
@@ -15,10 +15,10 @@ from kvferry.router.admin.events import EventLog
 from kvferry.router.admin.requests import FinishedRequest, RequestLog
 from kvferry.router.admin.savings import Savings
 from kvferry.router.admin.series import TimeSeries
-from kvferry.router.engine_cache import EngineCache, PromptTotals
-from kvferry.router.instances import Instance, Pair
+from kvferry.router.fleet.engine_cache import EngineCache, PromptTotals
+from kvferry.router.fleet.instances import Instance, Pair
 from kvferry.router.misses.causes import Cause, Miss
-from kvferry.router.timeline import Span, Timeline
+from kvferry.router.request.timeline import Span, Timeline
 from kvferry.types import Role
 
 

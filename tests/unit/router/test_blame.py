@@ -3,9 +3,18 @@
 import pytest
 
 from kvferry.errors import DeadlineExceededError, InternalError, InvalidRequestError, PeerUnavailableError, Stage, Where
-from kvferry.router.blame import EngineError, Ledger, RolloutError, RouterError, Scope, StoppingError, apply_health, find_scope
-from kvferry.router.instances import Instance
-from kvferry.router.registry import Registry
+from kvferry.router.fleet.blame import (
+    EngineError,
+    Ledger,
+    RolloutError,
+    RouterError,
+    Scope,
+    StoppingError,
+    apply_health,
+    find_scope,
+)
+from kvferry.router.fleet.instances import Instance
+from kvferry.router.fleet.registry import Registry
 from kvferry.types import Role
 
 HANDOFF = Where(stage=Stage.HANDOFF)

@@ -5,8 +5,8 @@ from types import SimpleNamespace
 from kvferry.bench.router.engine import build_announcement
 from kvferry.clock import ManualClock
 from kvferry.router.admin.health import HealthTracker
-from kvferry.router.instances import Instance
-from kvferry.router.registry import Registry
+from kvferry.router.fleet.instances import Instance
+from kvferry.router.fleet.registry import Registry
 from kvferry.types import Role
 
 

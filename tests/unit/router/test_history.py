@@ -5,8 +5,8 @@ from random import Random
 
 import pytest
 
-from kvferry.router.ranks import RankHistory
 from kvferry.router.scheduling.history import RoutingHistory, hash_prefixes
+from kvferry.router.scheduling.ranks import RankHistory
 
 
 def test_history_keeps_the_last_instances_of_each_prefix():

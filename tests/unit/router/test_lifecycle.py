@@ -22,9 +22,9 @@ from kvferry.errors import (
     Where,
     error_class,
 )
-from kvferry.router import steps
-from kvferry.router.lifecycle import _TRANSITIONS, FULL_SECONDS, Attempts, Rules, State
-from kvferry.router.steps import Part
+from kvferry.router.request import steps
+from kvferry.router.request.lifecycle import _TRANSITIONS, FULL_SECONDS, Attempts, Rules, State
+from kvferry.router.request.steps import Part
 
 GONE = PeerUnavailableError("gone")
 CHANGED = ChecksumMismatchError("changed", where=Where(Stage.HANDOFF))

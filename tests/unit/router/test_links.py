@@ -5,8 +5,8 @@ from itertools import permutations
 
 import pytest
 
+from kvferry.common.protocol.links import AvoidedRail, Probe, SentTransfer
 from kvferry.errors import PeerUnavailableError, ProtocolError
-from kvferry.links import AvoidedRail, Probe, SentTransfer
 from kvferry.router.links.health import LinkHealth
 from kvferry.router.links.matrix import sample_peers
 from kvferry.router.links.polish import End, Scope, attribute

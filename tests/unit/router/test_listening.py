@@ -11,8 +11,8 @@ from unittest.mock import patch
 
 import pytest
 
+from kvferry.common.listen_errors import explain_listen_failure
 from kvferry.errors import ConfigError
-from kvferry.listen_errors import explain_listen_failure
 from kvferry.router.main import _listen
 from kvferry.workers.session.sidecar_options import name_settings
 

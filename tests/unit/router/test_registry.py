@@ -16,9 +16,9 @@ from kvferry.layout import DType, Layout
 from kvferry.node import NodeInfo, WorkerInfo
 from kvferry.router.admin.views import readiness
 from kvferry.router.backends.reference.backend import ReferenceBackend
-from kvferry.router.cluster import Cluster
-from kvferry.router.instances import Instance, Pair
-from kvferry.router.registry import PairState, Registry
+from kvferry.router.fleet.cluster import Cluster
+from kvferry.router.fleet.instances import Instance, Pair
+from kvferry.router.fleet.registry import PairState, Registry
 from kvferry.router.scheduling.history import RoutingHistory, hash_prefixes
 from kvferry.router.scheduling.policy import Demand, Failures
 from kvferry.router.scheduling.scheduler import Scheduler

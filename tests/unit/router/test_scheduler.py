@@ -10,9 +10,9 @@ import pytest
 from kvferry.config import Placement
 from kvferry.errors import ConfigError, PeerUnavailableError
 from kvferry.router.backends.proxy.bodies import measure_prompt
-from kvferry.router.instances import VLLM, Instance, KvFormat, Pair
+from kvferry.router.fleet.instances import VLLM, Instance, KvFormat, Pair
+from kvferry.router.fleet.registry import Registry
 from kvferry.router.links.health import LinkHealth
-from kvferry.router.registry import Registry
 from kvferry.router.scheduling.estimates.engines import prefill_features
 from kvferry.router.scheduling.estimates.fits import LinearFit
 from kvferry.router.scheduling.joint import Joint

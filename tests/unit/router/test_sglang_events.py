@@ -3,7 +3,7 @@
 import pytest
 
 from kvferry.router.backends.proxy.kv_events import CacheMirror, resolve_endpoint
-from kvferry.router.engine_cache import EngineCache, hash_blocks
+from kvferry.router.fleet.engine_cache import EngineCache, hash_blocks
 
 
 @pytest.mark.parametrize("pages", [[[1, 2], [3, 4]], [[[1, 2], [2, 3]], [[3, 4], [4, 5]]]], ids=["tokens", "bigrams"])

@@ -2,8 +2,8 @@
 
 import asyncio
 
-from kvferry.router.step_tasks import Step, StepTasks
-from kvferry.router.steps import Part
+from kvferry.router.request.step_tasks import Step, StepTasks
+from kvferry.router.request.steps import Part
 
 
 class Request:

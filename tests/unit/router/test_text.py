@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvferry.generation import FinishReason, Token
+from kvferry.common.protocol.generation import FinishReason, Token
 from kvferry.router.backends.reference.text import Detokenizer, StopFilter, TextStream
 
 TEXTS = st.text(st.sampled_from("abßé你好🙂🇩🇪\N{REPLACEMENT CHARACTER} \n"), max_size=30)

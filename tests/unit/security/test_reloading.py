@@ -6,8 +6,8 @@ from datetime import timedelta
 
 import pytest
 
+from kvferry.common.metrics import Metrics
 from kvferry.config import RouterConfig
-from kvferry.metrics import Metrics
 from kvferry.router.api import auth, tls
 from kvferry.security import Credentials, authority, credentials, reloading
 from tests.fakes.cluster import eventually, serving

@@ -20,7 +20,8 @@ def test_require_core_decides_whether_a_failed_build_is_fatal(value, status, mes
     shutil.copy(pytestconfig.rootpath / "setup.py", tmp_path)
     native = tmp_path / "kvferry/transfer/native"
     native.mkdir(parents=True)
-    shutil.copy(pytestconfig.rootpath / "kvferry/values.py", tmp_path / "kvferry")
+    (common := tmp_path / "kvferry/common").mkdir()
+    shutil.copy(pytestconfig.rootpath / "kvferry/common/values.py", common)
     (native / "module.cpp").touch()
     (native / "module.hpp").touch()
     env = {**os.environ, "CC": "false", "CXX": "false", "KVFERRY_REQUIRE_CORE": value}

@@ -6,11 +6,11 @@ from dataclasses import replace
 
 import pytest
 
+from kvferry.common.memfd import create_memfd
 from kvferry.control import Receive
 from kvferry.errors import PeerUnavailableError
 from kvferry.handoff import HandoffReport
 from kvferry.kvstore.daemon.handoff.plane import HandoffLog
-from kvferry.memfd import create_memfd
 from kvferry.transfer.exchange import messages as m
 from kvferry.transfer.exchange.channel import Channel
 from kvferry.transfer.exchange.fills import FillTable, GrantOpened

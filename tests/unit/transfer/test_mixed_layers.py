@@ -5,7 +5,7 @@ from dataclasses import replace
 import numpy as np
 import pytest
 
-from kvferry.formats import find_handoff_differences, suggest_fix
+from kvferry.common.protocol.formats import find_handoff_differences, suggest_fix
 from kvferry.keys import Fingerprint
 from kvferry.kvstore.daemon.tiers.slots import SlotBuffer
 from kvferry.layout import FUSED, NHD, DType, Layout, differences

@@ -13,7 +13,7 @@ from typing import Any
 
 import pytest
 
-from kvferry.options import native_allowed, native_required
+from kvferry.common.options import native_allowed, native_required
 from kvferry.transfer import native
 from kvferry.transfer.native import fallback
 

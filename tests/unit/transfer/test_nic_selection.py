@@ -15,12 +15,12 @@ import pytest
 
 from kvferry.cli.checks.pair import pair_up
 from kvferry.clock import ManualClock
+from kvferry.common.options import parse
 from kvferry.config import DaemonConfig, UpConfig
 from kvferry.config.rdma_settings import RdmaSettings
 from kvferry.errors import ConfigError
 from kvferry.kvstore.daemon.main import serve
 from kvferry.launch.cluster import daemon_of
-from kvferry.options import parse
 from kvferry.transfer.protocol.wire import RailInfo, read_queue
 from kvferry.transfer.transports.verbs import RdmaLink, RdmaTransport
 from kvferry.transfer.verbs.adapters import Adapters

@@ -4,7 +4,7 @@ import contextlib
 import os
 import socket
 
-from kvferry.links import AvoidedRail
+from kvferry.common.protocol.links import AvoidedRail
 from kvferry.transfer.transports.tcp_rails import TcpRails
 
 

@@ -19,13 +19,13 @@ from kvferry.bench.transfer.sweep import list_variants
 from kvferry.cli import main
 from kvferry.cli.checks import rdma
 from kvferry.clock import ManualClock
+from kvferry.common.options import parse
 from kvferry.config import DaemonConfig, PathPolicy
 from kvferry.config.rdma_settings import DeviceList, Protection, RdmaSettings
 from kvferry.errors import ConfigError, KvferryError
 from kvferry.kvstore.daemon.main import serve
 from kvferry.kvstore.daemon.monitoring.rdma_fallbacks import RdmaFallbacks
 from kvferry.kvstore.directory.node_json import node_from_json, node_to_json
-from kvferry.options import parse
 from kvferry.proto.codec.shared import read_node_info, write_node_info
 from kvferry.router.admin.views import readiness
 from kvferry.transfer.native.verbs import require_core

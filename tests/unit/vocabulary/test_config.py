@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kvferry.common.options import environment_of_children, parse, parse_size, to_arguments
 from kvferry.config import (
     Bandwidth,
     DaemonConfig,
@@ -21,7 +22,6 @@ from kvferry.config import (
     require_reachable,
 )
 from kvferry.errors import ConfigError
-from kvferry.options import environment_of_children, parse, parse_size, to_arguments
 from kvferry.types import Path as DataPath
 
 DAEMON = DaemonConfig(node="n", socket_dir=Path("/s"), directory="unix:/d")

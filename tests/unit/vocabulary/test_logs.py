@@ -6,11 +6,11 @@ import sys
 
 import pytest
 
-from kvferry.logs import shown
+from kvferry.common.logs import shown
 
 SCRIPT = """
 from logging import getLogger
-from kvferry import logs
+from kvferry.common import logs
 
 logs.set_up("daemon[100%]", "info")
 for name in ("httpx", "httpx2", "huggingface_hub.file_download"):
@@ -28,7 +28,7 @@ def test_logs_omit_http_client_requests_and_credentials():
 
 JSON_SCRIPT = r"""
 from logging import getLogger
-from kvferry import logs
+from kvferry.common import logs
 
 logs.set_up("router", "info", logs.LogFormat.JSON)
 url = "redis://:hunter2@redis:6379"
@@ -49,7 +49,7 @@ def test_json_logs_are_single_lines_with_typed_fields_and_no_credentials():
 UNTRUSTED_SCRIPT = r"""
 import sys
 from logging import getLogger
-from kvferry import logs
+from kvferry.common import logs
 
 logs.set_up("router", "info", logs.LogFormat(sys.argv[1]))
 text = "x\x1b[2J\n2030-01-01 00:00:00,000 INFO forged"

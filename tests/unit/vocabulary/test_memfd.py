@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from kvferry.memfd import create_memfd, is_shrink_sealed, seal_size
+from kvferry.common.memfd import create_memfd, is_shrink_sealed, seal_size
 
 
 def test_memfd_works_without_the_standard_function(monkeypatch):

@@ -6,10 +6,10 @@ from pathlib import Path
 import pytest
 
 from kvferry import cli
+from kvferry.common.option_file import COMMANDS
+from kvferry.common.options import parse
 from kvferry.config import DaemonConfig, DrainConfig, RouterConfig, SharePrompts, WorkerConfig
 from kvferry.errors import ConfigError
-from kvferry.option_file import COMMANDS
-from kvferry.options import parse
 
 CONFIGS = {"router": RouterConfig, "daemon": DaemonConfig, "drain": DrainConfig, "worker": WorkerConfig}
 

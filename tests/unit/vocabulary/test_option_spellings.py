@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from kvferry import config
+from kvferry.common.options import native_required, parse, to_arguments
 from kvferry.config import Bandwidth, Engine, PathPolicy, Quota, SharePrompts
 from kvferry.errors import ConfigError
-from kvferry.options import native_required, parse, to_arguments
 from kvferry.types import Eviction
 from kvferry.types import Path as DataPath
 

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvferry.redact import redact
+from kvferry.common.redact import redact
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ from tests.fakes.otlp import receiving
 
 SCRIPT = """
 import contextlib, sys
-from kvferry import tracing
+from kvferry.common import tracing
 from kvferry.errors import InvalidRequestError
 
 tracing._FLUSH_SECONDS = float(sys.argv[1])

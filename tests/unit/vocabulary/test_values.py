@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvferry import values
+from kvferry.common import values
 
 ACCEPTED = {
     "duration": {"500ms": 0.5, " 2 Minutes ": 120, "1h 30m": 5400, "1minute30s": 90, "1e3": 1000, "1e-3s": 0.001, ".5": 0.5},

@@ -11,9 +11,9 @@ import torch
 from numpy.typing import NDArray
 
 from kvferry.clock import ManualClock
+from kvferry.common.protocol.generation import SamplingParams, Token
 from kvferry.control import Acquired, DecodeWork, PrefillWork
 from kvferry.errors import CancelledByCallerError, KvferryError
-from kvferry.generation import SamplingParams, Token
 from kvferry.handoff import PagesReady
 from kvferry.keys import NO_NAMESPACE, BlockKey, Fingerprint, Namespace, block_keys
 from kvferry.kvstore.pool import BlockPool

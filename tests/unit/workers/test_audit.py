@@ -7,9 +7,9 @@ import numpy as np
 import pytest
 import torch
 
-from kvferry.audits import PARAM, Action, Order
+from kvferry.common.protocol.audits import PARAM, Action, Order
+from kvferry.common.protocol.sketches import Outcome, Part, judge, measure_max_error
 from kvferry.router.api.keys import hash_key
-from kvferry.sketches import Outcome, Part, judge, measure_max_error
 from kvferry.workers.audit.host import describe_host, find_port_rate
 from kvferry.workers.audit.keeper import Keeper
 from kvferry.workers.audit.orders import read_order

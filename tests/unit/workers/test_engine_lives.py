@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 import numpy as np
 import pytest
 
+from kvferry.common.protocol.generation import SamplingParams, Token, WorkerLoad
 from kvferry.errors import (
     CancelledByCallerError,
     ConfigError,
@@ -18,7 +19,6 @@ from kvferry.errors import (
     InvalidRequestError,
     PeerUnavailableError,
 )
-from kvferry.generation import SamplingParams, Token, WorkerLoad
 from kvferry.handoff import PagesReady
 from kvferry.types import BlockId, OwnerId, RequestId, decode_owner, prefill_owner
 from kvferry.workers.reference.engine import EngineLimits

@@ -9,7 +9,7 @@ from dataclasses import replace
 
 import pytest
 
-from kvferry.generation import FinishReason, SamplingParams
+from kvferry.common.protocol.generation import FinishReason, SamplingParams
 from kvferry.keys import NO_NAMESPACE, Namespace, block_keys
 from kvferry.types import OwnerId, RequestId, decode_owner, prefill_owner
 from kvferry.workers.reference.sampler import sample

@@ -5,9 +5,9 @@ from types import SimpleNamespace
 
 import pytest
 
+from kvferry.common.options import parse
 from kvferry.config import DaemonConfig
 from kvferry.errors import ConfigError
-from kvferry.options import parse
 from kvferry.types import Role
 from kvferry.workers.session.managed_options import ApiServer, EngineFacts, complete_options
 from kvferry.workers.session.sidecar_options import format_flags

@@ -19,8 +19,8 @@ from transformers import (
     Qwen3MoeConfig,
 )
 
+from kvferry.common.protocol.generation import SamplingParams
 from kvferry.errors import ModelFilesError
-from kvferry.generation import SamplingParams
 from kvferry.workers.reference.loader import LoadedModel
 from kvferry.workers.reference.paged_attention import ATTENTION, check_supported
 from tests.unit.workers.engine_rig import Rig, generate

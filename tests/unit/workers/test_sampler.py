@@ -11,8 +11,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 from transformers import TemperatureLogitsWarper, TopKLogitsWarper, TopPLogitsWarper
 
+from kvferry.common.protocol.generation import SamplingParams
 from kvferry.errors import InternalError
-from kvferry.generation import SamplingParams
 from kvferry.workers.reference.sampler import restricted, sample, uniform
 
 VOCAB = 50

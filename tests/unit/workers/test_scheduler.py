@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kvferry.common.protocol.generation import FinishReason, SamplingParams
 from kvferry.errors import InternalError, Stage
-from kvferry.generation import FinishReason, SamplingParams
 from kvferry.keys import Namespace
 from kvferry.types import BlockId, OwnerId
 from kvferry.workers.reference.scheduler import Slice, has_room, next_to_ask, plan_step, victim

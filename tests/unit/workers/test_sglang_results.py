@@ -6,7 +6,7 @@ from itertools import accumulate, pairwise
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvferry.trails import Action, Record
+from kvferry.common.protocol.trails import Action, Record
 from kvferry.workers.resume.stream import Stream
 from kvferry.workers.sglang.resume.results import Results
 

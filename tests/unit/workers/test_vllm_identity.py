@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from kvferry.digest import Field, find_mismatch, with_field
+from kvferry.common.protocol.digest import Field, find_mismatch, with_field
 from kvferry.errors import ConfigError
 from kvferry.keys import Fingerprint
 from kvferry.layout import DType, Layout

@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from kvferry.common.protocol.generation import FinishReason, SamplingParams, Token
 from kvferry.config import WorkerConfig
 from kvferry.control import DecodeWork, PrefillWork
 from kvferry.errors import (
@@ -21,7 +22,6 @@ from kvferry.errors import (
     PeerUnavailableError,
     StaleGrantError,
 )
-from kvferry.generation import FinishReason, SamplingParams, Token
 from kvferry.handoff import DataEndpoint, Grant, PagesReady, Ticket
 from kvferry.keys import Fingerprint, Namespace
 from kvferry.layout import DType, Layout

@@ -13,7 +13,7 @@ import struct
 import time
 import weakref
 
-from kvferry.memfd import create_memfd, is_shrink_sealed, memory_fence, seal_size
+from kvferry.common.memfd import create_memfd, is_shrink_sealed, memory_fence, seal_size
 
 __all__ = ["DEFAULT_CAPACITY", "Doorbell", "create_doorbell"]
 

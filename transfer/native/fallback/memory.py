@@ -12,7 +12,7 @@ from typing import Protocol
 
 import numpy as np
 
-from kvferry.memfd import is_shrink_sealed
+from kvferry.common.memfd import is_shrink_sealed
 from kvferry.transfer.native.fallback.copying import Bytes, Words, copy_rows
 
 __all__ = ["PeerMemory", "Region", "Source", "SourceLostError", "open_sources", "region_views"]

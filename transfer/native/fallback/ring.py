@@ -17,7 +17,7 @@ import select
 import struct
 from pathlib import Path
 
-from kvferry.memfd import create_memfd, is_shrink_sealed, memory_fence, seal_size
+from kvferry.common.memfd import create_memfd, is_shrink_sealed, memory_fence, seal_size
 from kvferry.transfer.native.fallback.frames import (
     COMMAND_BYTES,
     EXTENT_BYTES,

@@ -14,7 +14,7 @@ constexpr View kData = "data:", kEventEnd = "\n\n", kLineEnd = "\r\n";
 // Quotes inside JSON strings are escaped, so generated text cannot match.
 constexpr View kIds = R"(,"token_ids":[)", kFinishReason = R"("finish_reason":)", kUsage = R"("usage":)";
 constexpr View kEmptyDelta = R"("delta":{},"logprobs":null,"finish_reason":null)";
-constexpr View kSilentHead = R"(data: {"kvferry_silent":true)";  // SILENT_HEAD in kvferry/trails.py
+constexpr View kSilentHead = R"(data: {"kvferry_silent":true)";  // SILENT_HEAD in kvferry/common/protocol/trails.py
 
 // View::find would stop at every quote.
 size_t find(View text, View part, size_t from = 0) {

@@ -8,8 +8,8 @@ from typing import NamedTuple
 import msgspec
 import numpy as np
 
+from kvferry.common.protocol.formats import order_by_token
 from kvferry.errors import ProtocolError
-from kvferry.formats import order_by_token
 from kvferry.handoff import PagesReady
 from kvferry.layout import Layout
 from kvferry.transfer.exchange.messages import Loan

@@ -17,7 +17,7 @@ from functools import partial
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from kvferry import logs
+from kvferry.common import logs
 from kvferry.control import Receive
 from kvferry.errors import ConfigError, InternalError, KvferryError, ProtocolError, Stage
 from kvferry.transfer.exchange import messages as m

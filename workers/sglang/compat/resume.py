@@ -18,7 +18,7 @@ from sglang.srt.disaggregation.utils import is_unadmitted_reject
 from sglang.srt.managers.mm_utils import extend_mrope_positions_for_retracted_request
 from sglang.srt.managers.scheduler import Scheduler
 
-from kvferry.trails import Output
+from kvferry.common.protocol.trails import Output
 from kvferry.workers.engine_check import intercept
 from kvferry.workers.sglang.constants import EARLIER_OUTPUT
 

@@ -14,8 +14,8 @@ from typing import Any
 
 import msgspec
 
+from kvferry.common.protocol.trails import Offer
 from kvferry.errors import KvferryError, ProtocolError
-from kvferry.trails import Offer
 from kvferry.workers.client.jobs import Job
 from kvferry.workers.device.pages import Indices
 from kvferry.workers.sglang.compat import moves as compat

@@ -15,9 +15,9 @@ from typing import Any, ClassVar, NoReturn, TypeVar
 
 import zmq
 
+from kvferry.common.values import parse_enum
 from kvferry.errors import ConfigError, KvferryError, LayoutMismatchError
 from kvferry.types import DevicePath, Role
-from kvferry.values import parse_enum
 from kvferry.workers.client import Client, Engine, KVSpec
 from kvferry.workers.client.jobs import Job
 from kvferry.workers.device.pages import Indices

@@ -9,7 +9,7 @@ from typing import Any
 
 import msgspec
 
-from kvferry.trails import Offer
+from kvferry.common.protocol.trails import Offer
 from kvferry.workers.sglang.compat import moves as compat
 
 __all__ = ["Offers"]

@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from itertools import zip_longest
 from typing import Any
 
-from kvferry.trails import MIN_LOGPROB, Logprobs, Output
+from kvferry.common.protocol.trails import MIN_LOGPROB, Logprobs, Output
 from kvferry.workers.resume.stream import Stream
 
 __all__ = ["Results", "read_logprobs"]

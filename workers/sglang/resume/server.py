@@ -11,7 +11,7 @@ from weakref import WeakKeyDictionary, WeakValueDictionary
 
 import msgspec
 
-from kvferry.trails import Action, Feature, Offer, Output, Record
+from kvferry.common.protocol.trails import Action, Feature, Offer, Output, Record
 from kvferry.workers.engine_check import intercept
 from kvferry.workers.resume.middleware import CURRENT, ResumeMiddleware
 from kvferry.workers.resume.stream import Stream

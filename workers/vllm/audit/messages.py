@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from kvferry.sketches import Part
+from kvferry.common.protocol.sketches import Part
 from kvferry.workers.vllm.store.messages import Adapter
 
 __all__ = ["RankSketch", "SketchTask"]

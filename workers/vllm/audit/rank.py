@@ -8,7 +8,7 @@ from typing import Any
 
 import torch
 
-from kvferry.sketches import Part
+from kvferry.common.protocol.sketches import Part
 from kvferry.workers.audit.keeper import WEIGHTS_CHANGED
 from kvferry.workers.audit.projection import choose_blocks, project_blocks
 from kvferry.workers.vllm.audit.messages import RankSketch, SketchTask

@@ -10,8 +10,8 @@ from itertools import count
 from math import lcm
 from typing import Any
 
-from kvferry.audits import PARAM, Action, Engine, Order, Sketch
-from kvferry.digest import hash_values
+from kvferry.common.protocol.audits import PARAM, Action, Engine, Order, Sketch
+from kvferry.common.protocol.digest import hash_values
 from kvferry.workers.audit.host import describe_host, find_port_rate
 from kvferry.workers.audit.keeper import NOT_KEPT, WEIGHTS_CHANGED, Keeper
 from kvferry.workers.audit.orders import read_order

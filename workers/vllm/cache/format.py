@@ -14,7 +14,7 @@ from dataclasses import dataclass, replace
 from itertools import accumulate, chain, groupby
 from math import gcd
 
-from kvferry.digest import hash_values
+from kvferry.common.protocol.digest import hash_values
 from kvferry.errors import LayoutMismatchError, Stage, Where
 from kvferry.layout import FUSED, Axis, DType, Kind, Layout
 from kvferry.workers.vllm.topology import Topology

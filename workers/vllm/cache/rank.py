@@ -8,7 +8,7 @@ from itertools import chain
 from math import prod
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
-from kvferry.digest import hash_values
+from kvferry.common.protocol.digest import hash_values
 from kvferry.errors import LayoutMismatchError
 from kvferry.keys import Fingerprint
 from kvferry.layout import FUSED, Axis, DType, Kind, Layout

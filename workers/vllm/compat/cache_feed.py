@@ -7,7 +7,7 @@ import logging
 from collections.abc import Callable
 from typing import Any
 
-from kvferry.cache_changes import PATH
+from kvferry.common.protocol.cache_changes import PATH
 from kvferry.workers.engine_check import intercept
 from kvferry.workers.vllm.cache_log import CacheLog
 from kvferry.workers.vllm.compat.runtime import find_on_stack

@@ -6,7 +6,7 @@ import copy
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from kvferry.trails import MIN_LOGPROB, Logprobs, Output
+from kvferry.common.protocol.trails import MIN_LOGPROB, Logprobs, Output
 from kvferry.workers.engine_check import Need, find_missing
 from kvferry.workers.vllm.compat.requests import rehash_blocks
 from kvferry.workers.vllm.compat.types import Request, VllmConfig

@@ -10,10 +10,10 @@ from typing import Any
 
 from safetensors import safe_open
 
-from kvferry.digest import hash_values
+from kvferry.common.protocol.digest import hash_values
+from kvferry.common.redact import redact
 from kvferry.errors import ModelFilesError
 from kvferry.keys import Fingerprint
-from kvferry.redact import redact
 from kvferry.workers import hub
 from kvferry.workers.models import hash_checkpoint, read_json, weight_files
 from kvferry.workers.vllm.identity.weights import Origin, WeightIdentity, unknown

@@ -2,7 +2,7 @@
 
 The English strings here are stored data: they enter block keys, disk headers and object names. Never reword them, and add a
 setting only when it differs from its default, so that ordinary configurations keep their keys.
-``kvferry/formats.py`` parses some of them.
+``kvferry/common/protocol/formats.py`` parses some of them.
 """
 
 from __future__ import annotations

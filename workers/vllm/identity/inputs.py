@@ -11,7 +11,7 @@ from typing import Any
 
 import torch
 
-from kvferry.digest import hash_values
+from kvferry.common.protocol.digest import hash_values
 from kvferry.workers import hub
 from kvferry.workers.vllm.compat.runtime import watch_adapter_loads
 from kvferry.workers.vllm.metadata import Adapter

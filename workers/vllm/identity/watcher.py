@@ -20,7 +20,7 @@ from typing import Any
 
 import torch
 
-from kvferry.digest import hash_values
+from kvferry.common.protocol.digest import hash_values
 from kvferry.workers.vllm.compat.runtime import watch_weights
 from kvferry.workers.vllm.identity.checkpoints import Checkpoints
 from kvferry.workers.vllm.identity.inputs import Adapters

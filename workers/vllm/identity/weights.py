@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 from enum import StrEnum
 
-from kvferry.digest import hash_values
+from kvferry.common.protocol.digest import hash_values
 
 __all__ = ["EngineWeights", "Origin", "Update", "WeightHistory", "WeightIdentity", "WeightReport", "WeightView", "unknown"]
 

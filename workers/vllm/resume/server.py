@@ -14,7 +14,7 @@ from operator import itemgetter
 from typing import Any
 from weakref import WeakKeyDictionary
 
-from kvferry.trails import OTHER_SAMPLES, Action, Feature, Output, Record
+from kvferry.common.protocol.trails import OTHER_SAMPLES, Action, Feature, Output, Record
 from kvferry.workers.engine_check import intercept
 from kvferry.workers.resume.middleware import CURRENT, ResumeMiddleware
 from kvferry.workers.resume.stream import Stream

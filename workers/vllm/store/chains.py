@@ -15,8 +15,8 @@ from hashlib import blake2b
 from math import lcm
 from typing import NamedTuple
 
+from kvferry.common.protocol.tail_keys import mark_tail
 from kvferry.keys import KEY_BYTES, BlockKey
-from kvferry.tail_keys import mark_tail
 from kvferry.workers.vllm.groups import Groups
 
 __all__ = ["Chains", "Entry"]

@@ -18,7 +18,8 @@ from typing import Any, TypeVar
 
 import grpc.aio
 
-from kvferry import control, logs, tracing
+from kvferry import control
+from kvferry.common import logs, tracing
 from kvferry.errors import DeadlineExceededError, KvferryError, PeerUnavailableError
 from kvferry.keys import BlockKey, block_keys
 from kvferry.proto.codec import api, rpc

@@ -15,7 +15,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
-from kvferry import logs, tracing
+from kvferry.common import logs, tracing
 from kvferry.errors import KvferryError, PeerUnavailableError
 from kvferry.layout import Layout
 from kvferry.node import WorkerInfo

@@ -15,8 +15,12 @@ from kvferry.bench.handoff.drivers.meter import Meter, Usage
 from kvferry.bench.handoff.noop import NoopProvider
 from kvferry.bench.transfer.child import report_failures
 from kvferry.config import DaemonConfig
-from kvferry.options import parse
 from kvferry.transfer.native import _core
+
+try:
+    from kvferry.common.options import parse
+except ModuleNotFoundError:  # The baseline is a release.
+    from kvferry.options import parse  # type: ignore[import-not-found,no-redef]
 
 __all__ = ["Counters", "run_sidecar"]
 

@@ -18,9 +18,9 @@ from kvferry.bench.router.live.config import LiveConfig
 from kvferry.bench.router.live.contenders import Contender, list_contenders
 from kvferry.bench.router.live.engines import MockCluster
 from kvferry.bench.router.live.replay import replay
+from kvferry.common.lifeline import die_with_parent
 from kvferry.errors import PeerUnavailableError
 from kvferry.launch.cluster import directory_of, run_directory
-from kvferry.lifeline import die_with_parent
 from kvferry.sim.commands.output import print_assumptions, print_json, print_progress, print_table
 from kvferry.sim.inputs import build_cluster, build_objectives, load_windows
 from kvferry.sim.model.spec import ClusterSpec, Request

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from functools import partial
 
-from kvferry.options import option
+from kvferry.common.options import option
 from kvferry.sim.config import Scenario, SimOptions
 
 __all__ = ["LiveConfig"]

@@ -9,7 +9,7 @@ from typing import Any
 from kvferry.bench.transfer.contenders.base import Move, Prepared, Setup
 from kvferry.bench.transfer.memory import Region
 from kvferry.bench.transfer.workload import Op, Pages
-from kvferry.options import set_foreign_variables
+from kvferry.common.options import set_foreign_variables
 
 __all__ = ["MooncakeInitiator", "MooncakeTarget"]
 

@@ -15,7 +15,7 @@ import numpy.typing as npt
 from kvferry.bench.transfer.contenders.base import Prepared, Setup
 from kvferry.bench.transfer.memory import Region
 from kvferry.bench.transfer.workload import Offsets, Op, Pages
-from kvferry.options import set_foreign_variables
+from kvferry.common.options import set_foreign_variables
 from kvferry.types import Path
 
 __all__ = ["DEFAULT", "TUNED", "NixlInitiator", "NixlSettings", "NixlTarget"]

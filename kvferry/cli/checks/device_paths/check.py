@@ -16,9 +16,9 @@ from kvferry.cli.checks.device_paths.ranks import Ranks
 from kvferry.cli.checks.device_paths.verdict import PATHS, Engine, Failure, Fault, Outcome, Rate, describe, recommend
 from kvferry.cli.checks.peer_protocol import PartFailedError, Talk
 from kvferry.cli.checks.row import Row, State, missing
+from kvferry.common.options import to_arguments
 from kvferry.config import DoctorConfig
 from kvferry.errors import ConfigError
-from kvferry.options import to_arguments
 from kvferry.transfer.protocol import json_values as checked
 from kvferry.types import DevicePath
 

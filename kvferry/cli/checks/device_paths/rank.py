@@ -15,8 +15,8 @@ from typing import Any
 import numpy as np
 
 from kvferry.cli.checks.device_paths.verdict import Engine, Failure, Fault
+from kvferry.common.lifeline import die_with_parent
 from kvferry.errors import DeadlineExceededError, KvferryError
-from kvferry.lifeline import die_with_parent
 from kvferry.types import DevicePath, Path
 from kvferry.workers.client.api import Client
 from kvferry.workers.client.arrays import Array

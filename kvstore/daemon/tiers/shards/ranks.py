@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 
 import numpy as np
 
+from kvferry.common.logs import shown
 from kvferry.errors import LayoutMismatchError
 from kvferry.keys import BlockKey
 from kvferry.kvstore.daemon.pools.store import Store
@@ -21,7 +22,6 @@ from kvferry.kvstore.daemon.tiers.slots import SlotBuffer
 from kvferry.kvstore.disk.inactive import InactiveFormat
 from kvferry.kvstore.objects.runs import folder_of
 from kvferry.layout import Layout
-from kvferry.logs import shown
 from kvferry.node import ShardFormat
 from kvferry.transfer import native
 from kvferry.transfer.plan import Plan

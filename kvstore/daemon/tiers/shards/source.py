@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING
 
 import numpy as np
 
+from kvferry.common.logs import shown
 from kvferry.control import Acquire
 from kvferry.kvstore.daemon.pools.cache import CachePool
 from kvferry.kvstore.daemon.threads import in_own_thread
@@ -23,7 +24,6 @@ from kvferry.kvstore.daemon.tiers.shards.chains import Chains, Named, NamedChain
 from kvferry.kvstore.daemon.tiers.shards.ranks import Rank, Ranks
 from kvferry.kvstore.daemon.tiers.slots import BATCH_BYTES, SlotBuffer, fill
 from kvferry.kvstore.objects.runs import RUN_BLOCKS
-from kvferry.logs import shown
 from kvferry.transfer.regions import Bytes
 from kvferry.types import OwnerId
 

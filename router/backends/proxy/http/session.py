@@ -18,13 +18,13 @@ import aiohttp
 from yarl import URL
 
 from kvferry.clock import Clock, SystemClock
+from kvferry.common.open_files import explain_exhaustion
+from kvferry.common.redact import redact
 from kvferry.errors import InvalidRequestError, PeerUnavailableError, Where
-from kvferry.open_files import explain_exhaustion
-from kvferry.redact import redact
 from kvferry.router.api.spliced import Outgoing
 from kvferry.router.backends.proxy.http.connection import Connection
 from kvferry.router.backends.proxy.http.response import Response
-from kvferry.router.lag import running_timeout
+from kvferry.router.fleet.lag import running_timeout
 
 __all__ = ["Session", "WebSocket", "create_tls_context"]
 

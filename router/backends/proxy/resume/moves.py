@@ -10,16 +10,16 @@ from typing import Any
 
 import msgspec
 
+from kvferry.common.protocol.trails import Action, Feature, Offer
 from kvferry.errors import KvferryError
 from kvferry.router.backends.proxy.bodies import is_set, write
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
 from kvferry.router.backends.proxy.raw import Raw
 from kvferry.router.backends.proxy.resume.trail import Trail
-from kvferry.router.cluster import Cluster
-from kvferry.router.dispatch import Run
-from kvferry.router.failover import cannot_continue
-from kvferry.router.lag import running_timeout
-from kvferry.trails import Action, Feature, Offer
+from kvferry.router.fleet.cluster import Cluster
+from kvferry.router.fleet.lag import running_timeout
+from kvferry.router.request.dispatch import Run
+from kvferry.router.request.failover import cannot_continue
 
 __all__ = ["Movable", "Mover", "has_media_url"]
 

@@ -8,9 +8,7 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
-from kvferry.errors import ProtocolError
-from kvferry.router.backends.proxy.bodies import is_set
-from kvferry.trails import (
+from kvferry.common.protocol.trails import (
     ACTION_HEADER,
     FEATURES_HEADER,
     FIELD,
@@ -25,6 +23,8 @@ from kvferry.trails import (
     Record,
     Withheld,
 )
+from kvferry.errors import ProtocolError
+from kvferry.router.backends.proxy.bodies import is_set
 
 __all__ = ["Trail", "find_obstacle", "split_withheld"]
 

@@ -5,14 +5,14 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 from kvferry.errors import FingerprintMismatchError, KvferryError, Reason, Stage
-from kvferry.router.blame import EngineError, Scope, find_scope
-from kvferry.router.cluster import Cluster
-from kvferry.router.failover import cannot_continue, explain_failure
-from kvferry.router.instances import Instance, Pair
+from kvferry.router.fleet.blame import EngineError, Scope, find_scope
+from kvferry.router.fleet.cluster import Cluster
+from kvferry.router.fleet.instances import Instance, Pair
+from kvferry.router.request.failover import cannot_continue, explain_failure
+from kvferry.router.request.steps import Part
+from kvferry.router.request.timeline import Span
 from kvferry.router.scheduling.candidates import has_alternative
 from kvferry.router.scheduling.policy import Demand, Failures
-from kvferry.router.steps import Part
-from kvferry.router.timeline import Span
 
 __all__ = ["RequestFailures", "locate_error"]
 

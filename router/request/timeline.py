@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import NamedTuple
 
-from kvferry.router.registry import Registry
+from kvferry.router.fleet.registry import Registry
 from kvferry.router.scheduling.forecast import Prediction
 from kvferry.router.scheduling.policy import MIN_HIT_RATIO, Flight, Progress
 

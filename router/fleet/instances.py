@@ -5,8 +5,8 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass, field, replace
 
+from kvferry.common.protocol.formats import find_handoff_differences, suggest_fix
 from kvferry.errors import FingerprintMismatchError, KvferryError, LayoutMismatchError
-from kvferry.formats import find_handoff_differences, suggest_fix
 from kvferry.keys import Fingerprint
 from kvferry.layout import FieldDifference, Layout, differences, render_differences
 from kvferry.node import NodeInfo, WorkerInfo

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from kvferry.errors import KvferryError
-from kvferry.router.instances import SGLANG, Instance
+from kvferry.router.fleet.instances import SGLANG, Instance
 
 __all__ = ["cannot_continue", "explain_failure", "has_other_weights"]
 

@@ -7,7 +7,7 @@ import re
 from collections.abc import Callable
 
 from kvferry.handoff import HandoffReport
-from kvferry.router import steps
+from kvferry.router.request import steps
 from kvferry.router.scheduling.policy import Flight, Progress
 
 __all__ = ["Feedback"]

@@ -75,7 +75,7 @@ class Feature(StrEnum):
     OFFERS = "offers"
     """The engine makes and accepts an :class:`Offer`."""
     CACHE = "cache"
-    """The engine serves :mod:`kvferry.cache_changes`."""
+    """The engine serves :mod:`kvferry.common.protocol.cache_changes`."""
     SILENT = "silent"
     """The router keeps silent events from the client."""
 

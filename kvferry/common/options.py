@@ -23,11 +23,11 @@ from pathlib import Path
 from types import NoneType, UnionType
 from typing import Any, Generic, NoReturn, TypeVar
 
-from kvferry import values
+from kvferry.common import values
+from kvferry.common.option_file import read_option_file
+from kvferry.common.redact import redact
+from kvferry.common.values import file_path, format_size, name_list, parse_size, size_list
 from kvferry.errors import ConfigError
-from kvferry.option_file import read_option_file
-from kvferry.redact import redact
-from kvferry.values import file_path, format_size, name_list, parse_size, size_list
 
 __all__ = [
     "ENV_PREFIX",

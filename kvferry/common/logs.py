@@ -10,10 +10,10 @@ from collections.abc import Callable, Mapping
 from datetime import UTC, datetime
 from enum import Enum
 
+from kvferry.common.printable import escape_unprintable
+from kvferry.common.redact import redact, redact_headers
+from kvferry.common.values import parse_choice
 from kvferry.errors import ConfigError
-from kvferry.printable import escape_unprintable
-from kvferry.redact import redact, redact_headers
-from kvferry.values import parse_choice
 
 __all__ = ["LEVELS", "LogFormat", "add_context", "parse_level", "set_up", "shown"]
 

@@ -11,26 +11,26 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Generic, TypeVar, assert_never
 
-from kvferry import tracing
+from kvferry.common import tracing
+from kvferry.common.logs import shown
+from kvferry.common.protocol.trails import Offer
 from kvferry.errors import KvferryError, Reason, Stage, Where
 from kvferry.handoff import HandoffReport
-from kvferry.logs import shown
-from kvferry.router import steps
 from kvferry.router.admission.permit import Permit
 from kvferry.router.backends.base import Attempt, Ending, Request
-from kvferry.router.blame import LagError, RouterError, Scope, StoppingError, find_scope, may_be_lag
-from kvferry.router.cluster import Cluster
-from kvferry.router.failover import explain_failure
-from kvferry.router.feedback import Feedback
-from kvferry.router.instances import Pair
-from kvferry.router.lifecycle import Attempts, Rules, State
+from kvferry.router.fleet.blame import LagError, RouterError, Scope, StoppingError, find_scope, may_be_lag
+from kvferry.router.fleet.cluster import Cluster
+from kvferry.router.fleet.instances import Pair
 from kvferry.router.misses.causes import Miss
-from kvferry.router.request_failures import RequestFailures, locate_error
+from kvferry.router.request import steps
+from kvferry.router.request.failover import explain_failure
+from kvferry.router.request.feedback import Feedback
+from kvferry.router.request.lifecycle import Attempts, Rules, State
+from kvferry.router.request.request_failures import RequestFailures, locate_error
+from kvferry.router.request.step_tasks import Step, StepTasks
+from kvferry.router.request.steps import Part
+from kvferry.router.request.timeline import Timeline
 from kvferry.router.scheduling.policy import Demand, Failures, Progress
-from kvferry.router.step_tasks import Step, StepTasks
-from kvferry.router.steps import Part
-from kvferry.router.timeline import Timeline
-from kvferry.trails import Offer
 
 __all__ = ["Run"]
 

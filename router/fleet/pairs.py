@@ -14,8 +14,8 @@ from itertools import product
 
 from kvferry.errors import KvferryError
 from kvferry.handoff import HandoffReport
-from kvferry.router.instances import Instance, Pair
-from kvferry.router.records import PairState, PairStatus, Record, RecordIndex
+from kvferry.router.fleet.instances import Instance, Pair
+from kvferry.router.fleet.records import PairState, PairStatus, Record, RecordIndex
 
 __all__ = ["PairTable"]
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 
-from kvferry.router.recent import RecentHashes
+from kvferry.router.scheduling.recent import RecentHashes
 
 __all__ = ["RankHistory", "RankLoads"]
 

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, NamedTuple
 
 from kvferry.router.backends.base import Ending
-from kvferry.router.steps import Event, Part
+from kvferry.router.request.steps import Event, Part
 
 __all__ = ["Step", "StepTasks"]
 

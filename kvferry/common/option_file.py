@@ -11,8 +11,8 @@ from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
+from kvferry.common.text_files import parse_toml, read_file
 from kvferry.errors import ConfigError
-from kvferry.text_files import parse_toml, read_file
 
 __all__ = ["COMMANDS", "read_option_file"]
 

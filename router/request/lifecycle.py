@@ -1,6 +1,6 @@
 """The request state machine for all backends: it runs attempts until one succeeds or no retry is allowed. Pure.
 
-Events come from the current attempt, the clock and the client. :mod:`kvferry.router.dispatch` executes the commands::
+Events come from the current attempt, the clock and the client. :mod:`kvferry.router.request.dispatch` executes the commands::
 
     CHOOSING ─▶ GRANTING ─▶ PREFILLING ─▶ DECODING ─▶ CLOSING ─▶ ENDED
         ▲
@@ -27,8 +27,8 @@ from kvferry.errors import (
     Stage,
     Where,
 )
-from kvferry.router.blame import EngineError, Scope, find_scope
-from kvferry.router.steps import (
+from kvferry.router.fleet.blame import EngineError, Scope, find_scope
+from kvferry.router.request.steps import (
     Blame,
     CallerLeft,
     Cancel,

@@ -10,6 +10,10 @@ from random import Random
 from typing import Any, TypeVar
 
 from kvferry.clock import Clock
+from kvferry.common.logs import shown
+from kvferry.common.metrics import Metrics
+from kvferry.common.redact import redact
+from kvferry.common.waiting import wait_for_event
 from kvferry.errors import (
     ChecksumMismatchError,
     ContextLengthError,
@@ -22,24 +26,20 @@ from kvferry.errors import (
 )
 from kvferry.handoff import HandoffReport
 from kvferry.kvstore.directory import Directory
-from kvferry.logs import shown
-from kvferry.metrics import Metrics
 from kvferry.node import NodeInfo
 from kvferry.proto.codec.channels import Channels
-from kvferry.redact import redact
 from kvferry.router.admission.gate import Gate
 from kvferry.router.backends.base import Backend
-from kvferry.router.blame import may_be_lag
-from kvferry.router.coverage import assess_models
-from kvferry.router.evidence import Evidence
-from kvferry.router.instances import Pair
-from kvferry.router.lag import RunningClock
+from kvferry.router.fleet.blame import may_be_lag
+from kvferry.router.fleet.coverage import assess_models
+from kvferry.router.fleet.instances import Pair
+from kvferry.router.fleet.lag import RunningClock
+from kvferry.router.fleet.registry import PairState, Registry
 from kvferry.router.links.health import LinkHealth
-from kvferry.router.ranks import RankHistory
-from kvferry.router.registry import PairState, Registry
+from kvferry.router.request.evidence import Evidence
 from kvferry.router.scheduling.policy import Demand, Failures, Flight, PlacementPolicy
+from kvferry.router.scheduling.ranks import RankHistory
 from kvferry.router.scheduling.scheduler import Scheduler
-from kvferry.waiting import wait_for_event
 
 __all__ = ["Cluster"]
 

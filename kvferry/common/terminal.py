@@ -11,7 +11,7 @@ from typing import Any
 from rich.console import Console
 from rich.text import Text
 
-from kvferry.printable import escape_unprintable
+from kvferry.common.printable import escape_unprintable
 
 __all__ = ["create_console", "join_lines", "styled"]
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from kvferry.router.instances import ANY_MODEL, VLLM
-from kvferry.router.registry import Registry
+from kvferry.router.fleet.instances import ANY_MODEL, VLLM
+from kvferry.router.fleet.registry import Registry
 
 __all__ = ["Coverage", "assess_models", "list_gaps"]
 

@@ -1,6 +1,6 @@
 """The instance registry: which instances exist, and which of them probes have shown to work. Pure.
 
-:mod:`kvferry.router.pairs` decides which pairs are probed, and when an instance counts as ready.
+:mod:`kvferry.router.fleet.pairs` decides which pairs are probed, and when an instance counts as ready.
 """
 
 from __future__ import annotations
@@ -13,10 +13,10 @@ from itertools import product
 from kvferry.errors import FingerprintMismatchError, KvferryError
 from kvferry.handoff import HandoffReport
 from kvferry.node import NodeInfo, NodeState
-from kvferry.router.blame import HungError, Ledger
-from kvferry.router.instances import ANY_MODEL, REFERENCE, SGLANG, Instance, KvFormat, Pair
-from kvferry.router.pairs import PairTable
-from kvferry.router.records import Incompatible, PairState, PairStatus, Record
+from kvferry.router.fleet.blame import HungError, Ledger
+from kvferry.router.fleet.instances import ANY_MODEL, REFERENCE, SGLANG, Instance, KvFormat, Pair
+from kvferry.router.fleet.pairs import PairTable
+from kvferry.router.fleet.records import Incompatible, PairState, PairStatus, Record
 from kvferry.router.scheduling.probes import take_probes
 from kvferry.types import NodeId, Role
 

@@ -20,7 +20,8 @@ from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Literal, TypeVar
 
-from kvferry import __version__, logs
+from kvferry import __version__
+from kvferry.common import logs
 from kvferry.errors import KvferryError
 
 if TYPE_CHECKING:

@@ -10,7 +10,7 @@ from itertools import product
 
 from kvferry.errors import KvferryError
 from kvferry.handoff import HandoffReport
-from kvferry.router.instances import ANY_MODEL, Instance, KvFormat, Pair
+from kvferry.router.fleet.instances import ANY_MODEL, Instance, KvFormat, Pair
 from kvferry.router.scheduling.estimates.engines import Backlog
 
 __all__ = ["Incompatible", "PairState", "PairStatus", "Record", "RecordIndex"]

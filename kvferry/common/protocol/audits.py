@@ -12,7 +12,7 @@ from dataclasses import asdict, dataclass, field, replace
 from enum import StrEnum
 from typing import Any
 
-from kvferry.sketches import Part
+from kvferry.common.protocol.sketches import Part
 
 __all__ = ["KEY_VARIABLE", "PARAM", "Action", "Engine", "Order", "Sketch", "choose_key"]
 

@@ -1,15 +1,15 @@
-"""Reports the failures, timeouts and successes of attempts to the registry, as :mod:`kvferry.router.blame` judges them."""
+"""Reports the failures, timeouts and successes of attempts to the registry, as :mod:`kvferry.router.fleet.blame` judges them."""
 
 from __future__ import annotations
 
 import logging
 
 from kvferry.clock import Clock
+from kvferry.common.logs import shown
 from kvferry.errors import KvferryError, Stage
-from kvferry.logs import shown
-from kvferry.router.blame import Scope, find_scope
-from kvferry.router.instances import Pair
-from kvferry.router.registry import Registry
+from kvferry.router.fleet.blame import Scope, find_scope
+from kvferry.router.fleet.instances import Pair
+from kvferry.router.fleet.registry import Registry
 from kvferry.router.scheduling.policy import Demand
 
 __all__ = ["Evidence"]

@@ -1,0 +1,1 @@
+"""Records and key derivations on which several components must agree, and that are not API."""

@@ -1,0 +1,1 @@
+"""What the router knows about the instances: the ``registry``, its probes, and whose fault a failure is."""
