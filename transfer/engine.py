@@ -15,6 +15,7 @@ from types import MappingProxyType
 import numpy as np
 
 from kvferry.clock import Clock
+from kvferry.common.backoff import double_delay
 from kvferry.common.logs import shown
 from kvferry.common.open_files import explain_exhaustion
 from kvferry.common.protocol.block_tables import to_array
@@ -328,7 +329,7 @@ class Engine:
             due, pause = self._retries.get(link, (math.inf, 0.0))
             if self._clock.now() < due or self._closed or (self._retrying is not None and not self._retrying.done()):
                 return
-            self._schedule_retry(link, min(2 * pause, _MAX_RETRY_SECONDS))
+            self._schedule_retry(link, double_delay(pause, _FIRST_RETRY_SECONDS, _MAX_RETRY_SECONDS))
             self._retrying = OUTBOUND.submit(link.target.incarnation, partial(self._retry_rdma, link, ticket), is_urgent=False)
 
     def _retry_rdma(self, fallback: Link, ticket: Ticket) -> None:

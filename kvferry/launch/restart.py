@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from kvferry.common.backoff import compute_delay
 from kvferry.launch.status import EXIT_USER
 
 __all__ = ["GiveUp", "RestartAfter", "RestartPolicy"]
@@ -44,6 +45,5 @@ class RestartPolicy:
             return RestartAfter(_INITIAL_DELAY_SECONDS)
         if lived_seconds >= _STABLE_SECONDS:
             self._num_crashes = 0
-        delay = min(_INITIAL_DELAY_SECONDS * 2**self._num_crashes, _MAX_DELAY_SECONDS)
         self._num_crashes += 1
-        return RestartAfter(delay)
+        return RestartAfter(compute_delay(self._num_crashes, _INITIAL_DELAY_SECONDS, _MAX_DELAY_SECONDS))

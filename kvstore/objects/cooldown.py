@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from random import Random
 
+from kvferry.common.backoff import double_delay
+
 __all__ = ["Cooldown"]
 
 _MIN_SECONDS = 0.5
@@ -27,7 +29,7 @@ class Cooldown:
         """Start a pause with twice the previous limit. Requests that were already in flight then count as the same failure."""
         if self.is_failing and started_at <= self._failed_at:
             return
-        self._limit_seconds = min(max(2 * self._limit_seconds, _MIN_SECONDS), _MAX_SECONDS)
+        self._limit_seconds = double_delay(self._limit_seconds, _MIN_SECONDS, _MAX_SECONDS)
         self._failed_at, self.ends_at = now, now + self._limit_seconds * self._random.uniform(0.5, 1.0)
 
     def record_success(self) -> None:

@@ -12,6 +12,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import Enum
 
+from kvferry.common.backoff import double_delay
 from kvferry.errors import (
     DeadlineExceededError,
     InternalError,
@@ -143,7 +144,7 @@ class _Strikes:
         """Start a suspension that is twice as long as the last. Requests that fail together count once."""
         if now < self.until:
             return False
-        self.seconds = min(max(2 * self.seconds, min_seconds), max_seconds)
+        self.seconds = double_delay(self.seconds, min_seconds, max_seconds)
         self.until = now + self.seconds
         return True
 

@@ -12,6 +12,7 @@ from collections.abc import Iterator, Mapping
 from enum import Enum
 from itertools import product
 
+from kvferry.common.backoff import double_delay
 from kvferry.errors import KvferryError
 from kvferry.handoff import HandoffReport
 from kvferry.router.fleet.instances import Instance, Pair
@@ -66,7 +67,7 @@ class PairTable:
         pair = status.pair
         status.is_probing = False
         if isinstance(result, KvferryError):
-            status.retry_seconds = min(2 * status.retry_seconds or _MIN_RETRY_SECONDS, _MAX_RETRY_SECONDS)
+            status.retry_seconds = double_delay(status.retry_seconds, _MIN_RETRY_SECONDS, _MAX_RETRY_SECONDS)
             status.error, status.next_probe = result, now + status.retry_seconds
         else:
             status.report, status.error, status.retry_seconds, status.next_probe = result, None, 0.0, math.inf

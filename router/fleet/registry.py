@@ -10,6 +10,7 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import replace
 from itertools import product
 
+from kvferry.common.backoff import double_delay
 from kvferry.errors import FingerprintMismatchError, KvferryError
 from kvferry.handoff import HandoffReport
 from kvferry.node import NodeInfo, NodeState
@@ -163,8 +164,8 @@ class Registry:
                 self.pair_failed(status.pair, error, now)
         elif record.cooldown_until <= now:  # Requests that fail together count once.
             is_repeat = record.cooldown_seconds and now - record.cooldown_until < _MAX_COOLDOWN_SECONDS
-            record.cooldown_seconds = (
-                min(2 * record.cooldown_seconds, _MAX_COOLDOWN_SECONDS) if is_repeat else _MIN_COOLDOWN_SECONDS
+            record.cooldown_seconds = double_delay(
+                record.cooldown_seconds if is_repeat else 0, _MIN_COOLDOWN_SECONDS, _MAX_COOLDOWN_SECONDS
             )
             record.cooldown_until = now + record.cooldown_seconds
             self._table.statuses[name, name].next_probe = -math.inf  # Ahead of any backlog of routine checks.

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Protocol
 
+from kvferry.common.backoff import compute_delay
 from kvferry.errors import InternalError, KvferryError, PeerUnavailableError, Stage, Where
 from kvferry.transfer.invariants import hold_true
 from kvferry.types import NodeAddress
@@ -113,7 +114,7 @@ class PeerLinks:
         """Start a backoff that doubles with each failure. Jitter keeps the peer's many senders from retrying together."""
         self._transition(peer, Event.UNREACHABLE)
         entry = self._peers[peer]
-        backoff = min(_MAX_BACKOFF_SECONDS, _INITIAL_BACKOFF_SECONDS * 2.0**entry.num_failures)
+        backoff = compute_delay(entry.num_failures + 1, _INITIAL_BACKOFF_SECONDS, _MAX_BACKOFF_SECONDS)
         entry.num_failures = min(entry.num_failures + 1, 10)
         entry.retry_at = now + backoff * (0.5 + chance.random() / 2)
         entry.error = error

@@ -15,6 +15,7 @@ from functools import partial
 from random import Random
 
 from kvferry.clock import Clock
+from kvferry.common.backoff import compute_delay
 from kvferry.common.logs import shown
 from kvferry.errors import KvferryError, MemoryUnavailableError, OverloadedError, PeerUnavailableError, Stage, Where
 from kvferry.transfer import native
@@ -234,5 +235,5 @@ class ReconnectingLink(NativeLink):
 
 def redial_pause(attempt: int, random: Random) -> float:
     """Return the delay in seconds before retry ``attempt`` (from 1), using capped exponential backoff with jitter."""
-    max_delay = min(_MAX_BACKOFF_SECONDS, _INITIAL_BACKOFF_SECONDS * float(1 << min(attempt - 1, 16)))
+    max_delay = compute_delay(attempt, _INITIAL_BACKOFF_SECONDS, _MAX_BACKOFF_SECONDS)
     return max_delay * random.uniform(0.5, 1.0)

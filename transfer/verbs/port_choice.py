@@ -7,6 +7,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
+from kvferry.common.backoff import compute_delay
 from kvferry.transfer.verbs.device import Gid, IPAddress, Port
 from kvferry.transfer.verbs.selection import Tier
 
@@ -108,7 +109,7 @@ class PortChoice:
             self._backoffs[port] = replace(previous, failed_at=now)
             return
         num_periods = previous.num_periods + 1 if previous and now - previous.failed_at < _BACKOFF_RESET_SECONDS else 1
-        seconds = min(_MIN_BACKOFF_SECONDS * 2.0 ** min(num_periods - 1, 16), _MAX_BACKOFF_SECONDS)
+        seconds = compute_delay(num_periods, _MIN_BACKOFF_SECONDS, _MAX_BACKOFF_SECONDS)
         self._backoffs[port] = _Backoff(now, now + seconds, num_periods)
 
     def is_back(self, now: float) -> bool:

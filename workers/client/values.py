@@ -12,6 +12,7 @@ from typing import Any, TypeVar
 
 import numpy as np
 
+from kvferry.common.backoff import double_delay
 from kvferry.control import Attached
 from kvferry.errors import ContextLengthError, InvalidRequestError, OverloadedError, PeerUnavailableError
 from kvferry.keys import BlockKey
@@ -240,6 +241,6 @@ async def _remove(attachment: Attachment, heads: Sequence[BlockKey], *, is_stric
             if not (left := tuple(key for key, found in zip(left, await _probe(attachment, left), strict=True) if found)):
                 break
             await asyncio.sleep(pause)
-            pause = min(2 * pause, _MAX_RETRY_SECONDS)
+            pause = double_delay(pause, _MIN_RETRY_SECONDS, _MAX_RETRY_SECONDS)
         if is_strict:  # A head that was held may have been evicted before the probe, which does not erase it durably.
             await _ask_patiently(attachment, api.DELETE_BLOCKS, batch)

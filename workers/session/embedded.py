@@ -19,6 +19,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import IO
 
+from kvferry.common.backoff import double_delay
 from kvferry.common.options import ENV_PREFIX, environment_of_children
 from kvferry.errors import ConfigError, Stage, Where
 from kvferry.kvstore.numa import reset_memory_policy
@@ -139,7 +140,7 @@ class SidecarProcess:
             log.warning("the sidecar %s; restarting it in %g s", outcome, pause)
             if self._stopping.wait(pause):
                 return
-            pause = min(2 * pause, _MAX_PAUSE_SECONDS)
+            pause = double_delay(pause, _MIN_PAUSE_SECONDS, _MAX_PAUSE_SECONDS)
 
     def _run(self, inherited: tuple[int, ...]) -> int:
         """Run one sidecar and return its exit status."""

@@ -7,6 +7,7 @@ import logging
 from collections.abc import Callable
 from typing import cast
 
+from kvferry.common.backoff import double_delay
 from kvferry.common.waiting import wait_for_event
 from kvferry.errors import KvferryError, OverloadedError
 from kvferry.kvstore.daemon.pools.store import Store
@@ -59,7 +60,7 @@ class Announcer:
             except KvferryError as error:
                 if not failing:
                     log.warning("cannot announce this node, retrying: %s", error)
-                pause = min(ANNOUNCE_SECONDS, pause * 2 if failing else _FIRST_RETRY_SECONDS)
+                pause = double_delay(pause if failing else 0, _FIRST_RETRY_SECONDS, ANNOUNCE_SECONDS)
                 failing = True
             else:
                 if failing:

@@ -20,6 +20,7 @@ from types import MappingProxyType
 from typing import NamedTuple, TypeVar
 
 from kvferry.common import logs
+from kvferry.common.backoff import double_delay
 from kvferry.common.waiting import wait_for_event
 from kvferry.errors import KvferryError, PeerUnavailableError, Where
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
@@ -310,7 +311,7 @@ class DiskTier:
                 self._drop_queue()
             self._is_idle.set()
             has_recurred = loop.time() - started < _MAX_RETRY_SECONDS
-            pause = min(max(2 * pause * has_recurred, _MIN_RETRY_SECONDS), _MAX_RETRY_SECONDS)
+            pause = double_delay(pause if has_recurred else 0, _MIN_RETRY_SECONDS, _MAX_RETRY_SECONDS)
             await asyncio.sleep(pause)
 
     async def close(self) -> None:

@@ -12,6 +12,7 @@ from functools import partial
 from pathlib import Path
 
 from kvferry.common import logs
+from kvferry.common.backoff import double_delay
 from kvferry.errors import ConfigError
 from kvferry.kvstore.daemon.threads import in_own_thread
 from kvferry.kvstore.daemon.tiers.watched_drive import HANG_SECONDS, NOT_RESPONDING, WatchedDrive
@@ -104,7 +105,7 @@ class Drives:
         loop, pause, checked_at = asyncio.get_running_loop(), 0.0, -math.inf
         while await self._has_failed.wait():
             has_recurred = loop.time() - checked_at < max_seconds
-            pause = min(max(2 * pause * has_recurred, min_seconds), max_seconds)
+            pause = double_delay(pause if has_recurred else 0, min_seconds, max_seconds)
             await asyncio.sleep(pause)
             for path in list(self._failed):
                 with contextlib.suppress(OSError, ConfigError):

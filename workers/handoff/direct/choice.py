@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from msgspec import Struct
 
+from kvferry.common.backoff import double_delay
 from kvferry.types import DevicePath
 
 __all__ = ["Choice", "PathChooser"]
@@ -76,7 +77,7 @@ class PathChooser:
         if pair.retry_at > now:
             return False
         longest = _MIN_BACKOFF_SECONDS if self._is_required else _MAX_BACKOFF_SECONDS  # Its loads fail meanwhile.
-        pair.backoff = min(longest, max(_MIN_BACKOFF_SECONDS, 2 * pair.backoff))
+        pair.backoff = double_delay(pair.backoff, _MIN_BACKOFF_SECONDS, longest)
         pair.tokens, pair.retry_at, pair.why = None, now + pair.backoff, why
         return True
 

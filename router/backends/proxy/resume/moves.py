@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 import re
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
@@ -10,6 +11,7 @@ from typing import Any
 
 import msgspec
 
+from kvferry.common.backoff import compute_delay
 from kvferry.common.protocol.trails import Action, Feature, Offer
 from kvferry.errors import KvferryError
 from kvferry.router.backends.proxy.bodies import is_set, write
@@ -148,7 +150,7 @@ class Mover:
             return None
         now, instance = self._cluster.clock.now(), origin.instance
         age = now - self._attempts[attempt]
-        avoided = {name for name, count in attempt.tried.items() if age < _FIRST_BACKOFF_SECONDS * 2 ** (count - 1)}
+        avoided = {name for name, count in attempt.tried.items() if age < compute_delay(count, _FIRST_BACKOFF_SECONDS, math.inf)}
         usable = [
             record
             for record in self._cluster.registry.find_standalone(attempt.model, instance.kv_format.engine)

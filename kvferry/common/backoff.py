@@ -1,0 +1,18 @@
+"""Exponential backoff. Pure."""
+
+from __future__ import annotations
+
+__all__ = ["compute_delay", "double_delay"]
+
+# More would overflow a float after about a thousand failures, and no limit is this far above its first delay.
+_MAX_DOUBLINGS = 64
+
+
+def double_delay(previous: float, first: float, limit: float) -> float:
+    """Return the delay that follows ``previous``, which is 0 before the first failure."""
+    return min(max(2 * previous, first), limit)
+
+
+def compute_delay(num_failures: int, first: float, limit: float) -> float:
+    """Return the delay after ``num_failures`` failures in a row, counting from 1."""
+    return min(first * 2.0 ** min(num_failures - 1, _MAX_DOUBLINGS), limit)

@@ -1,0 +1,16 @@
+"""Exponential backoff."""
+
+from kvferry.common.backoff import compute_delay, double_delay
+from kvferry.launch.restart import RestartPolicy
+
+
+def test_both_forms_double_up_to_the_limit():
+    expected = [0.5, 1, 2, 4, 5, 5]
+    assert [compute_delay(count, 0.5, 5) for count in range(1, 7)] == expected
+    assert [double_delay(previous, 0.5, 5) for previous in [0, *expected[:-1]]] == expected
+
+
+def test_a_process_is_still_restarted_after_thousands_of_crashes():
+    policy = RestartPolicy()
+    decisions = [policy.ended(1, 0.0) for _ in range(2000)]
+    assert decisions[-1] == decisions[100]
