@@ -16,6 +16,8 @@ from kvferry.kvstore.daemon.pools.ledger import GrantLedger
 from kvferry.kvstore.daemon.sidecar import Sidecar
 from kvferry.kvstore.daemon.tiers.costs import CostModel
 from kvferry.kvstore.daemon.tiers.keeper import Keeper
+from kvferry.kvstore.eviction.adaptive import Adaptive
+from kvferry.kvstore.pool import BlockPool
 from kvferry.kvstore.pool.misses import Misses
 from kvferry.router.backends.vllm.known_prompts import KnownPrompts
 from kvferry.router.scheduling.history import RoutingHistory
@@ -30,8 +32,10 @@ NUM_ROUNDS = 24
 SHARED = (types.FrameType, type, types.ModuleType, asyncio.AbstractEventLoop, logging.Logger)
 # Timers decide the size of these. They hold idle connections, or copies of a pool's keys.
 UNSTEADY = ("_Server.", "Connection.", "_Pool.", "ClientSite.", "Placements.", "Inventory.", "ReportedKeys.")
-# This one fills and empties in turn. Its bound has a test of its own.
-UNSTEADY += ("RecentHashes.current",)
+# These fill and empty in turn. Their bounds have tests of their own.
+UNSTEADY += ("RecentHashes.current", "History._recent", "History._earlier")
+# These count the prefixes in a full pool, which the eviction policy decides and the pool's size bounds.
+UNSTEADY += ("Adaptive._runs", "Tree.leaves")
 
 
 def measure(roots):
@@ -86,7 +90,7 @@ async def test_a_router_keeps_nothing_beyond_its_histories(tmp_path, monkeypatch
         "backends.vllm.tokenizing.KnownPrompts": partial(KnownPrompts, 200_000),
         "backends.vllm.known_prompts._MAX_SEEN_PROMPTS": 4,
         "backends.vllm.prefixes._TOKENIZE_SECONDS": 30,
-        "lag._MAX_STALLS": 4,
+        "fleet.lag._MAX_STALLS": 4,
     }.items():
         monkeypatch.setattr(f"kvferry.router.{name}", value)
     async with traffic.start_engines(tmp_path) as engines:
@@ -112,6 +116,7 @@ def test_sidecars_keep_nothing_beyond_their_histories(start_sidecar, monkeypatch
         "kvstore.daemon.pools.lookups.Misses": partial(Misses, 8),
         "kvstore.pool.deadlines._SPARE_ITEMS": 2,
         "kvstore.pool.journal._MAX_EVENTS": 8,
+        "kvstore.pool.prediction._MAX_SAMPLED": 1,
         "transfer.exchange.names._MAX_NAMES": 8,
         "transfer.grants.table._DEADLINE_SLACK": 2,
     }.items():
@@ -144,6 +149,16 @@ def test_retained_prefixes_expire_while_the_disk_is_unusable(start_sidecar, tmp_
             client.get([token] * 4, retention_seconds=600 if token == 19 else 0.01)
         [retained] = [each._retained._ends for each in keepers]
         wait_until(lambda: [deadline > time.monotonic() + 300 for deadline, *_ in [*retained.values()]] == [True])
+
+
+def test_the_eviction_history_forgets_old_keys(monkeypatch):
+    monkeypatch.setattr("kvferry.kvstore.eviction.adaptive.history._MIN_KEYS", 0)
+    pool = BlockPool(8, Adaptive(8))
+    for number in range(200):
+        pool.seal("o", pool.acquire("o", (), 1, None, number).blocks, [number.to_bytes(16)])
+        pool.release("o")
+    sizes = measure([pool])
+    assert 16 <= sizes["History._recent"] + sizes["History._earlier"] <= 2 * 17
 
 
 def test_owners_that_never_finish_are_forgotten():

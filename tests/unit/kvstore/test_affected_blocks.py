@@ -6,7 +6,7 @@ import pytest
 
 from kvferry.control import ListPrompts
 from kvferry.kvstore.daemon.rpc.catalog import Catalog
-from kvferry.kvstore.pool import BlockPool, prompts
+from kvferry.kvstore.pool import BlockPool, prediction, prompts
 from kvferry.types import Pin
 
 
@@ -54,7 +54,10 @@ def count_lines(operation, pool):
 
 
 @pytest.mark.parametrize("name", OPERATIONS)
-def test_work_does_not_grow_with_the_pool(name):
+def test_work_does_not_grow_with_the_pool(name, monkeypatch):
+    # The hit-ratio predictor has a fixed size. Otherwise it would sample fewer keys of a larger pool, and evict at other times.
+    monkeypatch.setattr(prediction, "_MAX_SAMPLED", 4096)
+    monkeypatch.setattr(prediction, "_BATCH_FRACTION", 10)
     operation, expected = OPERATIONS[name]
     outcomes = []
     for size in (10, 1000):

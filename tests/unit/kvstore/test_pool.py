@@ -383,17 +383,18 @@ def test_evicting_a_key_forgets_what_continues_it_but_for_what_is_held() -> None
     pool.check_invariants()
 
 
-def test_who_follows_too_slowly_reads_the_whole_list() -> None:
+def test_who_follows_too_slowly_reads_the_whole_list(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvferry.kvstore.pool.journal._MAX_EVENTS", 64)
     pool = BlockPool(1)
     position = pool.changes(-1).position
-    for turn in range(40_000):
+    for turn in range(40):
         owner = OwnerId("a")
         blocks = pool.acquire(owner, [], 1, None, 0.0).blocks
         pool.seal(owner, blocks, [BlockKey(b"%d" % turn)])
         pool.release(owner)
     late = pool.changes(position)
     assert late.anew
-    assert [event.key for event in late.events] == [b"39999"]
+    assert [event.key for event in late.events] == [b"39"]
     assert pool.changes(late.position).events == ()
 
 
