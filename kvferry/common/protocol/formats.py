@@ -25,6 +25,7 @@ _HINTS = {
     "--decode-context-parallel-size": "Set --cp-kv-cache-interleave-size to the block size, or use equal sizes on both sides.",
     "reshard": 'Set "reshard" in kv_connector_extra_config and --block-size alike on both sides.',
     "--tensor-parallel-size": 'Use the same size on both sides, or set "reshard": true in both kv_connector_extra_config.',
+    "opaque pages": 'Use the same attention backend, KV layout and state layout on both sides, also with "reshard".',
 }
 
 
