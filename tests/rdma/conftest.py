@@ -21,6 +21,8 @@ LAUNCHER = os.environ.get("KVFERRY_RDMA_VM", "")
 GUEST_SECONDS = 1500
 # A page fault is about a hundred times slower in the guest, so malloc keeps freed memory and libraries start no thread pools.
 GUEST_VARIABLES = ("MALLOC_MMAP_MAX_=0", "MALLOC_TRIM_THRESHOLD_=1073741824", "MALLOC_ARENA_MAX=1", "OMP_NUM_THREADS=1")
+# pytest names its temporary directory after the user. Cleaning the host's, while its own runs do so too, fails with ESTALE.
+GUEST_VARIABLES += ("LOGNAME=vm",)
 
 
 class Guest(pytest.Item):
