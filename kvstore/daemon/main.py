@@ -21,7 +21,7 @@ from kvferry.common.lifeline import die_with_parent
 from kvferry.common.priority import go_first
 from kvferry.config import DEFAULT_SOCKET_DIR, DaemonConfig, require_reachable
 from kvferry.errors import ConfigError
-from kvferry.kvstore.daemon.pools.node import Node
+from kvferry.kvstore.daemon.pools.cache import CachePool
 from kvferry.kvstore.daemon.sidecar import Sidecar
 
 __all__ = ["run", "serve"]
@@ -71,7 +71,7 @@ async def _serve_until_signalled(config: DaemonConfig) -> None:
 
 
 @contextlib.asynccontextmanager
-async def serve(config: DaemonConfig) -> AsyncIterator[Node]:
+async def serve(config: DaemonConfig) -> AsyncIterator[CachePool]:
     """Run a sidecar inside this context, and yield the node of its primary pool."""
     require_reachable("--listen", config.listen, config.advertise)
     require_reachable("--data-listen", config.data_listen, config.data_advertise)

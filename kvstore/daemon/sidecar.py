@@ -43,8 +43,6 @@ from kvferry.kvstore.daemon.monitoring.rdma_fallbacks import RdmaFallbacks
 from kvferry.kvstore.daemon.pools.base import BasePool
 from kvferry.kvstore.daemon.pools.cache import CachePool
 from kvferry.kvstore.daemon.pools.memory import PoolMemory, find_nodes
-from kvferry.kvstore.daemon.pools.node import Node
-from kvferry.kvstore.daemon.pools.transfer import TransferPool
 from kvferry.kvstore.daemon.replication.migration import Migration
 from kvferry.kvstore.daemon.rpc.connector import ConnectorService
 from kvferry.kvstore.daemon.rpc.services import PoolServices, with_low_priority
@@ -124,14 +122,14 @@ class Sidecar:
         self._drain: Drain
 
     @asynccontextmanager
-    async def running(self) -> AsyncIterator[Node]:
+    async def running(self) -> AsyncIterator[CachePool]:
         """Open the primary pool and the listeners, and yield that pool's node. A failing background task ends the sidecar."""
         config = self._config
         async with self._servers:
             if config.metrics_listen:  # A probe must not kill a sidecar that is allocating a large pool.
                 await self._servers.enter_async_context(self._exporter.serving(config.metrics_listen))
-            primary = await self._create_pool(Node, _PRIMARY, _without_tiers(config) if config.store_bytes else config)
-            node, migration = cast("Node", primary.node), cast("Migration", primary.services.migration)
+            primary = await self._create_pool(CachePool, _PRIMARY, _without_tiers(config) if config.store_bytes else config)
+            node, migration = cast("CachePool", primary.node), cast("Migration", primary.services.migration)
             self._drain = Drain(node, migration, SystemClock(), self._connector.count_requests)
             prober = Prober(config, node, self._data_port, self._fabric, self._links.list_ports)
             self._servers.push_async_callback(prober.close)
@@ -166,7 +164,7 @@ class Sidecar:
         async with self._opening:
             nbytes = mmap.PAGESIZE if config.pool_bytes == DEFAULT_POOL_BYTES else config.pool_bytes  # Attach grows the former.
             sized, nodes = replace(_without_tiers(config), pool_bytes=nbytes), find_nodes(request.pci_address)
-            pool = await self._ensure_pool(TransferPool, transfer, sized, nodes=nodes)
+            pool = await self._ensure_pool(BasePool, transfer, sized, nodes=nodes)
             pool.node.require_vacant()
             if store:
                 num_ranks = request.tp_size * request.pp_size
@@ -185,7 +183,7 @@ class Sidecar:
                 log.warning("the engine cannot use the KV store, because %s", request.store_obstacle)
             if not config.store_bytes and (config.disk_dir or config.object_url):
                 log.warning("--disk-dir and --object-url have no effect for this engine without --store-bytes")
-        await self._connector.register(request, cast("TransferPool", pool.node), pool.sockets.engine)
+        await self._connector.register(request, pool.node, pool.sockets.engine)
         connector = "" if primary.control.startswith("unix:") else primary.control
         return RankPools(transfer, store, connector, is_store_shared=bool(store and request.num_store_ranks))
 
@@ -303,7 +301,7 @@ class Sidecar:
             directory = EmbeddedDirectory(SystemClock()) if _holds_weights(name) else self._directory
             services = PoolServices(node, directory, self._channels, SystemRandom())
             pool = _Pool(node, services, sockets, [partial(memory_socket.run, node.doorbell, node.mappings), services.run])
-            if isinstance(node, TransferPool):
+            if name == _PRIMARY or not isinstance(node, CachePool):
                 device = stack.enter_context(closing(DeviceSocket(sockets.device, node, memory, self._data_port)))
                 offers = stack.enter_context(closing(OfferSocket(sockets.offers, node)))
                 pool.loops.extend((device.run, partial(offers.run, self._connector.open_channel)))

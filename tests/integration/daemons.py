@@ -26,7 +26,7 @@ from kvferry.keys import BlockKey, Fingerprint
 from kvferry.kvstore.arena import Arena
 from kvferry.kvstore.daemon.main import serve
 from kvferry.kvstore.daemon.membership.directory_client import GrpcDirectory
-from kvferry.kvstore.daemon.pools.node import Node
+from kvferry.kvstore.daemon.pools.cache import CachePool
 from kvferry.kvstore.directory import EmbeddedDirectory
 from kvferry.layout import DType, Layout
 from kvferry.node import NodeInfo, NodeStatus, WorkerInfo
@@ -155,7 +155,7 @@ class LocalDaemon(Control):
         super().__init__(name, folder)
         self._config = DaemonConfig(node=name, socket_dir=self.socket_dir, directory=directory, path=path, pool_bytes=pool_bytes)
         self._stop = asyncio.Event()
-        self.node: Node
+        self.node: CachePool
         self._task: asyncio.Task[None]
 
     async def start(self) -> None:

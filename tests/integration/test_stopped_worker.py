@@ -17,7 +17,7 @@ from kvferry.control import PrefillWork
 from kvferry.errors import KvferryError
 from kvferry.keys import NO_NAMESPACE
 from kvferry.kvstore.daemon.pools.base import WorkerSession
-from kvferry.kvstore.daemon.pools.node import Node
+from kvferry.kvstore.daemon.pools.cache import CachePool
 from kvferry.proto.codec import api, rpc
 from kvferry.types import RequestId, Role
 from kvferry.workers.reference import main
@@ -34,7 +34,7 @@ async def test_a_step_ends_before_the_daemon_takes_the_blocks_back(tmp_path: Fil
     """The step goes on only once either has happened: the engine is told to end, or the worker has left."""
     begun, go, order, said = threading.Event(), threading.Event(), list[str](), list[str]()
     ready = asyncio.Event()
-    attach, compute, fail_all, detach = WorkerService.attach, Engine._compute, Engine.fail_all, Node.detach
+    attach, compute, fail_all, detach = WorkerService.attach, Engine._compute, Engine.fail_all, CachePool.detach
 
     def attached(service: WorkerService, engine: Engine, attachment: Attachment) -> None:
         attach(service, engine, attachment)
@@ -52,7 +52,7 @@ async def test_a_step_ends_before_the_daemon_takes_the_blocks_back(tmp_path: Fil
         go.set()
         return ended
 
-    def left(node: Node, attendance: WorkerSession) -> None:
+    def left(node: CachePool, attendance: WorkerSession) -> None:
         order.append("the worker leaves")
         go.set()
         detach(node, attendance)
@@ -60,7 +60,7 @@ async def test_a_step_ends_before_the_daemon_takes_the_blocks_back(tmp_path: Fil
     monkeypatch.setattr(WorkerService, "attach", attached)
     monkeypatch.setattr(Engine, "_compute", step)
     monkeypatch.setattr(Engine, "fail_all", told)
-    monkeypatch.setattr(Node, "detach", left)
+    monkeypatch.setattr(CachePool, "detach", left)
     path = tiny_llama(tmp_path / "model", 0)
     model = load_model(path, torch.float32, ATTENTION, 1)
     async with daemons(tmp_path, PathPolicy.SHM, "a") as (daemon,):

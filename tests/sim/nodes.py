@@ -30,7 +30,7 @@ from kvferry.kvstore.daemon.attachment.doorbell import DoorbellReader
 from kvferry.kvstore.daemon.membership.directory_client import GrpcDirectory
 from kvferry.kvstore.daemon.membership.drain import Drain
 from kvferry.kvstore.daemon.pools import store as store_module
-from kvferry.kvstore.daemon.pools.node import Node
+from kvferry.kvstore.daemon.pools.cache import CachePool
 from kvferry.kvstore.daemon.pools.store import GrantNumbers, PoolGeneration
 from kvferry.kvstore.daemon.replication import hot_prefixes as demand
 from kvferry.kvstore.daemon.replication import peers as shares_module
@@ -138,7 +138,7 @@ class Host:
         self.place = place
         self.daemon: Process | None = None
         self.worker: Process | None = None
-        self.node: Node | None = None
+        self.node: CachePool | None = None
         self.bells: list[DoorbellReader] = []
         self._loop = loop
         self._control = control
@@ -202,7 +202,7 @@ class Host:
             )
             return PoolGeneration(cast("Regions", port), store, engine, cast("Receiver", port))
 
-        node = self.node = Node(
+        node = self.node = CachePool(
             address, endpoint, place.layout.pool_bytes, self._clock, new_generation, lambda bells: self._listen(process, bells)
         )
         node.control = f"{place.name}:control"

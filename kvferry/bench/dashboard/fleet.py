@@ -25,7 +25,7 @@ from kvferry.handoff import Ticket
 from kvferry.keys import KEY_BYTES, BlockKey, Fingerprint, Namespace
 from kvferry.kvstore.daemon.main import serve
 from kvferry.kvstore.daemon.membership.directory_client import open_directory
-from kvferry.kvstore.daemon.pools.node import Node
+from kvferry.kvstore.daemon.pools.cache import CachePool
 from kvferry.launch.cluster import free_port
 from kvferry.launch.http import get
 from kvferry.layout import DType, Layout
@@ -91,7 +91,7 @@ def _run_router(folder: Path) -> Iterator[SimulatedCluster]:
 
 
 async def _run_sidecars(folder: Path, num_nodes: int, blocks_per_node: int, ready: asyncio.Event, stop: asyncio.Event) -> None:
-    nodes, target = list[Node](), f"unix:{folder}/directory"
+    nodes, target = list[CachePool](), f"unix:{folder}/directory"
     async with contextlib.AsyncExitStack() as stack:
         directory = open_directory(target)
         stack.push_async_callback(directory.close)
@@ -117,7 +117,7 @@ async def _run_sidecars(folder: Path, num_nodes: int, blocks_per_node: int, read
         await stop.wait()
 
 
-async def _fill(node: Node, num_blocks: int, random: Random) -> BlockKey:
+async def _fill(node: CachePool, num_blocks: int, random: Random) -> BlockKey:
     """Cache conversations that start with their tenant's system prompt, add hits, a pin and holds, and return the last key."""
     store, keys = node.generation.store, list[BlockKey]()
     while (num_missing := num_blocks - store.counts().cached) > 0:
@@ -142,7 +142,7 @@ def _draw_keys(random: Random, count: int) -> list[BlockKey]:
     return [BlockKey(random.randbytes(KEY_BYTES)) for _ in range(count)]
 
 
-async def _hand_off(source: Node, destination: Node, request: RequestId) -> None:
+async def _hand_off(source: CachePool, destination: CachePool, request: RequestId) -> None:
     """Transfer one block, which leaves a record in the source's status."""
     ours, theirs, owner = source.generation.store, destination.generation.store, prefill_owner(request)
     ours.acquire(owner, (), 1)

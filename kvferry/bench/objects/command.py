@@ -23,7 +23,6 @@ from kvferry.clock import SystemClock
 from kvferry.common.options import format_size
 from kvferry.errors import ConfigError, InternalError, KvferryError, PeerUnavailableError
 from kvferry.keys import BlockKey, Fingerprint
-from kvferry.kvstore.daemon.pools.node import Node
 from kvferry.kvstore.daemon.pools.store import GrantNumbers, Store, Windows
 from kvferry.kvstore.daemon.tiers.costs import CostModel
 from kvferry.kvstore.objects.runs import RUN_BLOCKS, folder_of, name_of
@@ -56,7 +55,7 @@ class _Row:
 
 
 class _Host:
-    """A pool with an object tier. It provides the part of ``Node`` that the tier uses."""
+    """A pool with an object tier. It provides the part of ``CachePool`` that the tier uses."""
 
     def __init__(self, layout: Layout, fingerprint: Fingerprint, bucket: Bucket, seed: int) -> None:
         clock = SystemClock()
@@ -64,7 +63,7 @@ class _Host:
         self.store_or_none = self.store
         self.costs = CostModel()
         self.arena = np.random.default_rng(seed).integers(0, 256, layout.pool_bytes, dtype=np.uint8)
-        self.tier = ObjectTier(cast("Node", self), self.arena, bucket, clock)
+        self.tier = ObjectTier(self, self.arena, bucket, clock)
 
     def serves(self, store: Store) -> bool:
         return store is self.store

@@ -16,9 +16,8 @@ from kvferry.common import logs
 from kvferry.errors import ConfigError, KvferryError, PeerUnavailableError, ProtocolError, Stage, Where
 from kvferry.kvstore import device_export as protocol
 from kvferry.kvstore.daemon.handoff.data_port import DataPort, wait_readable
-from kvferry.kvstore.daemon.pools.base import WorkerSession
+from kvferry.kvstore.daemon.pools.base import BasePool, WorkerSession
 from kvferry.kvstore.daemon.pools.memory import DeviceMemory, PoolMemory
-from kvferry.kvstore.daemon.pools.transfer import TransferPool
 from kvferry.kvstore.daemon.threads import in_own_thread
 from kvferry.layout import Layout
 from kvferry.transfer.plan import require_compatible
@@ -36,7 +35,7 @@ _SYS_PIDFD_OPEN = 434  # on x86-64 and AArch64
 
 
 async def serve_loan(
-    node: TransferPool,
+    node: BasePool,
     memory: PoolMemory,
     data_port: DataPort,
     client: socket.socket,
@@ -99,7 +98,7 @@ async def _use(
 
 
 async def _read_request(
-    node: TransferPool, memory: PoolMemory, client: socket.socket, descriptors: ExitStack
+    node: BasePool, memory: PoolMemory, client: socket.socket, descriptors: ExitStack
 ) -> tuple[WorkerSession, protocol.Description, list[DmaBuf]]:
     message, fds = await _receive(client, descriptors)
     if len(message) == protocol.REQUEST.size and len(fds) == 1:
@@ -138,7 +137,7 @@ async def _receive(client: socket.socket, descriptors: ExitStack) -> tuple[bytes
     return message, fds
 
 
-def _require_session(node: TransferPool, number: int) -> WorkerSession:
+def _require_session(node: BasePool, number: int) -> WorkerSession:
     if node.worker_or_none is None or node.session.number != number:
         raise ProtocolError("the dma-buf does not belong to the attached worker")
     return node.session

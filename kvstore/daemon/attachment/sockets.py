@@ -20,9 +20,9 @@ from kvferry.kvstore import device_export
 from kvferry.kvstore.arena import Arena, send_arena
 from kvferry.kvstore.daemon.attachment.device_loan import serve_loan
 from kvferry.kvstore.daemon.handoff.data_port import DataPort, wait_readable
+from kvferry.kvstore.daemon.pools.base import BasePool
 from kvferry.kvstore.daemon.pools.mappings import Mappings
 from kvferry.kvstore.daemon.pools.memory import PoolMemory
-from kvferry.kvstore.daemon.pools.transfer import TransferPool
 from kvferry.kvstore.progress import PROGRESS_FILE
 from kvferry.transfer.exchange import channel
 from kvferry.transfer.exchange.marks import Marks
@@ -190,7 +190,7 @@ class MemorySocket(_Listener):
 class DeviceSocket(_Listener):
     """Serves device.sock, on which the attached worker lends its device memory for GPUDirect."""
 
-    def __init__(self, path: Path, node: TransferPool, memory: PoolMemory, data_port: DataPort) -> None:
+    def __init__(self, path: Path, node: BasePool, memory: PoolMemory, data_port: DataPort) -> None:
         super().__init__(path, socket.SOCK_SEQPACKET)
         self._serve = partial(serve_loan, node, memory, data_port, turns=WeakValueDictionary())
 
@@ -202,15 +202,15 @@ class DeviceSocket(_Listener):
 class OfferSocket(_Listener):
     """Serves offers.sock, on which a pool's worker opens its hand-off channel."""
 
-    def __init__(self, path: Path, pool: TransferPool) -> None:
+    def __init__(self, path: Path, pool: BasePool) -> None:
         super().__init__(path, socket.SOCK_STREAM)
         self._pool = pool
 
-    async def run(self, serve: Callable[[TransferPool, socket.socket, Marks, int], None]) -> None:
+    async def run(self, serve: Callable[[BasePool, socket.socket, Marks, int], None]) -> None:
         """Accept connections until cancelled. ``serve`` takes ownership of each socket and its marks."""
         await self._accept_all(partial(self._greet, serve))
 
-    async def _greet(self, serve: Callable[[TransferPool, socket.socket, Marks, int], None], client: socket.socket) -> None:
+    async def _greet(self, serve: Callable[[BasePool, socket.socket, Marks, int], None], client: socket.socket) -> None:
         async with asyncio.timeout(_HELLO_SECONDS):
             await wait_readable(client)
         hello, fd = channel.read_hello(client)

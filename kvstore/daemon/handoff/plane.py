@@ -12,7 +12,7 @@ from kvferry.control import Receive
 from kvferry.errors import CancelledByCallerError, InternalError, KvferryError, ProtocolError
 from kvferry.handoff import Grant, HandoffReport, PagesReady, Ticket
 from kvferry.kvstore.daemon.handoff.outgoing import Deferred, log_handoff, without_checksums
-from kvferry.kvstore.daemon.pools.transfer import TransferPool
+from kvferry.kvstore.daemon.pools.base import BasePool
 from kvferry.transfer.engine import Engine
 from kvferry.transfer.exchange.driver import OnPushed, Run
 from kvferry.transfer.exchange.messages import Reply, Request
@@ -52,7 +52,7 @@ class PoolPlane:
     """The data plane of the session that is attached to ``pool`` now. ``call`` sends a request to a peer."""
 
     def __init__(
-        self, pool: TransferPool, call: Callable[[str, Request, Ticket | None, Reply], Callable[[], object]], log: HandoffLog
+        self, pool: BasePool, call: Callable[[str, Request, Ticket | None, Reply], Callable[[], object]], log: HandoffLog
     ) -> None:
         self.call = call
         self._pool = pool

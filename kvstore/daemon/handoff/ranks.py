@@ -11,7 +11,7 @@ from kvferry.errors import PeerUnavailableError, Stage
 from kvferry.handoff import Ticket
 from kvferry.kvstore.daemon.handoff.peers import Peers
 from kvferry.kvstore.daemon.handoff.plane import HandoffLog, PoolPlane
-from kvferry.kvstore.daemon.pools.transfer import TransferPool
+from kvferry.kvstore.daemon.pools.base import BasePool
 from kvferry.node import Holding
 from kvferry.transfer.exchange.channel import Channel
 from kvferry.transfer.exchange.driver import Exchange
@@ -38,7 +38,7 @@ class RankChannel:
         sock: socket.socket,
         marks: Marks,
         info: OpenRank,
-        pool: TransferPool,
+        pool: BasePool,
         max_staged: int,
         peers: Peers,
         log: HandoffLog,

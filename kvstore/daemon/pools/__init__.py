@@ -1,4 +1,4 @@
-"""Pools and their state. ``transfer`` and ``cache`` are the two kinds, ``base`` is their shared part, ``node`` the primary.
+"""Pools and their state. ``base`` is a pool that only transfers, and ``cache`` adds allocation, caching and the lower tiers.
 
 ``memory`` registers a pool's memory. ``store`` and ``ledger`` hold the arena's blocks and grants, and ``device_grants`` a GPU's.
 """

@@ -13,7 +13,7 @@ from kvferry.clock import Clock
 from kvferry.common import logs
 from kvferry.common.refusals import Refusals
 from kvferry.common.waiting import wait_for_event
-from kvferry.control import Attached
+from kvferry.control import Attached, Receive
 from kvferry.errors import (
     KvferryError,
     MemoryUnavailableError,
@@ -23,7 +23,7 @@ from kvferry.errors import (
     Stage,
     Where,
 )
-from kvferry.handoff import DataEndpoint
+from kvferry.handoff import DataEndpoint, Grant
 from kvferry.keys import Fingerprint
 from kvferry.kvstore.daemon.attachment.doorbell import DoorbellReader
 from kvferry.kvstore.daemon.handoff.incoming import IncomingTransfers
@@ -36,7 +36,7 @@ from kvferry.kvstore.daemon.pools.store import PoolGeneration, Store
 from kvferry.kvstore.daemon.threads import in_own_thread
 from kvferry.kvstore.pool import BlockPool, idle
 from kvferry.layout import Layout
-from kvferry.node import NodeInfo, NodeStatus, WorkerInfo
+from kvferry.node import Holding, NodeInfo, NodeStatus, WorkerInfo
 from kvferry.security import get_credentials
 from kvferry.transfer.engine import Engine
 from kvferry.types import GrantId, NodeAddress, PoolCounts, Role
@@ -143,7 +143,9 @@ def supports_order(worker: WorkerInfo, pool: Layout) -> bool:
 
 @dataclass(eq=False)
 class BasePool:
-    """The state that transfer and cache pools share. Event loop only; other threads use the generation's store.
+    """A pool that sends and receives blocks. Event loop only; other threads use the generation's store.
+
+    On its own it is a transfer pool: the staging slots or KV cache of an engine that allocates its blocks, which caches nothing.
 
     Attributes:
         new_generation: Creates a pool generation over the arena.
@@ -177,6 +179,7 @@ class BasePool:
         self.lookups = Lookups(self.clock)
         self.pushes = OutgoingTransfers(self.address, self.clock, self.lookups.sent, self.on_sent)
         self.incoming = IncomingTransfers(lambda: self.generation.store, self.on_received)
+        self.list_held_loads: Callable[[], tuple[Holding, ...]] = tuple  # the holds in the engine's own cache
         self.mappings = Mappings()
         self.has_fences = asyncio.Event()  # set while a worker that has left may still access the blocks that it held
         self.refusals = Refusals()
@@ -209,7 +212,7 @@ class BasePool:
         return NodeStatus(
             info=self.describe(),
             pool=store.ask(_count_blocks) if store else PoolCounts(0, 0, 0, 0),
-            holdings=tuple(self.pushes.placed(holding) for holding in store.holdings()) if store else (),
+            holdings=(*map(self.pushes.placed, store.holdings() if store else ()), *self.list_held_loads()),
             handoffs=self.pushes.records(),
             refusals=self.refusals.counts(),
             namespaces=self.lookups.uses(),
@@ -318,6 +321,17 @@ class BasePool:
         if self.session_or_none is not None and self.worker.gives_blocks is not engine:
             other = "the sidecar" if engine else "the engine"
             raise ProtocolError(f"{self.address} does not support this call", why=f"{other} manages block allocation")
+
+    def serves(self, store: Store) -> bool:
+        """Return whether the sidecar may allocate in ``store``: it is current, and its worker leaves allocation to it."""
+        return self.session_or_none is not None and not self.worker.gives_blocks and self.store_or_none is store
+
+    def receive(self, request: Receive) -> Grant:
+        """Open a grant on engine-allocated blocks. Thread-safe."""
+        self.require_allocator(engine=True)
+        grant = self.generation.store.receive(request)
+        self._sweep_within(request.timeout_seconds)
+        return grant
 
     async def sweep(self) -> None:
         """Reclaim grants and leases as they expire, until cancelled."""

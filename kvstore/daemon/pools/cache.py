@@ -16,13 +16,13 @@ from kvferry.kvstore.daemon.pools.base import BasePool
 from kvferry.kvstore.daemon.pools.deletions import Deletions
 from kvferry.kvstore.daemon.pools.store import Store
 from kvferry.kvstore.daemon.tiers.costs import CostModel, ReadCounters
+from kvferry.kvstore.daemon.tiers.disk import DiskTier
 from kvferry.kvstore.pool.key_links import KeyLinks
 from kvferry.node import NodeInfo, NodeStatus
 from kvferry.stored import Reuse
 from kvferry.types import BlockId, OwnerId, Pin, is_probe, request_of
 
-if TYPE_CHECKING:
-    from kvferry.kvstore.daemon.tiers.disk import DiskTier
+if TYPE_CHECKING:  # It needs an optional package.
     from kvferry.kvstore.daemon.tiers.objects import ObjectTier
 
 __all__ = ["CachePool", "PrefetchOutcome"]
@@ -42,7 +42,10 @@ class PrefetchOutcome(Enum):
 
 @dataclass(eq=False, kw_only=True)
 class CachePool(BasePool):
-    """A pool with the lower tiers that ``open_tiers`` returns. ``replicas`` counts the hot prefixes that it copied to peers."""
+    """A pool with the lower tiers that ``open_tiers`` returns. ``replicas`` counts the hot prefixes that it copied to peers.
+
+    The primary pool is one too. It acts as a transfer pool while its worker allocates the blocks.
+    """
 
     open_tiers: Callable[[CachePool], tuple[DiskTier | None, ObjectTier | None]] = lambda pool: (None, None)
     max_retention_seconds: float = 24 * 3600.0
@@ -75,10 +78,6 @@ class CachePool(BasePool):
             reuse=Reuse(self.lookups.num_prompt_blocks, tuple(self.lookups.num_hit_blocks), self.costs.get_measured()),
             key_salt=self.links.salt,
         )
-
-    def serves(self, store: Store) -> bool:
-        """Return whether the sidecar may allocate in ``store``: it is current, and its worker leaves allocation to it."""
-        return self.session_or_none is not None and not self.worker.gives_blocks and self.store_or_none is store
 
     def count_lookup(self, owner: OwnerId, keys: Sequence[BlockKey]) -> None:
         """Count a lookup toward the predicted hit ratios. Call this before its blocks are acquired or restored."""

@@ -25,7 +25,7 @@ from kvferry.kvstore.daemon.handoff.peers import Peers
 from kvferry.kvstore.daemon.handoff.plane import HandoffLog
 from kvferry.kvstore.daemon.handoff.ranks import RankChannel
 from kvferry.kvstore.daemon.links.ahead import LocalRank
-from kvferry.kvstore.daemon.pools.transfer import TransferPool
+from kvferry.kvstore.daemon.pools.base import BasePool
 from kvferry.proto.codec import api, rpc
 from kvferry.proto.codec.channels import Channels
 from kvferry.proto.codec.handoff import Rank, ReleasedService, find_rank, submit_released
@@ -109,7 +109,7 @@ class Outcomes:
 @dataclass(slots=True)
 class _Rank:
     info: OpenRank
-    node: TransferPool
+    node: BasePool
     rpcs: grpc.aio.Channel
     outcomes: Outcomes
     channel: RankChannel | None = None
@@ -159,14 +159,14 @@ class ConnectorService:
         methods: list[rpc.Rpc[Any, Any]] = [api.HAND_OVER, api.PULL, api.DECLINE, api.RENEW, api.AWAIT_PROMPT]
         return [(method, partial(self._relay, method)) for method in methods]
 
-    async def register(self, rank: OpenRank, node: TransferPool, socket: Path) -> None:
+    async def register(self, rank: OpenRank, node: BasePool, socket: Path) -> None:
         """Record that ``rank`` is about to attach to ``node`` and listen on ``socket``."""
         previous = self._ranks.get(rank.local_rank)
         self._ranks[rank.local_rank] = _Rank(rank, node, rpc.connect(f"unix:{socket}"), self._outcomes)
         if previous is not None:
             await previous.close()
 
-    def open_channel(self, node: TransferPool, sock: socket.socket, marks: Marks, max_staged: int) -> None:
+    def open_channel(self, node: BasePool, sock: socket.socket, marks: Marks, max_staged: int) -> None:
         """Serve the offers and fills of the rank that is attached to ``node``. Raises ProtocolError if there is none."""
         rank = next((rank for rank in self._ranks.values() if rank.node is node and not rank.takes_offers), None)
         if rank is None:

@@ -29,7 +29,6 @@ from kvferry.kvstore.daemon.membership.announcer import Announcer
 from kvferry.kvstore.daemon.membership.drain import Drain
 from kvferry.kvstore.daemon.pools.base import BasePool
 from kvferry.kvstore.daemon.pools.cache import CachePool
-from kvferry.kvstore.daemon.pools.transfer import TransferPool
 from kvferry.kvstore.daemon.rpc.blocks import BlocksService
 from kvferry.kvstore.daemon.rpc.cache import CacheServices
 from kvferry.kvstore.directory import Directory
@@ -75,7 +74,7 @@ class PoolServices:
             (api.AWAIT_GRANT, lambda request, _: node.incoming.await_grant(request.grant, request.epoch)),
             (api.AWAIT_LAYERS, lambda request, _: node.incoming.follow_layers(request.grant, request.epoch)),
             (api.PUSH, self._push),
-            *([(api.RECEIVE, partial(_receive, node))] if isinstance(node, TransferPool) else ()),
+            (api.RECEIVE, partial(_receive, node)),
             *(self._cache.attachment_handlers if self._cache else ()),
         ]
 
@@ -173,7 +172,7 @@ def with_low_priority(handlers: rpc.Handlers, is_busy: Callable[[], bool]) -> rp
     ]
 
 
-async def _receive(node: TransferPool, request: Receive, _: rpc.Call) -> AsyncIterator[Ticket]:
+async def _receive(node: BasePool, request: Receive, _: rpc.Call) -> AsyncIterator[Ticket]:
     """Yield a ticket for engine-allocated blocks. The stream ends when they are complete or can no longer be written."""
     grant, store, owner = node.receive(request), node.generation.store, decode_owner(request.request)
     try:

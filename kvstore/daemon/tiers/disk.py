@@ -24,7 +24,7 @@ from kvferry.common.backoff import double_delay
 from kvferry.common.waiting import wait_for_event
 from kvferry.errors import KvferryError, PeerUnavailableError, Where
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
-from kvferry.kvstore.daemon.pools.cache import CachePool
+from kvferry.kvstore.daemon.pools.base import BasePool
 from kvferry.kvstore.daemon.pools.store import Store
 from kvferry.kvstore.daemon.threads import in_own_thread
 from kvferry.kvstore.daemon.tiers.disk_blocks import THREADS, DiskBlocks, IndexState
@@ -81,7 +81,7 @@ class DiskTier:
 
     def __init__(
         self,
-        node: CachePool,
+        node: BasePool,
         arena: Bytes,
         folder: DiskFolder,
         nbytes: int,

@@ -14,17 +14,16 @@ from collections import deque
 from collections.abc import AsyncGenerator, Callable, Sequence
 from functools import partial
 from itertools import count, islice
-from typing import TypeVar
+from typing import Protocol, TypeVar
 
 from kvferry.clock import Clock
 from kvferry.common.logs import shown
 from kvferry.common.protocol.extra_keys import may_have_extras
 from kvferry.errors import KvferryError
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
-from kvferry.kvstore.daemon.pools.cache import CachePool
 from kvferry.kvstore.daemon.pools.store import Store
 from kvferry.kvstore.daemon.threads import OwnThreads
-from kvferry.kvstore.daemon.tiers.costs import Cost
+from kvferry.kvstore.daemon.tiers.costs import Cost, CostModel
 from kvferry.kvstore.daemon.tiers.slots import BATCH_BYTES, SlotBuffer, fill
 from kvferry.kvstore.objects.bucket import Ask, Bucket
 from kvferry.kvstore.objects.runs import RUN_BLOCKS, Run, RunBacklog, checksummed, folder_of, locate_extras, name_of, sound
@@ -52,6 +51,16 @@ _THREADS = 2
 _MAX_PAGES_DELETED_AT_ONCE = 64
 
 
+class _Owner(Protocol):
+    """What the tier needs of its cache pool."""
+
+    costs: CostModel
+
+    @property
+    def store_or_none(self) -> Store | None: ...
+    def serves(self, store: Store, /) -> bool: ...
+
+
 class _Pool:
     """The tier's state for one pool generation."""
 
@@ -71,7 +80,7 @@ class _Pool:
 class ObjectTier:
     """The object tier of one pool, and a source for ``Restorer``. Event loop only."""
 
-    def __init__(self, node: CachePool, arena: Bytes, bucket: Bucket, clock: Clock) -> None:
+    def __init__(self, node: _Owner, arena: Bytes, bucket: Bucket, clock: Clock) -> None:
         self._node = node
         self._arena = arena
         self._bucket = bucket

@@ -13,8 +13,8 @@ import numpy as np
 from kvferry.config import PathPolicy
 from kvferry.errors import PeerUnavailableError
 from kvferry.handoff import DataEndpoint
+from kvferry.kvstore.daemon.pools.base import BasePool
 from kvferry.kvstore.daemon.pools.store import GrantNumbers, PoolGeneration
-from kvferry.kvstore.daemon.pools.transfer import TransferPool
 from kvferry.kvstore.daemon.rpc.connector import ConnectorService
 from kvferry.layout import Axis
 from kvferry.proto.codec import api
@@ -105,7 +105,7 @@ class Sidecar:
             address = NodeAddress(NodeId(name), Incarnation(f"{self._random.getrandbits(64):016x}"))
             endpoint = DataEndpoint(spec.host, f"{name}/data.sock", f"{name}:2")
             create = partial(self._create_generation, number, GrantNumbers(self._random))
-            self.pools.append(TransferPool(address, endpoint, _ARENA_BYTES, self._clock, create, lambda _: None))
+            self.pools.append(BasePool(address, endpoint, _ARENA_BYTES, self._clock, create, lambda _: None))
             control.listen(self.process, f"unix:{name}", [[(api.ATTACH, partial(self._attach, number))]])
         await asyncio.gather(*(pool.sweep() for pool in self.pools))
 

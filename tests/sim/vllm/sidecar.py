@@ -10,9 +10,9 @@ import numpy as np
 from kvferry.config import PathPolicy
 from kvferry.control import RankPools
 from kvferry.handoff import DataEndpoint
+from kvferry.kvstore.daemon.pools.base import BasePool
 from kvferry.kvstore.daemon.pools.cache import CachePool
 from kvferry.kvstore.daemon.pools.store import GrantNumbers, PoolGeneration, Store
-from kvferry.kvstore.daemon.pools.transfer import TransferPool
 from kvferry.kvstore.daemon.rpc.connector import ConnectorService
 from kvferry.kvstore.daemon.rpc.services import PoolServices
 from kvferry.kvstore.directory import EmbeddedDirectory
@@ -75,7 +75,7 @@ class Sidecar:
     async def _open_rank(self, request, _):
         transfer = f"rank{request.local_rank}"
         store = f"store{request.store_rank}" if self._spec.store_blocks and request.wants_store else ""
-        pool = self._ensure_pool(TransferPool, transfer)
+        pool = self._ensure_pool(BasePool, transfer)
         pool.require_vacant()
         if store:
             self._ensure_pool(CachePool, store)

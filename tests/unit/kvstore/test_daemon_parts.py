@@ -28,7 +28,7 @@ from kvferry.kvstore.daemon.attachment.sockets import MemorySocket, SocketDir
 from kvferry.kvstore.daemon.handoff.data_port import DataPort
 from kvferry.kvstore.daemon.membership import announcer as announcer_module
 from kvferry.kvstore.daemon.membership.announcer import Announcer
-from kvferry.kvstore.daemon.pools.node import Node
+from kvferry.kvstore.daemon.pools.cache import CachePool
 from kvferry.kvstore.directory import EmbeddedDirectory
 from kvferry.node import NodeInfo
 from kvferry.transfer.native import Doorbell
@@ -215,7 +215,7 @@ async def test_a_worker_tries_again_where_there_is_no_doorbell_now(lacking: str,
         raise RuntimeError("can't start new thread")
 
     monkeypatch.setattr(bells, "Doorbell", rung)
-    node = Node(NODE.address, NODE.endpoint, 1 << 20, ManualClock(), cast("Any", None), lambda _: None)
+    node = CachePool(NODE.address, NODE.endpoint, 1 << 20, ManualClock(), cast("Any", None), lambda _: None)
     node.start_reader = started
     with pytest.raises(PeerUnavailableError, match=r"Too many open files|can't start new thread"):
         await node.attach(WORKER)

@@ -20,7 +20,7 @@ from kvferry.errors import ConfigError, InvalidRequestError, PeerUnavailableErro
 from kvferry.handoff import DataEndpoint
 from kvferry.keys import BlockKey, Fingerprint, Namespace, derive_namespace
 from kvferry.kvstore.daemon.pools.base import WorkerSession
-from kvferry.kvstore.daemon.pools.node import Node
+from kvferry.kvstore.daemon.pools.cache import CachePool
 from kvferry.kvstore.daemon.pools.store import GrantNumbers, PoolGeneration, Store, Windows
 from kvferry.kvstore.daemon.tiers import disk as disk_tier
 from kvferry.kvstore.daemon.tiers import disk_blocks, slots
@@ -68,7 +68,7 @@ class Gate:
 
 @dataclass
 class World:
-    node: Node
+    node: CachePool
     tier: DiskTier
     folder: Path
     arena: Bytes
@@ -121,7 +121,7 @@ async def world(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterato
         return PoolGeneration(cast("Regions", None), store, cast("Engine", None), cast("Receiver", None))
 
     address = NodeAddress(NodeId("n"), Incarnation("0" * 16))
-    node = Node(
+    node = CachePool(
         address,
         DataEndpoint("h", "/d", "t:1"),
         LAYOUT.pool_bytes,

@@ -16,7 +16,7 @@ from kvferry.control import BlocksRead, ReadBlocks
 from kvferry.errors import PeerUnavailableError
 from kvferry.handoff import DataEndpoint, Grant, PagesReady, Ticket
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
-from kvferry.kvstore.daemon.pools.node import Node
+from kvferry.kvstore.daemon.pools.cache import CachePool
 from kvferry.kvstore.daemon.replication import read_server as lender_module
 from kvferry.kvstore.daemon.replication.read_server import ReadServer
 from kvferry.kvstore.daemon.replication.replicator import Replicator
@@ -43,7 +43,7 @@ def wanted(blocks: int, saved_seconds: float | None = None, first: int = 0) -> R
     )
 
 
-def lending(node: Node, disk: Disk) -> ReadServer:
+def lending(node: CachePool, disk: Disk) -> ReadServer:
     return ReadServer(node, Replicator(node, EmbeddedDirectory(ManualClock()), Random(1)), disk)
 
 
@@ -65,7 +65,7 @@ class Slow(Disk):
         return brought
 
 
-def disk(node: Node, blocks: int, *, is_open: bool = True) -> Disk:
+def disk(node: CachePool, blocks: int, *, is_open: bool = True) -> Disk:
     made = Disk(node, blocks)
     if is_open:
         made.open.set()
@@ -95,7 +95,7 @@ class Halting(Disk):
 
 
 @pytest.fixture
-def engine(node: Node, monkeypatch: pytest.MonkeyPatch) -> FakeEngine:
+def engine(node: CachePool, monkeypatch: pytest.MonkeyPatch) -> FakeEngine:
     """Sends what the node has, as a test says."""
     monkeypatch.setattr(lender_module, "_MAX_READ_SECONDS", 120.0)
     sending = FakeEngine()
@@ -111,7 +111,7 @@ async def sent(engine: FakeEngine, *spans: PagesReady) -> None:
             await asyncio.sleep(0.01)
 
 
-async def test_what_has_come_from_disk_is_sent_while_the_rest_is_read(node: Node, engine: FakeEngine) -> None:
+async def test_what_has_come_from_disk_is_sent_while_the_rest_is_read(node: CachePool, engine: FakeEngine) -> None:
     halting = Halting(node, 4)
     lend = asyncio.create_task(lending(node, halting).lend(wanted(4), 120.0))
     await sent(engine, PagesReady(0, LAYOUT.layers, 0, 8))
@@ -124,7 +124,7 @@ async def test_what_has_come_from_disk_is_sent_while_the_rest_is_read(node: Node
 
 @pytest.mark.parametrize("where", ["disk", "memory"])
 async def test_hand_offs_go_before_what_a_neighbour_reads_and_that_before_copies(
-    node: Node, engine: FakeEngine, where: str
+    node: CachePool, engine: FakeEngine, where: str
 ) -> None:
     """Though a request waits for the read: it could compute the blocks, and who decodes cannot."""
     for background, traffic in ((False, TrafficClass.STORE), (True, TrafficClass.BACKGROUND)):
@@ -137,7 +137,7 @@ async def test_hand_offs_go_before_what_a_neighbour_reads_and_that_before_copies
         assert engine.traffic is traffic
 
 
-async def test_what_was_sent_of_a_damaged_prompt_does_not_count(node: Node, engine: FakeEngine) -> None:
+async def test_what_was_sent_of_a_damaged_prompt_does_not_count(node: CachePool, engine: FakeEngine) -> None:
     """And its blocks are in quarantine until nobody can read them any more."""
     halting = Halting(node, 4, whole=False)
     lend = asyncio.create_task(lending(node, halting).lend(wanted(4), 120.0))
@@ -155,7 +155,7 @@ async def test_what_was_sent_of_a_damaged_prompt_does_not_count(node: Node, engi
     ("leaves", "answer"), [("worker", BlocksRead), ("reader", asyncio.CancelledError), ("hand-off", PeerUnavailableError)]
 )
 async def test_who_leaves_while_the_disk_still_reads_leaves_all_blocks_free(
-    node: Node, engine: FakeEngine, leaves: str, answer: type
+    node: CachePool, engine: FakeEngine, leaves: str, answer: type
 ) -> None:
     halting = Halting(node, 4)
     lend = asyncio.create_task(lending(node, halting).lend(wanted(4), 120.0))
@@ -176,7 +176,7 @@ async def test_who_leaves_while_the_disk_still_reads_leaves_all_blocks_free(
     assert node.last_generation.store.counts().free == BLOCKS
 
 
-async def test_the_beginning_of_a_prompt_stays_whose_end_alone_was_read(node: Node, engine: FakeEngine) -> None:
+async def test_the_beginning_of_a_prompt_stays_whose_end_alone_was_read(node: CachePool, engine: FakeEngine) -> None:
     """As where another neighbour sends that: without it the end could not be found."""
     store, owner = node.generation.store, OwnerId("writer")
     for keys in (KEYS[:4], KEYS[4:6]):
@@ -192,7 +192,7 @@ async def test_the_beginning_of_a_prompt_stays_whose_end_alone_was_read(node: No
         store.release(owner)
 
 
-async def test_readers_that_stall_have_half_of_what_is_free_between_them(node: Node, engine: FakeEngine) -> None:
+async def test_readers_that_stall_have_half_of_what_is_free_between_them(node: CachePool, engine: FakeEngine) -> None:
     halting, page = Halting(node, 2), LAYOUT.block_tokens
     halting.open.set()
     engine.handoff.ends = False
@@ -210,7 +210,7 @@ async def test_readers_that_stall_have_half_of_what_is_free_between_them(node: N
     assert all_free(node)
 
 
-async def test_half_of_what_is_free_is_left_to_the_node_s_own_requests(node: Node) -> None:
+async def test_half_of_what_is_free_is_left_to_the_node_s_own_requests(node: CachePool) -> None:
     store = node.generation.store
     store.acquire(OwnerId("own"), (), 2)
     assert await lending(node, disk(node, BLOCKS)).lend(wanted(BLOCKS), 5.0) == BlocksRead(3, None)
@@ -218,7 +218,7 @@ async def test_half_of_what_is_free_is_left_to_the_node_s_own_requests(node: Nod
     assert all_free(node)
 
 
-async def test_a_disk_that_is_slower_than_computing_is_left_alone_for_a_while(node: Node) -> None:
+async def test_a_disk_that_is_slower_than_computing_is_left_alone_for_a_while(node: CachePool) -> None:
     slow = Slow(node, 2)
     slow.open.set()
     lender = lending(node, slow)
@@ -234,7 +234,7 @@ async def test_a_disk_that_is_slower_than_computing_is_left_alone_for_a_while(no
     assert [await lend(0.01) for _ in range(200)].count(2) in range(1, 20), "it is tried again"
 
 
-async def test_a_disk_that_hangs_costs_a_part_of_the_reader_s_time(node: Node) -> None:
+async def test_a_disk_that_hangs_costs_a_part_of_the_reader_s_time(node: CachePool) -> None:
     await disk(node, 2).bring(KEYS, 0)
     async with asyncio.timeout(30):
         assert await lending(node, disk(node, 4, is_open=False)).lend(wanted(4), 0.02) == BlocksRead(2, None)
@@ -242,7 +242,7 @@ async def test_a_disk_that_hangs_costs_a_part_of_the_reader_s_time(node: Node) -
 
 
 @pytest.mark.parametrize("why", ["no worker", "an engine that may use all of the memory"])
-async def test_nothing_is_written_to_a_pool_that_may_be_another_s(node: Node, why: str) -> None:
+async def test_nothing_is_written_to_a_pool_that_may_be_another_s(node: CachePool, why: str) -> None:
     never, attendance = disk(node, 4), node.session_or_none
     assert attendance is not None
     if why == "no worker":

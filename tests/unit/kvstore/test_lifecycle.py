@@ -16,7 +16,7 @@ from kvferry.errors import InternalError, PeerUnavailableError
 from kvferry.handoff import DataEndpoint
 from kvferry.keys import Fingerprint
 from kvferry.kvstore.daemon.membership.lifecycle import SETTLED_SECONDS, TRANSITIONS, Event, Lifecycle
-from kvferry.kvstore.daemon.pools.node import Node
+from kvferry.kvstore.daemon.pools.cache import CachePool
 from kvferry.kvstore.daemon.pools.store import PoolGeneration
 from kvferry.layout import DType, Layout
 from kvferry.node import NodeState, WorkerInfo
@@ -94,7 +94,7 @@ async def test_a_worker_is_refused_that_was_still_being_attached_when_the_node_l
 
     address = NodeAddress(NodeId("n"), Incarnation("0" * 16))
     clock = ManualClock()
-    node = Node(address, DataEndpoint("h", "/d", "t:1"), 1 << 10, clock, new_generation, lambda bells: None)
+    node = CachePool(address, DataEndpoint("h", "/d", "t:1"), 1 << 10, clock, new_generation, lambda bells: None)
     workers = [
         WorkerInfo(Role.DECODE, "t", "m", "/m", 8, layout, Fingerprint("model", revision, "float32")) for revision in ("1", "2")
     ]

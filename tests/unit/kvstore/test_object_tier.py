@@ -20,7 +20,7 @@ from kvferry.clock import ManualClock
 from kvferry.errors import ConfigError, PeerUnavailableError
 from kvferry.handoff import DataEndpoint
 from kvferry.keys import BlockKey, Fingerprint
-from kvferry.kvstore.daemon.pools.node import Node
+from kvferry.kvstore.daemon.pools.cache import CachePool
 from kvferry.kvstore.daemon.pools.store import GrantNumbers, PoolGeneration, Store, Windows
 from kvferry.kvstore.daemon.tiers import objects as tier_module
 from kvferry.kvstore.daemon.tiers.objects import ObjectTier
@@ -53,7 +53,7 @@ class World:
 
         address = NodeAddress(NodeId("n"), Incarnation("0" * 16))
         endpoint = DataEndpoint("h", "/d", "t:1")
-        self.node = Node(address, endpoint, LAYOUT.pool_bytes, clock, new_generation, lambda _: None)
+        self.node = CachePool(address, endpoint, LAYOUT.pool_bytes, clock, new_generation, lambda _: None)
         self.arena = np.zeros(LAYOUT.pool_bytes, np.uint8)
         self.tier = ObjectTier(self.node, self.arena, Bucket(url, clock), clock)
 

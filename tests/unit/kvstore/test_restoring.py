@@ -15,7 +15,7 @@ from kvferry.control import Acquire
 from kvferry.errors import CancelledByCallerError, OutOfBlocksError
 from kvferry.handoff import DataEndpoint
 from kvferry.keys import NO_NAMESPACE, BlockKey, Fingerprint, Namespace
-from kvferry.kvstore.daemon.pools.node import Node
+from kvferry.kvstore.daemon.pools.cache import CachePool
 from kvferry.kvstore.daemon.pools.store import GrantNumbers, PoolGeneration, Store, Windows
 from kvferry.kvstore.daemon.tiers import restorer as restoring_module
 from kvferry.kvstore.daemon.tiers.restorer import Restorer
@@ -34,7 +34,7 @@ KEYS = tuple(BlockKey(bytes([number]) * 16) for number in range(BLOCKS))
 
 
 @pytest.fixture
-async def node(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Node]:
+async def node(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[CachePool]:
     """With a worker, and without anything that moves bytes."""
     monkeypatch.setattr(restoring_module, "RESTORE_SECONDS", 3600.0)
     clock = ManualClock(100.0)
@@ -45,7 +45,7 @@ async def node(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Node]:
 
     address = NodeAddress(NodeId("n"), Incarnation("0" * 16))
     endpoint = DataEndpoint("h", "/d", "t:1")
-    made = Node(address, endpoint, BLOCKS * LAYOUT.block_bytes, clock, new_generation, lambda _: None)
+    made = CachePool(address, endpoint, BLOCKS * LAYOUT.block_bytes, clock, new_generation, lambda _: None)
     attendance, _ = await made.attach(WORKER)
     yield made
     attendance.bells.close()
@@ -56,7 +56,7 @@ async def node(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Node]:
 class Shelf:
     """Has the first ``blocks`` of each chain, and gives them once ``open``."""
 
-    node: Node
+    node: CachePool
     blocks: int
     open: asyncio.Event = field(default_factory=asyncio.Event)
     asked: list[tuple[int, int]] = field(default_factory=list)
@@ -75,7 +75,7 @@ class Shelf:
         return has
 
 
-def shelf(node: Node, blocks: int, *, is_open: bool = True) -> Shelf:
+def shelf(node: CachePool, blocks: int, *, is_open: bool = True) -> Shelf:
     made = Shelf(node, blocks)
     if is_open:
         made.open.set()
@@ -86,12 +86,12 @@ def request(owner: str = "r/prefill", keys: Sequence[BlockKey] = KEYS[:4], block
     return Acquire(OwnerId(owner), tuple(keys), blocks)
 
 
-def all_free(node: Node) -> bool:
+def all_free(node: CachePool) -> bool:
     node.generation.store.check_invariants()
     return node.generation.store.counts().free == BLOCKS
 
 
-async def test_each_source_continues_what_those_before_it_brought(node: Node) -> None:
+async def test_each_source_continues_what_those_before_it_brought(node: CachePool) -> None:
     disk, neighbours, never = shelf(node, 2), shelf(node, 4), shelf(node, 4)
     got = await Restorer(node, [disk, neighbours, never], disk).acquire(request())
     assert (len(got.blocks), got.cached_blocks, got.restored) == (5, 4, (2, 2, 0))
@@ -101,7 +101,7 @@ async def test_each_source_continues_what_those_before_it_brought(node: Node) ->
     assert all_free(node)
 
 
-async def test_what_is_brought_stays_until_the_worker_has_it(node: Node) -> None:
+async def test_what_is_brought_stays_until_the_worker_has_it(node: CachePool) -> None:
     """Others want all blocks while a second source is still at work."""
     store, slow = node.generation.store, shelf(node, 0, is_open=False)
     asking = asyncio.create_task(Restorer(node, [shelf(node, 2), slow]).acquire(request(keys=KEYS[:3], blocks=3)))
@@ -114,7 +114,7 @@ async def test_what_is_brought_stays_until_the_worker_has_it(node: Node) -> None
     assert (await asking).cached_blocks == 2
 
 
-async def test_one_asks_and_those_who_want_the_same_wait_for_it(node: Node) -> None:
+async def test_one_asks_and_those_who_want_the_same_wait_for_it(node: CachePool) -> None:
     source = shelf(node, 2, is_open=False)
     restoring = Restorer(node, [source])
     asking = [asyncio.create_task(restoring.acquire(request(f"r{number}", KEYS[:2], 2))) for number in range(3)]
@@ -124,7 +124,7 @@ async def test_one_asks_and_those_who_want_the_same_wait_for_it(node: Node) -> N
     assert source.asked == [(2, 0)]
 
 
-async def test_where_one_found_nothing_the_others_do_not_look(node: Node) -> None:
+async def test_where_one_found_nothing_the_others_do_not_look(node: CachePool) -> None:
     source = shelf(node, 0, is_open=False)
     restoring = Restorer(node, [source])
     asking = [asyncio.create_task(restoring.acquire(request(f"r{number}", KEYS[:2], 2))) for number in range(3)]
@@ -134,7 +134,7 @@ async def test_where_one_found_nothing_the_others_do_not_look(node: Node) -> Non
     assert source.asked == [(2, 0)]
 
 
-async def test_who_waits_for_one_that_left_asks_itself(node: Node) -> None:
+async def test_who_waits_for_one_that_left_asks_itself(node: CachePool) -> None:
     source = shelf(node, 2, is_open=False)
     restoring = Restorer(node, [source])
     first, second = (asyncio.create_task(restoring.acquire(request(name, KEYS[:2], 2))) for name in "ab")
@@ -145,7 +145,7 @@ async def test_who_waits_for_one_that_left_asks_itself(node: Node) -> None:
     assert len(source.asked) == 2
 
 
-async def test_a_source_that_takes_too_long_costs_its_time_and_no_more(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_source_that_takes_too_long_costs_its_time_and_no_more(node: CachePool, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(restoring_module, "RESTORE_SECONDS", 0.01)
     got = await Restorer(node, [shelf(node, 1), shelf(node, 4, is_open=False)]).acquire(request())
     assert got.cached_blocks == 1
@@ -153,7 +153,7 @@ async def test_a_source_that_takes_too_long_costs_its_time_and_no_more(node: Nod
     assert all_free(node)
 
 
-async def test_nobody_is_asked_for_a_request_that_gets_no_blocks(node: Node) -> None:
+async def test_nobody_is_asked_for_a_request_that_gets_no_blocks(node: CachePool) -> None:
     source = shelf(node, 4)
     node.generation.store.acquire(OwnerId("other"), (), 4)
     with pytest.raises(OutOfBlocksError):
@@ -164,7 +164,7 @@ async def test_nobody_is_asked_for_a_request_that_gets_no_blocks(node: Node) -> 
 @pytest.mark.parametrize("leaves", ["owner", "worker"])
 @pytest.mark.parametrize("answers", [True, False])
 async def test_who_lets_go_while_it_is_asked_for_is_told_at_once_and_gets_no_blocks(
-    node: Node, monkeypatch: pytest.MonkeyPatch, leaves: str, answers: bool
+    node: CachePool, monkeypatch: pytest.MonkeyPatch, leaves: str, answers: bool
 ) -> None:
     monkeypatch.setattr(restoring_module, "RESTORE_SECONDS", 3600.0)
     source = shelf(node, 4, is_open=False)
@@ -183,7 +183,7 @@ async def test_who_lets_go_while_it_is_asked_for_is_told_at_once_and_gets_no_blo
     assert all_free(node)
 
 
-async def test_skip_peer_fetch_reads_only_the_disk_and_does_not_bind_a_waiting_request(node: Node) -> None:
+async def test_skip_peer_fetch_reads_only_the_disk_and_does_not_bind_a_waiting_request(node: CachePool) -> None:
     disk, peers = shelf(node, 0, is_open=False), shelf(node, 2)
     restorer = Restorer(node, [disk, peers], disk)
     recomputing = asyncio.create_task(restorer.acquire(Acquire(OwnerId("a/prefill"), KEYS[:2], 2, skip_peer_fetch=True)))

@@ -12,8 +12,8 @@ from kvferry.control import Receive
 from kvferry.errors import CancelledByCallerError, DeadlineExceededError, ProtocolError
 from kvferry.handoff import DataEndpoint
 from kvferry.keys import Namespace
+from kvferry.kvstore.daemon.pools.base import BasePool
 from kvferry.kvstore.daemon.pools.store import GrantNumbers, PoolGeneration, Store
-from kvferry.kvstore.daemon.pools.transfer import TransferPool
 from kvferry.node import WorkerInfo
 from kvferry.transfer.transport import TrafficClass
 from kvferry.types import NodeAddress, Role
@@ -30,7 +30,7 @@ async def pool():
         return PoolGeneration(mock.Mock(), store, mock.Mock(), mock.Mock())
 
     address, endpoint = NodeAddress("n", "0" * 16), DataEndpoint("h", "/d", "t:1")
-    pool = TransferPool(address, endpoint, LAYOUT.pool_bytes, clock, new_generation, lambda _: None, on_sent=mock.Mock())
+    pool = BasePool(address, endpoint, LAYOUT.pool_bytes, clock, new_generation, lambda _: None, on_sent=mock.Mock())
     await pool.attach(WorkerInfo(Role.DECODE, "", "m", "", 64, LAYOUT, WORKER.fingerprint))
     sweeping = asyncio.create_task(pool.sweep())
     await asyncio.sleep(0)
