@@ -1,7 +1,9 @@
 """The rkeys that a target issues: memory windows for fragmented grants, and region keys with their fence."""
 
 import contextlib
+import sys
 from dataclasses import replace
+from subprocess import PIPE, Popen
 
 import numpy as np
 import pytest
@@ -59,6 +61,13 @@ def test_fragmented_grant_gets_exact_windows_once_they_are_allocated(rig, port):
             assert ranges[["offset", "length"]].tolist() == [(offset, 8) for offset in offsets]
             assert peer.put_at(ranges[-1]["address"], ranges[-1]["key"]) is WorkStatus.SUCCESS
         assert peer.put_at(ranges[-1]["address"], ranges[-1]["key"]) is WorkStatus.REM_ACCESS_ERR
+
+
+def test_killed_target_exits_although_its_rails_share_windows(tmp_path):
+    with Popen([sys.executable, "-m", "tests.rdma.windows_child", tmp_path], stdin=PIPE, stdout=PIPE) as target:
+        assert target.stdout.readline() == b"bound\n"
+        target.kill()
+        target.wait(40)  # Soft-RoCE waits at least 50 s for a window that is older than its queue pair.
 
 
 def test_region_keys_carry_completed_and_aborted_handoffs(rig, region_target):

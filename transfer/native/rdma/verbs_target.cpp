@@ -55,6 +55,7 @@ uint32_t VerbsTarget::add(Fd sock, ibv_qp* qp, std::vector<ServedRegion> regions
     rail->num_link_bindings = num_bindings_;
     if (!policy.region_keys) {
         rail->pool = WindowPool::get(link->context.get(), rail->queue.domain());
+        rail->min_serial = rail->pool->get_min_serial();
         rail->pool->want(policy.min_spares, static_cast<size_t>(rail->pool.use_count()));
     }
     return start(std::move(rail));
@@ -293,7 +294,7 @@ Status VerbsTarget::bind(Rail& rail, size_t max_keys, Binding& held, std::vector
     if (!region) return Status::not_registered;
     ByteRuns runs = choose_ranges(rail, window, max_keys);
     if (runs.size() > std::min(max_keys, kMaxExtendedKeys)) return Status::out_of_range;
-    if (rail.pool && (held.keys = rail.pool->take(runs.size())).size() < runs.size()) {
+    if (rail.pool && (held.keys = rail.pool->take(runs.size(), rail.min_serial)).size() < runs.size()) {
         rail.end(Status::peer_lost, std::string("ibv_alloc_mw failed: ") + strerror(errno));
         return Status::peer_lost;
     }

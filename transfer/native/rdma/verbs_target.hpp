@@ -84,6 +84,7 @@ private:
         VerbsQueue queue;
         std::map<ScopeId, Binding> held;
         std::shared_ptr<WindowPool> pool;  // Null with region keys, and once the rail has ended.
+        uint64_t min_serial = 0;           // Of the memory windows that the queue pair may bind.
         std::shared_ptr<std::atomic<size_t>> num_link_bindings;
 
         std::deque<Command> deferred;  // SCOPE commands that wait for memory windows.

@@ -2,9 +2,12 @@
 // the number of peers. A window belongs to a queue pair only while it is bound.
 #pragma once
 #include <algorithm>
+#include <atomic>
+#include <fstream>
 #include <map>
 #include <memory>
 #include <mutex>
+#include <string>
 #include <vector>
 
 #include "rdma/verbs.hpp"
@@ -32,10 +35,15 @@ public:
         if (!pool) known = pool = std::make_shared<WindowPool>(domain);
         return pool;
     }
-    explicit WindowPool(ibv_pd* domain) : domain_(domain) {}
+    explicit WindowPool(ibv_pd* domain) : domain_(domain), is_soft_roce_(is_soft_roce(domain->context->device)) {}
     ~WindowPool() {
         for (ibv_mw* window : spares_) ibv_dealloc_mw(window);
     }
+
+    // Returns the lowest serial number of a window that may be bound to a queue pair that has just been created.
+    // The kernel destroys a killed process's objects from the newest to the oldest, and soft-RoCE blocks for about a
+    // minute on a queue pair that still has a window. There, a window must therefore be newer than its queue pair.
+    uint64_t get_min_serial() const { return is_soft_roce_ ? next_serial_.load() : 0; }
 
     // Asks for `count` spares for each of `num_rails`, of which only a few are expected to bind windows at once.
     void want(size_t count, size_t num_rails) {
@@ -50,13 +58,13 @@ public:
             ibv_mw* window = spares_.back();
             spares_.pop_back();
             lock.unlock();
-            ibv_dealloc_mw(window);
+            deallocate(window);
             return true;
         }
         if (total >= kMaxBound || spares_.size() + num_allocating_ >= num_wanted_) return false;
         ++num_allocating_;
         lock.unlock();
-        ibv_mw* window = ibv_alloc_mw(domain_, IBV_MW_TYPE_2);
+        ibv_mw* window = allocate();
         lock.lock();
         --num_allocating_;
         if (window) spares_.push_back(window);
@@ -81,15 +89,19 @@ public:
         num_admitted_ -= kMaxKeys;
     }
 
-    // Returns `count` windows to bind, or fewer if the device has no more.
-    std::vector<ibv_mw*> take(size_t count) {
+    // Returns `count` windows to bind, or fewer if the device has no more. Replaces spares below `min_serial`.
+    std::vector<ibv_mw*> take(size_t count, uint64_t min_serial) {
         std::unique_lock lock(mutex_);
         size_t num_left = spares_.size() - std::min(count, spares_.size());
         std::vector<ibv_mw*> windows(spares_.begin() + static_cast<ptrdiff_t>(num_left), spares_.end());
         spares_.resize(num_left);
         num_bound_ += count;
+        auto is_usable = [&](ibv_mw* window) { return !min_serial || serials_[window] >= min_serial; };
+        auto first_old = std::partition(windows.begin(), windows.end(), is_usable);
         lock.unlock();
-        for (ibv_mw* window; windows.size() < count && (window = ibv_alloc_mw(domain_, IBV_MW_TYPE_2));) windows.push_back(window);
+        std::for_each(first_old, windows.end(), [&](ibv_mw* window) { deallocate(window); });
+        windows.erase(first_old, windows.end());
+        for (ibv_mw* window; windows.size() < count && (window = allocate());) windows.push_back(window);
         lock.lock();
         num_bound_ -= count - windows.size();
         return windows;
@@ -102,7 +114,7 @@ public:
     }
     // Frees windows that may still be bound to a failed queue pair.
     void destroy(const std::vector<ibv_mw*>& windows) {
-        for (ibv_mw* window : windows) ibv_dealloc_mw(window);
+        for (ibv_mw* window : windows) deallocate(window);
         std::lock_guard lock(mutex_);
         num_bound_ -= windows.size();
     }
@@ -110,8 +122,30 @@ public:
 private:
     static constexpr size_t kMaxActiveRails = 4;
 
+    static bool is_soft_roce(const ibv_device* device) {
+        std::string description;
+        if (device) std::ifstream(std::string(device->ibdev_path) + "/node_desc") >> description;
+        return description == "rxe";
+    }
+    ibv_mw* allocate() {
+        uint64_t serial = next_serial_++;
+        ibv_mw* window = ibv_alloc_mw(domain_, IBV_MW_TYPE_2);
+        std::lock_guard lock(mutex_);
+        if (window) serials_[window] = serial;
+        return window;
+    }
+    void deallocate(ibv_mw* window) {
+        std::unique_lock lock(mutex_);
+        serials_.erase(window);
+        lock.unlock();
+        ibv_dealloc_mw(window);
+    }
+
     ibv_pd* const domain_;
+    const bool is_soft_roce_;
+    std::atomic<uint64_t> next_serial_{0};
     std::mutex mutex_;
+    std::map<ibv_mw*, uint64_t> serials_;
     std::vector<ibv_mw*> spares_;
     size_t num_wanted_ = 0, num_allocating_ = 0, num_admitted_ = 0, num_bound_ = 0;
 };
