@@ -21,7 +21,7 @@ from typing import Any
 
 from kvferry.common.logs import shown
 from kvferry.config.rdma_settings import DEFAULT_RDMA
-from kvferry.errors import ConfigError, OverloadedError, PeerUnavailableError, Stage, Where
+from kvferry.errors import ConfigError, KvferryError, OverloadedError, PeerUnavailableError, Stage, Where
 from kvferry.transfer.native.verbs import connect_pair
 from kvferry.transfer.verbs import constants, registration
 from kvferry.transfer.verbs.address import QueueAddress
@@ -107,7 +107,8 @@ class Adapter:
                 raise
             cleanup.callback(self.context.close)
             self.pd: Any = self.verbs.PD(self.context)
-            self.limits = _read_limits(self.context.query_device())
+            device = self.context.query_device()
+            self.limits, self._max_region_bytes = _read_limits(device), device.max_mr_size
             self.max_sends = min(self.limits.wr, self.limits.cqe)
             attributes = self.context.query_port(port.number)
             self.lid: int = attributes.lid
@@ -154,14 +155,20 @@ class Adapter:
 
         Raises:
             MemoryUnavailableError: The locked-memory limit is reached.
-            ConfigError: The device cannot access the memory.
+            ConfigError: The device cannot access the memory, or not that much as one region.
         """
         access = _BASE_ACCESS
         access |= constants.IBV_ACCESS_REMOTE_WRITE if self.port.settings.uses_region_keys else constants.IBV_ACCESS_MW_BIND
         if readable:
             access |= constants.IBV_ACCESS_REMOTE_READ
-        with translate_errors(f"{self.port} cannot register {nbytes} bytes of memory"):
-            return registration.register_memory(self.pd, address, nbytes, access)
+        try:
+            with translate_errors(f"{self.port} cannot register {nbytes} bytes of memory"):
+                return registration.register_memory(self.pd, address, nbytes, access)
+        except KvferryError as error:
+            if nbytes <= self._max_region_bytes:  # Checked only now, because some devices take more than they advertise.
+                raise
+            why = f"its max_mr_size is {self._max_region_bytes}, and {error.why}"
+            raise ConfigError(error.what, where=error.where, why=why, hint="Use a smaller pool or store.") from error
 
     def register_dma_buf(self, fd: int, offset: int, nbytes: int, *, writable: bool = False) -> Any:
         """Register ``nbytes`` of accelerator memory at ``offset`` in the dma-buf ``fd``, and return its pyverbs MR.

@@ -7,7 +7,7 @@ import os
 import re
 import sys
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
 from pathlib import Path
@@ -133,10 +133,14 @@ class Port:
 
 @dataclass(frozen=True, slots=True)
 class PciLocation:
-    """Where a device is attached. ``path`` names its host bridge, the bridges below that, and the device itself."""
+    """Where a device is attached. ``path`` names its host bridge, the bridges below that, and the device itself.
+
+    ``numa_distances`` pairs each NUMA node with its distance from the device's. A socket can have several nodes.
+    """
 
     path: tuple[str, ...]
     numa_node: int | None
+    numa_distances: tuple[tuple[int, int], ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -170,7 +174,12 @@ def discover(root: Path = Path("/")) -> tuple[Port, ...]:
 def locate_pci_device(address: str, root: Path = Path("/")) -> PciLocation | None:
     """Return the location of the device with an address such as ``0000:1b:00.0``, or None if sysfs has no such device."""
     folder = root / "sys/bus/pci/devices" / address
-    return _read_location(folder) if _PCI_ADDRESS.fullmatch(address) and folder.exists() else None
+    if not (_PCI_ADDRESS.fullmatch(address) and folder.exists()):
+        return None
+    location, nodes = _read_location(folder), root / "sys/devices/system/node"
+    numbers = sorted(int(node.name.removeprefix("node")) for node in nodes.glob("node[0-9]*"))
+    distances = map(int, _read(nodes / f"node{location.numa_node}/distance").split())
+    return replace(location, numa_distances=tuple(zip(numbers, distances, strict=False)))
 
 
 def node_of_memory(address: int, root: Path = Path("/")) -> int | None:

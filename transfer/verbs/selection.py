@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from typing import NamedTuple
@@ -61,16 +62,17 @@ def _list_gpus(port: Port) -> list[str]:
 
 
 def rank_route(port: Port, gid: Gid, gpu: PciLocation | None, avoided: Collection[str]) -> Tier:
-    is_ethernet = port.link_layer is LinkLayer.ETHERNET
-    return Tier(str(port) in avoided, not gid.is_local, -port.gbps, is_ethernet, _measure_distance(port, gpu) if gpu else 0)
+    distance = _measure_distance(port, gpu) if gpu else 0
+    rate = math.inf if distance == _ASSIGNED_DISTANCE else port.gbps  # The operator's choice outranks a faster port.
+    return Tier(str(port) in avoided, not gid.is_local, -rate, port.link_layer is LinkLayer.ETHERNET, distance)
 
 
 def _measure_distance(port: Port, gpu: PciLocation) -> int:
-    """Return 1 across NUMA nodes, 0 within one, and less for each PCIe bridge that the devices share."""
+    """Return the kernel's distance across NUMA nodes, 0 within one, and less for each PCIe bridge that the devices share."""
     if gpu.path and gpu.path[-1] in _list_gpus(port):
         return _ASSIGNED_DISTANCE
-    if None not in (port.numa_node, gpu.numa_node) and port.numa_node != gpu.numa_node:
-        return 1
+    if port.numa_node is not None and gpu.numa_node not in (None, port.numa_node):
+        return dict(gpu.numa_distances).get(port.numa_node, 1)
     return -len(set(port.pci_path) & set(gpu.path))
 
 
@@ -105,7 +107,8 @@ def choose_inbound(
         # An equal rate suggests the same fabric. An equal name suggests the same rail, which may not reach the other rails.
         is_alike = port.mbps == peer.mbps
         is_aligned = prefers_rail and is_alike and str(port) == peer.port
-        fit = (tier.is_avoided, tier.is_foreign, not is_alike, tier.negative_rate, not is_aligned)
+        is_assigned = not prefers_rail and tier.gpu_distance == _ASSIGNED_DISTANCE
+        fit = (tier.is_avoided, tier.is_foreign, not is_assigned, not is_alike, -port.gbps, not is_aligned)
         return (*fit, tier.gpu_distance, loads.get(str(port), 0), shuffle_key(seed, port))
 
     best, *others = sorted(ports_toward(matching, peer.ip, None), key=order)

@@ -222,6 +222,33 @@ def remodel(host, kind):
     return ports, gpus
 
 
+def connect_once(monkeypatch, ports, gpu):
+    """Return the ports that a link between two such GPUs uses."""
+    fabric = Fabric(monkeypatch, ports, lambda *_: True)
+    return {port for rail in fabric.connect(fabric.open_pool(gpu), fabric.open_pool(gpu)) for port in rail}
+
+
+def test_assigned_nic_is_used_although_others_are_faster(host, monkeypatch):
+    ports, gpus = remodel(host, "flat VM")
+    ports = [replace(ports[0], gbps=25.0), *ports[1:]]
+    assert connect_once(monkeypatch, ports, gpus[0]) == {FAST[0]}
+    assert accept(ports, IB_PEER, gpu=gpus[0]) == FAST[0]
+
+
+def test_gpu_with_two_nics_uses_both(host, monkeypatch):
+    ports, gpus = remodel(host, "InfiniBand")
+    assert connect_once(monkeypatch, [*ports, replace(ports[3], device="mlx5_20")], gpus[3]) == {FAST[3], "mlx5_20/1"}
+
+
+def test_gpu_whose_numa_node_has_no_nic_stays_on_its_socket(tmp_path, monkeypatch):
+    gpu = add_gpu_host(tmp_path)[0]
+    ports = [port for port in discover(tmp_path) if str(port) in FAST[1:]]
+    for distances, expected in ("12 32 10", FAST[:4]), ("32 12 10", FAST[4:]):
+        write(tmp_path, {f"sys/devices/system/node/node{node}/distance": distances for node in (0, 1, 8)})
+        write(tmp_path, {f"sys/bus/pci/devices/{gpu}/numa_node": "8"})
+        assert connect_once(monkeypatch, ports, locate_pci_device(gpu, tmp_path)) <= set(expected)
+
+
 KINDS = ["InfiniBand", "RoCE in one subnet", "RoCE with a subnet per rail", "flat VM"]
 
 

@@ -82,7 +82,7 @@ def verbs(tmp_path, monkeypatch):
         monkeypatch.setitem(sys.modules, f"pyverbs.{name}", getattr(mock, name))
     mock.pyverbs_error.PyverbsError = mock.pyverbs_error.PyverbsRDMAError = RdmaError
     mock.device.Context.return_value = mock.context
-    limits = ("sge", "qp_wr", "cqe", "qp_rd_atom", "qp_init_rd_atom", "qp", "cq", "mr", "mw")
+    limits = ("sge", "qp_wr", "cqe", "qp_rd_atom", "qp_init_rd_atom", "qp", "cq", "mr", "mr_size", "mw")
     mock.context.query_device.return_value = SimpleNamespace(**{f"max_{name}": 8192 for name in limits})
     mock.context.query_port.return_value = SimpleNamespace(lid=0, active_mtu=5)
     mock.qp.QPInitAttr.return_value.max_inline_data = 128
@@ -286,6 +286,18 @@ def test_a_missing_provider_is_named_by_the_sidecar_and_the_doctor(verbs, tmp_pa
     for text in (caplog.text, row.why + row.hint):
         assert ("Failed to find device" in text) is is_installed
         assert ("no ionic provider" in text and "rdma-core 61" in text) is not is_installed
+
+
+@pytest.mark.parametrize("number", [errno.EINVAL, errno.EIO, errno.ENOMEM])
+def test_pool_above_the_largest_region_is_tried_and_the_limit_is_named(verbs, monkeypatch, number):
+    policy, memory = PathPolicy.parse("require=rdma"), np.zeros(8193, np.uint8)
+    assert allowed_ports(policy, memory)
+    monkeypatch.setattr(RdmaError, "error_code", number)
+    verbs.mr.MR.side_effect = RdmaError()
+    for pool in memory, memory[1:]:
+        with pytest.raises(KvferryError) as caught:
+            allowed_ports(policy, pool)
+        assert ("max_mr_size is 8192" in str(caught.value)) is (pool is memory)
 
 
 def test_efa_is_named_by_the_sidecar_and_the_doctor(verbs, tmp_path, caplog):
