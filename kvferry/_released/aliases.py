@@ -16,6 +16,14 @@ from types import CodeType, ModuleType
 
 __all__ = ["MOVED_MODULES", "MOVED_NAMES", "RENAMED_MEMBERS", "AliasFinder"]
 
+
+def _name_wires(**wires: str) -> dict[str, str]:
+    """Return aliases of wire formats in the codec. A lowercase ``name`` stands for ``read_name`` and ``write_name``."""
+    functions = {f"{verb}_{name}": f"{wires[name]}.{verb}" for name in wires if name.islower() for verb in ("read", "write")}
+    constants = {name: wire for name, wire in wires.items() if name.isupper()}
+    return {name: f"kvferry.proto.codec.{target}" for name, target in (functions | constants).items()}
+
+
 # "old.module": "new.module". An entry for a package also covers each submodule that has no entry of its own.
 MOVED_MODULES: dict[str, str] = {
     # kvferry
@@ -290,6 +298,93 @@ MOVED_MODULES: dict[str, str] = {
 
 # "old.module": {"Name": "new.module:NewName"}. The old module may still exist, have moved, or be gone.
 MOVED_NAMES: dict[str, dict[str, str]] = {
+    # kvferry.proto
+    "kvferry.proto.codec.blocks": _name_wires(
+        lookups="api:GET_LOOKUPS.response",
+        list_prompts="api:LIST_PROMPTS.request",
+        prompts="api:LIST_PROMPTS.response",
+        maps="api:MAP_BLOCKS.response",
+        pin_prompt="api:PIN_PROMPT.request",
+        use="messages:USE",
+    )
+    | {"get_fields": "kvferry.proto.codec.derive:get_fields", "read_fields": "kvferry._released.codec:read_fields"},
+    "kvferry.proto.codec.client": _name_wires(
+        OPEN_POOL="api:OPEN_POOL.request",
+        OPENED_POOL="api:OPEN_POOL.response",
+        LEASE="api:LEASE.request",
+        LEASED="api:LEASE.response",
+        RESERVE="api:RESERVE.request",
+        RESERVED="api:RESERVE.response",
+        COMMIT="api:COMMIT.request",
+        PULL="api:PULL.request",
+        PULLED="api:PULL.response",
+    ),
+    "kvferry.proto.codec.daemon": _name_wires(
+        open_grant="api:OPEN_GRANT.request",
+        open_rank="api:OPEN_RANK.request",
+        revoke_grant="api:REVOKE_GRANT.request",
+        status="api:GET_STATUS.response",
+        drain="api:DRAIN.request",
+        drain_progress="api:DRAIN.response",
+        take_over="api:TAKE_OVER.request",
+        read_blocks="api:READ_BLOCKS.request",
+        blocks_read="api:READ_BLOCKS.response",
+        copy_prompt="api:COPY_PROMPT.request",
+        copy_progress="api:COPY_PROMPT.response",
+        fetch_blocks="api:FETCH_BLOCKS.request",
+        attached="api:ATTACH.response",
+        acquire="api:ACQUIRE.request",
+        acquired="api:ACQUIRE.response",
+        extend="api:EXTEND.request",
+        extended="api:EXTEND.response",
+        seal="api:SEAL.request",
+        await_grant="api:AWAIT_GRANT.request",
+        awaited="api:AWAIT_GRANT.response",
+        await_layers="api:AWAIT_LAYERS.request",
+        push="api:PUSH.request",
+        receive="api:RECEIVE.request",
+    ),
+    "kvferry.proto.codec.directory": _name_wires(
+        announce="api:ANNOUNCE.request",
+        nodes="api:LIST_NODES.response",
+        report="api:REPORT_INVENTORY.request",
+        digest="api:REPORT_INVENTORY.response",
+        locate="api:LOCATE.request",
+        replicas="api:LOCATE.response",
+    ),
+    "kvferry.proto.codec.shared": _name_wires(
+        address="shared:ADDRESS",
+        endpoint="shared:ENDPOINT",
+        fingerprint="shared:FINGERPRINT",
+        grant="shared:GRANT",
+        layout="shared:LAYOUT",
+        node_info="shared:NODE_INFO",
+        report="shared:REPORT",
+        ticket="shared:TICKET",
+        worker_info="shared:WORKER_INFO",
+    )
+    | {"inverse": "kvferry._released.codec:inverse", "read_blocks": "kvferry._released.codec:read_blocks"},
+    "kvferry.proto.codec.store": _name_wires(
+        ATTACH="api:ATTACH.request",
+        PROBE="api:PROBE_BLOCKS.request",
+        PROBED="api:PROBE_BLOCKS.response",
+        DELETE="api:DELETE_BLOCKS.request",
+        DELETED="api:DELETE_BLOCKS.response",
+        PREFETCH="api:PREFETCH.request",
+        MAX_STORE_RANKS="messages:MAX_STORE_RANKS",
+    )
+    | {"read_retention": "kvferry.proto.codec.messages:read_retention"},
+    "kvferry.proto.codec.worker": _name_wires(
+        hand_over="api:HAND_OVER.request",
+        prefill="api:PREFILL.request",
+        prefill_output="api:PREFILL.response",
+        decode="api:DECODE.request",
+        decode_output="api:DECODE.response",
+        load="api:GET_LOAD.response",
+        prompt_keys="api:GET_PROMPT_KEYS.request",
+        sampling="messages:SAMPLING",
+        token="messages:TOKEN",  # noqa: S106
+    ),
     # kvferry.cli
     "kvferry.cli.bench.child": {
         "Plan": "kvferry.bench.transfer.child:ChildSpec",
@@ -653,7 +748,7 @@ def _forward_names(module: ModuleType, names: dict[str, str]) -> None:
         if name in names:
             module_name, _, attribute = names[name].partition(":")
             found = importlib.import_module(module_name)
-            return getattr(found, attribute) if attribute else found
+            return attrgetter(attribute)(found) if attribute else found
         if fallback is not None:
             return fallback(name)
         raise AttributeError(f"module {module.__name__!r} has no attribute {name!r}")

@@ -19,8 +19,7 @@ from kvferry.handoff import DataEndpoint, Grant, HandoffReport, Ticket
 from kvferry.keys import Fingerprint
 from kvferry.layout import Layout
 from kvferry.proto import types_pb2
-from kvferry.proto.codec import api, rpc
-from kvferry.proto.codec.shared import read_ticket, write_ticket
+from kvferry.proto.codec import api, rpc, shared
 from kvferry.transfer.exchange.messages import Action, Answer, Call, Reply, Request, Submit
 from kvferry.types import DevicePath, Epoch, GrantId, NodeAddress, RequestId
 
@@ -79,13 +78,13 @@ def decode_ticket(call: Call) -> Ticket | None:
 @lru_cache(_MAX_POOLS)
 def _encode_pool(target: NodeAddress, endpoint: DataEndpoint, layout: Layout, fingerprint: Fingerprint) -> bytes:
     grant = Grant(GrantId(0), Epoch(0), RequestId(""), (), 0, 0)
-    return write_ticket(Ticket(grant, target, endpoint, layout, fingerprint)).SerializeToString()
+    return shared.TICKET.write(Ticket(grant, target, endpoint, layout, fingerprint)).SerializeToString()
 
 
 @lru_cache(_MAX_POOLS)
 def _decode_pool(pool: bytes) -> Ticket:
     try:
-        return read_ticket(types_pb2.Ticket.FromString(pool))
+        return shared.TICKET.read(types_pb2.Ticket.FromString(pool))
     except (DecodeError, ValueError) as error:
         raise ProtocolError("a hand-off request has an invalid ticket", where=_WHERE, why=str(error)) from error
 

@@ -76,7 +76,7 @@ def _read_report(message: pb.ReportLinksResponse) -> LinkReport:
 
 def _read_grant(message: pb.OpenProbeResponse) -> ProbeGrant:
     return ProbeGrant(
-        shared.read_address(message.target), shared.read_endpoint(message.endpoint), message.window, message.has_rdma
+        shared.ADDRESS.read(message.target), shared.ENDPOINT.read(message.endpoint), message.window, message.has_rdma
     )
 
 

@@ -25,6 +25,7 @@ from kvferry.common.listen_errors import explain_listen_failure
 from kvferry.common.refusals import Refused
 from kvferry.errors import InternalError, KvferryError, PeerUnavailableError, ProtocolError, Stage, Where
 from kvferry.node import Refusal
+from kvferry.proto.codec.derive import Wire
 from kvferry.proto.codec.errors import from_rpc_error, to_status
 from kvferry.proto.codec.places import Places
 from kvferry.proto.codec.spans import add_trace, continue_trace
@@ -88,15 +89,6 @@ _HANDSHAKE_MS = 10_000
 ROUTE_KEY = "kvferry-route-bin"
 _call_options: WeakKeyDictionary[grpc.aio.Channel, dict[str, Any]] = WeakKeyDictionary()
 _guards: WeakKeyDictionary[grpc.aio.Server, Guard] = WeakKeyDictionary()
-
-
-@dataclass(frozen=True, slots=True)
-class Wire(Generic[V]):
-    """A message class with the functions that encode and decode its value."""
-
-    message: type[Message]
-    write: Callable[[V], Message]
-    read: Callable[[Any], V]
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,6 +12,7 @@ import inspect
 import re
 import sys
 import typing
+from operator import attrgetter
 from pathlib import Path
 
 
@@ -19,7 +20,7 @@ def describe_name(name):
     """Describe ``module`` or ``module:Name``, or return the reason why it cannot be imported."""
     module, _, attribute = name.partition(":")
     try:
-        return describe(getattr(importlib.import_module(module), attribute or "__name__"))
+        return describe(attrgetter(attribute or "__name__")(importlib.import_module(module)))
     except (ImportError, AttributeError) as error:
         return str(error)
 

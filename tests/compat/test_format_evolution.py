@@ -16,7 +16,7 @@ from kvferry.kvstore.objects.runs import folder_of
 from kvferry.kvstore.redis_directory import RedisDirectory
 from kvferry.layout import Layout
 from kvferry.proto import types_pb2
-from kvferry.proto.codec.shared import read_fingerprint, write_fingerprint
+from kvferry.proto.codec import shared
 from tests.compat import golden, snapshots
 from tests.conformance.redis_rig import SingleRig
 
@@ -79,7 +79,9 @@ def read_newer_json(value):
 
 def read_newer_protobuf(value):
     field_1001 = b"\xca\x3e\x03" + value.encode()
-    return read_fingerprint(types_pb2.Fingerprint.FromString(write_fingerprint(FINGERPRINT).SerializeToString() + field_1001))
+    return shared.FINGERPRINT.read(
+        types_pb2.Fingerprint.FromString(shared.FINGERPRINT.write(FINGERPRINT).SerializeToString() + field_1001)
+    )
 
 
 @pytest.mark.parametrize("read", [read_newer_json, read_newer_protobuf])

@@ -11,7 +11,7 @@ from kvferry.keys import BlockKey, Namespace, get_tenant
 from kvferry.kvstore.pool.block_map import DEFAULT_CELLS, MAX_CELLS
 from kvferry.proto import admin_pb2 as pb
 from kvferry.proto.codec import api
-from kvferry.proto.codec.blocks import get_fields
+from kvferry.proto.codec.derive import get_fields
 from kvferry.router.admin.control.fleet import Fleet, Member, fan_out
 from kvferry.router.admin.control.paging import parse_page, take_page
 from kvferry.router.admin.control.search import parse_digits

@@ -8,7 +8,7 @@ from kvferry.common.redact import redact
 from kvferry.keys import namespace_label
 from kvferry.node import Holding
 from kvferry.proto import admin_pb2 as pb
-from kvferry.proto.codec.blocks import get_fields
+from kvferry.proto.codec.derive import get_fields
 from kvferry.router.admin.control.fleet import Fleet, Member, Pool, list_pools
 from kvferry.router.admin.control.paging import take_page
 from kvferry.types import PoolCounts, request_of

@@ -9,7 +9,7 @@ from hypothesis import given
 
 from kvferry.layout import DType, Layout
 from kvferry.proto import types_pb2
-from kvferry.proto.codec.shared import read_layout, write_layout
+from kvferry.proto.codec import shared
 from tests.unit.transfer.layouts import any_layouts
 
 SHAPE: dict[str, Any] = {"layers": 1, "tensors": 2, "heads": 3, "head_dim": 4, "dtype": "float32", "block_tokens": 5, "blocks": 6}
@@ -17,11 +17,11 @@ SHAPE: dict[str, Any] = {"layers": 1, "tensors": 2, "heads": 3, "head_dim": 4, "
 
 @given(any_layouts())
 def test_every_field_survives(layout: Layout) -> None:
-    assert read_layout(types_pb2.Layout.FromString(write_layout(layout).SerializeToString())) == layout
+    assert shared.LAYOUT.read(types_pb2.Layout.FromString(shared.LAYOUT.write(layout).SerializeToString())) == layout
 
 
 def test_what_is_not_set_has_its_default() -> None:
-    assert read_layout(types_pb2.Layout(**SHAPE)) == Layout(1, 2, 3, 4, DType.FLOAT32, 5, 6)
+    assert shared.LAYOUT.read(types_pb2.Layout(**SHAPE)) == Layout(1, 2, 3, 4, DType.FLOAT32, 5, 6)
 
 
 @pytest.mark.parametrize(
@@ -40,4 +40,4 @@ def test_what_is_not_set_has_its_default() -> None:
 )
 def test_what_makes_no_pool_is_refused(fields: dict[str, Any]) -> None:
     with pytest.raises(ValueError, match=r"layout|unknown|valid"):
-        read_layout(types_pb2.Layout(**{**SHAPE, **fields}))
+        shared.LAYOUT.read(types_pb2.Layout(**{**SHAPE, **fields}))

@@ -26,7 +26,7 @@ from kvferry.errors import ConfigError, KvferryError
 from kvferry.kvstore.daemon.main import serve
 from kvferry.kvstore.daemon.monitoring.rdma_fallbacks import RdmaFallbacks
 from kvferry.kvstore.directory.node_json import node_from_json, node_to_json
-from kvferry.proto.codec.shared import read_node_info, write_node_info
+from kvferry.proto.codec import shared
 from kvferry.router.admin.views import readiness
 from kvferry.transfer.native.verbs import require_core
 from kvferry.transfer.verbs import connection, providers, registration
@@ -336,7 +336,7 @@ async def test_tcp_beside_an_active_port_shows_on_ready(verbs, tmp_path, path, w
     )
     async with serve(config) as node, httpx.AsyncClient(trust_env=False) as http:
         own = (await http.get(f"http://{address}/ready")).json().get("warnings", [])
-        announced = read_node_info(write_node_info(node_from_json(node_to_json(node.describe()))))
+        announced = shared.NODE_INFO.read(shared.NODE_INFO.write(node_from_json(node_to_json(node.describe()))))
     members = MagicMock(nodes=lambda: [announced])
     for warnings in (own, readiness(members, None)["warnings"]):
         assert ["TCP instead of RDMA: mlx5_0/1 is active" in each for each in warnings] == [True] * warns

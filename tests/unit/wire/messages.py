@@ -15,9 +15,8 @@ from google.protobuf.message import Message
 from kvferry.errors import KvferryError, Stage, StaleGrantError, Where
 from kvferry.keys import Fingerprint
 from kvferry.layout import DType, Layout
-from kvferry.proto.codec import api, links
+from kvferry.proto.codec import api, links, shared
 from kvferry.proto.codec.rpc import Wire
-from kvferry.proto.codec.shared import write_layout
 from kvferry.transfer.protocol import wire
 from kvferry.transfer.verbs.connection import QueueAddress
 from kvferry.types import Epoch, GrantId, Incarnation, NodeAddress, NodeId, Path
@@ -134,7 +133,7 @@ def _filled(message: Message) -> Message:
             continue
         inner = field.message_type
         if inner is not None and inner.name == "Layout":
-            getattr(message, field.name).CopyFrom(write_layout(LAYOUT))
+            getattr(message, field.name).CopyFrom(shared.LAYOUT.write(LAYOUT))
         elif inner is not None and inner.GetOptions().map_entry:
             getattr(message, field.name)[_scalar(inner.fields[0])] = _scalar(inner.fields[1])
         elif inner is not None and field.is_repeated:

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from kvferry.control import HandOver, Piece
 from kvferry.errors import InvalidRequestError, LayoutMismatchError
 from kvferry.layout import FUSED, DType, Layout
-from kvferry.proto.codec.worker import read_hand_over, write_hand_over
+from kvferry.proto.codec import api
 from kvferry.router.backends.vllm.overlap import Overlap
 from kvferry.workers.device.base import HostDevice
 from kvferry.workers.vllm.cache.memory import CacheMemory
@@ -112,7 +112,7 @@ def test_a_piece_that_the_rank_lacks_is_refused(change):
 def test_pieces_survive_the_wire():
     [example] = [value for kind in kinds() if isinstance(value := kind.read(kind.example), HandOver)]
     request = replace(example, pieces=(Piece(*range(1, 8)), Piece(*range(7))))
-    assert read_hand_over(write_hand_over(request)) == request
+    assert api.HAND_OVER.request.read(api.HAND_OVER.request.write(request)) == request
 
 
 def test_the_sharding_reaches_a_concurrently_dispatched_decode_request():
