@@ -25,7 +25,6 @@ Every option is a flag, an environment variable and a key in a [configuration fi
 in that order of precedence. `--help` describes a command's main options and names the rest, and `--help-all` describes them all.
 The settings of the vLLM connector are in [vllm.md](../start/vllm.md).
 
-- An invalid value stops the command with status 2 and an error that names the flag or variable.
 - An option that has no effect in the selected mode, or a variable whose name looks misspelled, prints a warning.
 - A blank variable counts as unset. So does the `KVFERRY_PORT=tcp://...` that Kubernetes injects for a Service named `kvferry`.
 - A list option (shown with `,...`) takes comma-separated items and may be repeated. For other flags, the last occurrence applies.
@@ -196,17 +195,24 @@ def metrics_page() -> Iterator[str]:
     """Yield the paragraphs of metrics.md."""
     yield from ("# Metrics", _NOTICE, _METRICS)
     histograms: dict[tuple[float, ...], list[str]] = {}
+    described: set[tuple[str, str]] = set()
     for title, prefix, table in (
         ("Router", "kvferry_", metrics.TABLE),
         ("Sidecar", metrics.SIDECAR_PREFIX, metrics.SIDECAR_TABLE),
     ):
-        rows = []
+        rows, repeated = [], []
         for metric in table:
             name = f"{prefix}{metric.name}{'_total' if metric.kind is metrics.Kind.COUNTER else ''}"
-            rows.append((f"`{name}`", metric.kind.value, _code(metric.labels), metric.help))
+            if (metric.name, metric.help) in described:
+                repeated.append(name)
+            else:
+                described.add((metric.name, metric.help))
+                rows.append((f"`{name}`", metric.kind.value, _code(metric.labels), metric.help))
             if metric.buckets:
                 histograms.setdefault(metric.buckets, []).append(name)
         yield from (f"## {title}", _table(("Metric", "Type", "Labels", "Description"), rows))
+        if repeated:
+            yield f"These are like the router's, labeled `pool` for `node` and `tenant` for `namespace`: {_code(repeated)}."
     yield "## Label values"
     labels = {"`path`": DataPath, "`stage`": Stage, "Error reasons": Reason, "Causes of a cache miss": MissReason}
     yield _table(("Label", "Values"), ((label, _code(member.value for member in enum)) for label, enum in labels.items()))

@@ -56,4 +56,7 @@ def test_metric_names_and_types_match_the_exposition(tmp_path):
     text = generate_latest(Metrics().registry) + generate_latest(Metrics(SIDECAR_TABLE, SIDECAR_PREFIX).registry)
     exposed = re.findall(r"^# TYPE (\w+)(?<!_created) (\w+)", text.decode(), re.MULTILINE)
     assert ("kvferry_requests_total", "counter") in exposed
-    assert re.findall(r"^\| `(kvferry_\w+)` \| (\w+)", (tmp_path / "reference/metrics.md").read_text(), re.MULTILINE) == exposed
+    page = (tmp_path / "reference/metrics.md").read_text()
+    types = dict(re.findall(r"^\| `(kvferry_\w+)` \| (\w+)", page, re.MULTILINE))
+    repeated = re.findall(r"kvferry_\w+", re.search(r"These are like the router's.*", page)[0])
+    assert types | {name: types[name.replace("_sidecar", "")] for name in repeated} == dict(exposed)
