@@ -29,7 +29,6 @@ _NUM_JOINS = 9
 _TTL_SECONDS = 3600.0
 _START_SECONDS = 120.0
 _IDLE_SECONDS = 5.0
-_RACK_SIZE = 16
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,8 +15,8 @@ from os.path import expanduser
 from pathlib import Path
 
 import aiohttp
-from pydantic_core import to_json
 
+from kvferry.bench.load import send_request
 from kvferry.bench.router.engine import HOST, TOKEN
 from kvferry.bench.router.workload import Turn
 from kvferry.common.lifeline import die_with_parent
@@ -55,16 +55,9 @@ class RouterProcess:
 
     async def complete(self, turn: Turn, session_id: int = 0, *, stream: bool = False) -> None:
         """Send a chat request. Raises PeerUnavailableError unless every output token arrives."""
-        body = to_json({**turn.to_body(), "stream": stream})
-        try:
-            async with self.session.post(
-                "/v1/chat/completions", data=body, headers={"x-session-id": str(session_id)}
-            ) as response:
-                text = await response.text()
-        except (aiohttp.ClientError, TimeoutError) as error:
-            raise PeerUnavailableError(f"{self.name} failed a request", why=repr(error)) from error
-        if response.status != 200 or text.count(TOKEN) != turn.max_tokens:
-            raise PeerUnavailableError(f"{self.name} failed a request", why=f"HTTP {response.status}: {text[-_MAX_QUOTED:]}")
+        body, headers = {**turn.to_body(), "stream": stream}, {"x-session-id": str(session_id)}
+        response = await send_request(self.session, "/v1/chat/completions", body, self.name, headers)
+        response.require(response.text.count(TOKEN) == turn.max_tokens)
 
 
 def find_executable(name: str, command: str) -> str | None:
@@ -137,9 +130,7 @@ async def start_router(name: str, command: Sequence[str], run_dir: Path) -> Asyn
     port, log, deadline = free_port(HOST, 0), run_dir / f"{name}.log", time.monotonic() + _START_SECONDS
     async with (
         spawn([*command, f"--port={port}"], log) as process,
-        aiohttp.ClientSession(
-            f"http://{HOST}:{port}", connector=aiohttp.TCPConnector(limit=0), headers={"content-type": "application/json"}
-        ) as session,
+        aiohttp.ClientSession(f"http://{HOST}:{port}", connector=aiohttp.TCPConnector(limit=0)) as session,
     ):
         router = RouterProcess(name, process.pid, session)
         while True:

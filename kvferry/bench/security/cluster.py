@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import json
 import secrets
 import ssl
 import sys
@@ -16,10 +15,11 @@ from pathlib import Path
 
 import aiohttp
 
+from kvferry.bench.load import send_request
 from kvferry.bench.security import engine
 from kvferry.bench.security.config import BenchSecurityConfig
 from kvferry.config import PathPolicy, UpConfig
-from kvferry.errors import InternalError, PeerUnavailableError
+from kvferry.errors import PeerUnavailableError
 from kvferry.launch.cluster import Cluster, ProcessSpec, free_port, processes, run_directory
 from kvferry.security import PeerRole
 from kvferry.security.authority import Authority
@@ -67,15 +67,12 @@ async def start(config: BenchSecurityConfig, *, is_secure: bool) -> AsyncIterato
 
 
 async def time_request(client: aiohttp.ClientSession, num_tokens: int) -> Timing:
-    """Stream a two-token completion. Raises InternalError unless the KV of the whole prompt was handed off."""
+    """Stream a two-token completion. Raises PeerUnavailableError unless the KV of the whole prompt was handed off."""
     body = {"model": engine.MODEL, "prompt": [0] * num_tokens, "max_tokens": 2, "stream": True}
-    started = time.perf_counter()
-    async with client.post("/v1/completions", json=body) as response:
-        lines = [(time.perf_counter() - started, line) async for line in response.content]
-    events = [(seconds, json.loads(line[5:])) for seconds, line in lines if line.startswith(b"data: {")]
+    response = await send_request(client, "/v1/completions", body, "the router")
+    events = list(response.parse_events())
     tokens = [seconds for seconds, event in events if event.get("choices") and event["choices"][0]["text"]]
-    if len(tokens) != 2 or events[-1][1]["kvferry"]["kv_bytes"] < num_tokens * engine.TOKEN_BYTES:
-        raise InternalError("a benchmark request failed", why=b" ".join(line.strip() for _, line in lines).decode())
+    response.require(len(tokens) == 2 and events[-1][1]["kvferry"]["kv_bytes"] >= num_tokens * engine.TOKEN_BYTES)
     return Timing(*tokens)
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import json
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence
 from itertools import pairwise
@@ -12,9 +11,9 @@ from typing import Any
 
 import aiohttp
 
+from kvferry.bench.load import send_request
 from kvferry.bench.vllm.client import read_cpu_seconds
 from kvferry.bench.vllm.results import Round
-from kvferry.errors import PeerUnavailableError
 
 __all__ = ["draw_prompts", "stream_round"]
 
@@ -50,24 +49,17 @@ async def stream_round(
     async def generate(body: Mapping[str, Any]) -> list[float]:
         """Return the start time, followed by the arrival time of each token."""
         async with slots:
-            times = [time.monotonic()]
-            async with session.post(url, json=body) as response:
-                async for line in response.content:
-                    if line.startswith(b"data: {"):
-                        event = json.loads(line[6:])
-                        num_tokens = (event.get("usage") or event.get("meta_info") or {}).get("completion_tokens", 0)
-                        times += [time.monotonic()] * (1 + num_tokens - len(times))
-            if len(times) <= output_tokens:
-                why = f"HTTP {response.status} with {len(times) - 1} tokens"
-                raise PeerUnavailableError("a request failed", why=why, hint=_LOGS_HINT)
-            return times
+            response = await send_request(session, url, body, url)
+        times = [response.started]
+        for seconds, event in response.parse_events():
+            num_tokens = (event.get("usage") or event.get("meta_info") or {}).get("completion_tokens", 0)
+            times += [response.started + seconds] * (1 + num_tokens - len(times))
+        response.require(len(times) > output_tokens, _LOGS_HINT)
+        return times
 
     async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0)) as session:
         used, started = read_cpu_seconds(groups()), time.monotonic()
-        try:
-            requests = await asyncio.gather(*map(generate, bodies))
-        except (aiohttp.ClientError, TimeoutError) as error:
-            raise PeerUnavailableError("a request failed", why=repr(error), hint=_LOGS_HINT) from error
+        requests = await asyncio.gather(*map(generate, bodies))
         samples = [(started, used), (time.monotonic(), read_cpu_seconds(groups()))]
     result = {
         "start_times": [times[0] for times in requests],

@@ -7,10 +7,11 @@ import time
 from collections.abc import Sequence
 
 import aiohttp
-from pydantic_core import from_json, to_json
 
+from kvferry.bench.load import send_request
 from kvferry.bench.router.engine import TOKEN
 from kvferry.bench.router.workload import MODEL
+from kvferry.errors import PeerUnavailableError
 from kvferry.sim.model.spec import Request
 from kvferry.sim.results import Outcome
 from kvferry.sim.workload import render_prompt
@@ -30,15 +31,11 @@ async def replay(session: aiohttp.ClientSession, requests: Sequence[Request], bl
 
 async def _send(session: aiohttp.ClientSession, request: Request, block_tokens: int) -> Outcome | None:
     body = {"model": MODEL, "prompt": render_prompt(request, block_tokens), "max_tokens": request.num_output_tokens}
-    data, started = to_json({**body, "stream": True, "stream_options": {"include_usage": True}}), time.monotonic()
+    body |= {"stream": True, "stream_options": {"include_usage": True}}
     try:
-        async with session.post("/v1/completions", data=data, raise_for_status=True) as response:
-            first = await response.content.readline()
-            ttft = time.monotonic() - started
-            text = first + await response.content.read()
-    except (aiohttp.ClientError, TimeoutError):
+        response = await send_request(session, "/v1/completions", body, "the router")
+        response.require(response.text.count(TOKEN) == request.num_output_tokens)
+    except PeerUnavailableError:
         return None
-    if text.count(TOKEN.encode()) != request.num_output_tokens:
-        return None
-    facts = from_json(first.removeprefix(b"data:"))["mock"]
-    return Outcome(request, ttft, time.monotonic() - started, facts["cached_tokens"], facts["is_local"])
+    ttft, first = next(response.parse_events())
+    return Outcome(request, ttft, response.chunks[-1][0], first["mock"]["cached_tokens"], first["mock"]["is_local"])
