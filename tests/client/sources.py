@@ -2,11 +2,11 @@
 
 import multiprocessing
 import subprocess
-import sys
 
 import numpy as np
 
 import kvferry
+from tests.preloading import preload_sidecar
 
 
 def _reorder(*axes):
@@ -32,7 +32,7 @@ class SidecarProcess:
 
     def start(self):
         flags = [f"--socket-dir={self.path}", "--pool-bytes=4KiB", "--grow-pool", "--die-with-parent"]
-        self.process = subprocess.Popen([sys.executable, "-m", "kvferry.cli", "daemon", *flags])
+        self.process = subprocess.Popen([preload_sidecar(), "-m", "kvferry.cli", "daemon", *flags])
 
     def kill(self):
         self.process.kill()

@@ -36,6 +36,7 @@ from kvferry.transfer.native import Doorbell
 from kvferry.transfer.send.doorbell import Kind
 from kvferry.types import BlockId, OwnerId, RequestId, Role
 from kvferry.workers.session.attachment import attach_memory
+from tests.preloading import preload_sidecar
 
 __all__ = [
     "FINGERPRINT",
@@ -60,6 +61,7 @@ T = TypeVar("T")
 LAYOUT = Layout(layers=3, tensors=2, heads=2, head_dim=8, dtype=DType.FLOAT32, block_tokens=4)
 FINGERPRINT = Fingerprint("tiny", "r1", "float32")
 CALL_SECONDS = 90.0
+_LASTING_PREFIXES = [], ["ip", "netns", "exec", "A"], ["ip", "netns", "exec", "B"]  # Other namespaces end with their test.
 _SET = asyncio.Event()
 _SET.set()
 ROOT = FilePath(__file__).parents[2]
@@ -184,7 +186,10 @@ class Daemon(Control):
         super().__init__(name, folder)
         self.log = folder / f"{name}.log"
         own = (f"--node={name}", f"--socket-dir={self.socket_dir}", f"--directory={directory}", f"--pool-bytes={pool_bytes}")
-        self._command = (*within, sys.executable, "-m", "kvferry.cli", "daemon", *own, *flags)
+        self._command = [*within, sys.executable, "-m", "kvferry.cli", "daemon", *own, *flags]
+        prefix = self._command[: self._command.index(sys.executable)]
+        if prefix in _LASTING_PREFIXES:
+            self._command[len(prefix)] = preload_sidecar(prefix)
         self.start()
 
     def start(self) -> None:
