@@ -117,7 +117,8 @@ class BuildCore(build_ext):
             if not Path(output).exists() or Path(output).stat().st_mtime < max(newest_header, Path(source).stat().st_mtime):
                 # Under a sanitizer, optimizing the bindings would take most of the build's time.
                 is_binding = SANITIZE and ("/bindings/" in source or source.startswith(str(NANOBIND)))
-                compile_([source], **options | ({"extra_postargs": [*options["extra_postargs"], "-O0"]} if is_binding else {}))
+                is_cold = is_binding or (SANITIZE == "address" and "/relay/" not in source)  # Only routers run under that one.
+                compile_([source], **options | ({"extra_postargs": [*options["extra_postargs"], "-O0"]} if is_cold else {}))
             return str(output)
 
         def compile_all(sources: list[str], **options: Any) -> list[str]:

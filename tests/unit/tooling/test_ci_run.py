@@ -59,11 +59,21 @@ def test_failed_setup_stops_ci(target, stage, tmp_path, pytestconfig):
 
 
 def test_at_most_three_stages_overlap_and_their_output_does_not_interleave(tmp_path, pytestconfig):
-    script = '[ $1 != fetch-tools ] || exit; echo 1 >>changes; echo "$1 began"; sleep 0.05; echo "$1 ended"; echo -1 >>changes'
+    script = 'case "$*" in fetch-tools | setup | test-ci | *collect*) exit;; esac; '  # These take no lane.
+    script += 'echo 1 >>changes; echo "$1 began"; sleep 0.05; echo "$1 ended"; echo -1 >>changes'
     output = run_ci(pytestconfig.rootpath, tmp_path, script).stdout
     assert max(accumulate(map(int, (tmp_path / "changes").read_text().split()))) <= 3
     for stage in STAGES[STAGES.index("test-fallback") :]:
         assert f"=== {stage} ===\n{stage} began\n{stage} ended\n" in output
+
+
+def test_engines_are_installed_during_the_tests_and_before_their_stages(tmp_path, pytestconfig):
+    script = """case $1 in
+        setup-vllm) timeout 60 sh -c 'until [ -e tested ]; do sleep 0.1; done' && touch installed;;
+        test-ci) touch tested;;
+        *-vllm* | *-sglang) [ -e installed ];;
+    esac"""
+    assert run_ci(pytestconfig.rootpath, tmp_path, script).returncode == 0
 
 
 def test_overlapping_stages_do_not_ignore_sigint(tmp_path, pytestconfig):
