@@ -188,6 +188,10 @@ class DiskFiles:
         """Read blocks into the given slots of ``memory``, and return the slots whose block is corrupt or unreadable."""
         return read_verified(self._content, memory, blocks, self._block_bytes)
 
+    def read_contents(self, memory: Bytes, blocks: Sequence[tuple[int, Record]]) -> None:
+        """Read like :meth:`read_into`, but leave it to the caller's checksums to find the corrupt and unreadable blocks."""
+        _read_slots(self._content, memory, blocks, self.slot_bytes)
+
     def _prepare(self, header: bytes) -> None:
         """Resize and preallocate the files. If the header matches, slots within the new size keep their blocks."""
         found = os.pread(self._index, DESCRIPTION_BYTES, 0)
@@ -212,7 +216,11 @@ def measure_slot(block_bytes: int) -> int:
 def read_verified(fd: int, memory: Bytes, blocks: Sequence[tuple[int, Record]], block_bytes: int) -> list[int]:
     """Read blocks from a ``blocks`` file into the given slots of ``memory``, and return the slots that fail their checksum."""
     slot_bytes = measure_slot(block_bytes)
+    _read_slots(fd, memory, blocks, slot_bytes)
+    return [place for place, record in blocks if _checksum(memory, place * slot_bytes, block_bytes) != record.checksum]
 
+
+def _read_slots(fd: int, memory: Bytes, blocks: Sequence[tuple[int, Record]], slot_bytes: int) -> None:
     def fill(runs: Iterable[tuple[int, int, int]]) -> None:
         for place, first, count in runs:
             _read(fd, memory[place * slot_bytes : (place + count) * slot_bytes].data, first * slot_bytes)
@@ -221,9 +229,8 @@ def read_verified(fd: int, memory: Bytes, blocks: Sequence[tuple[int, Record]], 
         fill(_coalesce(blocks))
     except OSError:
         for place, record in blocks:
-            with contextlib.suppress(OSError):  # The checksums below find the unreadable blocks.
+            with contextlib.suppress(OSError):  # The checksums find the unreadable blocks.
                 fill([(place, record.slot, 1)])
-    return [place for place, record in blocks if _checksum(memory, place * slot_bytes, block_bytes) != record.checksum]
 
 
 def open_direct(path: Path, flags: int = os.O_RDWR | os.O_CREAT) -> tuple[int, bool]:

@@ -126,7 +126,7 @@ class DiskIndex:
     def unlock(self, slot: int) -> None:
         """End :meth:`lock`."""
         self._locked.remove(slot)
-        if self.slots[slot] is None:
+        if not self.slots.is_used(slot):
             self._free_slot(slot)
 
     def set_checksum(self, record: Record, checksum: int) -> Record:

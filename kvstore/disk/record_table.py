@@ -51,6 +51,9 @@ class RecordTable(Sequence[Record | None]):
             return [self[each] for each in range(len(self))[slot]]
         return self.read(slot % len(self)) if self._is_used[slot] else None
 
+    def is_used(self, slot: int) -> bool:
+        return bool(self._is_used[slot])
+
     def get(self, key: BlockKey) -> Record | None:
         slot = self.find(key)
         return None if slot == NONE else self.read(slot)

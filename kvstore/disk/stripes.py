@@ -162,6 +162,10 @@ class StripedFiles:
         for number, blocks in self._split(list(enumerate(records))).items():
             self._run(number, partial(self._files[number].write_records, [record for _, record in blocks]))
 
+    def read_contents(self, memory: Bytes, blocks: Sequence[tuple[int, Record]]) -> None:
+        for number, own in self._split(blocks).items():
+            self._run(number, partial(self._files[number].read_contents, memory, own))
+
     def read_into(self, memory: Bytes, blocks: Sequence[tuple[int, Record]]) -> list[int]:
         failed = []
         for number, own in self._split(blocks).items():
@@ -181,6 +185,8 @@ class StripedFiles:
 
     def _split(self, blocks: Sequence[tuple[int, Record]]) -> dict[int, list[tuple[int, Record]]]:
         """Group blocks by the index of their directory, with the slot numbers of that directory."""
+        if len(self._files) == 1 and blocks:
+            return {0: list(blocks)}
         groups: dict[int, list[tuple[int, Record]]] = {}
         for place, record in blocks:
             number, slot = self._locate(record.slot)

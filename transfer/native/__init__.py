@@ -34,6 +34,7 @@ __all__ = [
     "Verb",
     "checksums",
     "copy",
+    "copy_and_hash",
     "create_doorbell",
     "create_ring",
     "describe_implementation",
@@ -81,6 +82,7 @@ if TYPE_CHECKING:
         HashWorkers,
         Polled,
         Relay,
+        copy_and_hash,
         open_strided_window,
         prompts,
         receive_now,
@@ -100,6 +102,7 @@ else:
     HashWorkers = getattr(_chosen, "HashWorkers", None)
     Polled = getattr(_chosen, "Polled", None)
     Relay = getattr(_chosen, "Relay", None)
+    copy_and_hash = getattr(_chosen, "copy_and_hash", None)
     open_strided_window = getattr(_chosen, "open_strided_window", None)
     prompts = getattr(_chosen, "prompts", None)
     receive_now = getattr(_chosen, "receive_now", None)

@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import threading
+import time
 from collections import deque
 from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import Executor
@@ -25,7 +26,7 @@ from kvferry.kvstore.daemon.pools.store import Store
 from kvferry.kvstore.daemon.rpc.catalog import Catalog
 from kvferry.kvstore.daemon.threads import in_own_thread
 from kvferry.kvstore.daemon.tiers.disk_restore import Restore
-from kvferry.kvstore.daemon.tiers.slots import ProgressCallback, SlotBuffers, count_batch_slots, ignore_progress
+from kvferry.kvstore.daemon.tiers.slots import GROUP_SECONDS, ProgressCallback, SlotBuffers, count_batch_slots, ignore_progress
 from kvferry.kvstore.disk.backlog import Backlog
 from kvferry.kvstore.disk.files import DiskFiles
 from kvferry.kvstore.disk.index import DiskIndex, Keep, SlotBusyError
@@ -131,27 +132,21 @@ class DiskBlocks:
         self._backlog.hold_back_none()
 
     async def write(self) -> int:
-        """Write one batch of newly cached blocks and return its size. If none is due, verify a batch instead."""
+        """Write a group of batches of newly cached blocks, and return their number. If none is due, verify a batch instead."""
         if len(self._unsynced) > _MAX_UNSYNCED_ROOTS:
             await self._sync()
         if self._unverified and not self._backlog.num_due:
             await self._verify_batch()
         async with self._placing:
-            placed = await self._place_batch()
-        placed.sort(key=lambda block: block[1].slot)  # Adjacent slots share one request.
-        checksums = await asyncio.get_running_loop().run_in_executor(self._threads, self._copy_out, placed) if placed else []
-        self._apply_journal()
-        written = []
-        for (_, record), checksum in zip(placed, checksums, strict=True):
-            if self.index.get(record.key) == record and self._has_arena():
-                self._unwritten.remove(record.key)
-                written.append(self.index.set_checksum(record, checksum))
-        await self._update(partial(self._files.write_records, written))
-        for _, record in placed:
-            self.index.unlock(record.slot)
-            self._slot_unlocked.set()
-        self._written += len(written)
-        return len(written)
+            placed = await self._place_group()
+        if not placed:
+            await self._update(lambda: None)  # Repeats an update that has failed.
+        num_written = 0
+        while placed:
+            checksums = await asyncio.get_running_loop().run_in_executor(self._threads, self._copy_out, placed)
+            num_written += await self._commit([record for _, record in placed[: len(checksums)]], checksums)
+            placed = placed[len(checksums) :]
+        return num_written
 
     def keep(self, key: BlockKey, level: Keep) -> None:
         """Set the level of the prefix that ends at ``key``, and write what the disk lacks of a kept one before other blocks."""
@@ -176,7 +171,7 @@ class DiskBlocks:
     ) -> int:
         """Restore the blocks that follow ``keys[:stored]``, and return the new length of the cached prefix.
 
-        ``owner`` holds the blocks. To release it earlier, call :meth:`abort` first. ``came`` is called after each batch.
+        ``owner`` holds the blocks. To release it earlier, call :meth:`abort` first. ``came`` is called as they arrive.
         """
         self._apply_journal()
         may_be_outdated = self.state is IndexState.READING
@@ -318,14 +313,16 @@ class DiskBlocks:
         self._backlog.hurry(Stored(record.key, record.parent) for record in records if record.key in stored)
         await self._update(partial(self._files.forget, records))
 
-    async def _place_batch(self) -> list[tuple[BlockId, Record]]:
+    async def _place_group(self) -> list[tuple[BlockId, Record]]:
         """Give locked slots to the next blocks of the backlog. Inactive formats shrink before any block is evicted."""
-        files = self._files
-        while self.count_writes() and self.index.num_free < min(self._backlog.num_due, self._buffers.slots):
+        files, size = self._files, self._buffers.slots
+        # Leave work for the other threads, so that all finish together.
+        num_blocks = size * max(1, min(self._buffers.group_batches, self._backlog.num_due // (size * self._num_threads)))
+        while self.count_writes() and self.index.num_free < min(self._backlog.num_due, num_blocks):
             if not isinstance(files, StripedFiles) or not files.can_grow:
                 break
             self.index.add_slots(await asyncio.get_running_loop().run_in_executor(self._threads, files.grow))
-        waiting = self._backlog.next(0 if self._restores else self._buffers.slots)
+        waiting = self._backlog.next(0 if self._restores else num_blocks)
         found = self.store.ask(lambda pool, _: [(each, pool.stored().get(each.key)) for each in waiting])
         placed: list[tuple[BlockId, Record]] = []
         for each, block in found:
@@ -340,15 +337,38 @@ class DiskBlocks:
                     await self._slot_unlocked.wait()
                 break
             self._backlog.done(each)
-        return placed
+        batches = (placed[first : first + size] for first in range(0, len(placed), size))
+        return [each for batch in batches for each in sorted(batch, key=lambda each: each[1].slot)]  # Neighbors share a request.
 
     def _copy_out(self, placed: Sequence[tuple[BlockId, Record]]) -> list[int]:
-        """Write the contents of blocks to their slots on this thread, and return their checksums."""
+        """Write the contents of blocks to their slots on this thread, and return the checksums of those that it wrote.
+
+        It stops after a batch if the disk is slow or a restore needs the thread.
+        """
+        checksums, deadline = list[int](), time.monotonic() + GROUP_SECONDS
         with self._buffers.borrow() as buffer:
-            buffer.fill(self._arena, [block for block, _ in placed])
-            checksums = [self._files.checksum(buffer.memory, place) for place in range(len(placed))]
-            self._files.write_contents(buffer.memory, [(place, record) for place, (_, record) in enumerate(placed)])
+            while batch := placed[len(checksums) : len(checksums) + self._buffers.slots]:
+                checksums += buffer.copy_and_hash(self._arena, [block for block, _ in batch], to_pool=False)
+                self._files.write_contents(buffer.memory, [(place, record) for place, (_, record) in enumerate(batch)])
+                if self._restores or time.monotonic() > deadline:
+                    break
         return checksums
+
+    async def _commit(self, records: Sequence[Record], checksums: Sequence[int]) -> int:
+        """Write the records of the copied blocks that are still in the pool, unlock all slots, and return the former's number."""
+        self._apply_journal()
+        written = [
+            self.index.set_checksum(record, checksum)
+            for record, checksum in zip(records, checksums, strict=True)
+            if self.index.slots.find(record.key) == record.slot and self._has_arena()  # A locked slot gets no other record.
+        ]
+        self._unwritten.difference_update(record.key for record in written)
+        await self._update(partial(self._files.write_records, written))
+        for record in records:
+            self.index.unlock(record.slot)
+        self._slot_unlocked.set()
+        self._written += len(written)
+        return len(written)
 
     def _apply_journal(self) -> None:
         """Apply the pool's journal to the index. Insertions and capacity evictions count as uses."""

@@ -10,11 +10,11 @@ import asyncio
 import threading
 from collections import deque
 from collections.abc import Callable, Sequence
-from concurrent.futures import Executor
-from itertools import islice
+from concurrent.futures import Executor, Future
+from itertools import islice, takewhile
 
 from kvferry.kvstore.daemon.pools.store import Store
-from kvferry.kvstore.daemon.tiers.slots import SlotBuffers
+from kvferry.kvstore.daemon.tiers.slots import GROUP_SECONDS, SlotBuffers
 from kvferry.kvstore.disk.files import DiskFiles
 from kvferry.kvstore.disk.records import Record
 from kvferry.kvstore.disk.stripes import StripedFiles
@@ -62,20 +62,21 @@ class Restore:
         self._is_aborted = False
 
     async def run(self, threads: Executor, max_batches: int, on_progress: Callable[[], None]) -> None:
-        """Keep ``max_batches`` submitted until the end or an abort. Raises OSError if the disk fails."""
-        loop, size = asyncio.get_running_loop(), self._buffers.slots
+        """Keep at least ``max_batches`` submitted until the end or an abort. Raises OSError if the disk fails."""
+        size, group_batches = self._buffers.slots, self._buffers.group_batches
         batches = (self._blocks[first : first + size] for first in range(0, len(self._blocks), size))
-        reads = ((batch, loop.run_in_executor(threads, self._load, batch)) for batch in batches)
-        reading = deque(islice(reads, max_batches))
+        reads = ((batch, threads.submit(self._load, batch)) for batch in batches)
+        reading = deque(islice(reads, max_batches + group_batches - 1))
         try:
             while reading:
-                batch, read = reading.popleft()
-                failed = await read
-                if not self._is_held() or (batch[0] is self._blocks[0] and not self._accepts(batch[0][0])):
-                    return
-                reading.extend(islice(reads, 1))
-                intact = [] if self.damaged else batch[: min(failed, default=len(batch))]
-                self.damaged += (batch[index][1] for index in failed)
+                intact: list[tuple[BlockId, Record]] = []
+                for failed in await _collect([read for _, read in islice(reading, group_batches)]):
+                    batch, _ = reading.popleft()
+                    if not self._is_held() or (batch[0] is self._blocks[0] and not self._accepts(batch[0][0])):
+                        return
+                    reading.extend(islice(reads, 1))
+                    intact += [] if self.damaged else batch[: min(failed, default=len(batch))]
+                    self.damaged += (batch[index][1] for index in failed)
                 self.corrupt = next(iter(self.damaged), None)
                 if intact:
                     self._store.seal(self._owner, [block for block, _ in intact], [record.key for _, record in intact])
@@ -83,9 +84,6 @@ class Restore:
                     on_progress()
         finally:
             self.abort()
-            for _, read in reading:
-                if not read.cancel():
-                    read.exception()  # Mark it as retrieved.
 
     def abort(self) -> None:
         """Stop writing to the arena. It waits for the memory copies in progress, but never for the disk."""
@@ -102,15 +100,24 @@ class Restore:
             return []
         order = sorted(range(len(batch)), key=lambda index: batch[index][1].slot)  # Adjacent slots share one request.
         with self._buffers.borrow() as buffer:
-            failed = self._files.read_into(buffer.memory, [(place, batch[index][1]) for place, index in enumerate(order)])
+            self._files.read_contents(buffer.memory, [(place, batch[index][1]) for place, index in enumerate(order)])
             with self._copying:
                 if not self._is_held():
                     return []
                 self._num_copying += 1
             try:
-                buffer.empty(self._arena, [batch[index][0] for index in order])  # Corrupt blocks are never sealed.
+                checksums = buffer.copy_and_hash(self._arena, [batch[index][0] for index in order], to_pool=True)
             finally:
                 with self._copying:
                     self._num_copying -= 1
                     self._copying.notify()
-        return sorted(order[place] for place in failed)
+        return sorted(index for index, checksum in zip(order, checksums, strict=True) if checksum != batch[index][1].checksum)
+
+
+async def _collect(reads: Sequence[Future[list[int]]]) -> list[list[int]]:
+    """Wait briefly for the last read, and then for the first. Return the leading results, or raise the first read's error."""
+    last = asyncio.wrap_future(reads[-1])
+    last.add_done_callback(lambda _: last.cancelled() or last.exception())  # Its error is raised once it is the first.
+    await asyncio.wait([last], timeout=GROUP_SECONDS)
+    first = reads[0].result() if reads[0].done() else await asyncio.wrap_future(reads[0])
+    return [first, *(read.result() for read in takewhile(lambda read: read.done() and not read.exception(), reads[1:]))]

@@ -12,7 +12,6 @@ import threading
 from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
 from copy import copy
 from dataclasses import replace
-from typing import NamedTuple
 
 import numpy as np
 
@@ -27,6 +26,7 @@ from kvferry.types import BlockId, OwnerId
 
 __all__ = [
     "BATCH_BYTES",
+    "GROUP_SECONDS",
     "ProgressCallback",
     "SlotBuffer",
     "SlotBuffers",
@@ -38,9 +38,11 @@ __all__ = [
 
 BATCH_BYTES = 4 << 20
 """Number of bytes copied per batch."""
+GROUP_SECONDS = 0.05
+"""On a slow disk, the event loop takes what is done of a group of batches after this long."""
 _MAX_BATCH_SLOTS = 256  # Bounds the time that the event loop spends on a batch of small blocks.
+_MAX_GROUP_BATCHES = 8
 _HUGE_PAGE_BYTES = 2 << 20
-_MIN_ROW_BYTES = 1024
 
 ProgressCallback = Callable[[int, int], None]
 """Called at the start and after each batch, with the number of blocks held and the number of leading blocks that are ready."""
@@ -50,35 +52,37 @@ class SlotBuffer:
     """A page-aligned buffer, ``memory``, with ``slots`` slots of ``slot_bytes`` bytes for blocks of ``layout``.
 
     In most layouts a block's pages are scattered. Gathering them makes each block one aligned I/O request, as O_DIRECT requires.
-    Where blocks divide into equal rows, NumPy copies them. Its stores go through the CPU cache, unlike those of the native core,
-    so a checksum need not fetch the block from memory again.
-
     A slot has the axis order of ``stored``, which is by default the pool's.
     """
 
     def __init__(self, layout: Layout, slot_bytes: int, slots: int, stored: Layout | None = None) -> None:
         self.memory: Bytes = allocate_buffer(slots * slot_bytes)
         self._slot_bytes = slot_bytes
-        self._runs, self._block_steps = _plan_first_block(layout, stored or layout)
-        self._rows = _split_into_rows(self._runs, self._block_steps) if slot_bytes == layout.block_bytes else None
+        runs, steps = _plan_first_block(layout, stored or layout)
+        order = np.argsort(runs.dst_offsets)  # A checksum covers a block's bytes in the order of its slot.
+        self._runs = Plan(runs.src_offsets[order], runs.dst_offsets[order], runs.lengths[order])
+        self._block_steps = np.broadcast_to(steps, order.shape)[order]
 
     def fill(self, pool: Bytes, blocks: Sequence[BlockId]) -> None:
         """Gather ``blocks`` from ``pool`` into the first slots."""
-        if self._rows is not None:
-            pool_rows, numbers, slot_rows = self._rows.locate(pool, blocks, self.memory)
-            np.take(pool_rows, numbers, axis=0, out=slot_rows, mode="clip")  # The default mode copies twice.
-            return
         pool_offsets, slot_offsets, lengths = self._locate(blocks)
         native.copy(self.memory, pool, slot_offsets, pool_offsets, lengths)
 
     def empty(self, pool: Bytes, blocks: Sequence[BlockId]) -> None:
         """Scatter the first slots into ``blocks`` of ``pool``."""
-        if self._rows is not None:
-            pool_rows, numbers, slot_rows = self._rows.locate(pool, blocks, self.memory)
-            pool_rows[numbers] = slot_rows
-            return
+        native.copy(pool, self.memory, *self._locate(blocks))
+
+    def copy_and_hash(self, pool: Bytes, blocks: Sequence[BlockId], *, to_pool: bool) -> list[int]:
+        """Copy like :meth:`fill` or :meth:`empty`, and return the blocks' checksums. The native core reads each byte once."""
+        ends = np.arange(1, len(blocks) + 1)
+        if native.copy_and_hash is None:
+            (self.empty if to_pool else self.fill)(pool, blocks)
+            return native.checksums(
+                self.memory, (ends - 1) * self._slot_bytes, np.full(len(ends), self._runs.lengths.sum()), ends
+            )
         pool_offsets, slot_offsets, lengths = self._locate(blocks)
-        native.copy(pool, self.memory, pool_offsets, slot_offsets, lengths)
+        sides = (pool, self.memory, pool_offsets, slot_offsets) if to_pool else (self.memory, pool, slot_offsets, pool_offsets)
+        return native.copy_and_hash(*sides, lengths, ends * len(self._runs.lengths))
 
     def over(self, memory: Bytes) -> SlotBuffer:
         """Return a buffer with the same format that is backed by ``memory``."""
@@ -93,36 +97,16 @@ class SlotBuffer:
         return pool_offsets.ravel(), slot_offsets.ravel(), np.tile(self._runs.lengths, len(blocks))
 
 
-class _Rows(NamedTuple):
-    """A block as rows of ``nbytes`` in the pool: their numbers for block 0, and how far they shift with each further block."""
-
-    nbytes: int
-    first: Offsets
-    steps: Offsets
-
-    def locate(self, pool: Bytes, blocks: Sequence[BlockId], memory: Bytes) -> tuple[Bytes, Offsets, Bytes]:
-        """Return the pool as rows, the numbers of the rows of ``blocks``, and as many rows of ``memory``."""
-        numbers = (np.array(blocks, np.int64)[:, None] * self.steps + self.first).ravel()
-        pool_rows = pool[: len(pool) - len(pool) % self.nbytes].reshape(-1, self.nbytes)
-        return pool_rows, numbers, memory[: len(numbers) * self.nbytes].reshape(-1, self.nbytes)
-
-
-def _split_into_rows(runs: Plan, block_steps: Offsets | int) -> _Rows | None:
-    """Return the longest equal rows into which the runs of a block divide, in slot order, or None if they are short."""
-    order = np.argsort(runs.dst_offsets)
-    offsets, lengths, steps = runs.src_offsets[order], runs.lengths[order], np.broadcast_to(block_steps, order.shape)[order]
-    nbytes = int(np.gcd.reduce(np.concatenate([offsets, lengths, steps])))
-    if nbytes < _MIN_ROW_BYTES:
-        return None
-    first = np.concatenate([np.arange(start, start + length, nbytes) for start, length in zip(offsets, lengths, strict=True)])
-    return _Rows(nbytes, first // nbytes, np.repeat(steps, lengths // nbytes) // nbytes)
-
-
 class SlotBuffers:
-    """Lends buffers of ``slots`` slots to threads, and allocates them as needed."""
+    """Lends buffers of ``slots`` slots to threads, and allocates them as needed.
+
+    Attributes:
+        group_batches: How many batches the event loop handles at a time. Waking it for each would cost as much as the copy.
+    """
 
     def __init__(self, layout: Layout, slot_bytes: int, slots: int, stored: Layout | None = None) -> None:
         self.slots = slots
+        self.group_batches = max(1, min(_MAX_GROUP_BATCHES, _MAX_BATCH_SLOTS // slots))
         self._first = SlotBuffer(layout, slot_bytes, slots, stored)
         self._free = [self._first]
         self._num_lent = 0

@@ -55,9 +55,9 @@ def joint_write_waits_for_ever(*_):
     pass
 
 
-@_replaces("kvstore.disk.files.DiskFiles.read_into", "wrong bytes|needless error")
-def no_checksum(read_into, *arguments):
-    read_into(*arguments)
+@_replaces("kvstore.daemon.tiers.disk_restore.Restore._load", "wrong bytes|needless error")
+def no_checksum(load, *arguments):
+    load(*arguments)
     return []
 
 

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+import xxhash
 
 from kvferry.errors import ConfigError
 from kvferry.keys import BlockKey, Fingerprint
@@ -20,6 +21,7 @@ from kvferry.kvstore.daemon.tiers.slots import SlotBuffer
 from kvferry.kvstore.disk.files import Bytes, DiskFiles, DiskFolder
 from kvferry.kvstore.disk.records import Record, describe
 from kvferry.layout import CROSS_LAYER, FUSED, HND, NHD, Axis, DType, Layout
+from kvferry.transfer import native
 from kvferry.types import BlockId
 
 LAYOUT = Layout(layers=3, tensors=2, heads=2, head_dim=8, dtype=DType.FLOAT32, block_tokens=4, blocks=8)
@@ -220,6 +222,28 @@ def test_a_buffer_has_blocks_one_after_the_other(order: tuple[Axis, ...], head_d
     buffer.empty(other, blocks)
     back = np.moveaxis(other.view(np.float32).reshape(layout.pool_shape), order.index(Axis.BLOCK), 0)
     assert all((back[block].tobytes() == by_block[block].tobytes()) == (block in blocks) for block in range(layout.blocks))
+
+
+@pytest.mark.parametrize("order", [NHD, HND, CROSS_LAYER])
+@pytest.mark.parametrize("head_dim", [3, 64, 1001])
+@pytest.mark.parametrize("is_fused", [False, True])
+def test_copies_return_the_checksums_of_their_slots(order, head_dim, is_fused, monkeypatch):
+    if not is_fused:
+        monkeypatch.setattr(native, "copy_and_hash", None)
+    layout, blocks = replace(LAYOUT, order=order, head_dim=head_dim), [5, 6, 0, 3]
+    pool = np.random.default_rng(3).integers(0, 256, layout.pool_bytes, dtype=np.uint8)
+    plain, hashing = (SlotBuffer(layout, layout.block_bytes + 40, 4, replace(layout, order=NHD)) for _ in range(2))
+    plain.fill(pool, blocks)
+    expected = [xxhash.xxh3_64_intdigest(slot[:-40].tobytes()) for slot in plain.memory.reshape(4, -1)]
+    assert hashing.copy_and_hash(pool, blocks, to_pool=False) == expected
+    assert np.array_equal(hashing.memory, plain.memory)
+    one, other = np.zeros((2, len(pool)), np.uint8)
+    plain.empty(one, blocks)
+    assert hashing.copy_and_hash(other, blocks, to_pool=True) == expected
+    assert np.array_equal(one, other)
+    for to_pool in (False, True):
+        with pytest.raises(ValueError, match="within the buffer"):
+            hashing.copy_and_hash(pool, [layout.blocks], to_pool=to_pool)
 
 
 def test_large_layers_of_different_sizes_are_gathered_in_model_order() -> None:

@@ -54,16 +54,16 @@ class Gate:
         self.open.set()
         self.reached = threading.Event()
         self.error: OSError | None = None
-        read = DiskFiles.read_into
+        read = DiskFiles.read_contents
 
-        def gated(files: DiskFiles, memory: Bytes, records: Sequence[tuple[int, Record]]) -> list[int]:
+        def gated(files: DiskFiles, memory: Bytes, records: Sequence[tuple[int, Record]]) -> None:
             self.reached.set()
             assert self.open.wait(60)
             if self.error is not None:
                 raise self.error
-            return read(files, memory, records)
+            read(files, memory, records)
 
-        monkeypatch.setattr(DiskFiles, "read_into", gated)
+        monkeypatch.setattr(DiskFiles, "read_contents", gated)
 
 
 @dataclass
@@ -255,14 +255,14 @@ async def test_nothing_is_brought_for_a_worker_that_has_left(world: World) -> No
 
 async def test_what_another_model_left_in_the_arena_is_not_written_as_ours(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     """It came and went while a block was being copied out, and the files are those of our model again."""
-    copying, go, fill = threading.Event(), threading.Event(), SlotBuffer.fill
+    copying, go, fill = threading.Event(), threading.Event(), SlotBuffer.copy_and_hash
 
-    def late(*copied: Any) -> None:
+    def late(*copied: Any, to_pool: bool) -> list[int]:
         copying.set()
         assert go.wait(10)
-        fill(*copied)
+        return fill(*copied, to_pool=to_pool)
 
-    monkeypatch.setattr(SlotBuffer, "fill", late)
+    monkeypatch.setattr(SlotBuffer, "copy_and_hash", late)
     monkeypatch.setattr(PoolGeneration, "close", lambda _: None)
     world.store.seal(W, world.store.acquire(W, (), 1).blocks, KEYS[:1])
     assert await asyncio.to_thread(copying.wait, 10)
@@ -498,17 +498,18 @@ async def test_a_slow_read_holds_up_writes_but_not_other_restores(world: World, 
 async def test_blocks_are_not_released_while_a_thread_copies_into_them(
     world: World, monkeypatch: pytest.MonkeyPatch, end: str
 ) -> None:
-    copying, empty, seen = threading.Event(), SlotBuffer.empty, []
+    copying, empty, seen = threading.Event(), SlotBuffer.copy_and_hash, []
     await world.keep(3)
     store = world.store
 
-    def slow(*arguments: Any) -> None:
+    def slow(*arguments: Any, to_pool: bool) -> list[int]:
         copying.set()
         time.sleep(0.2)
-        empty(*arguments)
+        checksums = empty(*arguments, to_pool=to_pool)
         seen.append(store.counts().owned)
+        return checksums
 
-    monkeypatch.setattr(SlotBuffer, "empty", slow)
+    monkeypatch.setattr(SlotBuffer, "copy_and_hash", slow)
     bringing = asyncio.create_task(world.tier.bring(KEYS[:3], 0))
     await wait_until(copying.is_set)
     if end == "cancel":
@@ -521,15 +522,15 @@ async def test_blocks_are_not_released_while_a_thread_copies_into_them(
 
 async def test_a_block_that_is_replaced_during_its_write_gets_no_record(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     """The key returns in another block meanwhile, and that copy is the one on disk."""
-    copying, go, fill = threading.Event(), threading.Event(), SlotBuffer.fill
+    copying, go, fill = threading.Event(), threading.Event(), SlotBuffer.copy_and_hash
 
-    def late(*copied: Any) -> None:
+    def late(*copied: Any, to_pool: bool) -> list[int]:
         if not copying.is_set():
             copying.set()
             assert go.wait(30)
-        fill(*copied)
+        return fill(*copied, to_pool=to_pool)
 
-    monkeypatch.setattr(SlotBuffer, "fill", late)
+    monkeypatch.setattr(SlotBuffer, "copy_and_hash", late)
     world.store.seal(W, world.store.acquire(W, (), 1).blocks, KEYS[:1])
     world.store.release(W)
     await wait_until(copying.is_set)
@@ -564,6 +565,17 @@ async def test_many_batches_in_flight_wrap_around_a_small_disk(world: World, mon
     world.store.release(W)
     world.arena[:] = 0
     await world.restart()
+    assert await world.tier.bring(KEYS, 0) == BLOCKS
+    assert world.content(world.store.acquire(W, KEYS, BLOCKS).blocks) == content
+
+
+@pytest.mark.parametrize("seconds", [-1.0, 60.0])
+async def test_a_group_of_batches_is_written_whole_even_if_it_is_interrupted(world, monkeypatch, seconds):
+    monkeypatch.setattr(slots, "BATCH_BYTES", 4096)
+    monkeypatch.setattr(disk_tier, "THREADS", 1)
+    monkeypatch.setattr(disk_blocks, "GROUP_SECONDS", seconds)
+    await world.restart()
+    content = await world.keep(BLOCKS)
     assert await world.tier.bring(KEYS, 0) == BLOCKS
     assert world.content(world.store.acquire(W, KEYS, BLOCKS).blocks) == content
 

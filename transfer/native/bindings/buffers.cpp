@@ -6,15 +6,25 @@
 #include "common/copying.hpp"
 #include "common/hash_workers.hpp"
 
+#if KVFERRY_XXHASH
+#define XXH_INLINE_ALL
+#include <xxhash.h>
+#endif
+
 namespace kvferry::bindings {
 namespace {
 
-void copy(Bytes dst, ReadableBytes src, Words dst_offsets, Words src_offsets, Words lengths, int threads) {
+void require_extents(const Bytes& dst, const ReadableBytes& src, const Words& dst_offsets, const Words& src_offsets,
+                     const Words& lengths) {
     require(dst_offsets.size() == lengths.size() && src_offsets.size() == lengths.size(),
             "the offset and length arrays must have the same size");
-    require(threads >= 1, "threads must be at least 1");
     require(contains(dst.size(), dst_offsets, lengths) && contains(src.size(), src_offsets, lengths),
             "each extent needs an offset and a length within the buffer");
+}
+
+void copy(Bytes dst, ReadableBytes src, Words dst_offsets, Words src_offsets, Words lengths, int threads) {
+    require(threads >= 1, "threads must be at least 1");
+    require_extents(dst, src, dst_offsets, src_offsets, lengths);
     ReleasedGil released;
     std::vector<Extent> extents(lengths.size());
     uint64_t total = 0;
@@ -102,6 +112,43 @@ std::vector<uint64_t> checksums(ReadableBytes memory, Words offsets, Words lengt
     checksum_extents(memory.data(), offsets.data(), lengths.data(), ends.data(), ends.size(), digests.data());
     return digests;
 }
+
+// Hashes the source of each step right after copying it, while it is still in the L1 cache.
+std::vector<uint64_t> copy_and_hash(Bytes dst, ReadableBytes src, Words dst_offsets, Words src_offsets, Words lengths,
+                                    Words ends) {
+    constexpr uint64_t kStepBytes = kSingleCopyBytes + 4096;  // Large enough for non-temporal stores.
+    require_extents(dst, src, dst_offsets, src_offsets, lengths);
+    require_groups(src.size(), src_offsets, lengths, ends);
+    ReleasedGil released;
+    std::vector<uint64_t> digests(ends.size());
+    std::vector<Extent> step;
+    XXH3_state_t state;
+    XXH3_INITSTATE(&state);
+    for (uint64_t i = 0, at = 0, within = 0; i < digests.size(); ++i) {
+        XXH3_64bits_reset(&state);
+        while (at < ends.data()[i]) {
+            step.clear();
+            for (uint64_t room = kStepBytes; room && at < ends.data()[i];) {
+                uint64_t length = std::min(room, lengths.data()[at] - within);
+                step.push_back({src_offsets.data()[at] + within, dst_offsets.data()[at] + within, length});
+                room -= length;
+                if ((within += length) == lengths.data()[at]) ++at, within = 0;
+            }
+            copy_extents(dst.data(), src.data(), step.data(), step.size());
+            // The next step's source is fetched while this one is hashed.
+            const uint8_t* next = at < lengths.size() ? src.data() + src_offsets.data()[at] + within : nullptr;
+            const uint8_t* next_end = next ? next + (lengths.data()[at] - within) : nullptr;
+            for (const Extent& extent : step)
+                for (uint64_t done = 0, length; (length = std::min<uint64_t>(1024, extent.length - done)); done += length) {
+                    for (uint64_t ahead = 0; ahead < length && next_end - next >= 64; ahead += 64, next += 64)
+                        __builtin_prefetch(next, 0, 2);
+                    XXH3_64bits_update(&state, src.data() + extent.src + done, length);
+                }
+        }
+        digests[i] = XXH3_64bits_digest(&state);
+    }
+    return digests;
+}
 #endif
 
 }  // namespace
@@ -111,6 +158,8 @@ void bind_buffers(nb::module_& m) {
           "threads"_a = 1);
 #if KVFERRY_XXHASH
     m.def("checksums", &checksums, "memory"_a.noconvert(), "offsets"_a, "lengths"_a, "ends"_a);
+    m.def("copy_and_hash", &copy_and_hash, "dst"_a.noconvert(), "src"_a.noconvert(), "dst_offsets"_a, "src_offsets"_a,
+          "lengths"_a, "ends"_a);
     bind_hasher(m);
 #endif
 }
