@@ -70,6 +70,7 @@ class _Operation(NamedTuple):
     done: asyncio.Future[int | None]
     is_exclusive: bool
     needs: IndexState
+    or_key: BlockKey | None = None  # It may run earlier, once the record of this key has been read.
 
 
 class DiskTier:
@@ -258,6 +259,7 @@ class DiskTier:
         if (self._is_disabled and self._loading is None) or self._is_stalled or is_absent:
             return stored
         is_final = True
+        awaited: BlockKey | None = None
 
         async def restore(blocks: DiskBlocks) -> int:
             nonlocal is_final
@@ -271,9 +273,11 @@ class DiskTier:
             # A caller that follows the progress cannot handle a second start.
             is_early = came is ignore_progress
             stored = await self._submit(restore, needs=IndexState.READING if is_early else IndexState.LINKING) or stored
-            if not is_final and stored < len(keys) and self._measure_opening() < _MAX_READ_KEYS_SECONDS:
+            while not is_final and stored < len(keys) and self._measure_opening() < _MAX_READ_KEYS_SECONDS:
                 self._node.last_generation.store.release(owner, wanted=True)
-                stored = await self._submit(restore, needs=IndexState.LINKING) or stored
+                # Each key is awaited once, because its block may be corrupt or the head of a value.
+                is_final, awaited = True, None if awaited == keys[stored] else keys[stored]
+                stored = await self._submit(restore, needs=IndexState.LINKING, or_key=awaited) or stored
             if stored < len(keys) and (blocks := self._blocks or self._loading) and blocks.damaged:
                 await self._submit(DiskBlocks.drop_damaged)
             return stored
@@ -341,10 +345,15 @@ class DiskTier:
             blocks.abort(owner)
 
     async def _submit(
-        self, run: Callable[[DiskBlocks], Awaitable[int]], *, is_exclusive: bool = False, needs: IndexState = IndexState.OPEN
+        self,
+        run: Callable[[DiskBlocks], Awaitable[int]],
+        *,
+        is_exclusive: bool = False,
+        needs: IndexState = IndexState.OPEN,
+        or_key: BlockKey | None = None,
     ) -> int | None:
         """Queue an operation, ahead of the others if it is exclusive, and return its result."""
-        operation = _Operation(run, asyncio.get_running_loop().create_future(), is_exclusive, needs)
+        operation = _Operation(run, asyncio.get_running_loop().create_future(), is_exclusive, needs, or_key)
         self._queue.insert(0 if is_exclusive else len(self._queue), operation)
         self._wakeup.set()
         return await operation.done
@@ -378,7 +387,8 @@ class DiskTier:
                 self._is_stalled &= self._threads.measure_longest_wait() >= _STALL_SECONDS
                 queued, self._queue = self._queue, deque()
                 for operation in queued:
-                    if operation.needs <= blocks.state and not step.done() and self._node.store_or_none is blocks.store:
+                    is_ready = operation.needs <= blocks.state or operation.or_key in blocks.index
+                    if is_ready and not step.done() and self._node.store_or_none is blocks.store:
                         running[self._start(_run_operation(operation, blocks), operation.done)] = operation
                     elif not operation.done.done():
                         self._queue.append(operation)

@@ -623,3 +623,20 @@ async def test_blocks_but_not_values_hit_while_records_are_read(
         go.set()
     assert await deleting == 0
     assert await world.tier.bring(KEYS[:3], 0) == 3
+
+
+async def test_a_restore_that_precedes_its_records_does_not_wait_for_all_others(world, monkeypatch):
+    await world.keep(3)
+    gates, tried, read_rows = [threading.Event(), threading.Event()], asyncio.Event(), DiskFiles.read_rows
+    find = disk_blocks.DiskBlocks._find_written
+    monkeypatch.setattr(stripes, "CHUNK_SLOTS", 4)
+    monkeypatch.setattr(DiskFiles, "read_rows", lambda files, at, count: gates[at > 0].wait(60) and read_rows(files, at, count))
+    monkeypatch.setattr(disk_blocks.DiskBlocks, "_find_written", lambda *arguments: tried.set() or find(*arguments))
+    await world.restart()
+    try:
+        bringing = asyncio.create_task(world.tier.bring(KEYS[:3], 0))
+        await tried.wait()
+        gates[0].set()
+        assert await asyncio.wait_for(bringing, 20) == 3
+    finally:
+        gates[1].set()
