@@ -95,7 +95,7 @@ class Engine:
             request.num_computed_tokens = first
             self._step({name: min(chunk_tokens, len(tokens) - first)})
         scheduler.finish_request(self._requests.pop(name), self._tables, None)
-        self._run_until(lambda: not scheduler.is_busy)
+        self._run_until(lambda: not (scheduler.is_busy or scheduler.has_pending_calls))
         return num_stored
 
     def _open_rank(self, socket_dir: Path, layout: Layout, loop: asyncio.AbstractEventLoop) -> StoreWorker:

@@ -79,8 +79,13 @@ class StoreScheduler:
     @property
     def is_busy(self) -> bool:
         """Whether the engine must run further steps, even without requests. KV events are published only with a step."""
-        awaits_events = self._has_events and bool(self._planner.pools) and self._indexes is not None and self._indexes.is_busy
+        awaits_events = self._has_events and bool(self._planner.pools) and self.has_pending_calls
         return self._planner.is_busy or self._tails.is_busy or bool(self._relayed) or awaits_events
+
+    @property
+    def has_pending_calls(self) -> bool:
+        """Whether this process still awaits the result of a call to a pool, such as a seal."""
+        return self._indexes is not None and self._indexes.is_busy
 
     def close(self) -> None:
         if self._indexes is not None:
