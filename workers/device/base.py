@@ -12,6 +12,8 @@ from kvferry.workers.device.pages import Bytes, DevicePages, PageCopy, view_host
 
 __all__ = ["Device", "Event", "HostDevice"]
 
+_MIN_THREAD_BYTES = 2 << 20
+
 
 class Event(Protocol):
     """A point in a stream, such as a ``torch.Event``."""
@@ -78,7 +80,13 @@ class _FinishedEvent:
 
 
 class HostDevice(Device):
-    """CPU tensors and numpy arrays, on which all work is synchronous."""
+    """CPU tensors and numpy arrays, on which all work is synchronous.
+
+    Attributes:
+        max_upload_threads: How many threads may share a large copy into the KV cache.
+    """
+
+    max_upload_threads = 1
 
     def record_event(self) -> Event:
         return _FinishedEvent()
@@ -88,7 +96,9 @@ class HostDevice(Device):
         if len(sizes):
             target, source = (host, device) if to_host else (device, host)
             dst, src = (view_host_memory(int(each.min()), (int((each + sizes).max() - each.min()),)) for each in (target, source))
-            native.copy(dst, src, target - target.min(), source - source.min(), sizes)
+            num_threads = 1 if to_host else int(sizes.sum()) // _MIN_THREAD_BYTES
+            num_threads = min(num_threads, self.max_upload_threads) if num_threads > 1 else 1
+            native.copy(dst, src, target - target.min(), source - source.min(), sizes, num_threads)
         return _FinishedEvent()
 
     def pin(self, memory: Bytes) -> None:

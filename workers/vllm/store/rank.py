@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import os
 import threading
 from collections.abc import Iterable
 from concurrent.futures import Future, wait
@@ -37,6 +38,7 @@ log = logging.getLogger(__name__)
 _UPDATE_SECONDS = 3.0
 # Reads are split so that they delay the uploads of hand-offs by only a few milliseconds.
 _MAX_READ_BYTES = 128 << 20
+_MAX_READ_THREADS = 4
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,6 +58,13 @@ def identify_socket(directory: Path) -> tuple[int, ...]:
         status = (directory / "control.sock").stat()
         return status.st_dev, status.st_ino, status.st_mtime_ns
     return ()
+
+
+def _create_host_copier() -> Copier:
+    """Return a copier whose reads use several cores, since a request waits for each. Writes run beside the model, on one."""
+    device = HostDevice()
+    device.max_upload_threads = min(_MAX_READ_THREADS, len(os.sched_getaffinity(0)))
+    return Copier(device)
 
 
 class RankStore(Session):
@@ -88,7 +97,7 @@ class RankStore(Session):
         self._loop = loop
         self._tasks = Tasks(loop)
         self._copying = copying
-        self._copier = copier or Copier(HostDevice())
+        self._copier = copier or _create_host_copier()
         self._session: Attachment | None = None
         self._pool_layout: Layout = worker.layout  # The sidecar decides its order.
         self._copies: list[Future[None]] = []  # includes all unfinished copies
