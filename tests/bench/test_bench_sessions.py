@@ -66,6 +66,23 @@ def test_default_sessions_are_four_times_the_cache_and_fit_into_the_store(tmp_pa
     assert workload.num_tokens * memory.token_bytes < 0.8 * memory.store_bytes
 
 
+def test_ended_sessions_do_not_count_as_open():
+    assert TWO_SESSIONS.max_open_tokens == 3 + 3 + 9
+
+
+def test_under_pressure_sessions_come_and_go_and_overflow_the_store(tmp_path):
+    (tmp_path / "config.json").write_text(json.dumps({"num_hidden_layers": 32, "hidden_size": 1024, "num_attention_heads": 8}))
+    config = replace(CONFIG, pressure=True, sessions=60)
+    workload = draw_workload(config)
+    for session in range(60):
+        numbers = [turn.number for turn in workload.turns if turn.session == session]
+        assert numbers == list(range(len(numbers))) != []
+    assert 5 * workload.max_context < workload.max_open_tokens < workload.num_tokens / 2
+    memory = plan_memory(config, workload, tmp_path)
+    assert memory.store_bytes / memory.token_bytes == pytest.approx(workload.max_open_tokens / 3, rel=0.01)
+    assert workload.max_context <= memory.cache_tokens < memory.store_bytes / memory.token_bytes
+
+
 def test_a_model_of_unknown_shape_is_refused(tmp_path):
     (tmp_path / "config.json").write_text("{}")
     with pytest.raises(ConfigError, match="cannot compute the KV size"):

@@ -36,7 +36,7 @@ def _compare_stores(config: BenchReuseConfig) -> int:
     require_values(against=config.against)
     require_at_least(2, turns=config.turns)
     workload = draw_workload(config)
-    if workload.num_tokens // config.oversubscription < workload.max_context:
+    if not config.pressure and workload.num_tokens // config.oversubscription < workload.max_context:
         raise ConfigError(
             "the longest session does not fit into the engine's cache",
             why=f"it has {workload.max_context} tokens, and all sessions have {workload.num_tokens}",

@@ -24,7 +24,7 @@ _REFERENCE_OPTIONS = (
     *("prefill_block_tokens", "decode_block_tokens", "chunk_tokens", "disk_dir", "object_url"),
 )
 _VLLM_OPTIONS = (
-    *("sessions", "turns", "system_tokens", "tool_tokens", "output_tokens", "seed"),
+    *("sessions", "turns", "system_tokens", "tool_tokens", "output_tokens", "seed", "pressure"),
     *("against", "oversubscription", "store_bytes", "block_tokens", "vllm_args", "plot"),
 )
 
@@ -74,6 +74,11 @@ class BenchReuseConfig(UpConfig):
     tool_tokens: int = _sessions(80, "Mean length of the tool result that each turn appends.", positive=True)
     output_tokens: int = _sessions(4, "Tokens per response.", positive=True)
     seed: int = _sessions(0, "Seed of the sessions' tokens, lengths and order.")
+    pressure: bool = _sessions(
+        False,
+        "Let sessions start, pause and end like those of coding agents, with --turns requests on average. Each store then holds "
+        "a third of the peak KV of the open sessions, and --oversubscription divides that. Use 40 sessions or more.",
+    )
     against: tuple[ReuseSetup, ...] = _comparison(
         (ReuseSetup.KVFERRY, ReuseSetup.MOONCAKE, ReuseSetup.LMCACHE, ReuseSetup.OFFLOADING),
         "Stores to compare with none, which always runs. mooncake: Mooncake Store. lmcache: LMCache, whose server copies the KV. "

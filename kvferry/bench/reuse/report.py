@@ -56,7 +56,8 @@ def show(
         )
     create_console(piped_width=_FILE_WIDTH).print(table)
     print(
-        f"Tokens: {workload.num_tokens} in the sessions, {memory.cache_tokens} in an engine's cache, "
+        f"Tokens: {workload.num_tokens} in the sessions, at most {workload.max_open_tokens} in open ones, "
+        f"{memory.cache_tokens} in an engine's cache, "
         f"{memory.store_bytes // memory.token_bytes} in a store ({memory.store_bytes >> 20} MiB)"
     )
     for name, description in descriptions.items():

@@ -32,6 +32,7 @@ __all__ = [
 ]
 
 _STORE_HEADROOM = 1.5  # LMCache starts to evict when it is 80% full, and Mooncake at 90%.
+_PRESSURE_FRACTION = 1 / 3
 _DTYPE_BYTES = {"float64": 8, "float32": 4, "float16": 2, "bfloat16": 2}
 _MOONCAKE_BUFFER_BYTES = 64 << 20  # The connector registers the KV cache itself, so no KV passes through this buffer.
 _SERVICE = "kvferry.bench.reuse.service"
@@ -89,8 +90,13 @@ def plan_memory(config: BenchReuseConfig, workload: Workload, model_dir: Path) -
     except (OSError, ValueError, KeyError) as error:
         hint = "Use a text model with full attention, such as a Llama."
         raise ConfigError(f"cannot compute the KV size of {config.model}", why=repr(error), hint=hint) from error
-    num_blocks = ceil(workload.num_tokens / config.oversubscription / config.block_tokens)
-    store_bytes = config.store_bytes or ceil(_STORE_HEADROOM * workload.num_tokens * token_bytes / 2**20) << 20
+    if config.pressure:
+        store_tokens = workload.max_open_tokens * _PRESSURE_FRACTION
+        cache_tokens = max(store_tokens / config.oversubscription, workload.max_context)
+    else:
+        store_tokens, cache_tokens = _STORE_HEADROOM * workload.num_tokens, workload.num_tokens / config.oversubscription
+    num_blocks = ceil(cache_tokens / config.block_tokens)
+    store_bytes = config.store_bytes or ceil(store_tokens * token_bytes / 2**20) << 20
     return Memory(token_bytes, num_blocks * config.block_tokens, store_bytes)
 
 

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections import Counter
 from dataclasses import dataclass
+from itertools import accumulate
 from random import Random
+from statistics import mean
 
 from kvferry.bench.reuse.config import BenchReuseConfig
 
@@ -14,6 +16,10 @@ VOCAB_SIZE = 200
 """Token IDs below this value exist in every vocabulary."""
 
 _LENGTH_SIGMA = 0.7  # Tool results are log-normal: most are short, and one in twenty is over three times the median.
+# These follow WEKA's coding-agent trace, whose pauses have quartiles of 10, 16 and 35 s. One in ten exceeds 100 s.
+_MIN_PAUSE_SECONDS, _MEDIAN_EXTRA_SECONDS, _MAX_PAUSE_SECONDS = 7.0, 9.0, 1800.0
+_SESSION_SIGMA, _PAUSE_SIGMA = 0.9, 1.6  # of the log-normal extra, between sessions and within one
+_START_SPREAD = 2.3  # Sessions start within this multiple of their mean duration.
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,6 +45,15 @@ class Workload:
         return len(self.system_prompt) + self._count_tokens_by_session().total()
 
     @property
+    def max_open_tokens(self) -> int:
+        """The most tokens at any time in sessions that have not ended, with the system prompt counted once."""
+        last, totals = {turn.session: turn for turn in self.turns}, self._count_tokens_by_session()
+        changes: list[int] = []
+        for turn in self.turns:
+            changes += len(turn.tool_result) + self.output_tokens, -totals[turn.session] if turn is last[turn.session] else 0
+        return max(accumulate(changes, initial=len(self.system_prompt)))
+
+    @property
     def max_context(self) -> int:
         return len(self.system_prompt) + max(self._count_tokens_by_session().values())
 
@@ -50,21 +65,35 @@ class Workload:
 
 
 def draw_workload(config: BenchReuseConfig) -> Workload:
-    """Draw sessions of equal final length. Every session takes one turn per round, and each round has a new order."""
+    """Draw the sessions. Without pressure, they have equal final lengths and take turns in rounds, each in a new order."""
     rng = Random(f"sessions {config.seed}")
 
     def draw_tokens(count: int) -> tuple[int, ...]:
         return tuple(rng.choices(range(VOCAB_SIZE), k=count))
 
     def draw_lengths() -> list[int]:
-        weights = [rng.lognormvariate(0, _LENGTH_SIGMA) for _ in range(config.turns)]
-        scale = config.turns * config.tool_tokens / sum(weights)
+        num_turns = rng.randrange(1, 2 * config.turns) if config.pressure else config.turns
+        weights = [rng.lognormvariate(0, _LENGTH_SIGMA) for _ in range(num_turns)]
+        scale = num_turns * config.tool_tokens / sum(weights)
         return [max(1, round(weight * scale)) for weight in weights]
 
-    lengths = [draw_lengths() for _ in range(config.sessions)]
-    turns = tuple(
-        Turn(session, number, draw_tokens(lengths[session][number]))
-        for number in range(config.turns)
-        for session in rng.sample(range(config.sessions), config.sessions)
-    )
+    lengths, sessions = [draw_lengths() for _ in range(config.sessions)], range(config.sessions)
+    rounds = ((session, number) for number in range(config.turns) for session in rng.sample(sessions, len(sessions)))
+    order = _draw_arrivals(rng, list(map(len, lengths))) if config.pressure else rounds
+    turns = tuple(Turn(session, number, draw_tokens(lengths[session][number])) for session, number in order)
     return Workload(draw_tokens(config.system_tokens), turns, config.output_tokens)
+
+
+def _draw_arrivals(rng: Random, turn_counts: list[int]) -> list[tuple[int, int]]:
+    """Return the session and number of each turn, in order of arrival. The replay keeps that order, but does not wait."""
+    timelines = []
+    for num_turns in turn_counts:
+        median = _MEDIAN_EXTRA_SECONDS * rng.lognormvariate(0, _SESSION_SIGMA)
+        pauses = (_MIN_PAUSE_SECONDS + median * rng.lognormvariate(0, _PAUSE_SIGMA) for _ in range(num_turns - 1))
+        timelines.append(list(accumulate((min(pause, _MAX_PAUSE_SECONDS) for pause in pauses), initial=0.0)))
+    spread = _START_SPREAD * mean(times[-1] for times in timelines)
+    arrivals = {}
+    for session, times in enumerate(timelines):
+        start = rng.uniform(0, spread)
+        arrivals.update({(session, number): start + seconds for number, seconds in enumerate(times)})
+    return sorted(arrivals, key=arrivals.__getitem__)
