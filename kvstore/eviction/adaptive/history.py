@@ -52,15 +52,17 @@ class Visit:
         pause: Seconds between the previous use and this one.
         prompt_end: The position after the last block that was released together with these.
         acquired_at: The last time at which any of the blocks was acquired again.
+        last_key: The key of its last block, or None once some of its keys belong to a later visit.
     """
 
-    class_: int
-    release: int
-    released_at: float
-    num_blocks: int
-    num_turns: int
-    pause: float
-    prompt_end: int
+    class_: int = 0
+    release: int = 0
+    released_at: float = 0.0
+    num_blocks: int = 0
+    num_turns: int = 0
+    pause: float = 0.0
+    prompt_end: int = 0
+    last_key: BlockKey | None = None
     acquired_at: float = -math.inf
 
 
@@ -74,6 +76,7 @@ class _Part:
     num_turns: int
     pause: float
     length: int
+    whole: Visit | None = None  # It starts with all keys of this visit, which is updated in place to save rewriting them.
 
 
 class History:
@@ -95,8 +98,11 @@ class History:
         for part in self._split(chain, keys, skew):
             class_ = _classify(_Kind.TAIL if is_tail(keys[part.first]) else part.kind, part.num_turns, part.pause, part.length)
             release, num_turns = self.model.add_release(class_, now), 0 if part.kind == _Kind.BRANCH else part.num_turns
-            visit = Visit(class_, release, now, part.end - part.first, num_turns, part.pause, chain[-1].place + 1)
-            self._recent.update(zip(keys[part.first : part.end], repeat(visit)))
+            visit = part.whole or Visit()
+            self._recent.update(zip(keys[part.first + visit.num_blocks : part.end], repeat(visit)))
+            visit.class_, visit.release, visit.released_at, visit.acquired_at = class_, release, now, -math.inf
+            visit.num_turns, visit.pause, visit.prompt_end = num_turns, part.pause, chain[-1].place + 1
+            visit.num_blocks, visit.last_key = part.end - part.first, keys[part.end - 1]
             yield visit, slice(part.first, part.end)
 
     def find_class(self, key: BlockKey) -> int:
@@ -108,18 +114,16 @@ class History:
         """Divide a chain where its past changes, and count the reuses. A session's next turn joins its earlier ones."""
         parts: list[_Part] = []
         end, before = 0, None
-        pasts = list(map(self._recent.get, keys))
-        if self._earlier and not all(pasts):
-            pasts = [past or self._earlier.get(key) for past, key in zip(pasts, keys, strict=True)]
-        for past, group in groupby(pasts):
-            first, end = end, end + len(list(group))
+        for past, num_keys, is_whole in self._group(keys):
+            first, end = end, end + num_keys
             if past is not None:
                 num_turns, pause = self._count_reuse(
                     past, 0.0 if chain[first].hits else chain[first].stored_at + skew, end - first
                 )
+                whole, past.last_key = past if is_whole else None, None
                 if before is not None and (before.released_at, before.num_turns) == (past.released_at, past.num_turns):
-                    first = parts.pop().first
-                parts.append(_Part(first, end, _Kind.REUSED, num_turns, pause, end - first))
+                    first, whole = parts[-1].first, parts.pop().whole
+                parts.append(_Part(first, end, _Kind.REUSED, num_turns, pause, end - first, whole))
             elif before is not None and before.prompt_end - (place := chain[first].place) <= (place + 2) // 4:
                 parts[-1].end, parts[-1].kind, parts[-1].length = end, _Kind.EXTENDED, end - first
             else:
@@ -132,6 +136,22 @@ class History:
                 _Part(end - 1, end, _Kind.LAST, last.num_turns if last.kind == _Kind.EXTENDED else 0, last.pause, last.length)
             )
         return parts
+
+    def _group(self, keys: Sequence[BlockKey]) -> Iterator[tuple[Visit | None, int, bool]]:
+        """Yield the last visit of consecutive keys, their number, and whether they are known to be all of that visit's.
+
+        A key identifies its prefix, so the two ends of a visit suffice to recognize it.
+        """
+        first = 0
+        while first < len(keys) and (past := self._recent.get(keys[first])):
+            if (end := first + past.num_blocks) > len(keys) or keys[end - 1] != past.last_key:
+                break
+            yield past, end - first, True
+            first = end
+        pasts = list(map(self._recent.get, keys[first:]))
+        if self._earlier and not all(pasts):
+            pasts = [past or self._earlier.get(key) for past, key in zip(pasts, keys[first:], strict=True)]
+        yield from ((past, len(list(group)), False) for past, group in groupby(pasts))
 
     def _count_reuse(self, past: Visit, stored_at: float, num_blocks: int) -> tuple[int, float]:
         """Report a reuse to the model, and return the blocks' new number of turns and pause."""

@@ -68,8 +68,8 @@ class Adaptive(Policy):
         if not (listed := list(blocks)[::-1]):
             return
         self._now = max(self._now + _MIN_TICK_SECONDS, now)
-        keys = list(map(_get_key, listed))
-        breaks = compress(count(1), map(ne, map(_get_parent, listed[1:]), keys))
+        keys, parents = list(map(_get_key, listed)), [block.parent for block in listed[1:]]
+        breaks = () if parents == keys[:-1] else compress(count(1), map(ne, parents, keys))
         for first, end in pairwise((0, *breaks, len(listed))):
             chain = listed[first:end]
             for visit, part in self._history.record(chain, keys[first:end], self._now, self._now - now):
