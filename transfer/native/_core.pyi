@@ -17,7 +17,6 @@ from kvferry.transfer.native.fallback import create_ring as create_ring
 
 _Bytes: TypeAlias = npt.NDArray[np.uint8]
 _Words: TypeAlias = npt.NDArray[np.uint64]
-_Offsets: TypeAlias = npt.NDArray[np.int64]
 _Ranges: TypeAlias = list[tuple[int, int, int, int]]  # (offset, size, address, key), in ascending order
 
 def limit_copy(
@@ -26,9 +25,9 @@ def limit_copy(
 def limit_send(fd: int, memory: _Bytes, offsets: _Words, lengths: _Words) -> None: ...
 def limit_receive(fd: int, memory: _Bytes, offsets: _Words, lengths: _Words) -> None: ...
 
-# Returns `checksums` of the source, and copies the extents that they cover. Absent if built without xxhash.h.
+# Returns `checksums` of the source, and copies the extents that they cover. It needs xxhash.h, and AVX2 on x86-64.
 def copy_and_hash(
-    dst: _Bytes, src: _Bytes, dst_offsets: _Offsets, src_offsets: _Offsets, lengths: _Offsets, ends: _Offsets
+    dst: _Bytes, src: _Bytes, dst_offsets: _Words, src_offsets: _Words, lengths: _Words, ends: _Words
 ) -> list[int]: ...
 
 # Like Endpoint.open_window, for `num_copies` copies of the extents that are `stride` bytes apart and do not interleave.

@@ -12,8 +12,10 @@ import threading
 from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
 from copy import copy
 from dataclasses import replace
+from functools import lru_cache
 
 import numpy as np
+import numpy.typing as npt
 
 from kvferry.errors import OutOfBlocksError
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
@@ -44,6 +46,7 @@ _MAX_BATCH_SLOTS = 256  # Bounds the time that the event loop spends on a batch 
 _MAX_GROUP_BATCHES = 8
 _HUGE_PAGE_BYTES = 2 << 20
 
+_Words = npt.NDArray[np.uint64]
 ProgressCallback = Callable[[int, int], None]
 """Called at the start and after each batch, with the number of blocks held and the number of leading blocks that are ready."""
 
@@ -57,32 +60,38 @@ class SlotBuffer:
 
     def __init__(self, layout: Layout, slot_bytes: int, slots: int, stored: Layout | None = None) -> None:
         self.memory: Bytes = allocate_buffer(slots * slot_bytes)
-        self._slot_bytes = slot_bytes
         runs, steps = _plan_first_block(layout, stored or layout)
         order = np.argsort(runs.dst_offsets)  # A checksum covers a block's bytes in the order of its slot.
-        self._runs = Plan(runs.src_offsets[order], runs.dst_offsets[order], runs.lengths[order])
-        self._block_steps = np.broadcast_to(steps, order.shape)[order]
+        self._first_offsets, self._block_steps, offsets, lengths = (
+            np.broadcast_to(each, order.shape)[order].astype(np.uint64)
+            for each in (runs.src_offsets, steps, runs.dst_offsets, runs.lengths)
+        )
+
+        @lru_cache(2)
+        def locate_slots(count: int) -> tuple[_Words, _Words, _Words]:
+            """Return the offsets and lengths of the byte runs in the first slots, and where each slot's runs end."""
+            starts, ends = np.arange(count) * slot_bytes, np.arange(1, count + 1) * len(order)
+            return np.add.outer(starts.view(np.uint64), offsets).ravel(), np.tile(lengths, count), ends.view(np.uint64)
+
+        self._locate_slots = locate_slots
 
     def fill(self, pool: Bytes, blocks: Sequence[BlockId]) -> None:
         """Gather ``blocks`` from ``pool`` into the first slots."""
-        pool_offsets, slot_offsets, lengths = self._locate(blocks)
+        pool_offsets, slot_offsets, lengths, _ = self._locate(blocks)
         native.copy(self.memory, pool, slot_offsets, pool_offsets, lengths)
 
     def empty(self, pool: Bytes, blocks: Sequence[BlockId]) -> None:
         """Scatter the first slots into ``blocks`` of ``pool``."""
-        native.copy(pool, self.memory, *self._locate(blocks))
+        native.copy(pool, self.memory, *self._locate(blocks)[:3])
 
     def copy_and_hash(self, pool: Bytes, blocks: Sequence[BlockId], *, to_pool: bool) -> list[int]:
         """Copy like :meth:`fill` or :meth:`empty`, and return the blocks' checksums. The native core reads each byte once."""
-        ends = np.arange(1, len(blocks) + 1)
-        if native.copy_and_hash is None:
-            (self.empty if to_pool else self.fill)(pool, blocks)
-            return native.checksums(
-                self.memory, (ends - 1) * self._slot_bytes, np.full(len(ends), self._runs.lengths.sum()), ends
-            )
-        pool_offsets, slot_offsets, lengths = self._locate(blocks)
+        pool_offsets, slot_offsets, lengths, ends = self._locate(blocks)
         sides = (pool, self.memory, pool_offsets, slot_offsets) if to_pool else (self.memory, pool, slot_offsets, pool_offsets)
-        return native.copy_and_hash(*sides, lengths, ends * len(self._runs.lengths))
+        if native.copy_and_hash is not None:
+            return native.copy_and_hash(*sides, lengths, ends)
+        native.copy(*sides, lengths)
+        return native.checksums(self.memory, slot_offsets, lengths, ends)
 
     def over(self, memory: Bytes) -> SlotBuffer:
         """Return a buffer with the same format that is backed by ``memory``."""
@@ -90,11 +99,10 @@ class SlotBuffer:
         other.memory = memory
         return other
 
-    def _locate(self, blocks: Sequence[BlockId]) -> tuple[Offsets, Offsets, Offsets]:
-        """Return the pool offsets, buffer offsets and lengths of the blocks' byte runs."""
-        pool_offsets = np.array(blocks, np.int64)[:, None] * self._block_steps + self._runs.src_offsets
-        slot_offsets = np.add.outer(np.arange(len(blocks)) * self._slot_bytes, self._runs.dst_offsets)
-        return pool_offsets.ravel(), slot_offsets.ravel(), np.tile(self._runs.lengths, len(blocks))
+    def _locate(self, blocks: Sequence[BlockId]) -> tuple[_Words, _Words, _Words, _Words]:
+        """Return the pool offsets, buffer offsets and lengths of the blocks' byte runs, and where each block's runs end."""
+        pool_offsets = np.array(blocks, np.uint64)[:, None] * self._block_steps + self._first_offsets
+        return pool_offsets.ravel(), *self._locate_slots(len(blocks))
 
 
 class SlotBuffers:

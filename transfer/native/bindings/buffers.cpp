@@ -1,5 +1,6 @@
 // Binds the copies and checksums of extents in local buffers.
 #include <algorithm>
+#include <cstring>
 #include <thread>
 
 #include "bindings/support.hpp"
@@ -8,7 +9,18 @@
 
 #if KVFERRY_XXHASH
 #define XXH_INLINE_ALL
+#if defined(__x86_64__) && !defined(__clang__)
+#include <immintrin.h>
+#define KVFERRY_CAN_COPY_AND_HASH __builtin_cpu_supports("avx2")
+#define XXH_VECTOR XXH_AVX2
+#pragma GCC push_options
+#pragma GCC target("avx2")
 #include <xxhash.h>
+#pragma GCC pop_options
+#else
+#define KVFERRY_CAN_COPY_AND_HASH true
+#include <xxhash.h>
+#endif
 #endif
 
 namespace kvferry::bindings {
@@ -158,8 +170,9 @@ void bind_buffers(nb::module_& m) {
           "threads"_a = 1);
 #if KVFERRY_XXHASH
     m.def("checksums", &checksums, "memory"_a.noconvert(), "offsets"_a, "lengths"_a, "ends"_a);
-    m.def("copy_and_hash", &copy_and_hash, "dst"_a.noconvert(), "src"_a.noconvert(), "dst_offsets"_a, "src_offsets"_a,
-          "lengths"_a, "ends"_a);
+    if (KVFERRY_CAN_COPY_AND_HASH)
+        m.def("copy_and_hash", &copy_and_hash, "dst"_a.noconvert(), "src"_a.noconvert(), "dst_offsets"_a, "src_offsets"_a,
+              "lengths"_a, "ends"_a);
     bind_hasher(m);
 #endif
 }
