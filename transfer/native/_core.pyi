@@ -2,6 +2,7 @@
 # benchmark baselines, documented in baselines.hpp.
 
 from abc import ABCMeta
+from collections.abc import Callable
 from typing import TypeAlias
 
 import numpy as np
@@ -26,9 +27,8 @@ def limit_send(fd: int, memory: _Bytes, offsets: _Words, lengths: _Words) -> Non
 def limit_receive(fd: int, memory: _Bytes, offsets: _Words, lengths: _Words) -> None: ...
 
 # Returns `checksums` of the source, and copies the extents that they cover. It needs xxhash.h, and AVX2 on x86-64.
-def copy_and_hash(
-    dst: _Bytes, src: _Bytes, dst_offsets: _Words, src_offsets: _Words, lengths: _Words, ends: _Words
-) -> list[int]: ...
+# Arguments: dst, src, dst_offsets, src_offsets, lengths, ends.
+copy_and_hash: Callable[[_Bytes, _Bytes, _Words, _Words, _Words, _Words], list[int]] | None
 
 # Like Endpoint.open_window, for `num_copies` copies of the extents that are `stride` bytes apart and do not interleave.
 def open_strided_window(

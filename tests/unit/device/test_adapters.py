@@ -172,3 +172,13 @@ def test_doctor_checks_and_times_each_method_at_real_page_sizes(monkeypatch, is_
 def test_doctor_passes_exactly_if_there_is_an_accelerator():
     rows = gpu.examine()
     assert all(row.state is State.OK for row in rows if row.needed) == torch.accelerator.is_available()
+
+
+def test_threads_share_a_large_upload_on_the_host():
+    device, blocks, slots = HostDevice(), [6, 0, 3, 2, 5], [1, 4, 0, 6, 2]
+    device.max_upload_threads = 3
+    host = np.random.default_rng(0).integers(0, 256, (7, 1_500_001), np.uint8)
+    pages, expected = np.zeros((2, *host.shape), np.uint8)
+    device.start_copy(PageCopy([pages], blocks, [host], slots), to_host=False)
+    expected[blocks] = host[slots]
+    assert np.array_equal(pages, expected)
