@@ -23,4 +23,6 @@ def test_seeds_pass_with_fp8_and_context_parallelism():
 @pytest.mark.extended
 @pytest.mark.timeout(3600)
 def test_seeds_pass_in_all_families_and_find_the_planted_bugs():
-    assert simulate("--seeds=30", "--planted").count("found by seed") == 7
+    output = simulate("--seeds=30", "--planted")
+    assert output.count("found by seed") == 8
+    assert "'moved'" in output

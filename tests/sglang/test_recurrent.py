@@ -1,13 +1,20 @@
 """Hand-offs and audits of Qwen3.5, whose gated delta nets keep a recurrent state, with pipeline parallelism."""
 
+import asyncio
+import contextlib
 import random
 import re
 
 import pytest
 
+from kvferry.config import Engine
+from tests.fakes import cluster
+from tests.fakes.agent_streams import ONLY_BYTES, TEXT, Sdks, approximate, build_case, count, number_ids, summarize
+from tests.fakes.failover import Cutter
 from tests.fakes.verify import ADMIN_KEY, audit, check_passes, find_faults, get_place
 from tests.sglang.reference import Reference
-from tests.sglang.servers import Servers
+from tests.sglang.servers import PAGE_SIZE, Servers
+from tests.sglang.test_resume import count_held
 from tests.tiny_models import tiny_qwen3_5
 
 # On a CPU, SGLang caches the prefixes of such a model only with one token per page.
@@ -42,6 +49,47 @@ def test_states_leave_two_stages_and_the_audit_locates_a_zeroed_one(qwen):
     assert audit(qwen.router.wait().url, ("prefill", "decode"), PROMPTS[-2])["outcome"] == "right"
     with qwen.planting(when="received", kind="zeroed", layer=2, block=0):
         assert get_place(audit(qwen.router.url, ("prefill", "decode"), PROMPTS[-1])) == ("decode", 0, "layer 2", 9, "hand-off")
+
+
+@pytest.mark.parametrize(
+    ("stream", "fields"),
+    [
+        pytest.param(True, {}, marks=pytest.mark.sglang_ci, id="stream"),
+        pytest.param(False, {}, id="no stream"),
+        pytest.param(True, {"regex": "(STO[a-m]){20}", "stop": ["STOP"]}, id="starts of a stop string"),
+    ],
+)
+async def test_request_moves_with_its_state(qwen, caplog, stream, fields):
+    """The router sees the decode instance under two addresses."""
+    case, decode = build_case(TEXT, 40, logprobs=1, ignore_eos=True, **ONLY_BYTES, **fields), qwen.decode.wait()
+    source, target = (Cutter(decode.url, has_plugin=True) for _ in range(2))
+
+    async def read():
+        if stream:
+            return summarize(TEXT, await sdks.read(*case))
+        return number_ids((await sdks.send(*case, stream=False)).to_dict(), {})
+
+    async with (
+        source.listening(1) as first,
+        target.listening(1) as second,
+        cluster.serving([], prefill=(qwen.prefill.wait().url,), decode=first + second, engine=Engine.SGLANG) as router,
+        contextlib.aclosing(Sdks(router.url)) as sdks,
+    ):
+        expected, record = await read(), router.router.cluster.registry.records[second[0]]
+        target.is_leaving = True
+        await cluster.eventually(lambda: not record.is_ready and not count_held(decode), "only one address takes requests", 60)
+        decode.post("/slow_down", forward_sleep_time=0.3).raise_for_status()
+        try:
+            reading = asyncio.create_task(read())
+            await cluster.eventually(lambda: count_held(decode) > 4 * PAGE_SIZE, "the output has started a page", 120)
+            source.is_leaving, target.is_leaving = True, False
+            await cluster.eventually(lambda: target.num_offers, "the request moves", 60)
+        finally:
+            decode.post("/slow_down", forward_sleep_time=None).raise_for_status()
+        assert await reading == approximate(expected)
+        assert await count(router, "moved") == 1
+    assert "moves without its KV" not in caplog.text
+    await cluster.eventually(lambda: not count_held(decode), "the offered state is released", 60)
 
 
 def test_verify_passes_and_reports_a_zeroed_state(qwen):

@@ -39,6 +39,7 @@ class Stream:
         self._num_prompt_tokens, self._num_output_tokens = last.num_prompt_tokens, last.num_output_tokens
         self._has_finished = last.has_finished
         self._pending: list[Output] = []
+        self._num_parsed = self._num_awaited = -1  # The output tokens at the last `flush`, and those of `flush_at`.
         self._rest = b""
         self._failure: tuple[int, str] | None = None
         self._withheld: list[bytes] = []
@@ -57,15 +58,23 @@ class Stream:
 
     async def flush(self) -> None:
         """Call this when the parsers have finished with an output, which may have produced no event."""
+        self._num_parsed = self._num_output_tokens
         if self._pending and self.send_silent:
             await self.send_silent()
+
+    async def flush_at(self, num_output_tokens: int) -> None:
+        """Complete the router's trail once the parsers have finished with this many tokens, which may be now."""
+        self._num_awaited = num_output_tokens
+        if self._num_parsed == self._num_output_tokens:
+            await self.flush()
 
     def take_silent_event(self) -> bytes:
         """Return an event for the outputs that have produced none, or nothing if it is not due."""
         if self._num_recorded is None or self._failure or self.events.num_repeats:
             return b""
         num_tokens = self._num_prompt_tokens + self._num_output_tokens
-        if (num_tokens - 1) // _BLOCK_TOKENS <= max(0, self._num_recorded - 1) // _BLOCK_TOKENS:  # The last token has no KV.
+        fills_block = (num_tokens - 1) // _BLOCK_TOKENS > max(0, self._num_recorded - 1) // _BLOCK_TOKENS  # The last has no KV.
+        if not fills_block and not (self._pending and self._num_output_tokens == self._num_awaited):
             return b""
         return self._append_record(SILENT_HEAD, (), is_visible=False)
 

@@ -134,17 +134,19 @@ class Record(Struct, array_like=True, omit_defaults=True):
 
 
 class Offer(Struct):
-    """A decode instance's promise to hand off a request's KV for some seconds, even if the request ends. It goes on meanwhile.
+    """A decode instance's promise to hand off a request's KV for some seconds, even if the request ends.
 
     Attributes:
         name: That of the hand-off.
         addresses: The source of each attention rank.
         num_output_tokens: How many a snapshot has from now on, at least.
+        is_suspended: The request waits meanwhile, and the receiver's trail must have exactly that many. Otherwise it goes on.
     """
 
     name: str
     addresses: list[str] = []
     num_output_tokens: int = 0
+    is_suspended: bool = False
 
 
 class Withheld(Struct):

@@ -72,6 +72,10 @@ def _host(flags, environment, log, connection, violations, frozen_from):
     if "--kv-cache-dtype=fp8_e4m3" in flags:  # On a CPU, SGLang builds that pool only for a kernel that needs AMX.
         configurator = import_module("sglang.srt.mem_cache.kv_cache_configurator")
         configurator.current_platform = mock.Mock(wraps=configurator.current_platform, is_cpu=lambda: False)
+    if any("index_head_dim" in flag for flag in flags):  # Sparse models need a GPU, so a dense one gets their pool.
+        configurator = import_module("sglang.srt.mem_cache.kv_cache_configurator")
+        configurator.is_deepseek_dsa, configurator.get_dsa_index_head_dim = lambda _: True, lambda config: config.index_head_dim
+        configurator._should_elide_dsa_index_k = lambda *_, **__: False
     started, _ = engine.Engine._launch_scheduler_processes(args, PortArgs.init_new(args), run_scheduler_process)
     connection.close()
     started.wait_for_ready()
@@ -88,12 +92,15 @@ def _take_control(connection, violations, frozen_from):
     from sglang.srt.managers.scheduler_components.output_sender import SenderWrapper
     from sglang.srt.runtime_context import get_parallel
 
+    from kvferry.workers.engine_check import intercept
+    from kvferry.workers.sglang.compat import moves
     from tests.sim.sglang.model import Model
     from tests.sim.sglang.stalls import StalledReads
 
+    import_module("kvferry.workers.sglang.pd.moves")._OFFER_SECONDS = 40  # A plan can pause an instance for many slow ticks.
     outputs, run_event_loop = [], Scheduler.run_event_loop
 
-    def send_output(sender, output, _request=None):
+    def send_output(sender, output, recv_obj=None):
         if sender.socket is None:
             return
         if isinstance(output, BatchTokenIDOutput):
@@ -101,6 +108,8 @@ def _take_control(connection, violations, frozen_from):
             outputs.extend((name, list(row_output_ids(output, index)), reason) for index, (name, reason) in rows)
             details = [each.cached_tokens_details or {} for each in output.request_stats or () if each]
             outputs.extend(("store hit", [], None) for each in details if each.get("storage"))
+        elif isinstance(output, AbortReq) and (offer := moves._read(output)):
+            outputs.append(("offer", [], offer))
         elif isinstance(output, AbortReq):
             outputs.append((output.rid, [], output.finished_reason or {"type": "abort"}))
         elif isinstance(output, FlushCacheReqOutput):
@@ -112,14 +121,12 @@ def _take_control(connection, violations, frozen_from):
         is_last = (parallel.pp_rank + 1, parallel.tp_rank + 1) == (parallel.pp_size, parallel.tp_size)
         stalled = StalledReads(frozen_from) if is_last else None
 
-        original = type(scheduler.request_retirer).release
-
-        def release(retirer, request, *arguments, **options):
+        def release(original, request, *arguments, **options):
             if stalled and stalled.has_room(request.bootstrap_room):
                 violations.put(f"{request.rid} is freed while a read can write it")
-            return original(retirer, request, *arguments, **options)
+            return original(request, *arguments, **options)
 
-        type(scheduler.request_retirer).release = release
+        intercept(scheduler.request_retirer, "release", release)
 
         def run_with_prompts(batch, *arguments, **options):
             if stalled:

@@ -55,12 +55,20 @@ class Model:
         for layer in layers:
             first = max(0, start - self._scheduler.sliding_window_size) if windows.get(layer) else 0
             places = pool.translate_loc_from_full_to_swa(slots[first:]).long() if windows.get(layer) else slots
-            for kind, cache in enumerate(each.view(torch.uint8) for each in pool.get_kv_buffer(layer)):
+            for kind, cache in enumerate(each.view(torch.uint8) for each in self._list_caches(layer)):
                 heads, columns = torch.arange(cache.shape[1])[:, None] + first_head, torch.arange(cache.shape[2])
                 right = ((hashes[first:, None, None] >> columns % 4 * 8) + 16 * layer + 8 * kind + heads + columns).byte()
                 if not torch.equal(cache[places[: start - first]], right[: start - first]):
                     yield f"wrong KV in layer {layer}"
                 cache[places[start - first :]] = right[start - first :]
+
+    def _list_caches(self, layer):
+        """Return a layer's K and V, or its latents and its indexer's keys, by token."""
+        pool = self._pool
+        if not hasattr(pool, "index_key_cache"):
+            return pool.get_kv_buffer(layer)
+        pages = pool.get_index_k_with_scale_buffer(layer)
+        return pool.get_key_buffer(layer), pages.view(len(pages) * pool.page_size, 1, -1)
 
     def _recur(self, row, hashes, start):
         """Check that the states are those of the tokens before ``start``, and advance them."""

@@ -1,21 +1,32 @@
 """The kinds of pairs, and the requests and faults that a seed draws."""
 
+import json
 import random
 from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
-from tests.tiny_models import tiny_gemma3, tiny_gpt_oss, tiny_llama, tiny_qwen3_5
+from tests.tiny_models import tiny_deepseek, tiny_gemma3, tiny_gpt_oss, tiny_llama, tiny_qwen3_5
 
 MAX_OUTPUT_TOKENS = 40
 PREFILL, DECODE = SIDES = "prefill", "decode"
 FREEZES = "freeze", "freeze after the pages"
 
 _DECODE_CACHE = "--disaggregation-decode-enable-radix-cache"
+_INDEXER = '--json-model-override-args={"index_head_dim":128}'
 _IN_ORDER = "--disable-overlap-schedule"
 _STATES = f"--page-size=1 {_IN_ORDER} --max-mamba-cache-size=32"
 # SGLang refuses torch_native for gpt-oss. The symbolic model calls no attention backend.
 _WINDOW_STAGES = f"--page-size=1 {_IN_ORDER} --swa-full-tokens-ratio=0.8 --attention-backend=intel_amx"
+
+
+def _write_deepseek(directory):
+    """SGLang needs these fields on a CPU."""
+    path = tiny_deepseek(directory) / "config.json"
+    config = json.loads(path.read_text())
+    config["rope_parameters"] |= {"rope_type": "yarn", "factor": 1.0, "original_max_position_embeddings": 1024}
+    path.write_text(json.dumps(config | {"moe_layer_freq": 1}))
+    return directory
 
 
 class Family(NamedTuple):
@@ -35,6 +46,8 @@ FAMILIES = {
     "replicas": Family(tiny_llama, "--kv-cache-dtype=fp8_e4m3", f"--tp-size=2 --attn-cp-size=2 {_IN_ORDER}"),
     "windows": Family(partial(tiny_gemma3, window=40), "--swa-full-tokens-ratio=0.8", "--tp-size=2", _DECODE_CACHE),
     "states": Family(tiny_qwen3_5, _STATES, "--pp-size=2", "--tp-size=2"),
+    "overlapped_states": Family(tiny_qwen3_5, "--disable-radix-cache --max-mamba-cache-size=32"),
+    "sparse": Family(_write_deepseek, f"{_INDEXER} --dtype=bfloat16 --page-size=64 --max-total-tokens=2048"),
     "stages_without_kv": Family(tiny_qwen3_5, _STATES, "--pp-size=4", "--pp-size=2"),
     "stored_stages": Family(tiny_qwen3_5, _STATES, "--pp-size=2 --tp-size=2", has_store=True),
     "stored_replicas": Family(tiny_llama, _IN_ORDER, "--tp-size=2 --attn-cp-size=2", has_store=True),
@@ -45,6 +58,14 @@ FAMILIES = {
 }
 
 
+class Move(NamedTuple):
+    """After ``num_tokens``, a copy of a request takes its KV with a trail that lacks ``num_behind``. The original may go on."""
+
+    num_tokens: int
+    num_behind: int
+    aborts_original: bool
+
+
 class Request(NamedTuple):
     """``arrivals`` has the tick at which each side receives it, and ``aborts`` that of a side's abort. A side may be missing."""
 
@@ -52,6 +73,7 @@ class Request(NamedTuple):
     num_tokens: int
     arrivals: dict
     aborts: dict
+    move: Move | None = None
 
 
 class Plan(NamedTuple):
@@ -100,4 +122,7 @@ def draw_plan(seed):
     if rng.random() < 0.4:
         start = rng.randrange(num_ticks)
         events += [(start, rng.choice(FREEZES), DECODE), (start + rng.choice([5, 40, 80]), "thaw", DECODE)]
+    movable = [index for index, each in enumerate(requests) if each.num_tokens > 5 and len(each.prompt) < 100]
+    for index in movable[:2]:  # The copies run on the same instance, which must have room for them.
+        requests[index] = requests[index]._replace(move=Move(rng.randint(2, 17), rng.choice([0, 0, 1]), rng.random() < 0.5))
     return Plan(seed, versions, speeds, requests, events)

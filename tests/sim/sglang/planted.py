@@ -46,6 +46,7 @@ def _skip_later_holds(abort, receiver, load, error):
 
 
 _ABORT = "kvferry.workers.handoff.direct.receiver:DirectReceiver.abort"
+_SUSPENSIONS = "kvferry.workers.sglang.compat.moves:Suspensions"
 PLANTED = {
     "pages_out_of_order": Bug("plain", f"{_PD}.prefill:Sender.send", _send_reversed, re.compile("reads wrong KV")),
     "first_token_lost": Bug("plain", f"{_PD}.rank:Manager.view_aux", _lose_first_token, re.compile("wrong output")),
@@ -55,6 +56,7 @@ PLANTED = {
     ),
     "wrong_window": Bug("windows", f"{_PD}.rank:Manager.list_other_blocks", _use_neighbor, re.compile("reads wrong KV")),
     "wrong_state": Bug("states", f"{_PD}.rank:Manager.list_other_blocks", _use_neighbor, re.compile("reads a wrong state")),
+    "step_in_flight": Bug("overlapped_states", f"{_SUSPENSIONS}.finish_step", lambda *_: None, re.compile("without a fault")),
     "window_freed_early": Bug("direct", _ABORT, _skip_later_holds, re.compile("is freed while")),
 }
 

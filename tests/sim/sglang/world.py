@@ -13,12 +13,16 @@ from collections import Counter
 from contextlib import AsyncExitStack, ExitStack
 from itertools import count
 
+import msgspec
 from sglang.srt.managers import io_struct as io
 from sglang.srt.sampling.sampling_params import SamplingParams
 
 from kvferry.common.options import parse
+from kvferry.common.protocol.trails import Offer, Output
 from kvferry.config import DaemonConfig
 from kvferry.kvstore.daemon.main import serve
+from kvferry.workers.sglang.compat import moves
+from kvferry.workers.sglang.constants import EARLIER_OUTPUT, OFFER
 from tests.sglang.servers import build_hicache_arguments
 from tests.sim.sglang.instances import Instance
 from tests.sim.sglang.model import continue_prompt
@@ -48,10 +52,12 @@ class Sidecar:
 class Flight:
     """A request in a run. ``ends`` has each side's finish reason, and ``aborts`` the tick at which each is told to abort."""
 
-    def __init__(self, room, request):
+    def __init__(self, room, request, resumption=None):
         self.name, self.room, self.request, self.tokens, self.ends = f"r{room}.", room, request, [], {}
         self.aborts = dict(request.aborts)
-        if len(request.arrivals) == 1:
+        self.resumption, self.is_ordered, self.may_fail = resumption, False, bool(request.aborts)
+        if len(request.arrivals) == 1 and not resumption:
+            self.may_fail = True
             self.aborts = {side: tick + _ROUTER_TICKS for side, tick in request.arrivals.items()} | self.aborts
 
     @property
@@ -61,6 +67,7 @@ class Flight:
     def build_input(self):
         sampling = SamplingParams(max_new_tokens=self.request.num_tokens, temperature=0, ignore_eos=True)
         sampling.normalize(None)
+        sampling.custom_params = self.resumption
         return io.TokenizedGenerateReqInput(
             **dict.fromkeys(("input_text", "input_embeds", "mm_inputs", "token_type_ids", "token_ids_logprob")),
             bootstrap_host="127.0.0.1",
@@ -82,8 +89,9 @@ class World(ExitStack):
     def __init__(self, family, directory):
         super().__init__()
         self.counts, self.trace, self._rooms, self._instances = Counter(), [], count(1), {}
+        self._has_decode_stages = "--pp-size" in family.decode
         # SGLang's decode stages deadlock in a flush: the first waits for their vote, and the next for its queue consensus.
-        self._unflushed = DECODE if "--pp-size" in family.decode else None
+        self._unflushed = DECODE if self._has_decode_stages else None
         self._is_direct = family.device_path != "staged"
         model = family.write_model(directory / "model")
         for side in SIDES:
@@ -95,7 +103,7 @@ class World(ExitStack):
             environment = {
                 "KVFERRY_SOCKET_DIR": str(directory / side),
                 "KVFERRY_DEVICE_PATH": family.device_path,
-                "KVFERRY_STAGING_BYTES": "256KiB",
+                "KVFERRY_STAGING_BYTES": "1MiB" if "--page-size=64" in family.both else "256KiB",
                 "UCX_TLS": "tcp",
                 "UCX_NET_DEVICES": "lo",
                 "SGLANG_CPU_OMP_THREADS_BIND": "0|0|0|0",
@@ -128,9 +136,9 @@ class World(ExitStack):
             tokens = continue_prompt(request.prompt, plan.versions[DECODE])[0][len(request.prompt) :][: request.num_tokens]
             if flight.tokens != (tokens[: len(flight.tokens)] if flight.has_failed or DECODE not in flight.ends else tokens):
                 found.append(f"{flight.name} has the wrong output {flight.tokens}")
-            if flight.has_failed and is_healthy and len(request.arrivals) == 2 and not request.aborts:
+            if flight.has_failed and is_healthy and not flight.may_fail:
                 found.append(f"{flight.name} failed without a fault: {flight.ends}")
-            self.counts["failed" if flight.has_failed else "served"] += 1
+            self.counts["failed" if flight.has_failed else "moved" if flight.resumption else "served"] += 1
         return violations + found
 
     def _recover(self):
@@ -190,6 +198,14 @@ class World(ExitStack):
                 yield flight.build_input()
             if flight.aborts.get(side) == tick:
                 yield io.AbortReq(rid=flight.name)
+            if (
+                side == DECODE
+                and (move := flight.request.move)
+                and len(flight.tokens) >= move.num_tokens
+                and not flight.is_ordered
+            ):
+                flight.is_ordered = True
+                yield io.AbortReq(rid=f"move-{flight.name}", abort_message=moves._MARK + flight.name)
         for operation in (each[1] for each in plan.events if each[::2] == (tick, side)):
             self.counts[operation] += 1
             if operation == "restart":
@@ -206,9 +222,26 @@ class World(ExitStack):
             elif side != self._unflushed:
                 yield io.FlushCacheReqInput()
 
+    def _move(self, flights, text, tick):
+        """Start a request that continues an offered one. No prefill instance gets it, so it cannot hide a failure."""
+        offer = msgspec.json.decode(text, type=Offer)
+        old = flights[offer.name.removeprefix("move-")]
+        if not offer.addresses:
+            assert self._has_decode_stages or DECODE in old.ends, f"{old.name} is not offered"
+            return
+        move = old.request.move
+        earlier = msgspec.json.encode(Output(old.tokens[: len(old.tokens) - move.num_behind])).decode()
+        request = old.request._replace(arrivals={DECODE: tick + 3}, aborts={}, move=None)
+        new = Flight(next(self._rooms), request, {EARLIER_OUTPUT: earlier, OFFER: text})
+        flights[new.name], new.may_fail = new, offer.is_suspended and move.num_behind
+        if move.aborts_original:
+            old.aborts[DECODE], old.may_fail = tick + 1, True
+
     def _take_outputs(self, flights, outputs, side, tick):
         for name, tokens, reason in outputs:
             self.trace.append(f"{tick} {side} reports {name} {tokens} {reason or ''}")
+            if name == "offer":
+                self._move(flights, reason, tick)
             if name == "store hit":
                 self.counts[name] += 1
             if (flight := flights.get(name)) is None or side in flight.ends:

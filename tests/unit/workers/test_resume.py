@@ -102,6 +102,24 @@ async def test_silent_events_reach_only_the_trail_of_a_router_that_accepts_them(
     assert (record.ids, record.is_visible) == (('"resp-0"', "0", '"item-0-0"'), True)
 
 
+@pytest.mark.parametrize("num_before_offer", [2, 4])
+async def test_trail_gets_the_hidden_tokens_of_a_suspended_request(num_before_offer):
+    trail, stream = Trail("a"), Stream(Action.RECORD)
+
+    async def send_silent():
+        assert trail.record(stream.take_silent_event()) == b""
+
+    stream.send_silent = send_silent
+    trail.record(stream.rewrite(*build_events(0, "a")))
+    for token in range(1, 5):
+        stream.add_output(Output([token]))
+        await stream.flush()
+        if token == num_before_offer:
+            assert trail.read_last().num_output_tokens == 0
+            await stream.flush_at(4)
+    assert trail.read_last().num_output_tokens == 4
+
+
 def test_stream_that_a_proxy_ends_after_silent_events_is_not_whole():
     detector = EndDetector("/v1/chat/completions")
     detector.check(SILENT_HEAD + b"}\n\n" + DONE)

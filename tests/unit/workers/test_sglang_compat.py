@@ -12,6 +12,7 @@ def test_sglang_is_imported_only_in_compat_and_only_by_checked_names():
         needs.CHAT_IDS,
         needs.RESUME,
         needs.MOVES,
+        needs.STATE_MOVES,
         needs.WINDOW_MOVES,
         needs.STORAGE,
         needs.WEIGHT_FETCHES,

@@ -6,7 +6,8 @@ request, and that are taken out before SGLang handles them.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+import copy
+from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from typing import Any
 
@@ -24,6 +25,7 @@ from kvferry.workers.sglang.constants import OFFER
 
 __all__ = [
     "Releases",
+    "Suspensions",
     "agree",
     "count_kv_tokens",
     "fill_metadata",
@@ -31,7 +33,7 @@ __all__ = [
     "is_running",
     "keep_windows",
     "list_pages",
-    "list_windows",
+    "list_states",
     "observe_answers",
     "observe_orders",
     "receive_offers",
@@ -39,6 +41,7 @@ __all__ = [
 ]
 
 _MARK = "kvferry-offer:"  # Clients can choose the ID of an abort, but not its message.
+_MAX_WAITS = 64
 
 
 # --- the API server -------------------------------------------------------------------------------------------------------
@@ -62,25 +65,78 @@ def observe_answers(manager: Any, callback: Callable[[str, str], None]) -> None:
 # --- the scheduler that a request leaves ----------------------------------------------------------------------------------
 
 
-def observe_orders(scheduler: Any, on_order: Callable[[str, Any], str], on_step: Callable[[bool], None]) -> None:
-    """Answer each order for one of this scheduler's requests with ``on_order(name, request)``.
+def observe_orders(scheduler: Any, on_order: Callable[[str, Any, bool], str | None], on_step: Callable[[bool], None]) -> None:
+    """Answer each order for one of this scheduler's requests with ``on_order(name, request, may_wait)``.
 
-    Call ``on_step(is_last)`` in each iteration of the scheduler, also during a pause. All attention ranks make the same calls.
+    If that returns None, it is called again in the next iteration of the scheduler. ``on_step(is_last)`` is called in each
+    iteration, also during a pause. All attention ranks make the same calls.
     """
+    waiting: list[tuple[Any, int]] = []  # Each order, with the iterations for which it has waited.
 
     def process(original: Callable[[list[Any]], None], /, inputs: list[Any]) -> None:
-        others = []
-        for each in inputs:
-            if (rid := _read(each)) is None:
-                others.append(each)
-                continue
+        orders, waiting[:] = [*waiting, *((each, 0) for each in inputs if _read(each) is not None)], []
+        for order, num_waits in orders:
+            rid = _read(order)
             for request in [request for held in scheduler.request_lists().values() for request in held if request.rid == rid]:
-                answer = AbortReq(rid=each.rid, abort_message=_MARK + on_order(each.rid, request))
-                scheduler.ipc_channels.send_to_tokenizer.send_output(answer, each)
-        on_step(any(isinstance(each, ShutdownReq) for each in others))
-        original(others)
+                if (answer := on_order(order.rid, request, num_waits < _MAX_WAITS)) is None:
+                    waiting.append((order, num_waits + 1))
+                else:
+                    message = AbortReq(rid=order.rid, abort_message=_MARK + answer)
+                    scheduler.ipc_channels.send_to_tokenizer.send_output(message, order)
+        on_step(any(isinstance(each, ShutdownReq) for each in inputs))
+        original([each for each in inputs if _read(each) is None])
 
     intercept(scheduler, "process_input_requests", process)
+
+
+class Suspensions:
+    """Keeps the running requests in ``offered`` out of the scheduler's steps. Create it before :func:`observe_orders`.
+
+    They return to the running batch while the scheduler handles messages, so that aborts and pauses find them.
+    """
+
+    def __init__(self, scheduler: Any, offered: Collection[Any]) -> None:
+        self._scheduler, self._offered = scheduler, offered
+        self._batch: Any = None
+        intercept(scheduler, "process_input_requests", self._process)
+        intercept(scheduler, "get_new_prebuilt_batch", self._admit)
+        intercept(scheduler, "is_fully_idle", self._is_idle)
+
+    def finish_step(self) -> None:
+        """Take the result of the overlap scheduler's step in flight, as a pause does. It has already advanced the states."""
+        scheduler = self._scheduler
+        if scheduler.last_batch and scheduler.inflight_steps:
+            step = scheduler.inflight_steps.popleft()
+            scheduler.process_batch_result(step.batch, step.result)
+            scheduler.last_batch = None
+
+    def _process(self, original: Callable[[list[Any]], None], /, inputs: list[Any]) -> None:
+        scheduler = self._scheduler
+        if self._batch is not None and (inputs or {*self._batch.reqs} != {*self._offered}):
+            if scheduler.running_batch.is_empty():
+                scheduler.running_batch = self._batch
+            else:
+                scheduler.running_batch.merge_batch(self._batch)
+            self._batch = None
+        original(inputs)
+        if self._offered and self._batch is None:
+            running = scheduler.running_batch
+            if rows := [row for row, each in enumerate(running.reqs) if each in self._offered]:
+                self._batch = copy.copy(running)  # Filtering replaces a batch's lists and tensors, and does not change them.
+                self._batch.filter_batch(keep_indices=rows)
+                running.filter_batch(keep_indices=[row for row, each in enumerate(running.reqs) if each not in self._offered])
+
+    def _is_idle(self, original: Callable[..., bool], /, for_health_check: bool = False, *args: Any, **kwargs: Any) -> bool:
+        """SGLang would report their KV as a leak. A health check only asks whether output will come without a probe."""
+        return (self._batch is None or for_health_check) and original(for_health_check, *args, **kwargs)
+
+    def _admit(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Keep the places of suspended requests free, because kernels have buffers for only so many."""
+        scheduler = self._scheduler
+        if self._batch is None:
+            return original(*args, **kwargs)
+        has_room = len(scheduler.running_reqs) + len(scheduler.waiting_queue) <= scheduler.get_max_running_requests()
+        return original(*args, **kwargs) if has_room else None
 
 
 class Releases:
@@ -126,8 +182,8 @@ def keep_windows(is_offered: Callable[[Any], bool]) -> bool:
     return True
 
 
-def list_windows(queue: Any, request: Any, start: int, end: int, page_size: int) -> list[Any]:
-    """Return the pages of each window as it was after ``end`` tokens. Raises StaleGrantError if one has been freed since."""
+def list_states(queue: Any, request: Any, start: int, end: int, page_size: int) -> list[Any]:
+    """Return the payload of each entry of state after ``end`` tokens. Raises StaleGrantError if a window's page is gone."""
     for name, length in queue._storage().retained_window_lengths().items():
         if max(start, end - length) // page_size * page_size < request.kv.get_evicted_seqlen(name):
             raise StaleGrantError("the sliding window has moved on", why="the client is too far behind the instance")

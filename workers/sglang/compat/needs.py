@@ -22,6 +22,7 @@ __all__ = [
     "ROUTED_EXPERTS",
     "RUNTIME",
     "STATES",
+    "STATE_MOVES",
     "STORAGE",
     "TESTED",
     "WEIGHT_FETCHES",
@@ -262,6 +263,18 @@ WINDOW_MOVES = _list_needs(
         "managers.": "schedule_batch:ScheduleBatch._evict_swa(req) req:ReqKvInfo.get_evicted_seqlen(sub_pool)",
         "mem_cache.kv.storage:": "KVStorage.retained_window_lengths",
         "environ:": "Envs.SGLANG_OPT_RELEASE_PREFILL_SWA",
+    },
+)
+
+STATE_MOVES = _list_needs(
+    "to move requests with their states",
+    {
+        _DECODE_QUEUE: "state_transfer_payloads(req,total_prefix_len,seq_len) _storage",
+        _SCHEDULER: "running_batch last_batch inflight_steps waiting_queue process_batch_result(batch,result) "
+        "get_new_prebuilt_batch get_max_running_requests is_fully_idle(for_health_check)",
+        "managers.schedule_batch:ScheduleBatch.": "filter_batch(keep_indices) merge_batch(other) is_empty",
+        "managers.req:": "ReqKvInfo.get_evicted_seqlen(sub_pool)",
+        "mem_cache.kv.storage:": "KVStorage.retained_window_lengths",
     },
 )
 

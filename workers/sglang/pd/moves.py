@@ -1,9 +1,9 @@
 """Hands the KV of a running request from one decode instance to another, for a move.
 
-The request goes on while it is offered, so it is ahead of the router's trail. The receiver names the tokens that it needs, whose
-KV later steps do not change. An offered request keeps the pages that slide out of its windows. Recurrent states and rings cannot
-be wound back like that, so models with other cache groups make no offers. Neither does speculative decoding, which also needs the
-last hidden states.
+With plain attention, the request goes on while it is offered, so it is ahead of the router's trail. The receiver names the tokens
+that it needs, whose KV later steps do not change, and the request keeps the pages that slide out of its windows. Recurrent states
+and rings cannot be wound back like that. So with other cache groups, the request is suspended, and the trail catches up with it.
+Speculative decoding makes no offers, because it also needs the last hidden states.
 """
 
 from __future__ import annotations
@@ -15,10 +15,12 @@ from typing import Any
 import msgspec
 
 from kvferry.common.protocol.trails import Offer
-from kvferry.errors import KvferryError, ProtocolError
+from kvferry.errors import KvferryError, ProtocolError, StaleGrantError
 from kvferry.workers.client.jobs import Job
 from kvferry.workers.device.pages import Indices
+from kvferry.workers.engine_check import find_missing
 from kvferry.workers.sglang.compat import moves as compat
+from kvferry.workers.sglang.compat import needs
 from kvferry.workers.sglang.compat.audit import gather
 from kvferry.workers.sglang.compat.disaggregation import KVPoll
 from kvferry.workers.sglang.inputs import describe_inputs
@@ -49,19 +51,30 @@ class Moves:
     def __init__(self, manager: DecodeManager, queue: Any) -> None:
         self._manager, self._queue, self._scheduler = manager, queue, queue.scheduler
         self._senders: dict[Any, _Sender] = {}  # By request. All attention ranks have the same ones, in the same order.
-        self._has_only_pages = manager.has_only_attention and self._scheduler.spec_algorithm.is_none()
-        if self._has_only_pages and manager.has_groups:
-            self._has_only_pages = compat.keep_windows(self._senders.__contains__)
+        self._can_move = self._scheduler.spec_algorithm.is_none()
+        self._suspensions: compat.Suspensions | None = None
+        if self._can_move and not manager.has_only_attention:
+            self._can_move = not find_missing(needs.STATE_MOVES)
+            self._suspensions = compat.Suspensions(self._scheduler, self._senders) if self._can_move else None
+        elif self._can_move and manager.has_groups:
+            self._can_move = compat.keep_windows(self._senders.__contains__)
         self._releases = compat.Releases(queue, self._senders.__contains__, self._end)
         compat.observe_orders(self._scheduler, self._offer, self._poll)
         compat.receive_offers(queue, self._create_receiver)
 
-    def _offer(self, name: str, request: Any) -> str:
-        """Return an :class:`Offer` as JSON. It has no addresses if the KV cannot be sent."""
-        manager, offer = self._manager, Offer(name)
-        if manager.sizes.pp == manager.sizes.cp == 1 and compat.is_running(self._scheduler, request):
+    def _offer(self, name: str, request: Any, may_wait: bool) -> str | None:
+        """Return an :class:`Offer` as JSON, or None to wait for a step. It has no addresses if the KV cannot be sent."""
+        manager, offer = self._manager, Offer(name, is_suspended=self._suspensions is not None)
+        can_send = manager.sizes.pp == manager.sizes.cp == 1
+        if can_send and self._suspensions:
+            self._suspensions.finish_step()
+        if can_send and compat.is_running(self._scheduler, request):
             offer.num_output_tokens = compat.flush_output(self._scheduler, request)
-            if self._has_only_pages:
+            # SGLang holds tokens back within a stream interval, and while they could be the start of a stop string.
+            is_ahead = offer.is_suspended and gather(self._scheduler, offer.num_output_tokens)[0] < len(request.output_ids)
+            if is_ahead and may_wait:
+                return None
+            if self._can_move and not is_ahead:
                 self._end(request)
                 self._senders[request] = _Sender(manager, self._queue, name, request)
                 offer.addresses = gather(self._scheduler, manager.cache.address)
@@ -87,7 +100,7 @@ class Moves:
         if not isinstance(usual, Receiver):
             return usual
         receiver = _Receiver(usual, self._queue, request, msgspec.json.decode(offer, type=Offer))
-        if not self._has_only_pages:
+        if not self._can_move:
             receiver.refuse("this instance needs more than a request's pages")
         return receiver
 
@@ -117,6 +130,8 @@ class _Sender(Transfer):
         has_tokens = 0 <= note.start < note.end <= compat.count_kv_tokens(self._request)
         if not has_tokens or note.start % self._manager.spec.block_tokens or min(note.pp_size, note.tp_size) < 1:
             raise ProtocolError("the receiver has an invalid rank count, or requests KV that the request does not have")
+        if not self._manager.has_only_attention and note.end != compat.count_kv_tokens(self._request):
+            raise StaleGrantError("the request's state has moved on", why="the client is behind the instance")
         return note
 
     def _send(self, note: _Note) -> bool:
@@ -127,11 +142,11 @@ class _Sender(Transfer):
             return False
         tokens = self._request, note.start, note.end, manager.spec.block_tokens
         pages = compat.list_pages(self._queue.scheduler, *tokens)
-        windows = manager.list_other_blocks(compat.list_windows(self._queue, *tokens)) if manager.has_groups else []
+        states = manager.list_other_blocks(compat.list_states(self._queue, *tokens)) if manager.has_groups else []
         outgoing = manager.cache.send(self._name, len(pages), num_receivers=num_receivers, timeout=_TRANSFER_SECONDS)
         self._job = manager.watch(outgoing)
         digests = describe_inputs(self._request, note.end).digests
-        outgoing.write(pages, other_blocks=windows, metadata=pack_metadata(manager.identity.weight_version, b"", digests))
+        outgoing.write(pages, other_blocks=states, metadata=pack_metadata(manager.identity.weight_version, b"", digests))
         return True
 
     def _release_peers(self) -> None:
@@ -169,10 +184,10 @@ class _Receiver(Receiver):
         try:
             pairing = manager.pair(self._name, Position(1, 1, len(self._ranks)), manager.sizes)
             sources = [self._ranks[rank] for rank in pairing.list_sources(manager.position)]
-            windows = manager.list_other_blocks(state_indices)
+            states = manager.list_other_blocks(state_indices)
             # A leaving sender may vanish at any time, and a failed direct transfer would keep these pages.
             incoming = manager.cache.receive(
-                self._name, kv_indices, sources, other_blocks=windows, note=note, staged=True, timeout=_TRANSFER_SECONDS
+                self._name, kv_indices, sources, other_blocks=states, note=note, staged=True, timeout=_TRANSFER_SECONDS
             )
             self._job = self._incoming = manager.watch(incoming)
             if bystanders := [self._ranks[rank] for rank in pairing.list_bystanders(manager.position)]:

@@ -70,7 +70,10 @@ class ServerAdapter:
 
     async def make_offer(self, stream: Stream) -> Offer | None:
         state = self._states.get(stream)
-        return await self._make_offer(state) if self._make_offer and state is not None and not state.finished else None
+        offer = await self._make_offer(state) if self._make_offer and state is not None and not state.finished else None
+        if offer and offer.is_suspended:
+            await stream.flush_at(offer.num_output_tokens)
+        return offer
 
     def note_event(self, stream: Stream, event: bytes) -> None:
         """Routers do not let clients refer to stored responses."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import math
 import re
@@ -27,6 +28,7 @@ __all__ = ["Movable", "Mover", "has_media_url"]
 
 _SNAPSHOT_SECONDS = 2.0
 _OFFER_SECONDS = 5.0  # The engine's scheduler answers between two steps.
+_CATCH_UP_SECONDS, _POLL_SECONDS = 2.0, 0.01
 # The moved requests go on growing, and the instance has its own.
 _HEADROOM = 1.25
 # How long a request runs before it tries an instance again that has not taken it. This doubles, because each try pauses it.
@@ -107,12 +109,24 @@ class Mover:
         if self._makes_offers(attempt.name):
             with contextlib.suppress(msgspec.DecodeError):
                 offer = msgspec.json.decode(await self._ask(attempt, Action.OFFER, _OFFER_SECONDS), type=Offer)
+        if offer and offer.is_suspended and attempt.is_stream:
+            await self._catch_up(attempt, offer.num_output_tokens)
         snapshot = b"" if attempt.is_stream else await self._ask(attempt, Action.SNAPSHOT, _SNAPSHOT_SECONDS)
         attempt.is_asking = False
         if attempt in self._attempts and (attempt.is_stream or snapshot.startswith(b"[")):
             if snapshot:
                 attempt.trail.adopt(snapshot)
             self._move(attempt, leaving, offer)
+
+    async def _catch_up(self, attempt: Movable, num_tokens: int) -> None:
+        """Wait briefly until a stream's trail has ``num_tokens``. If it does not, the hand-off is refused."""
+        with contextlib.suppress(TimeoutError):
+            async with running_timeout(_CATCH_UP_SECONDS):
+                while attempt in self._attempts:
+                    attempt.run.recall()
+                    if attempt.trail.read_last().num_output_tokens >= num_tokens:
+                        return
+                    await asyncio.sleep(_POLL_SECONDS)
 
     async def _ask(self, attempt: Movable, action: Action, seconds: float) -> bytes:
         """Return the answer of an attempt's instance, or nothing if it has none."""
