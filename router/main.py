@@ -33,6 +33,7 @@ from kvferry.router.api.connections import count_max_requests
 from kvferry.router.api.exchange import get_idle_seconds
 from kvferry.router.app import Router
 from kvferry.router.fleet.lag import RunningClock
+from kvferry.router.huge_pages import collapse_heap
 from kvferry.types import NodeAddress
 
 __all__ = ["DirectoryService", "Router", "run"]
@@ -111,6 +112,7 @@ async def _serve(config: RouterConfig) -> None:
         for number in (signal.SIGTERM, signal.SIGINT):
             asyncio.get_running_loop().add_signal_handler(number, router.stop)
         gc.freeze()  # A full collection would otherwise stop all requests to traverse every module.
+        collapse_heap()
         gc.set_threshold(MAX_YOUNG_OBJECTS)
         await router.serve(listener)
 

@@ -6,7 +6,9 @@ import math
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field, replace
+
+import msgspec
+from msgspec.structs import replace
 
 from kvferry.errors import InvalidRequestError
 from kvferry.handoff import HandoffReport
@@ -36,8 +38,7 @@ _AGGREGATION_REASONS = {
 }
 
 
-@dataclass(slots=True)
-class FinishedRequest:
+class FinishedRequest(msgspec.Struct):
     """A summary that is cheap to make. ``time`` is the arrival in Unix seconds, and ``arrived`` on the timeline's clock."""
 
     id: str
@@ -51,7 +52,7 @@ class FinishedRequest:
     aggregation_reason: str = ""
     pair: Pair | None = None
     report: HandoffReport | None = None
-    timeline: Timeline = field(default_factory=Timeline)
+    timeline: Timeline = msgspec.field(default_factory=Timeline)
     num_attempts: int = 0
     prompt_tokens: int = 0
     output_tokens: int = 0

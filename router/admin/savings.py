@@ -47,6 +47,8 @@ _STORE_CAUSES = {
 class _Kind(Enum):
     """What a count of tokens stands for. The values of the misses are metric labels."""
 
+    __hash__ = object.__hash__  # Enum's own is Python code.
+
     PROMPT = "prompt"
     SAVED = "saved"
     REQUEST_MISS = "router"
@@ -69,8 +71,9 @@ class Savings:
 
     def add_miss(self, model: str, miss: Miss) -> None:
         """Count tokens that one of this router's requests had to compute."""
-        self._tokens[_Kind.REQUEST_MISS, miss.cause.value] += miss.num_tokens
-        self._unpriced[model][_Kind.REQUEST_MISS, miss.cause.value] += miss.num_tokens
+        key = _Kind.REQUEST_MISS, str(miss.cause)
+        self._tokens[key] += miss.num_tokens
+        self._unpriced[model][key] += miss.num_tokens
 
     def update(self, members: Sequence[Member]) -> None:
         """Add what the instances have counted since the last call, and update the metrics."""

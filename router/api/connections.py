@@ -84,11 +84,11 @@ class ClientSite(web.BaseSite):
         await asyncio.gather(*self._handshakes, return_exceptions=True)
         await super().stop()
 
-    async def _handle(
+    def _handle(
         self, handler: Callable[[web.BaseRequest], Awaitable[web.StreamResponse]], request: web.BaseRequest
-    ) -> web.StreamResponse:
+    ) -> Awaitable[web.StreamResponse]:
         self._pool.idle_since.pop(request.protocol, None)
-        return await handler(request)
+        return handler(request)
 
     def _accept(self) -> None:
         if len(self._pool.sockets) >= self._max_connections:

@@ -160,22 +160,18 @@ def _body(message: str, kind: str, param: str | None, code: str) -> dict[str, An
 @web.middleware
 async def handle_errors(request: web.Request, handler: Handler) -> web.StreamResponse:
     """Convert exceptions from routing and from handlers into JSON error responses, in the format of the route's API."""
-    response = await _catch_errors(request, handler)
-    if response.status >= 400 and isinstance(response, web.Response) and (body := response.get(_ERROR_BODY)):
-        response.body = to_json(_adapt(request.path, response.status, body))
-    return response
-
-
-async def _catch_errors(request: web.Request, handler: Handler) -> web.StreamResponse:
     try:
-        return await handler(request)
+        response = await handler(request)
     except web.HTTPException as error:
         code = {404: "not_found", 405: "method_not_allowed"}.get(error.status, "http_error")
         allowed = {"allow": error.headers["allow"]} if "allow" in error.headers else None
         path = request.path.encode(errors="replace").decode()
-        return plain_error_response(error.status, f"{request.method} {path}: {error.reason}", code, allowed)
+        response = plain_error_response(error.status, f"{request.method} {path}: {error.reason}", code, allowed)
     except KvferryError as error:
-        return error_response(error)
+        response = error_response(error)
     except Exception as error:
         log.exception("internal error in an HTTP handler")
-        return error_response(InternalError("the request failed", why=type(error).__name__, hint="Please report this."))
+        response = error_response(InternalError("the request failed", why=type(error).__name__, hint="Please report this."))
+    if response.status >= 400 and isinstance(response, web.Response) and (body := response.get(_ERROR_BODY)):
+        response.body = to_json(_adapt(request.path, response.status, body))
+    return response

@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import logging
 import math
-import secrets
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass
 from functools import cached_property
@@ -152,7 +151,7 @@ class Exchange:
     """
 
     def __init__(self, admission: Admission, endpoint: Endpoint, request: web.Request) -> None:
-        self.id = secrets.token_hex(12)
+        self.id = admission.cluster.ids.draw(12)
         self.principal = get_principal(request)
         self.headers = get_engine_headers(request)
         self.arrived = admission.cluster.clock.now()
@@ -191,9 +190,9 @@ class Exchange:
 
     def _end_idle_timeout(self) -> None:
         self._admission.idle_countdowns.cancel(self._expire)
-        if not self._is_aborted and not self._timeout.expired():
+        if self.deadline < math.inf and not self._is_aborted and not self._timeout.expired():
             seconds = self.deadline + _GRACE_SECONDS - self._admission.cluster.clock.now()
-            self._timeout.reschedule(asyncio.get_running_loop().time() + seconds if seconds < math.inf else None)
+            self._timeout.reschedule(asyncio.get_running_loop().time() + seconds)
 
     def _expire(self) -> None:
         if not self._timeout.expired():
@@ -305,7 +304,7 @@ class Exchange:
 
     def record(self) -> None:
         """Update the metrics and write the access log line."""
-        metrics, name, fields = self._admission.cluster.metrics, self._endpoint.name, self.log_fields
+        metrics, name = self._admission.cluster.metrics, self._endpoint.name
         seconds = self._admission.cluster.clock.now() - self.arrived
         count, duration = self._admission.get_request_metrics(name, self.outcome)
         count.inc()
@@ -315,15 +314,23 @@ class Exchange:
                 prompt, completion = self._admission.token_counters
                 prompt.inc(run.prompt_tokens)
                 completion.inc(run.completion_tokens)
-                fields |= {"prompt_tokens": run.prompt_tokens, "completion_tokens": run.completion_tokens}
-            fields |= {"pair": run.pair, "attempts": run.attempts, "path": run.report and run.report.path.value}
             if run.first_token_at is not None:
                 metrics.histogram("ttft_seconds").observe(run.first_token_at - self.arrived)
-                fields["ttft"] = f"{run.ttft_seconds:.4f}"
                 if run.completion_tokens > 1:
                     metrics.histogram("tpot_seconds").observe(
                         (run.last_token_at - run.first_token_at) / (run.completion_tokens - 1)
                     )
+        if tracing.is_enabled() or access.isEnabledFor(logging.INFO):
+            self._log(name, seconds)
+
+    def _log(self, name: str, seconds: float) -> None:
+        fields = self.log_fields
+        if run := self.run:
+            if run.prompt_tokens:
+                fields |= {"prompt_tokens": run.prompt_tokens, "completion_tokens": run.completion_tokens}
+            fields |= {"pair": run.pair, "attempts": run.attempts, "path": run.report and run.report.path.value}
+            if run.first_token_at is not None:
+                fields["ttft"] = f"{run.ttft_seconds:.4f}"
         tracing.annotate(request=self.id, **fields, outcome=self.outcome)
         if self.outcome not in ("ok", Reason.CANCELLED.value) and not 400 <= self.response.status < 500:
             tracing.mark_failed(self.outcome)
@@ -341,6 +348,8 @@ class Exchange:
             # Only what has arrived counts, so that announcing a length reserves nothing.
             self.num_body_bytes += len(part)
             admission.num_inflight_bytes += len(part)
+            if len(body) == size and self.request.content.at_eof():
+                return cast("bytes", body)
         raise web.HTTPRequestEntityTooLarge(limit, size)
 
     def _check_room(self, size: int) -> None:

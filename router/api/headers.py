@@ -51,12 +51,14 @@ def is_utf8(value: str) -> bool:
 def filter_headers(headers: Mapping[str, str]) -> CIMultiDict[str]:
     """Return the fields of a request or response to forward, by lower-case name."""
     dropped = _NOT_FORWARDED | _list_connection_options(headers) if "connection" in headers else _NOT_FORWARDED
-    fields = [(name, value) for given, value in headers.items() if (name := given.lower()) not in dropped]
-    if len(dict(fields)) == len(fields):
-        return CIMultiDict(fields)
     kept: CIMultiDict[str] = CIMultiDict()
-    for name, value in fields:
-        add_field(kept, name, value)
+    for given, value in headers.items():
+        if (name := given.lower()) in dropped:
+            continue
+        if name in kept:
+            add_field(kept, name, value)
+        else:
+            kept[name] = value
     return kept
 
 

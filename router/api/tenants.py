@@ -31,6 +31,8 @@ class Tenant:
     @staticmethod
     def parse(headers: Sequence[str], kv_namespace: object, cache_salt: object) -> Tenant:
         """Validate all values of the namespace header and the two body fields. Raises InvalidRequestError."""
+        if not headers and kv_namespace is None and cache_salt is None:
+            return _NO_TENANT
         names = {_check_string(NAMESPACE_HEADER, _decode_header(value)) for value in headers}
         if len(names) > 1:  # A gateway may have appended its header to one that the client sent.
             raise InvalidRequestError(f"{NAMESPACE_HEADER}: is repeated with different values", field=NAMESPACE_HEADER)
@@ -57,6 +59,8 @@ class Tenant:
 
         Raises InvalidRequestError if a salt leaves no room for the name, because the request would escape the name's quota.
         """
+        if not (self.name or self.salt):
+            return ""
         if not self.name or _VALID_VLLM_SALT.fullmatch(self.namespace):
             return self.namespace
         derived = derive_namespace(self.name, self.salt)
@@ -66,6 +70,9 @@ class Tenant:
             what = "cache_salt: cannot be combined with a namespace of more than 87 characters"
             raise InvalidRequestError(what, why="vLLM limits the combined salt to 128 characters", field="cache_salt")
         return derived[derived.rindex("~") :]
+
+
+_NO_TENANT = Tenant()
 
 
 def _decode_header(value: str) -> str:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -103,7 +103,14 @@ class CombinedBackend:
         except KvferryError:
             return False
 
-    async def _handle(self, endpoints: Mapping[str, Endpoint], exchange: Exchange, raw: bytes) -> None:
+    def _handle(self, endpoints: Mapping[str, Endpoint], exchange: Exchange, raw: bytes) -> Awaitable[None]:
+        """Pass a request straight to its endpoint if the fleet has one kind of engine, as most do."""
+        engine, other = (VLLM, self.sglang) if self.vllm.monitors else (SGLANG, self.vllm)
+        if self._proxies[engine].monitors and engine in endpoints and not (other.monitors or self.reference.list_workers()):
+            return endpoints[engine].handle(exchange, raw)
+        return self._choose_engine(endpoints, exchange, raw)
+
+    async def _choose_engine(self, endpoints: Mapping[str, Endpoint], exchange: Exchange, raw: bytes) -> None:
         """Pass a request to one of the engines that implement its route. The body is parsed only if there is a choice."""
         active = [engine for engine, proxy in self._proxies.items() if proxy.monitors]
         active += [REFERENCE] * bool(self.reference.list_workers())

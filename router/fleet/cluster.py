@@ -32,6 +32,7 @@ from kvferry.router.admission.gate import Gate
 from kvferry.router.backends.base import Backend
 from kvferry.router.fleet.blame import may_be_lag
 from kvferry.router.fleet.coverage import assess_models
+from kvferry.router.fleet.ids import IdSource
 from kvferry.router.fleet.instances import Pair
 from kvferry.router.fleet.lag import RunningClock
 from kvferry.router.fleet.registry import PairState, Registry
@@ -90,6 +91,7 @@ class Cluster:
         self._logged_mismatches: set[str] = set()
         self._gaps: dict[str, tuple[str, float]] = {}  # By model: the cause, and since when. Infinity once it is logged.
         self._logged_stall_at = -math.inf
+        self.ids = IdSource()
         self.rng = Random()
 
     async def run(self, backend: Backend) -> None:

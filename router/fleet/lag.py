@@ -23,7 +23,7 @@ _MAX_GAP_SECONDS = 0.2
 _MAX_STALLS = 8192
 # A call that fails is the router's fault if the router lost this much of the call's last seconds.
 _MIN_STALL_SECONDS, _RECENT_SECONDS = 1.0, 5.0
-_MIN_STEPS = 10
+_MIN_STEPS, _MAX_SHARED_STEPS = 10, 100
 
 
 class RunningClock:
@@ -68,7 +68,8 @@ class RunningClock:
         try:
             while True:
                 self._ticked_at = loop.time()
-                await asyncio.sleep(_TICK_SECONDS)
+                # All clocks tick at the same moments, and so share their wake-ups.
+                await asyncio.sleep((round(self._ticked_at / _TICK_SECONDS) + 1) * _TICK_SECONDS - self._ticked_at)
                 if not (seconds := self._measure_stall()):
                     continue
                 now = self._clock.now()
@@ -81,7 +82,8 @@ class RunningClock:
 
     def _measure_stall(self) -> float:
         """Return the time lost since the last tick. After a stall, other callbacks may run before the next tick."""
-        return max(0.0, self._loop.time() - self._ticked_at - _MAX_GAP_SECONDS) if self._loop else 0.0
+        seconds = self._loop.time() - self._ticked_at - _MAX_GAP_SECONDS if self._loop else 0.0
+        return seconds if seconds > 0 else 0.0
 
 
 class Countdown:
@@ -109,7 +111,7 @@ class Countdowns:
     """Countdowns of the same length that share one timer. It suits those that are nearly always cancelled at once."""
 
     def __init__(self, seconds: float) -> None:
-        self._num_steps = max(_MIN_STEPS, seconds // _TICK_SECONDS)
+        self._num_steps = min(max(_MIN_STEPS, seconds // _TICK_SECONDS), _MAX_SHARED_STEPS)
         self._step_seconds = seconds / self._num_steps
         self._steps_left: dict[Callable[[], None], float] = {}
         self._is_ticking = False

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass
+
+import msgspec
 
 from kvferry.router.misses.causes import Cause, Miss
 from kvferry.router.misses.memory import Match, Visit
@@ -31,8 +32,7 @@ _STORE_CAUSES = {
 }
 
 
-@dataclass(slots=True)
-class Circumstances:
+class Circumstances(msgspec.Struct):
     """What is known about the instance that computed a prompt, which was dispatched at ``now``.
 
     Attributes:
@@ -92,7 +92,8 @@ def attribute(match: Match, seen: Circumstances) -> tuple[Miss, ...]:
             add(whole, cause, detail)
         elif not _is_exact(match):
             reusable = position + block - 1
-    add(reusable, Cause.BELOW_BLOCK, f"blocks of {block} tokens")
+    if position < reusable:
+        add(reusable, Cause.BELOW_BLOCK, f"blocks of {block} tokens")
     if change := match.change:
         add(max(reusable, _to_tokens(visit, match.num_bytes + change.num_bytes)), change.cause, change.detail)
     elif (
@@ -120,7 +121,7 @@ def _explain_loss(match: Match, base: Visit, seen: Circumstances, reusable: int)
         return change
     if is_same_instance and base.weights and visit.weights and base.weights != visit.weights:
         return Cause.WEIGHTS_CHANGED, ""
-    if found := _explain_store(seen, visit.num_cached):
+    if (seen.num_stored or seen.lookup) and (found := _explain_store(seen, visit.num_cached)):
         return found
     if visit.instance not in (base.instance, base.decode):
         return Cause.ROUTED_ELSEWHERE, f"last on {base.instance}"
@@ -138,7 +139,6 @@ def _explain_loss(match: Match, base: Visit, seen: Circumstances, reusable: int)
 def _infer_loss(match: Match, base: Visit, seen: Circumstances, reusable: int) -> tuple[Cause, str]:
     """Explain a loss on the instance that has computed the prefix, and that shows no event which accounts for it."""
     visit, block, is_exact = match.visit, seen.block_tokens, _is_exact(match)
-    evicted = Cause.EVICTED, f"last used {_format_age(seen, base.used_at)} before"
     may_have_evicted = seen.removed_at > base.ready_at
     has_pressure = base.instance != visit.instance or visit.num_computed - base.num_computed > _PRESSURE * seen.free_tokens
     if (
@@ -150,7 +150,7 @@ def _infer_loss(match: Match, base: Visit, seen: Circumstances, reusable: int) -
     if seen.has_states and not match.extends:
         return Cause.NO_STATE, "the prompt branches off inside an earlier one"
     if may_have_evicted and has_pressure:
-        return evicted
+        return _blame_eviction(base, seen)
     if seen.has_states and (reusable - 1) % block < _OPENING_TOKENS < block:
         return Cause.NO_STATE, "the state is among the earlier prompt's last tokens"
     # With speculative decoding, engines also compute the last whole block again.
@@ -160,10 +160,14 @@ def _infer_loss(match: Match, base: Visit, seen: Circumstances, reusable: int) -
     if seen.num_ranks > 1 and None in (base.rank, visit.rank):
         return Cause.ROUTED_ELSEWHERE, "the engine chose the data-parallel rank"
     if may_have_evicted and (seen.is_shared or seen.now - base.used_at > _RECENT_SECONDS):
-        return evicted
+        return _blame_eviction(base, seen)
     if lacks_one_block:
         return Cause.BELOW_BLOCK, ""
     return Cause.NO_STATE if seen.has_states and visit.num_cached else Cause.UNEXPLAINED, ""
+
+
+def _blame_eviction(base: Visit, seen: Circumstances) -> tuple[Cause, str]:
+    return Cause.EVICTED, f"last used {_format_age(seen, base.used_at)} before"
 
 
 def _blame_template(match: Match, seen: Circumstances, reusable: int, has_pressure: bool) -> tuple[Cause, str] | None:

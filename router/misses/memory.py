@@ -15,10 +15,10 @@ from __future__ import annotations
 import math
 from bisect import bisect_left
 from collections.abc import Sequence
-from dataclasses import dataclass
-from itertools import accumulate, count, repeat, takewhile
+from itertools import accumulate, repeat, takewhile
 from typing import Any, NamedTuple
 
+import msgspec
 from xxhash import xxh3_64_intdigest
 
 from kvferry.router.misses.causes import Cause
@@ -39,7 +39,7 @@ _NUM_RENEWED_PARTS = 16
 _NUM_EXCERPTS, _MIN_EXCERPT_BYTES = 3, 32
 
 
-class Variant(NamedTuple):
+class Variant(msgspec.Struct, frozen=True):
     """What, besides its tenant and its parts, decides a prompt's KV. ``adapter`` is empty for the base model."""
 
     model: str
@@ -47,6 +47,8 @@ class Variant(NamedTuple):
     options: Options
 
     def find_change(self, earlier: Variant) -> tuple[Cause, str] | None:
+        if self == earlier:
+            return None
         if self.model != earlier.model:
             return Cause.MODEL_CHANGED, ""
         if self.adapter != earlier.adapter:
@@ -55,8 +57,7 @@ class Variant(NamedTuple):
         return (Cause.OPTIONS_CHANGED, ", ".join(names)) if names else None
 
 
-@dataclass(slots=True)
-class Visit:
+class Visit(msgspec.Struct):
     """A dispatched request, as later ones with the same prefix see it. The counts are 0 until the engine has reported them.
 
     Attributes:
@@ -95,8 +96,7 @@ class Change(NamedTuple):
     num_bytes: int
 
 
-@dataclass(slots=True)
-class Match:
+class Match(msgspec.Struct):
     """How the request ``visit`` relates to earlier ones.
 
     Attributes:
@@ -135,27 +135,29 @@ class PromptMemory:
         get, current, previous = known.get, known.current, known.previous
         chain, sizes = list(accumulate(map(hash, enumerate(prompt.hashes)))), prompt.sizes
         visit = Visit(variant, len(chain), sum(sizes), prompt.hashes[-1], known.generation, instance)
-        depth = bisect_left(chain, True, key=lambda each: each ^ tenant not in current and each ^ tenant not in previous)
+        keys = [each ^ tenant for each in chain]
+        depth = bisect_left(keys, True, key=lambda each: each not in current and each not in previous)
         match, num_fresh = Match(prompt, visit, None, depth, visit.num_bytes - sum(sizes[depth:])), 0
         # Most tenants use one variant, which then needs no keys of its own.
         has_variants = get(tenant) not in (None, scope)
         current[tenant] = _SEVERAL if has_variants else scope
-        if depth and (last := get(chain[depth - 1] ^ tenant)):
-            match.base = base = last if last.variant == variant else get(chain[depth - 1] ^ tenant ^ scope) or last
+        if depth and (last := get(keys[depth - 1])):
+            match.base = base = last if last.variant == variant else get(keys[depth - 1] ^ scope) or last
             match.extends = base.num_parts == depth > FIRST_MESSAGE
             if match.extends and last.generation == visit.generation and last.instance == instance and not has_variants:
                 num_fresh = max(0, depth - _NUM_RENEWED_PARTS)
         if depth < len(chain) and not match.extends:
-            self._find_change(match, [tenant, *map(tenant.__xor__, chain)])
+            self._find_change(match, [tenant, *keys])
         for index in range(len(chain) - 1, depth - 1, -1):
             if get(chain[index] ^ scope) not in (None, tenant):
                 match.foreign_bytes = sum(sizes[: index + 1])
                 break
         current[chain[SYSTEM] ^ scope] = current[chain[-1] ^ scope] = tenant
-        current.update(zip(map(tenant.__xor__, chain[: FIRST_MESSAGE + 1] + chain[num_fresh:]), repeat(visit)))
+        current[keys[TOOLS]] = current[keys[SYSTEM]] = current[keys[min(FIRST_MESSAGE, len(keys) - 1)]] = visit
+        for index in range(num_fresh, len(keys)):
+            current[keys[index]], current[prompt.hashes[index] ^ tenant] = visit, index
         if has_variants:
             current.update(zip(map((tenant ^ scope).__xor__, chain), repeat(visit)))
-        current.update(zip(map(tenant.__xor__, prompt.hashes[num_fresh:]), count(num_fresh)))
         known.trim()
         return match
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 from array import array
 from collections.abc import Callable, Hashable, Mapping, Sequence
-from dataclasses import dataclass, field
 from itertools import repeat, takewhile
 from typing import Any, NamedTuple
 
@@ -44,6 +43,8 @@ _OUTPUT_ROLES = (b"assistant", b"")
 _decode_array: Callable[[_Text], list[Any]] = msgspec.json.Decoder(list[msgspec.Raw]).decode
 # Quotes inside JSON strings are escaped, so the text of a message cannot match these.
 _ROLE = re.compile(rb'"role":"(\w+)"')
+_START_BYTES = len(b'{"role":"assistant"')
+_COMMON_STARTS = {(b'{"role":"%b","content"' % role)[:_START_BYTES]: role for role in (b"system", b"user", b"assistant")}
 _TOOL_RESULT = re.compile(rb'"type":"tool_result"')
 _REASONING = re.compile(rb'"(?:reasoning(?:_content)?":"[^"]|type":"(?:thinking|reasoning)")|</think>')
 _HINT_WORD = b"cache_"
@@ -53,8 +54,7 @@ _ONE_BLOCK = re.compile(rb'\[\{(?:"type":"text","text":(?=")|"text":(?="))')
 _BILLING_BLOCK = re.compile(rb'\{(?:"type":"text",)?"text":"x-anthropic-billing-header(?:[^"\\]|\\.)*"[^{}]*\},?')
 
 
-@dataclass(slots=True)
-class Prompt:
+class Prompt(msgspec.Struct):
     """The parts of a prompt. It refers to the request's text, and does not outlive the request.
 
     Attributes:
@@ -72,7 +72,7 @@ class Prompt:
     is_text: bool
     parts: list[_Text | None]
     split_again: Callable[[], list[_Text]] = list
-    encoded: Mapping[str, msgspec.Raw] = field(default_factory=dict)
+    encoded: Mapping[str, msgspec.Raw] = msgspec.field(default_factory=dict)
 
     def get_part(self, index: int) -> _Text:
         if self.parts[index] is None:
@@ -107,14 +107,14 @@ class Prompt:
 
     def find_dropped_reasoning(self, num_old: int) -> int | None:
         """Return the first of the old parts with reasoning that a template may omit now, because a user's turn follows them."""
-        if not any(_is_user_turn(self.get_part(index)) for index in range(num_old, len(self.parts))):
-            return None
         found = None
         for index in range(num_old - 1, SYSTEM, -1):
             if _is_user_turn(part := self.get_part(index)):
                 break
             if _find_role(part) in _OUTPUT_ROLES and _REASONING.search(part, 0, _MAX_SEARCHED_BYTES):
                 found = index
+        if found is None or not any(_is_user_turn(self.get_part(index)) for index in range(num_old, len(self.parts))):
+            return None
         return found
 
 
@@ -230,7 +230,7 @@ def _prepare(parts: list[_Text], *, is_anthropic: bool) -> tuple[list[_Text], li
     if is_anthropic or (b"_" in joined and _HINT_WORD in joined):  # One byte is much faster to search for.
         parts = [_normalize(bytes(each), is_anthropic=is_anthropic) for each in parts]
     sizes = list(map(len, parts))
-    if max(sizes, default=0) > _MIN_MEDIA_BYTES and b'"data' in joined:
+    if len(joined) > _MIN_MEDIA_BYTES and max(sizes) > _MIN_MEDIA_BYTES and b'"data' in joined:
         sizes = [count_text_bytes(each) if len(each) > _MIN_MEDIA_BYTES else len(each) for each in parts]
     return parts, sizes
 
@@ -253,6 +253,8 @@ def _hash_options(body: Mapping[str, Any], seed: int) -> Options:
 
 def _find_role(part: _Text) -> bytes:
     """Return a message's role, which clients write first or last, or b"" for an item that a model has produced."""
+    if type(part) is bytes and (role := _COMMON_STARTS.get(part[:_START_BYTES])):
+        return role
     if found := _ROLE.search(part, 0, 96) or _ROLE.search(part, max(0, len(part) - 96)):
         return found[1]
     return b"tool" if b'_output"' in bytes(part[:96]) + bytes(part[-96:]) else b""

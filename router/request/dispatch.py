@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import math
 from collections import deque
-from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Generic, TypeVar, assert_never
+
+import msgspec
 
 from kvferry.common import tracing
 from kvferry.common.logs import shown
@@ -46,6 +49,8 @@ _LOST_SECONDS = 2.0
 _TIMER_SLACK_SECONDS = 0.05
 # Replaces an ended run's request and attempt. They refer to the run, so only the garbage collector could free their bodies.
 _ENDED: Any = None
+# These only start the next step, before an attempt has output.
+_HAND_OVERS = frozenset({steps.Chosen, steps.DecodeReady})
 _SPANS = {Part.PREFILL: "prefill", Part.DECODE: "decode"}
 
 
@@ -248,6 +253,9 @@ class Run(Generic[T]):
         return True
 
     def _report(self, event: steps.Event, output: T | None = None) -> None:
+        if type(event) in _HAND_OVERS:
+            self._execute(self._machine.handle(event, self._now()))
+            return
         self.permit.note_event(event)
         self.feedback.note_event(event, output, self.cached_tokens, self.report)
         if output is not None:
@@ -298,7 +306,7 @@ class Run(Generic[T]):
             self._handle(steps.Decoded(last=True), ending)
             return
         obstacle = self._request.find_failover_obstacle()
-        commands = self._machine.handle(replace(event, resumable=obstacle is None), self._now())
+        commands = self._machine.handle(msgspec.structs.replace(event, resumable=obstacle is None), self._now())
         if commands and isinstance(commands[-1], steps.End):
             self._failures.count_failover("unsupported" if obstacle else "failed")
             if obstacle is None and self.num_failovers >= self._rules.max_failovers:
@@ -322,6 +330,15 @@ class Run(Generic[T]):
                     self._start(Part.PREFILL, self._attempt.prefill, steps.Closed(Part.PREFILL))
                 case steps.StartDecode():
                     self._start(Part.DECODE, self._attempt.decode, steps.Closed(Part.DECODE))
+                case steps.End(cause):
+                    self._report_end(cause)
+                    self._end = steps.End(cause and self._failures.explain_end(cause, self.pair))
+                    self._end_attempt()
+                    self.permit.release()
+                    self._timer.cancel()
+                    del self._cluster.stall_listeners[self]
+                    self._readable.set()
+                    self._request = self._attempt = _ENDED
                 case steps.StartTimer(seconds):
                     self._start(Part.CHOICE, partial(asyncio.sleep, seconds), steps.TimerFired())
                 case steps.Cancel(part):
@@ -335,15 +352,6 @@ class Run(Generic[T]):
                 case steps.Resume():
                     self._end_attempt()
                     self._request.resume()
-                case steps.End(cause):
-                    self._report_end(cause)
-                    self._end = steps.End(cause and self._failures.explain_end(cause, self.pair))
-                    self._end_attempt()
-                    self.permit.release()
-                    self._timer.cancel()
-                    del self._cluster.stall_listeners[self]
-                    self._readable.set()
-                    self._request = self._attempt = _ENDED
                 case _:
                     assert_never(command)
 
@@ -355,8 +363,7 @@ class Run(Generic[T]):
         started = self._now()
         span = self.timeline.begin(_SPANS[part], started) if part in _SPANS else None
         try:
-            with tracing.start_child(part.value, is_call=part is not Part.CHOICE) if tracing.is_enabled() else tracing.NO_SPAN:
-                tracing.annotate(attempt=self._machine.attempt)
+            with self._trace(part) if tracing.is_enabled() else tracing.NO_SPAN:
                 try:
                     ending = await work()
                 except KvferryError as error:
@@ -372,6 +379,12 @@ class Run(Generic[T]):
                 span.end = self._now()
         endings = [ending] if ending else []
         return [*endings, (done, None)] if done else endings
+
+    @contextlib.contextmanager
+    def _trace(self, part: Part) -> Iterator[None]:
+        with tracing.start_child(part.value, is_call=part is not Part.CHOICE):
+            tracing.annotate(attempt=self._machine.attempt)
+            yield
 
     async def _diagnose(self, part: Part, error: KvferryError, started: float) -> KvferryError:
         """Return the failure of a step that began at ``started``, as the kind of error that says whose fault it is."""
@@ -412,8 +425,9 @@ class Run(Generic[T]):
         return flight.pair if flight else move.home
 
     def _expires_at(self) -> float:
-        is_attempting = self.pair and not self._end
-        progressed_at = max(self.last_token_at, self._attempt.progressed_at()) if is_attempting else self.last_token_at
+        if self.pair is None:
+            return min(self._rules.deadline, self._arrived + self._idle_seconds + self._cluster.running.count_lost(self._arrived))
+        progressed_at = self.last_token_at if self._end else max(self.last_token_at, self._attempt.progressed_at())
         progressed_at = max(progressed_at, self._consumed_at, -math.inf if self._drained.is_set() else self.client_read_at())
         return min(self._rules.deadline, progressed_at + self._idle_seconds + self._cluster.running.count_lost(progressed_at))
 

@@ -5,7 +5,9 @@ from __future__ import annotations
 import asyncio
 import contextvars
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, NamedTuple
+from typing import Any
+
+import msgspec
 
 from kvferry.router.backends.base import Ending
 from kvferry.router.request.steps import Event, Part
@@ -13,7 +15,7 @@ from kvferry.router.request.steps import Event, Part
 __all__ = ["Step", "StepTasks"]
 
 
-class Step(NamedTuple):
+class Step(msgspec.Struct):
     """``work`` returns the step's last events. ``report`` receives each of them, unless the step has been cancelled by then."""
 
     part: Part

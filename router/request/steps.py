@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from enum import Enum
+
+import msgspec
 
 from kvferry.errors import KvferryError, Stage
 
@@ -56,52 +57,44 @@ class Part(Enum):
 _STAGES = {Part.CHOICE: Stage.ADMISSION, Part.GRANT: Stage.GRANT, Part.PREFILL: Stage.PREFILL, Part.DECODE: Stage.DECODE}
 
 
-@dataclass(frozen=True, slots=True)
-class Chosen:
+class Chosen(msgspec.Struct, frozen=True):
     """The policy chose instances. If ``aggregated`` is set, the decode instance also runs prefill."""
 
     aggregated: bool = False
 
 
-@dataclass(frozen=True, slots=True)
-class Granted:
+class Granted(msgspec.Struct, frozen=True):
     """The decode side reserved blocks."""
 
 
-@dataclass(frozen=True, slots=True)
-class DecodeReady:
+class DecodeReady(msgspec.Struct, frozen=True):
     """Decode can start. Replaces FirstToken for engines whose decode instance generates the entire response."""
 
 
-@dataclass(frozen=True, slots=True)
-class FirstToken:
+class FirstToken(msgspec.Struct, frozen=True):
     """Prefill produced the token with ID ``token``. If ``last`` is set, it ends the response."""
 
     last: bool
     token: int
 
 
-@dataclass(frozen=True, slots=True)
-class Decoded:
+class Decoded(msgspec.Struct, frozen=True):
     """Decode produced output. If ``last`` is set, it ends the response."""
 
     last: bool
 
 
-@dataclass(frozen=True, slots=True)
-class Reported:
+class Reported(msgspec.Struct, frozen=True):
     """Prefill reported the hand-off."""
 
 
-@dataclass(frozen=True, slots=True)
-class Closed:
+class Closed(msgspec.Struct, frozen=True):
     """A stream ended without an error."""
 
     part: Part
 
 
-@dataclass(frozen=True, slots=True)
-class Failed:
+class Failed(msgspec.Struct, frozen=True):
     """A step failed.
 
     Attributes:
@@ -117,23 +110,19 @@ class Failed:
     has_run: bool = False
 
 
-@dataclass(frozen=True, slots=True)
-class Moved:
+class Moved(msgspec.Struct, frozen=True):
     """The request is to continue on another decode instance, although nothing has failed."""
 
 
-@dataclass(frozen=True, slots=True)
-class TimerFired:
+class TimerFired(msgspec.Struct, frozen=True):
     pass
 
 
-@dataclass(frozen=True, slots=True)
-class DeadlinePassed:
+class DeadlinePassed(msgspec.Struct, frozen=True):
     pass
 
 
-@dataclass(frozen=True, slots=True)
-class CallerLeft:
+class CallerLeft(msgspec.Struct, frozen=True):
     """The client disconnected or stopped reading."""
 
 
@@ -153,53 +142,44 @@ Event = (
 )
 
 
-@dataclass(frozen=True, slots=True)
-class Choose:
+class Choose(msgspec.Struct, frozen=True):
     """Choose a pair, then report Chosen or Failed."""
 
 
-@dataclass(frozen=True, slots=True)
-class OpenGrant:
+class OpenGrant(msgspec.Struct, frozen=True):
     pass
 
 
-@dataclass(frozen=True, slots=True)
-class StartPrefill:
+class StartPrefill(msgspec.Struct, frozen=True):
     pass
 
 
-@dataclass(frozen=True, slots=True)
-class StartDecode:
+class StartDecode(msgspec.Struct, frozen=True):
     pass
 
 
-@dataclass(frozen=True, slots=True)
-class Emit:
+class Emit(msgspec.Struct, frozen=True):
     """Send the current event's output to the client."""
 
 
-@dataclass(frozen=True, slots=True)
-class Cancel:
+class Cancel(msgspec.Struct, frozen=True):
     part: Part
 
 
-@dataclass(frozen=True, slots=True)
-class Revoke:
+class Revoke(msgspec.Struct, frozen=True):
     """Release the KV blocks that are held for a hand-off which decode has not consumed."""
 
     why: str
 
 
-@dataclass(frozen=True, slots=True)
-class Blame:
+class Blame(msgspec.Struct, frozen=True):
     """Report a failure that may not be the request's own, so that other requests can avoid its cause."""
 
     part: Part
     error: KvferryError
 
 
-@dataclass(frozen=True, slots=True)
-class Retry:
+class Retry(msgspec.Struct, frozen=True):
     """Discard this attempt, because another one follows. If ``resumes`` is set, that one continues this one's output."""
 
     part: Part
@@ -207,18 +187,15 @@ class Retry:
     resumes: bool = False
 
 
-@dataclass(frozen=True, slots=True)
-class Resume:
+class Resume(msgspec.Struct, frozen=True):
     """End this attempt, which has not failed. The next one continues its output."""
 
 
-@dataclass(frozen=True, slots=True)
-class StartTimer:
+class StartTimer(msgspec.Struct, frozen=True):
     seconds: float
 
 
-@dataclass(frozen=True, slots=True)
-class End:
+class End(msgspec.Struct, frozen=True):
     """Finish the request. ``error`` is None if the response is complete."""
 
     error: KvferryError | None

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass, field
 from itertools import islice
 from typing import NamedTuple
+
+import msgspec
 
 from kvferry.router.fleet.registry import Registry
 from kvferry.router.scheduling.forecast import Prediction
@@ -17,8 +18,7 @@ __all__ = ["Candidate", "Option", "Span", "Timeline"]
 _MAX_ALTERNATIVES = 4
 
 
-@dataclass(slots=True)
-class Span:
+class Span(msgspec.Struct):
     name: str
     start: float
     end: float = math.inf
@@ -48,14 +48,13 @@ class Option(NamedTuple):
     chosen: bool
 
 
-@dataclass(slots=True)
-class Timeline:
+class Timeline(msgspec.Struct):
     """The stages of all attempts, and the candidates of the last one. It holds nothing of the prompt."""
 
-    spans: list[Span] = field(default_factory=list)
-    candidates: list[Candidate] = field(default_factory=list)
+    spans: list[Span] = msgspec.field(default_factory=list)
+    candidates: list[Candidate] = msgspec.field(default_factory=list)
     _predictions: tuple[Prediction, ...] = ()
-    _times: dict[Progress, float] = field(default_factory=dict)
+    _times: dict[Progress, float] = msgspec.field(default_factory=dict)
     _reason: str = ""
 
     def begin(self, name: str, now: float) -> Span:

@@ -37,6 +37,8 @@ def describe(value):
             members |= {name: format_signature(getattr(value, name, None)) for name in vars(base)}
     if issubclass(value, enum.Enum):
         members |= {name: f"= {member.value!r}" for name, member in value.__members__.items()}
+    elif hasattr(value, "__struct_fields__"):  # msgspec's constructors are native code.
+        members["()"] = _format_parameters(value)
     elif not getattr(value, "_is_protocol", False) and (constructor := members.get("__init__") or members.get("__new__")):
         members["()"] = constructor
     _resolve_renames(value, members)
@@ -62,6 +64,10 @@ def format_signature(value):
     """Return for example "async (a, b=, *, c)", where = marks a default, or "" if the value is not a Python function."""
     if inspect.isclass(value) or not (inspect.isfunction(inspect.unwrap(value)) or inspect.ismethod(value)):
         return ""
+    return _format_parameters(value)
+
+
+def _format_parameters(value):
     parameters = [
         each.replace(annotation=each.empty, default=each.empty if each.default is each.empty else None)
         for each in inspect.signature(value).parameters.values()

@@ -14,7 +14,7 @@ import msgspec
 from kvferry.errors import InvalidRequestError
 from kvferry.router.api import sse
 from kvferry.router.api.spliced import Outgoing, Piece, Spliced
-from kvferry.router.backends.proxy.raw import PROMPT_FIELDS, Raw, RawReader, outline
+from kvferry.router.backends.proxy.raw import PROMPT_FIELDS, Raw, RawReader
 from kvferry.transfer import native
 
 __all__ = [
@@ -147,7 +147,9 @@ def is_set(body: Mapping[str, Any], flag: str) -> bool:
 
 def is_batch(body: Mapping[str, Any]) -> bool:
     """Return whether a request has an array of several prompts."""
-    prompt = next(filter(None, map(outline(body).get, ("prompt", "text", "input_ids"))), None)
+    prompt = body.get("prompt") or body.get("text") or body.get("input_ids")
+    if type(prompt) is Raw:
+        prompt = prompt.outline
     return isinstance(prompt, list) and len(prompt) > 1 and not isinstance(prompt[0], int)
 
 
@@ -163,7 +165,7 @@ def measure_prompt(body: Mapping[str, Any], serialized: bytes = b"") -> tuple[in
         parts = [body[name] for name in PROMPT_FIELDS if name in body]
         text = write([each for each in parts if type(each) is not Raw])
         size = len(text) + sum(len(each.text) - each.num_media_bytes for each in parts if type(each) is Raw)
-    return 0, size - len(text) + count_text_bytes(text) if b'"data' in text else size
+    return 0, size - len(text) + count_text_bytes(text) if len(text) > _MEDIA_BYTES and b'"data' in text else size
 
 
 def count_text_bytes(text: bytes | memoryview) -> int:

@@ -7,10 +7,9 @@ import logging
 import math
 import re
 import secrets
+from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from typing import Any
-
-from prometheus_client import Counter
 
 from kvferry.errors import KvferryError
 from kvferry.proto.codec import api, rpc
@@ -49,15 +48,19 @@ class MissLedger:
         self.splitter = Splitter(seed)
         self.sent = SentPrompts()
         self._num_lookups = _MAX_SAVED_LOOKUPS
-        self._counters: dict[tuple[str, Cause], Counter] = {}
+        self._unexported = defaultdict[tuple[str, Cause], int](int)  # Tokens by model and cause.
 
     def count(self, model: str, misses: Sequence[Miss]) -> None:
         """Add a request to the metrics, which need no key and therefore do not show other tenants."""
         self._num_lookups = min(self._num_lookups + _LOOKUPS_PER_REQUEST, _MAX_SAVED_LOOKUPS)
         for cause, num_tokens, _ in hide_other_tenants(misses):
-            if (counter := self._counters.get((model, cause))) is None:
-                counter = self._counters[model, cause] = self.cluster.metrics.counter("missed_tokens").labels(model, cause.value)
-            counter.inc(num_tokens)
+            self._unexported[model, cause] += num_tokens
+
+    def export_metrics(self) -> None:
+        """Bring the metrics up to date. Call this before a scrape."""
+        for (model, cause), num_tokens in self._unexported.items():
+            self.cluster.metrics.counter("missed_tokens").labels(model, cause.value).inc(num_tokens)
+        self._unexported.clear()
 
     def request_lookup(self, address: str, request: str) -> asyncio.Future[Sequence[LookupPart]] | None:
         """Start asking a store what it found for a request, unless too many requests have done so."""
@@ -207,14 +210,15 @@ class MissTracker:
 
     def _describe_circumstances(self) -> Circumstances:
         monitor, flight, lookup, cache = self._monitor, self._flight, self._lookup, self._monitor.cache
+        num_ranks = len(monitor.rank_loads)
         seen = Circumstances(
             self._dispatched_at,
             _get_hit_tokens(monitor),
-            (1 - cache.usage) * cache.num_blocks * cache.block_tokens / len(monitor.rank_loads),
+            (1 - cache.usage) * cache.num_blocks * cache.block_tokens / num_ranks,
             monitor.has_states,
             self._bypass or ("" if monitor.has_prefix_cache or monitor.store else "the instance has no prefix cache"),
             monitor.reset_at,
-            num_ranks=len(monitor.rank_loads),
+            num_ranks=num_ranks,
             is_shared=bool(flight and flight.prefill.backlog.num_foreign),
         )
         if mirror := monitor.mirror:

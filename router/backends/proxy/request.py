@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import secrets
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
@@ -191,7 +190,7 @@ class ProxyRequest(ABC, Generic[B]):
         call = self.call
         if pair.decode.can_resume:
             self._obstacle = self._find_trail_obstacle()
-            self.trail = None if self._obstacle else Trail(secrets.token_hex(16))
+            self.trail = None if self._obstacle else Trail(self._backend.cluster.ids.draw(16))
         else:
             self._obstacle = self.dialect.find_obstacle(call.path, outline(call.body))
             self.journal = None if self._obstacle else Journal(call.body, self.dialect)

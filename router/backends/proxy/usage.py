@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from dataclasses import dataclass
 from typing import Any
+
+import msgspec
 
 __all__ = ["Counts", "adopt_prompt_usage", "count", "find_trailing_usage", "find_usage"]
 
 _MAX_USAGE_BYTES = 4096
 
 
-@dataclass(slots=True)
-class Counts:
+class Counts(msgspec.Struct):
     """The tokens of a request. ``prompt`` includes ``cached``, which is None if the engine does not report it."""
 
     prompt: int

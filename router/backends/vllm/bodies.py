@@ -55,6 +55,11 @@ _COMMON = ("transfer_id", "may_share")
 # The prefill instance's one token is discarded. vLLM refuses the first two fields for one unstreamed token, a grammar would delay
 # it, and a seed that crashes the sampler would cost both instances. All samples of a prompt have the same KV.
 _NOT_FOR_ONE_TOKEN = ("stream_options", "min_tokens", "structured_outputs", "seed", "n")
+# All that `find_aggregation_reason` looks for.
+_AGGREGATION_FIELDS = frozenset(
+    {"sampling_params", "prompt", "prompt_embeds", "n", "best_of", "use_beam_search"}
+    | {"echo", "prompt_logprobs", "background", "previous_response_id"}
+)
 # The fields of a message, a tool result or a document to score from which vLLM reads content parts.
 _PART_FIELDS = ("content", "output", "reasoning")
 # vLLM reads no content parts from these, nor from *args. Any other field may hold them on one of its routes, now or later.
@@ -74,6 +79,8 @@ def drop_transfer_params(body: dict[str, Any]) -> None:
 
     vLLM reads them from the body and from its bags of extra arguments. Elsewhere, as in a tool's schema, they are only data.
     """
+    if "params" not in (names := "".join(body).lower()) and "args" not in names:
+        return
     holders = (body, _get_sampling(body))
     bags = [value for each in holders for name, value in each.items() if name.endswith("args") and not name.endswith("kwargs")]
     for fields in (*holders, *bags):
@@ -106,6 +113,8 @@ def has_several_prompts(body: Mapping[str, Any], *, splits_samples: bool = False
 
 def find_aggregation_reason(body: Mapping[str, Any], *, splits_samples: bool = False) -> str | None:
     """Return why a single instance must serve the request, as a metric label, or None if the request can be split."""
+    if _AGGREGATION_FIELDS.isdisjoint(body):
+        return None
     if (sampling := _get_sampling(body)) and (reason := find_aggregation_reason(sampling, splits_samples=splits_samples)):
         return reason
     if has_several_prompts(body, splits_samples=splits_samples):

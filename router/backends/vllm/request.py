@@ -18,10 +18,9 @@ from kvferry.router.api.bulk import MAX_INLINE_BYTES, Outgoing
 from kvferry.router.api.folds import Folds
 from kvferry.router.backends.base import Ending
 from kvferry.router.backends.proxy.attempt import ProxyAttempt
-from kvferry.router.backends.proxy.bodies import has_final_event, measure_prompt
+from kvferry.router.backends.proxy.bodies import has_final_event, is_batch, measure_prompt
 from kvferry.router.backends.proxy.client import EngineCrashedError
 from kvferry.router.backends.proxy.ranks import RANK_HEADER, RankAssignment
-from kvferry.router.backends.proxy.raw import outline
 from kvferry.router.backends.proxy.request import COMPLETION_PATHS, Call, ProxyRequest
 from kvferry.router.backends.vllm import bodies
 from kvferry.router.backends.vllm.aborts import HIDES_ABORTS, find_abort
@@ -98,9 +97,9 @@ class VllmRequest(ProxyRequest[VllmBackend]):
         reason = "same_instance" if pair.decode.role.prefills else "local_prefill" if had_choice else "no_prefill_server"
         if not self.run.is_moving:
             self.aggregation_reason = self._unsplittable or (reason if pair.is_aggregated else None)
-        attempt, prompt = _Attempt(self, self._backend, pair), outline(self.call.body).get("prompt")
-        is_batch = isinstance(prompt, list) and len(prompt) > 1 and not isinstance(prompt[0], int)  # vLLM spreads it over ranks.
-        if flight and self._backend.history is not None and self.call.path in SPLIT_PATHS and not is_batch:
+        attempt = _Attempt(self, self._backend, pair)
+        # vLLM spreads a batch over its ranks.
+        if flight and self._backend.history is not None and self.call.path in SPLIT_PATHS and not is_batch(self.call.body):
             attempt.ranks.assign(flight, self._prefixes, dict.fromkeys(pair.key, self.call.headers.get(RANK_HEADER)))
         if self.call.audit:
             attempt.ranks.follow(self.call.audit)
@@ -283,7 +282,7 @@ class _Attempt(ProxyAttempt[Monitor]):
         flight = self._feedback.flight
         if flight is None or self._call.path not in COMPLETION_PATHS or self._run.attempts > 1:
             return None
-        return self._backend.overlap.plan(flight, secrets.token_hex(12), self._backend.cluster.clock.now())
+        return self._backend.overlap.plan(flight, self._backend.cluster.ids.draw(12), self._backend.cluster.clock.now())
 
     async def _wait_for_turn(self, plan: DispatchPlan, sending: asyncio.Task[dict[str, Any]]) -> bool:
         """Return True once the decode request is due, or False if it must follow the prefill response instead."""
@@ -360,7 +359,8 @@ class _Attempt(ProxyAttempt[Monitor]):
                 self._report.add_done_callback(self._note_handoff)
             else:
                 self._note_handoff(None)
-        await self._collect_report(output, last=last)
+        if self._report:
+            await self._collect_report(output, last=last)
         if self._is_prefilling:
             if b'"prompt_tokens_details":{' in output or (b'"prompt_tokens"' in output and has_final_event(output)):
                 await wait_for_event(self._prefilled, _USAGE_WAIT_SECONDS)

@@ -162,7 +162,7 @@ class _Server:
         if body is not None:
             fields["content-length"] = str(len(body))
         lines = "\r\n".join(map(": ".join, fields.items()))
-        if not lines.count("\r") == lines.count("\n") == len(fields) - 1:
+        if "\r" in (text := "".join(fields) + "".join(fields.values())) or "\n" in text:
             raise InvalidRequestError("a header contains a line break")
         return f"{'GET' if body is None else 'POST'} {self._prefix}{_quote(path)} HTTP/1.1\r\n{lines}\r\n\r\n".encode(
             errors="surrogateescape"

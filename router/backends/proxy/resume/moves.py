@@ -7,7 +7,6 @@ import contextlib
 import math
 import re
 from collections.abc import Collection, Mapping
-from dataclasses import dataclass
 from typing import Any
 
 import msgspec
@@ -48,8 +47,7 @@ def has_media_url(body: Mapping[str, Any]) -> bool:
         return False
 
 
-@dataclass(slots=True, eq=False)
-class Movable:
+class Movable(msgspec.Struct, eq=False):
     """An attempt with one prompt, which runs on the decode instance ``name``.
 
     Attributes:
