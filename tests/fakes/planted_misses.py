@@ -62,6 +62,7 @@ class Caller:
 
     def __init__(self, sdks, api, block_tokens):
         self.api, self._sdks, self._block_tokens, self._streams = api, sdks, block_tokens, False
+        self.planted = {}  # The first reply that named each cause.
 
     async def send(self, chat, earlier=None):
         self._streams = not self._streams
@@ -80,6 +81,7 @@ class Caller:
         assert reply.misses[cause] >= (1 if cause in ("below_block", "previous_output") else self._block_tokens), (cause, reply)
         assert set(reply.misses) <= {cause, *_INCIDENTAL}, (cause, reply)
         assert detail is None or detail in reply.details[cause], (cause, reply)
+        self.planted.setdefault(cause, reply)
         return reply
 
     async def _send_response(self, chat, messages, earlier_id, options):

@@ -21,8 +21,8 @@ from tests.vllm.deployment import AS_ON_GPU, Deployment, Instance
 from tests.vllm.engines import POOL_BYTES
 from tests.vllm.fleet import Server, edited_copy, expected_tokens, make_prompts
 from tests.vllm.models import CACHING_MAMBA, tiny_hybrid, tiny_moe
+from tests.vllm.readme import read_nixl_recipe
 from tests.vllm.servers import minimal_config, ready, serving
-from tests.vllm.test_beside_nixl import read_recipe
 from tests.vllm.test_managed import start
 
 pytestmark = [
@@ -191,7 +191,7 @@ async def test_write_to_the_weights_that_the_connector_overlooks_is_found(fleet,
 
 
 def configure_beside_nixl(role, sidecar):
-    config = read_recipe("", role)
+    config = read_nixl_recipe("", role)
     nixl, _ = connectors = config["kv_connector_extra_config"]["connectors"]
     nixl["kv_connector_extra_config"] = {"num_threads": 0}
     connectors[:] = minimal_config(sidecar) | {"kv_connector_module_path": "tests.vllm.unfixed_connector"}, nixl
@@ -233,7 +233,8 @@ async def test_verify_passes_with_the_readme_recipe_for_nixl(tmp_path, monkeypat
     async with contextlib.AsyncExitStack() as stack:
         deployment = Deployment(tmp_path, stack)
         pair = [
-            await start(deployment, name, model, read_recipe(directory, "kv_both"), EXTENSION) for name in ("first", "second")
+            await start(deployment, name, model, read_nixl_recipe(directory, "kv_both"), EXTENSION)
+            for name in ("first", "second")
         ]
         await ready([each.url for each in pair])
         router = Server(await stack.enter_async_context(router_process([], [], extra=[f"--directory-listen={directory}"])))

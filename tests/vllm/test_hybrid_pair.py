@@ -3,13 +3,16 @@
 import asyncio
 import contextlib
 import os
+import re
 from dataclasses import replace
 from types import SimpleNamespace
 from unittest import mock
 
 import pytest
 import pytest_asyncio
+from playwright.sync_api import expect
 
+from kvferry.bench.dashboard.paint import launch_browser
 from tests.fakes import cluster
 from tests.fakes.agent_streams import Sdks, approximate, check_cuts, count, cutting, summarize
 from tests.fakes.cluster import eventually, stream_events
@@ -17,10 +20,12 @@ from tests.fakes.failover import Cutter, merge
 from tests.fakes.planted_misses import Chat, calling, plant_changes, render_settings, write_text
 from tests.fakes.verify import ADMIN_KEY, audit, get_place
 from tests.tiny_models import add_tool_calls
+from tests.ui.dashboard import open_dashboard
 from tests.vllm.conftest import IS_OFFICIAL, PYTHON
 from tests.vllm.deployment import Deployment, wait_for_handoffs
 from tests.vllm.fleet import edited_copy, expected_tokens, make_prompts
 from tests.vllm.models import CACHING_MAMBA, tiny_hybrid
+from tests.vllm.readme import read_handoff_recipe
 from tests.vllm.servers import managed_config, ready
 from tests.vllm.test_audit import EXTENSION, planting
 from tests.vllm.test_failover import GREEDY, PROMPTS, TEXT
@@ -46,8 +51,8 @@ async def pair(tmp_path_factory):
         deployment = Deployment(folder, stack)
         options = {"directory": deployment.target, "store_bytes": "16MiB"}
         with mock.patch.dict(os.environ, KVFERRY_ADMIN_KEY=ADMIN_KEY):
-            prefill = await start(deployment, "prefill", model, managed_config("kv_producer", **options), *FLAGS)
-            decode = await start(deployment, "decode", model, managed_config("kv_consumer", **options), *FLAGS)
+            prefill = await start(deployment, "prefill", model, read_handoff_recipe(role="kv_producer", **options), *FLAGS)
+            decode = await start(deployment, "decode", model, read_handoff_recipe(role="kv_consumer", **options), *FLAGS)
             await ready([prefill.url, decode.url])
             router = await deployment.start_router(decode)
         yield SimpleNamespace(model=model, prefill=prefill, decode=decode, router=router)
@@ -110,7 +115,7 @@ async def test_stream_moves_with_its_state(pair):
 
 @pytest.mark.vllm_ci
 @pytest.mark.skipif(not IS_OFFICIAL, reason="vLLM 0.32 uses its V1 model runner")
-async def test_planted_misses_are_named_through_the_sdks(pair):
+async def test_planted_misses_are_named_through_the_sdks_and_in_chromium(pair):
     admin = {"authorization": f"Bearer {ADMIN_KEY}"}
 
     async def list_causes(headers):
@@ -137,6 +142,28 @@ async def test_planted_misses_are_named_through_the_sdks(pair):
             evicted = await pair.router.http.post("/admin/api/EvictPrefix", json={"prefix": prefix}, headers=admin)
             assert evicted.status_code in (200, 404), "the store may have needed the room already"
             await caller.expect(chat, first, "evicted", "unavailable", None)
+        for instance in (pair.prefill, pair.decode):
+            await instance.rpc("kvferry_set_weight_version", version="planted")
+            await clear_cache(instance)
+        await wait_for_handoffs(pair.router, pair.decode)
+        for caller, (chat, first) in zip(callers, sent, strict=True):
+            await caller.expect(chat, first, "weights_changed", "model_changed", None)
+    assert [len(caller.planted) for caller in callers] == [12, 12]
+    await asyncio.to_thread(check_dashboard, str(pair.router.http.base_url).rstrip("/"), callers[1].planted)
+
+
+def check_dashboard(url, planted):
+    """Check the savings, and that each planted request shows the tokens that its SDK reported."""
+    with launch_browser() as browser, open_dashboard(browser, url, ADMIN_KEY, view="overview?misses=router") as ui:
+        priced = re.compile(r"%[1-9][\d,.]+ ([µm]?s|min)")
+        expect(ui.row("Saved by caches", "Engine cache")).to_contain_text(priced)
+        for cause in (*planted, "other_tenant"):
+            expect(ui.row("Lost to misses", re.compile(f"^{cause.replace('_', ' ')}"))).to_contain_text(priced)
+        for cause, reply in planted.items():
+            ui.page.goto(f"{url}/admin#/requests?id={reply.id}")
+            expect(ui.page.get_by_role("list", name="Misses")).to_contain_text(
+                f"{cause.replace('_', ' ')} {reply.misses[cause]} token"
+            )
 
 
 async def count_received(pair):

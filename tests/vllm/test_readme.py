@@ -1,4 +1,4 @@
-"""The README's recipe: a NIXL pair behind ``vllm-router`` gains the store and the dashboard through its engine flags alone."""
+"""The README's two recipes on real vLLM, with their dashboards in Chromium."""
 
 import asyncio
 import contextlib
@@ -6,20 +6,20 @@ import json
 import re
 import subprocess
 import sys
-from pathlib import Path
 
 import pytest
 from playwright.sync_api import expect
 
 from kvferry.bench.dashboard.paint import launch_browser
-from tests.e2e.cluster_process import wait_until
+from tests.fakes.verify import ADMIN_KEY, check_passes
 from tests.fakes.vllm import free_port, router_process
 from tests.integration.daemons import eventually
 from tests.tiny_models import tiny_llama
 from tests.ui.dashboard import open_dashboard
 from tests.vllm.conftest import PYTHON
-from tests.vllm.deployment import Deployment
+from tests.vllm.deployment import Deployment, wait_for_handoffs
 from tests.vllm.fleet import Server, expected_tokens, make_prompts
+from tests.vllm.readme import read_handoff_recipe, read_nixl_recipe, read_router_flags
 from tests.vllm.servers import ready
 from tests.vllm.test_managed import start
 from tests.vllm.test_router import stock_router
@@ -27,26 +27,39 @@ from tests.vllm.test_router import stock_router
 pytestmark = [pytest.mark.timeout(900), pytest.mark.skipif(not PYTHON, reason="needs vLLM: run make test-vllm")]
 
 
-def read_recipe(directory, role):
-    """Return the README's configuration, with a small store and NIXL's setting for CPUs."""
-    readme = (Path(__file__).parents[2] / "README.md").read_text()
-    [text] = re.findall(r"""'(\{"kv_connector": "MultiConnector".*?)'""", readme, re.DOTALL)
-    config = json.loads(text.replace("ROUTER:7000", directory))
-    nixl, kvferry = config["kv_connector_extra_config"]["connectors"]
-    nixl |= {"kv_buffer_device": "cpu", "kv_role": role}
-    kvferry["kv_connector_extra_config"]["sidecar"]["store_bytes"] = "16MiB"
-    return config
-
-
-def check_dashboard(url, prefill, num_prompts):
-    """Each prompt was found once in the store and once in the prefill engine. The decode engine's hits save no prefill."""
+def check_dashboard(router, instances, num_prompts, *, has_store):
+    """Each prompt was found once in the prefill engine, and once in its store. The decode engine's hits save no prefill."""
+    url, tiers = str(router.http.base_url).rstrip("/"), ("Engine cache", "Host memory") if has_store else ("Engine cache",)
     with launch_browser() as browser, open_dashboard(browser, url, key=None, view=None) as ui:
-        for source in ("Engine cache", "Host memory"):
-            expect(ui.row("Saved by caches", source)).to_contain_text(re.compile(rf"%{192 * num_prompts:,}[\d.]+ [µm]?s"))
+        for tier in tiers:
+            expect(ui.row("Saved by caches", tier)).to_contain_text(re.compile(rf"%{192 * num_prompts:,}[\d.]+ [µm]?s"))
         expect(ui.page.get_by_label("Summary")).to_contain_text("Healthy")
-        expect(ui.row("Lost to misses", "never stored")).to_contain_text(f"{192 * num_prompts:,}")
+        if has_store:
+            expect(ui.row("Lost to misses", "never stored")).to_contain_text(f"{192 * num_prompts:,}")
         ui.show("Placement")
-        wait_until(lambda: ui.count_cells(prefill, "cached", "Engine cache"), 60, "the engine's blocks are shown")
+        for instance in instances:
+            for tier in tiers if instance["role"] == "prefill" else tiers[:1]:
+                ui.expect_cells(instance["name"], 6 * num_prompts, "cached", tier)
+        ui.check_layout()
+
+
+async def test_pair_hands_off_fills_the_dashboard_and_passes_verify(tmp_path, monkeypatch):
+    monkeypatch.setenv("KVFERRY_ADMIN_KEY", ADMIN_KEY)
+    model, directory = tiny_llama(tmp_path / "tiny", head_dim=32), f"127.0.0.1:{free_port()}"
+    prompts = make_prompts("README")  # Each fills 6 blocks of 32 tokens.
+    async with contextlib.AsyncExitStack() as stack:
+        deployment = Deployment(tmp_path, stack)
+        prefill = await start(deployment, "prefill", model, read_handoff_recipe(directory, "kv_producer"))
+        decode = await start(deployment, "decode", model, read_handoff_recipe(directory, "kv_consumer"))
+        await ready([prefill.url, decode.url])
+        router = Server(await stack.enter_async_context(router_process([], [], extra=read_router_flags(directory))))
+        await wait_for_handoffs(router, decode)
+        async with decode.counts(received=2 * len(prompts), lost=0):
+            assert await router.generate(2 * prompts) == 2 * expected_tokens(model, prompts)
+        instances = (await router.post("/admin/api/ListInstances")).json()["instances"]
+        assert [each["role"] for each in instances] == ["prefill", "decode"]
+        await asyncio.to_thread(check_dashboard, router, instances, len(prompts), has_store=False)
+        await asyncio.to_thread(check_passes, str(router.http.base_url).rstrip("/"), ("hand-off", "speed", "load"))
 
 
 async def test_nixl_pair_gains_the_store_and_the_dashboard(tmp_path, monkeypatch):
@@ -56,10 +69,10 @@ async def test_nixl_pair_gains_the_store_and_the_dashboard(tmp_path, monkeypatch
     expected = expected_tokens(model, prompts)
     async with contextlib.AsyncExitStack() as stack:
         deployment = Deployment(tmp_path, stack)
-        prefill = await start(deployment, "prefill", model, read_recipe(directory, "kv_producer"))
-        decode = await start(deployment, "decode", model, read_recipe(directory, "kv_consumer"))
+        prefill = await start(deployment, "prefill", model, read_nixl_recipe(directory, "kv_producer"))
+        decode = await start(deployment, "decode", model, read_nixl_recipe(directory, "kv_consumer"))
         await ready([prefill.url, decode.url])
-        observer = Server(await stack.enter_async_context(router_process([], [], extra=[f"--directory-listen={directory}"])))
+        observer = Server(await stack.enter_async_context(router_process([], [], extra=read_router_flags(directory))))
         router = Server(await stack.enter_async_context(stock_router(prefill.url, decode.url, tmp_path / "router.log")))
 
         async def admin(method):
@@ -83,7 +96,7 @@ async def test_nixl_pair_gains_the_store_and_the_dashboard(tmp_path, monkeypatch
         ]
         assert (await admin("GetCluster"))["warnings"] == []
         assert await router.generate(prompts) == expected  # Now the engine has them.
-        await asyncio.to_thread(check_dashboard, str(observer.http.base_url).rstrip("/"), instances[0]["name"], len(prompts))
+        await asyncio.to_thread(check_dashboard, observer, instances, len(prompts), has_store=True)
         assert (await admin("ListRequests"))["requests"] == []
         command = sys.executable, "-m", "kvferry.cli", "blocks", "--json", f"--router={observer.http.base_url}"
         pools = {each["node"]: each["pool"] for each in json.loads(await asyncio.to_thread(subprocess.check_output, command))}
