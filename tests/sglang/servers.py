@@ -13,6 +13,7 @@ from pathlib import Path
 import httpx
 
 from tests.fakes import verify
+from tests.preloading import Preloaded, preload_sidecar
 
 PYTHON = os.environ.get("KVFERRY_SGLANG_PYTHON", "")
 PAGE_SIZE = 16
@@ -31,6 +32,12 @@ CPU_ENVIRONMENT = {
     "PYTHONDONTWRITEBYTECODE": "",  # Otherwise each server could compile SGLang anew.
 }
 CPU_ARGUMENTS = ("--device=cpu", "--attention-backend=torch_native", "--disable-overlap-schedule", "--sleep-on-idle")
+# Of SGLang itself, only what it imports before it loads its plugins, so that they patch it in the usual order.
+PRELOADED = Preloaded(
+    PYTHON,
+    *("sglang.srt.server_args", "sglang.srt.utils", "openai.types.responses", "fastapi", "xgrammar", "compressed_tensors"),
+    late=("KVFERRY_", "UCX_", "TORCHDYNAMO_DISABLE", "SGLANG_CPU_OMP", "SGLANG_ENABLE_DISAGG", "SGLANG_MAMBA", "SGLANG_TEST"),
+)
 
 http = httpx.Client(timeout=180, trust_env=False, limits=httpx.Limits(max_keepalive_connections=0))
 ports = count(20000)  # The network namespace is private, and these are below the ephemeral range.
@@ -59,7 +66,8 @@ class Server:
 
     def __init__(self, log, command, port, environment, ready_path):
         self.log, self.url = log, f"http://127.0.0.1:{port}"
-        self._command, self._environment, self._ready_path = list(map(str, command)), environment, ready_path
+        self._command = [each if isinstance(each, str) else str(each) for each in command]
+        self._environment, self._ready_path = environment, ready_path
         self.start()
 
     def start(self):
@@ -118,7 +126,8 @@ class Servers(contextlib.ExitStack):
         """Start SGLang. ``arguments`` override the defaults. ``overlaps`` selects the scheduler that GPUs use by default."""
         port, cores = port or next(ports), sorted(os.sched_getaffinity(0))
         command = [
-            *(PYTHON, "-m", "sglang.launch_server", f"--model-path={self.model}", "--served-model-name=tiny", "--dtype=float32"),
+            *(PRELOADED, "-m", "sglang.launch_server"),
+            *(f"--model-path={self.model}", "--served-model-name=tiny", "--dtype=float32"),
             *("--host=127.0.0.1", f"--port={port}", f"--tp-size={tp_size}", f"--pp-size={pp_size}", *CPU_ARGUMENTS),
             *("--max-total-tokens=4096", "--max-running-requests=8", f"--page-size={PAGE_SIZE}", *arguments),
         ]
@@ -153,7 +162,7 @@ class Servers(contextlib.ExitStack):
     def start_sidecar(self, name, *arguments):
         """Start a sidecar. The result has its ``socket_dir``."""
         port, socket_dir = next(ports), self.directory / name
-        command = [sys.executable, "-m", "kvferry.cli", "daemon", f"--node={name}", f"--socket-dir={socket_dir}"]
+        command = [preload_sidecar(), "-m", "kvferry.cli", "daemon", f"--node={name}", f"--socket-dir={socket_dir}"]
         sidecar = self.start(
             f"{name}-sidecar", [*command, f"--metrics-listen=127.0.0.1:{port}", *arguments], port, ready_path="/metrics"
         )

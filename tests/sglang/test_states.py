@@ -6,7 +6,7 @@ import subprocess
 
 import pytest
 
-from tests.sglang.servers import CPU_ENVIRONMENT, PYTHON, Servers
+from tests.sglang.servers import CPU_ENVIRONMENT, PRELOADED, Servers
 
 ONLY_ON_NPUS = {"dsv4_c128"}
 RESHARDED_SECTIONS = {f"{name}, resharded" for name in ("gated delta net", "Kimi delta attention", "QSA")}
@@ -16,7 +16,7 @@ RESHARDED_SECTIONS = {f"{name}, resharded" for name in ("gated delta net", "Kimi
 def test_every_state_type_arrives_and_touches_nothing_else(tmp_path):
     with Servers(tmp_path, None) as servers:
         sidecars = [servers.start_sidecar(name, "--pool-bytes=1MiB", "--grow-pool") for name in ("prefill", "decode")]
-        command = [PYTHON, "-m", "tests.sglang.state_handoffs", *(each.socket_dir for each in sidecars)]
+        command = [PRELOADED, "-m", "tests.sglang.state_handoffs", *(each.socket_dir for each in sidecars)]
         environment = os.environ | CPU_ENVIRONMENT | {"UCX_TLS": "tcp", "UCX_NET_DEVICES": "lo"}
         process = subprocess.run(command, env=environment, capture_output=True, text=True, check=False)
     assert process.returncode == 0, process.stderr[-5000:]
