@@ -8,6 +8,7 @@ Out: ``{"ready": true}``, then for each request that ends ``{"id", "tokens", "pa
 
 from __future__ import annotations
 
+import faulthandler
 import json
 import os
 import queue
@@ -19,6 +20,7 @@ from typing import Any
 
 
 def main() -> None:
+    faulthandler.enable()
     options = json.loads(sys.argv[1])
     answers = os.fdopen(os.dup(1), "w", buffering=1)
     os.dup2(2, 1)  # vLLM logs to standard output

@@ -15,6 +15,7 @@ from typing import Any
 
 from kvferry.kvstore.directory import EmbeddedDirectory
 from tests.integration.daemons import ROOT, Daemon, all_free, processes
+from tests.preloading import Preloaded
 
 __all__ = ["ENVIRONMENT", "KEEP_SECONDS", "POOL_BYTES", "START_SECONDS", "Answer", "Engine", "Pair", "pair"]
 
@@ -34,6 +35,12 @@ ENVIRONMENT = {
     "VLLM_HOST_IP": "127.0.0.1",
     "VLLM_NO_USAGE_STATS": "1",
 }
+
+
+def preload_vllm(python: str) -> str:
+    """Return ``python`` with vLLM imported, except in the RDMA guest, which adapts each engine as it starts."""
+    late = "KVFERRY_", "UCX_", "VLLM_NIXL_", "VLLM_KV_CACHE_LAYOUT", "VLLM_SERVER_DEV_MODE", "VLLM_ALLOW_RUNTIME_LORA_UPDATING"
+    return python if "RDMA_VM" in os.environ else Preloaded(python, "tests.vllm.imports", late=late)
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,7 +95,7 @@ class Engine:
         }
         self.log = daemon.log.with_suffix(".engine.log")
         self.process: asyncio.subprocess.Process
-        self._command = (python, "-Xfaulthandler", str(Path(__file__).with_name("engine_process.py")), json.dumps(options))
+        self._command = (preload_vllm(python), "-m", "tests.vllm.engine_process", json.dumps(options))
         self._numbers = itertools.count()
         self._waiting: dict[str, asyncio.Future[Answer]] = {}
         self._reader: asyncio.Task[None] | None = None

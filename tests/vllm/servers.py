@@ -10,7 +10,7 @@ import httpx
 from tests.fakes.cluster import eventually
 from tests.fakes.vllm import free_port
 from tests.vllm.conftest import PYTHON
-from tests.vllm.engines import ENVIRONMENT, START_SECONDS
+from tests.vllm.engines import ENVIRONMENT, START_SECONDS, preload_vllm
 
 _FLAGS = (
     *("--dtype=float32", "--enforce-eager", "--max-model-len=1024", "--max-num-seqs=8", "--max-num-batched-tokens=256"),
@@ -49,7 +49,8 @@ async def serving(
     connector = [f"--kv-transfer-config={json.dumps(transfer)}"] if transfer else []
     flags = (*_FLAGS, f"--port={port}", *connector, *extra_flags)
     environment = os.environ | ENVIRONMENT | _ADMIN_ROUTES | {"VLLM_NIXL_SIDE_CHANNEL_PORT": str(free_port())}
-    module = "tests.vllm.forking" if forks else module
+    if forks:
+        python, module = preload_vllm(python), "tests.vllm.forking"
     command = (*within, python, "-m", module, "serve", str(model), *flags)
     with log.open("wb") as output:
         process = await asyncio.create_subprocess_exec(*command, stdout=output, stderr=output, env=environment)

@@ -33,7 +33,7 @@ from tests.integration.daemons import eventually, worker_info
 from tests.integration.test_sidecar import cluster_in, wait_for_release
 from tests.tiny_models import tiny_llama
 from tests.vllm.conftest import OTHER_PYTHON, PYTHON
-from tests.vllm.engines import ENVIRONMENT
+from tests.vllm.engines import ENVIRONMENT, preload_vllm
 from tests.vllm.gpu_configs import COMPATIBLE, INCOMPATIBLE, NUM_BLOCKS, REFUSED_LATE, SHARED_IN_STORE, TOTAL_HEADS, Config
 from tests.vllm.gpu_contents import MAX_TOKENS, list_contents
 
@@ -51,7 +51,8 @@ POOLS = {"in the arena": (0, 0), "small decode pool": (NUM_BLOCKS, 4), "small pr
 
 def allocate_with(python, folder):
     model = tiny_llama(folder / "model", num_key_value_heads=TOTAL_HEADS)
-    subprocess.run([python, "-m", "tests.vllm.gpu_caches", model, folder / "out"], env=os.environ | ENVIRONMENT, check=True)
+    command = [preload_vllm(python), "-m", "tests.vllm.gpu_caches", model, folder / "out"]
+    subprocess.run(command, env=os.environ | ENVIRONMENT, check=True)
     return pickle.loads((folder / "out").read_bytes())  # noqa: S301 (written above)
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from tests.tiny_models import tiny_llama
 from tests.vllm.conftest import PYTHON
-from tests.vllm.engines import ENVIRONMENT
+from tests.vllm.engines import ENVIRONMENT, preload_vllm
 from tests.vllm.gpu_configs import TOTAL_HEADS
 from tests.vllm.held_cases import DENSE, HELD_LOADS, WITHOUT_HOLDS
 
@@ -26,7 +26,8 @@ STATUSES = {"recompute": "FINISHED_LENGTH_CAPPED", "fail": "FINISHED_ERROR", "ab
 def played(tmp_path_factory):
     folder = tmp_path_factory.mktemp("held")
     model = tiny_llama(folder / "model", num_key_value_heads=TOTAL_HEADS)
-    subprocess.run([PYTHON, "-m", "tests.vllm.held_loads", model, folder / "out"], env=os.environ | ENVIRONMENT, check=True)
+    command = [preload_vllm(PYTHON), "-m", "tests.vllm.held_loads", model, folder / "out"]
+    subprocess.run(command, env=os.environ | ENVIRONMENT, check=True)
     return pickle.loads((folder / "out").read_bytes())  # noqa: S301 (written above)
 
 

@@ -28,6 +28,6 @@ def assume_one_memory_node():
     cpu_resource_utils.get_memory_affinity = lambda *_: [0]
 
 
-if any(argument.endswith(("engine_process.py", "vllm.model_executor.models.registry")) for argument in sys.orig_argv):
+if any(argument.endswith(("engine_process", "vllm.model_executor.models.registry")) for argument in sys.orig_argv):
     populate_heap()
     assume_one_memory_node()
