@@ -101,7 +101,7 @@ def target(tmp_path: FilePath) -> Iterator[Target]:
         yield made
 
 
-@pytest.mark.parametrize("seed", range(SEEDS))
+@pytest.mark.parametrize("seed", [pytest.param(n, marks=pytest.mark.extended if n >= 10 else ()) for n in range(SEEDS)])
 def test_a_random_peer_changes_nothing_but_what_it_was_granted(target: Target, port: Port, seed: int) -> None:
     shadow = target.arena.bytes.copy()
     with RawPeer(target, port) as honest:
