@@ -22,7 +22,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from types import MappingProxyType
 
-from kvferry.common.protocol.block_tables import to_set
+from kvferry.common.protocol.block_tables import to_mask
 from kvferry.control import Acquired
 from kvferry.errors import OutOfBlocksError, ProtocolError
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace, get_tenant
@@ -61,8 +61,8 @@ class BlockPool:
         self._counts: Counter[BlockState] = Counter({BlockState.FREE: blocks})
         self._holds: dict[OwnerId, Hold] = {}
         # Claims (blocks, deadline, start) that no other field shows yet. Most end before anything needs their records.
-        self._claims: dict[OwnerId, tuple[Sequence[BlockId], float, float]] = {}
-        self._claimed: set[BlockId] = set()
+        self._claims: dict[OwnerId, tuple[Sequence[BlockId], float, float, int]] = {}
+        self._claimed = 0  # a bit per block
         self._empty = FreeRuns(blocks)
         self._spare = int(blocks * _EXTRA_EVICTION_FRACTION)
         self.policy = S3Fifo(blocks) if policy is None else policy
@@ -75,8 +75,8 @@ class BlockPool:
     def counts(self) -> PoolCounts:
         """Return the number of blocks in each state. O(1)."""
         return PoolCounts(
-            free=self._counts[BlockState.FREE] - len(self._claimed),
-            owned=self._counts[BlockState.OWNED] + len(self._claimed),
+            free=self._counts[BlockState.FREE] - self._claimed.bit_count(),
+            owned=self._counts[BlockState.OWNED] + self._claimed.bit_count(),
             leased=self._counts[BlockState.LEASED],
             quarantined=self._counts[BlockState.QUARANTINED],
             cached=len(self._cache),
@@ -90,7 +90,7 @@ class BlockPool:
     @property
     def available(self) -> int:
         """Number of blocks that can be allocated now: the free blocks without a hard pin."""
-        return self._counts[BlockState.FREE] - len(self._claimed) - self._cache.kept
+        return self._counts[BlockState.FREE] - self._claimed.bit_count() - self._cache.kept
 
     @property
     def num_unprotected(self) -> int:
@@ -243,15 +243,16 @@ class BlockPool:
         """
         if owner in self._claims or owner in self._holds:
             self._get_initial_state(owner, deadline)  # It raises.
-        distinct = to_set(blocks)
-        if not blocks or len(distinct) != len(blocks):
+        mask = to_mask(blocks, len(self._blocks))
+        if not blocks or (mask and mask.bit_count() != len(blocks)):
             raise ProtocolError(f"{owner} cannot claim {len(blocks)} blocks", why="the list of blocks is empty or has duplicates")
         self.pass_time(now)
-        if not (self._empty.has_all(distinct) and distinct.isdisjoint(self._claimed)):
-            taken = min(block for block in blocks if block in self._claimed or not self._empty.has((block,)))
+        is_free = len(self._empty) == len(self._blocks) or self._empty.has(blocks)  # A transfer pool usually has no holds.
+        if mask is None or mask & self._claimed or not is_free:
+            taken = min(block for block in blocks if not self._empty.has((block,)) or self._claimed >> block & 1)
             raise ProtocolError(f"{owner} cannot claim block {taken}", why="the block is in use or outside the pool")
-        self._claims[owner] = tuple(blocks), deadline, now
-        self._claimed |= distinct
+        self._claims[owner] = tuple(blocks), deadline, now, mask
+        self._claimed |= mask
 
     def lease(
         self,
@@ -366,7 +367,7 @@ class BlockPool:
             wanted: A request is about to acquire these blocks, so defer quota enforcement until that allocation.
         """
         if claim := self._claims.pop(owner, None):
-            self._claimed -= to_set(claim[0])
+            self._claimed ^= claim[-1]
         elif owner in self._holds:
             hold = self._step(owner, Event.RELEASED)
             self._drop(owner, hold, wanted=wanted)
@@ -606,8 +607,8 @@ class BlockPool:
         """Turn the claims into ordinary holds."""
         if not self._claims:
             return
-        claims, self._claims, self._claimed = self._claims, {}, set()
-        for owner, (blocks, deadline, since) in claims.items():
+        claims, self._claims, self._claimed = self._claims, {}, 0
+        for owner, (blocks, deadline, since, _) in claims.items():
             hold = self._holds[owner] = Hold(since, 0, [], {}, [], HoldState.TIMED)
             self._empty.remove(blocks)
             self._assign(owner, hold, blocks)

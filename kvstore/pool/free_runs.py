@@ -9,7 +9,6 @@ from collections.abc import Collection, Iterator
 from itertools import compress
 from typing import cast
 
-from kvferry.common.protocol.block_tables import BlockSet
 from kvferry.kvstore.holds import holds_true
 from kvferry.types import BlockId
 
@@ -42,10 +41,6 @@ class FreeRuns:
     def __iter__(self) -> Iterator[BlockId]:
         """Iterate over the free blocks. O(size)."""
         return map(BlockId, compress(range(len(self._is_free)), self._is_free))
-
-    def has_all(self, blocks: BlockSet) -> bool:
-        """Like :meth:`has`, but it need not look at each block if the whole pool is free, as a transfer pool usually is."""
-        return blocks.fits(self._num_free) if self._num_free == len(self._is_free) - 1 else self.has(blocks)
 
     def has(self, blocks: Collection[BlockId]) -> bool:
         """Return whether all of ``blocks`` are free."""

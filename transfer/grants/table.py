@@ -20,7 +20,7 @@ from dataclasses import replace
 
 from msgspec import Struct
 
-from kvferry.common.protocol.block_tables import BlockSet, to_set
+from kvferry.common.protocol.block_tables import to_mask
 from kvferry.errors import (
     ChecksumMismatchError,
     DeadlineExceededError,
@@ -92,7 +92,7 @@ class _Entry(Struct):
     owner: OwnerId
     deadline: float
     arrivals: Arrivals
-    writable: BlockSet
+    writable: int  # a bit per block
     state: GrantState = GrantState.GRANTED
 
 
@@ -110,7 +110,7 @@ class GrantTable:
         self._layout = layout
         self._overlap = find_overlap(layout)
         self._entries: dict[GrantId, _Entry] = {}
-        self._writable: set[BlockId] = set()
+        self._writable = 0
         self._deadlines: list[tuple[float, GrantId]] = []
 
     def __len__(self) -> int:
@@ -122,8 +122,9 @@ class GrantTable:
         Raises:
             InternalError: The ID is in use, the blocks do not match the token count, or another grant can write to them.
         """
-        blocks = self._find_writable_blocks(grant)
-        if why := self._find_open_error(grant, blocks):
+        uncached = to_mask(grant.blocks[grant.cached_tokens // self._layout.block_tokens :], self._layout.blocks)
+        blocks = uncached if uncached and grant.cached_tokens < grant.tokens else 0
+        if why := self._find_open_error(grant, uncached, blocks):
             raise InternalError(f"grant {grant.grant} cannot be opened", why=why)
         entry = _Entry(grant, owner, deadline, Arrivals(self._layout, grant, self._overlap), blocks)
         self._entries[grant.grant] = entry
@@ -290,9 +291,10 @@ class GrantTable:
                 complete = entry.arrivals.is_complete
                 hold_true(complete == (state is not GrantState.GRANTED), "a grant completes when all expected data has arrived")
                 hold_true((entry.deadline, key) in self._deadlines, "every deadline is in the heap")
-            blocks.update(self._find_writable_blocks(entry.grant))
+            if entry.grant.cached_tokens < entry.grant.tokens:
+                blocks.update(entry.grant.blocks[entry.grant.cached_tokens // self._layout.block_tokens :])
         hold_true(all(count == 1 for count in blocks.values()), "no block is writable under two grants")
-        hold_true(blocks.keys() == self._writable, "the writable set matches the live grants")
+        hold_true(sum(1 << block for block in blocks) == self._writable, "the writable set matches the live grants")
         hold_true(len(self._deadlines) <= 2 * len(self._entries) + _DEADLINE_SLACK, "stale deadlines are bounded")
 
     def _find(self, grant: GrantId, epoch: Epoch) -> _Entry:
@@ -315,27 +317,20 @@ class GrantTable:
         self._transition(entry, Event.VERIFIED)
         return (Completed(entry.grant),)
 
-    def _find_writable_blocks(self, grant: Grant) -> BlockSet:
-        """Return the blocks that hold uncached tokens. Blocks of the cached prefix may be shared with other grants."""
-        if grant.cached_tokens >= grant.tokens:
-            return to_set(())
-        return to_set(grant.blocks[grant.cached_tokens // self._layout.block_tokens :])
-
-    def _find_open_error(self, grant: Grant, blocks: BlockSet) -> str:
-        """Return the reason why ``grant`` cannot be opened, or an empty string if it is valid."""
+    def _find_open_error(self, grant: Grant, uncached: int | None, writable: int) -> str:
+        """Return why ``grant`` cannot be opened, or an empty string. The other arguments are masks of its blocks."""
         if grant.grant in self._entries:
             return "its ID is already in use"
         layout, table = self._layout, grant.blocks
         if not 0 <= grant.cached_tokens <= grant.tokens:
             return f"cached_tokens is {grant.cached_tokens}, outside [0, {grant.tokens}]"
-        first = grant.cached_tokens // layout.block_tokens  # Only cached blocks may repeat.
-        rest = blocks or to_set(table[first:])
-        cached = shorten_prefix(table, first) if first else ()
-        if not len(table) == layout.blocks_for(grant.tokens) == first + len(rest) or not rest.isdisjoint(cached):
-            return f"wrong block count for {grant.tokens} tokens: {len(table)} ({len(set(table))} distinct)"
-        if not rest.fits(layout.blocks) or (cached and not 0 <= min(cached) <= max(cached) < layout.blocks):
+        first = grant.cached_tokens // layout.block_tokens  # Only cached blocks may repeat, or be shared with other grants.
+        cached = to_mask(shorten_prefix(table, first), layout.blocks) if first else 0
+        if uncached is None or cached is None:
             return f"a block ID is outside the pool of {layout.blocks} blocks"
-        if not blocks.isdisjoint(self._writable):
+        if not len(table) == layout.blocks_for(grant.tokens) == first + uncached.bit_count() or uncached & cached:
+            return f"wrong block count for {grant.tokens} tokens: {len(table)} ({len(set(table))} distinct)"
+        if writable & self._writable:
             return "another grant may write its blocks"
         return ""
 
@@ -347,7 +342,7 @@ class GrantTable:
         entry.state = target
         if target is GrantState.GONE:
             del self._entries[entry.grant.grant]
-            self._writable -= entry.writable
+            self._writable ^= entry.writable
             self._compact_deadlines()
 
     def _end(self, entry: _Entry, event: Event, error: KvferryError) -> tuple[Command, ...]:

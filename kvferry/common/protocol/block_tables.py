@@ -14,24 +14,15 @@ import numpy.typing as npt
 
 from kvferry.types import BlockId
 
-__all__ = ["BlockSet", "to_array", "to_set"]
+__all__ = ["to_array", "to_mask"]
 
 _CACHE_SIZE = 8  # Equal tables are used within a few milliseconds of each other.
+_MAX_BLOCKS_WITHOUT_NUMPY = 8
 
 
-class BlockSet(frozenset[BlockId]):
-    """Distinct block IDs, all of which are in ``span``."""
-
-    __slots__ = ("span",)
-    span: range
-
-    def fits(self, num_blocks: int) -> bool:
-        """Return whether all blocks are in a pool of ``num_blocks``."""
-        return self.span.start >= 0 and self.span.stop <= num_blocks
-
-
-def to_set(blocks: Sequence[BlockId]) -> BlockSet:
-    return _to_set(tuple(blocks))
+def to_mask(blocks: Sequence[BlockId], num_blocks: int) -> int | None:
+    """Return an integer with one bit set per distinct block, or None if one is outside a pool of ``num_blocks``."""
+    return _to_mask(tuple(blocks), num_blocks)
 
 
 def to_array(blocks: Sequence[BlockId], num_blocks: int) -> npt.NDArray[np.int64] | None:
@@ -40,10 +31,15 @@ def to_array(blocks: Sequence[BlockId], num_blocks: int) -> npt.NDArray[np.int64
 
 
 @lru_cache(_CACHE_SIZE)
-def _to_set(blocks: tuple[BlockId, ...]) -> BlockSet:
-    distinct, ordered = BlockSet(blocks), sorted(blocks)  # Blocks come in runs, for which this is faster than min() and max().
-    distinct.span = range(ordered[0], ordered[-1] + 1) if ordered else range(0)
-    return distinct
+def _to_mask(blocks: tuple[BlockId, ...], num_blocks: int) -> int | None:
+    if len(blocks) <= _MAX_BLOCKS_WITHOUT_NUMPY:
+        return sum({1 << int(block) for block in blocks}) if all(0 <= block < num_blocks for block in blocks) else None
+    if (table := _to_array(blocks, num_blocks)) is None:
+        return None
+    lowest = min(blocks)
+    bits = np.zeros(max(blocks) - lowest + 1, np.bool_)
+    bits[table - lowest] = True
+    return int.from_bytes(np.packbits(bits, bitorder="little").tobytes(), "little") << int(lowest)
 
 
 @lru_cache(_CACHE_SIZE)
