@@ -78,7 +78,7 @@ class _Poller:
             self._sources[polled.key] = polled, turn, ended
 
     def _run(self) -> None:
-        while self._serve(native.Polled.wait()):
+        while native.call_batched(self._serve, native.Polled.wait()):
             pass
 
     def _serve(self, keys: list[int]) -> bool:

@@ -5,6 +5,7 @@ from contextlib import closing
 
 import numpy as np
 import pytest
+import xxhash
 
 from tests.conformance.transport_rig import wait_until
 
@@ -54,3 +55,19 @@ def test_core_workers_refuse_ranges_outside_their_memory():
     hasher = core.Hasher(*(np.array([each], np.uint64) for each in (1, len(MEMORY), 1)))
     with closing(core.HashWorkers(MEMORY)) as workers, pytest.raises(ValueError, match="within the buffer"):
         workers.start(hasher, 1, 1)
+
+
+def test_core_block_patterns_hash_the_same_extents_of_each_block():
+    rng = random.Random(0)
+    with closing(core.HashWorkers(MEMORY)) as workers:
+        for _ in range(30):
+            (offsets, lengths, _), blocks = draw_ranges(rng), rng.choices(range(100), k=rng.randrange(4))
+            hasher = core.BlockPattern(offsets, lengths, 4096).plan(blocks)
+            core.call_batched(lambda each: workers.start(each, 1, 1), hasher)
+            wait_until(lambda hasher=hasher: not hasher.num_remaining)
+            pages = [[MEMORY[block * 4096 :][at:][:size] for at, size in zip(offsets, lengths, strict=True)] for block in blocks]
+            assert hasher.advance(MEMORY, 1, 1) == [xxhash.xxh3_64_intdigest(b"".join(each)) for each in pages]
+    pattern = core.BlockPattern(np.zeros(1, np.uint64), np.ones(1, np.uint64), 1 << 62)
+    for block in (1, 4):
+        with pytest.raises(ValueError, match=r"within the buffer|address space"):
+            pattern.plan([block]).advance(MEMORY, 1, 1)

@@ -4,7 +4,7 @@ import itertools
 import math
 import random
 import time
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, nullcontext
 
 import numpy as np
 import pytest
@@ -163,3 +163,38 @@ def test_core_wakes_a_rail_that_gets_none_of_the_last_slices(connect):
         assert [event.window for event in events or rig.target.events(60)] == [window]
         assert rig.target.close_window(window)
     assert num_late < 10
+
+
+@pytest.mark.parametrize("ending", ["return", "raise", "wait", "cancel", "close"])
+def test_core_starts_batched_writes_and_notes_however_their_caller_ends(connect, ending):
+    rig = connect(on_device=False)
+    links, completions = [rig.connect(1) for _ in range(8)], []
+    rig.open_window(1)
+    for link in links:  # With the rkeys known, a write could be posted at once.
+        assert rig.write(1, LAYERS[:1], link)[0] is Status.OK
+    before = rig.provider.posted_bytes
+
+    def submit_all(_):
+        for link in links:
+            assert link.submit(2, 1, 0, 1, 1, TAG, 0, 0, PAGES[:1], PAGES[:1], LENGTHS[:1], math.inf) is Status.OK
+            assert link.note(b"note") is Status.OK
+        assert rig.provider.posted_bytes == before
+        if ending == "raise":
+            raise KeyError
+        if ending == "wait":
+            completions.extend(links[0].poll(60))
+            assert rig.provider.posted_bytes == before + 8 * 2048
+        elif ending != "return":
+            links[0].cancel(2) if ending == "cancel" else links[0].end()
+
+    with pytest.raises(KeyError) if ending == "raise" else nullcontext():
+        core.call_batched(submit_all, None)
+    first = {"cancel": Status.CANCELLED, "close": Status.PEER_LOST}.get(ending, Status.OK)
+    assert rig.provider.posted_bytes == before + (7 + (first is Status.OK)) * 2048
+    num_notes = 0
+    while num_notes < 7 + (ending != "close"):  # No link is polled meanwhile.
+        events = rig.target.events(60)
+        assert events
+        num_notes += sum(event.data == b"note" for event in events)
+    completions += [link.poll(60)[0] for link in links[len(completions) :]]
+    assert [status for _, status, _, _ in completions] == [first] + [Status.OK] * 7

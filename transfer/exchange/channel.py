@@ -137,7 +137,7 @@ class Channel:
         self.num_reads += 1
         try:
             if data and (messages := self._decode(data)):
-                self._on_messages(messages)
+                native.call_batched(self._on_messages, messages)
         except Exception as error:  # noqa: BLE001 - the messages behind it are lost, so the channel cannot go on
             log.warning("closing a hand-off channel after an invalid message: %.500r", str(error))
             data = b""

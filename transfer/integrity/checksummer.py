@@ -13,6 +13,7 @@ import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
+from functools import lru_cache
 from queue import SimpleQueue
 from typing import Protocol
 
@@ -22,7 +23,13 @@ from kvferry.common.logs import shown
 from kvferry.handoff import Grant
 from kvferry.layout import Layout
 from kvferry.transfer import native
-from kvferry.transfer.integrity.checksums import checked_blocks, checksummed, count_ordered_layers
+from kvferry.transfer.integrity.checksums import (
+    checked_blocks,
+    checksummed,
+    count_ordered_layers,
+    find_whole_blocks,
+    plan_first_block,
+)
 from kvferry.transfer.plan import Blocks, find_overlap
 from kvferry.transfer.regions import Bytes, Regions
 
@@ -200,12 +207,20 @@ class RunningChecksums:
         return min(num_tokens, grant.tokens - grant.cached_tokens) * self._token_bytes
 
     def _plan(self, grant: Grant) -> native.Hasher:
+        if blocks := find_whole_blocks(self._pool, self._blocks, self._target, grant):
+            return _build_pattern(self._pool, self._target).plan(blocks)
         offsets, lengths, ends = checksummed(self._pool, self._blocks, self._target, grant)
         return native.Hasher(offsets.view(np.uint64), lengths.view(np.uint64), ends.view(np.uint64))
 
     def _hash(self, hashers: Sequence[native.Hasher]) -> list[int]:
         memory = self._checks.memory
         return [value for hasher in hashers for value in hasher.advance(memory, 1, 1)]
+
+
+@lru_cache
+def _build_pattern(pool: Layout, target: Layout) -> native.BlockPattern:
+    (offsets, lengths, _), stride = plan_first_block(pool, target)
+    return native.BlockPattern(offsets.view(np.uint64), lengths.view(np.uint64), stride)
 
 
 def _narrow(grant: Grant, first_token: int, end_token: int) -> Grant:

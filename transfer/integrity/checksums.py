@@ -28,7 +28,9 @@ __all__ = [
     "checksummed",
     "count_ordered_layers",
     "differing",
+    "find_whole_blocks",
     "narrow_target",
+    "plan_first_block",
 ]
 
 # Checksums cost each end 0.1 to 0.2 ns per byte. Checking 1 block in 64 slows a layer-wise hand-off by about 1%; checking every
@@ -88,19 +90,22 @@ def checksummed(pool: Layout, blocks: Blocks, target: Layout, grant: Grant) -> S
         target: Layout of the pool that issued the grant.
         grant: Selects the blocks to checksum.
     """
+    if not (chosen := find_whole_blocks(pool, blocks, target, grant)):
+        return _plan_blocks(pool, blocks, target, grant)
+    (offsets, lengths, _), stride = plan_first_block(pool, target)
+    origins, ends = np.array(chosen, np.int64) * stride, np.arange(1, len(chosen) + 1) * len(lengths)
+    return Summed(np.add.outer(origins, offsets).ravel(), np.tile(lengths, len(chosen)), ends)
+
+
+def find_whole_blocks(pool: Layout, blocks: Blocks, target: Layout, grant: Grant) -> Sequence[int]:
+    """Return the local block that each checksum covers, or nothing unless :func:`plan_first_block` describes them all."""
     size, checked = target.block_tokens, checked_blocks(target, grant)
     is_whole = checked and checked[0] * size >= grant.cached_tokens and (checked[-1] + 1) * size <= grant.tokens
-    if is_whole and pool.block_tokens == size and not (pool.windows or pool.layer_dims) and checked[-1] < len(blocks):
-        chosen = blocks[checked.start : checked.stop : checked.step]
-        chosen = chosen.tolist() if isinstance(chosen, np.ndarray) else chosen
-        if min(chosen) >= 0 and max(chosen) < pool.blocks:
-            (offsets, lengths, _), stride = _plan_first_block(pool, target)
-            origins, count = np.array([block * stride for block in chosen], np.int64), len(lengths)
-            ends = np.arange(count, (len(checked) + 1) * count, count)
-            if count == 1:  # A staging pool keeps each block in one piece.
-                return Summed(origins + offsets, lengths.repeat(len(checked)), ends)
-            return Summed((origins[:, None] + offsets).ravel(), lengths[None].repeat(len(checked), 0).ravel(), ends)
-    return _plan_blocks(pool, blocks, target, grant)
+    if not is_whole or pool.block_tokens != size or pool.windows or pool.layer_dims or checked[-1] >= len(blocks):
+        return ()
+    table = blocks[checked.start : checked.stop : checked.step]
+    chosen: Sequence[int] = table.tolist() if isinstance(table, np.ndarray) else table
+    return chosen if min(chosen) >= 0 and max(chosen) < pool.blocks else ()
 
 
 @lru_cache(_LAYOUT_CACHE_SIZE)
@@ -112,7 +117,7 @@ def count_ordered_layers(pool: Layout, target: Layout) -> int:
 
 
 @lru_cache(_LAYOUT_CACHE_SIZE)
-def _plan_first_block(pool: Layout, target: Layout) -> tuple[Summed, int]:
+def plan_first_block(pool: Layout, target: Layout) -> tuple[Summed, int]:
     """Return the ranges of block 0, and the stride by which those of any other whole block are shifted."""
     grant = Grant(GrantId(0), Epoch(0), RequestId(""), (BlockId(0),), target.block_tokens, 0, 1)
     return _plan_blocks(pool, grant.blocks, target, grant), pool.strides[Axis.BLOCK]

@@ -13,6 +13,7 @@ Their work runs as tasks of ``common/reactor.cpp``, on threads that the whole pr
 from __future__ import annotations
 
 import importlib
+import operator
 from typing import TYPE_CHECKING, Any
 
 from kvferry.common.options import native_allowed, native_required
@@ -20,6 +21,7 @@ from kvferry.transfer.native.status import Event, EventKind, Status, TrafficNumb
 
 __all__ = [
     "DETAIL",
+    "BlockPattern",
     "Doorbell",
     "Endpoint",
     "Event",
@@ -32,6 +34,7 @@ __all__ = [
     "Status",
     "TrafficNumber",
     "Verb",
+    "call_batched",
     "checksums",
     "copy",
     "copy_and_hash",
@@ -78,10 +81,12 @@ def _select_implementation() -> tuple[Any, str]:
 
 if TYPE_CHECKING:
     from kvferry.transfer.native._core import (
+        BlockPattern,
         Hasher,
         HashWorkers,
         Polled,
         Relay,
+        call_batched,
         copy_and_hash,
         open_strided_window,
         prompts,
@@ -97,7 +102,9 @@ else:
     copy = _chosen.copy
     create_doorbell = _chosen.create_doorbell
     create_ring = _chosen.create_ring
+    call_batched = getattr(_chosen, "call_batched", operator.call)
     # Optimizations that the fallback lacks are None.
+    BlockPattern = getattr(_chosen, "BlockPattern", None)
     Hasher = getattr(_chosen, "Hasher", None)
     HashWorkers = getattr(_chosen, "HashWorkers", None)
     Polled = getattr(_chosen, "Polled", None)

@@ -2,8 +2,8 @@
 # benchmark baselines, documented in baselines.hpp.
 
 from abc import ABCMeta
-from collections.abc import Callable
-from typing import TypeAlias
+from collections.abc import Callable, Sequence
+from typing import TypeAlias, TypeVar
 
 import numpy as np
 import numpy.typing as npt
@@ -16,6 +16,8 @@ from kvferry.transfer.native.fallback import copy as copy
 from kvferry.transfer.native.fallback import create_doorbell as create_doorbell
 from kvferry.transfer.native.fallback import create_ring as create_ring
 
+_Argument = TypeVar("_Argument")
+_Result = TypeVar("_Result")
 _Bytes: TypeAlias = npt.NDArray[np.uint8]
 _Words: TypeAlias = npt.NDArray[np.uint64]
 _Ranges: TypeAlias = list[tuple[int, int, int, int]]  # (offset, size, address, key), in ascending order
@@ -38,6 +40,10 @@ def open_strided_window(
 # Like socket.send and socket.recv of up to 64 KiB on a non-blocking socket, but they keep the GIL.
 def send_now(fd: int, data: bytes, flags: int) -> int: ...
 def receive_now(fd: int) -> bytes: ...
+
+# Returns function(argument). The RDMA writes, notes and background checksums that it requests start together when it ends, or
+# earlier if it makes a blocking call to the core. It must not wait for them in any other way.
+def call_batched(function: Callable[[_Argument], _Result], argument: _Argument) -> _Result: ...
 
 # Lets the process's poller drive a link or an endpoint. While the poller holds the source, its poll(0) or events(0) returns
 # its results. Nothing else may poll it until remove().
@@ -64,6 +70,12 @@ class Hasher:
     # The bytes that have not been hashed.
     @property
     def num_remaining(self) -> int: ...
+
+# The extents that a checksum covers in block 0 of a pool, whose blocks are `stride` bytes apart.
+class BlockPattern:
+    def __init__(self, offsets: _Words, lengths: _Words, stride: int, /) -> None: ...
+    # Returns a hasher with one checksum for each block.
+    def plan(self, blocks: Sequence[int], /) -> Hasher: ...
 
 # Advances hashers over `memory` on the process's worker threads. Raises RuntimeError if no thread can be started.
 class HashWorkers:

@@ -85,12 +85,37 @@ struct PyHashWorkers {
     HashWorkers workers;
 };
 
+// The extents that a checksum covers in block 0 of a pool, whose blocks are `stride` bytes apart.
+struct BlockPattern {
+    std::vector<uint64_t> offsets, lengths;
+    uint64_t stride;
+
+    PyHasher plan(const std::vector<uint32_t>& blocks) const {
+        std::vector<uint64_t> all_offsets, all_lengths, ends;
+        for (uint64_t block : blocks) {
+            require(!block || stride <= INT64_MAX / block, "a block is outside the address space");
+            for (uint64_t offset : offsets) all_offsets.push_back(block * stride + offset);
+            all_lengths.insert(all_lengths.end(), lengths.begin(), lengths.end());
+            ends.push_back(all_lengths.size());
+        }
+        return {std::make_shared<SharedHasher>(std::move(all_offsets), std::move(all_lengths), ends)};
+    }
+};
+
+std::vector<uint64_t> own(const Words& words) { return {words.data(), words.data() + words.size()}; }
+
 void bind_hasher(nb::module_& m) {
+    nb::class_<BlockPattern>(m, "BlockPattern")
+        .def("__init__",
+             [](BlockPattern* self, Words offsets, Words lengths, uint64_t stride) {
+                 require(offsets.size() == lengths.size() && contains(INT64_MAX, offsets, lengths), "the extents are invalid");
+                 new (self) BlockPattern{own(offsets), own(lengths), stride};
+             })
+        .def("plan", &BlockPattern::plan);
     nb::class_<PyHasher>(m, "Hasher")
         .def("__init__",
              [](PyHasher* self, Words offsets, Words lengths, Words ends) {
                  require_groups(INT64_MAX, offsets, lengths, ends);
-                 auto own = [](const Words& words) { return std::vector<uint64_t>(words.data(), words.data() + words.size()); };
                  new (self) PyHasher{std::make_shared<SharedHasher>(own(offsets), own(lengths), own(ends))};
              })
         .def_prop_ro("num_remaining", [](const PyHasher& self) { return self.shared->hasher.count_remaining(); })

@@ -4,6 +4,9 @@
 namespace kvferry::bindings {
 namespace {
 
+// Opening a window of this many extents takes less time than losing the GIL to another thread and getting it back.
+constexpr size_t kMaxExtentsWithGil = 1024;
+
 using MemoryTuple = std::tuple<int, int, int, uint64_t, uint64_t, bool>;
 
 PeerMemories open_peer_memories(const std::vector<MemoryTuple>& given) {
@@ -20,7 +23,8 @@ void open_strided_window(PyEndpoint& self, uint64_t window, uint32_t epoch, uint
     require(offsets.size() == lengths.size(), "the offset and length arrays must have the same size");
     Endpoint::OpenResult opened;
     {
-        ReleasedGil released;
+        std::optional<ReleasedGil> released;
+        if (lengths.size() > kMaxExtentsWithGil) released.emplace();
         opened =
             self.endpoint.open_window(window, epoch, region, offsets.data(), lengths.data(), lengths.size(), stride, num_copies);
     }

@@ -38,6 +38,8 @@ namespace {
 
 // Queueing a write of this many extents takes less time than losing the GIL to another thread and getting it back.
 constexpr size_t kMaxExtentsWithGil = 256;
+// So does merging this many. The slots of a staging pool are mostly adjacent, so few extents remain of them.
+constexpr size_t kMaxMergedWithGil = 4096;
 
 // Appends an extent, merging it into the previous one if both source and destination are contiguous.
 inline void append(std::vector<Extent>& extents, Extent next) {
@@ -78,7 +80,7 @@ nb::object submit(const PyLink& self, uint64_t batch, int op, int traffic, uint6
     Status status;
     {
         std::optional<ReleasedGil> released;
-        if (request.read || steps * count > kMaxExtentsWithGil) released.emplace();
+        if (request.read || steps * count > kMaxMergedWithGil) released.emplace();
         if (request.read) {
             std::swap(local, remote);
             std::swap(local_step, remote_step);
@@ -88,6 +90,7 @@ nb::object submit(const PyLink& self, uint64_t batch, int op, int traffic, uint6
             for (size_t i = 0; i < count; ++i) append(extents, {local_step[k] + local[i], remote_step[k] + remote[i], length[i]});
             if (!k && steps > 1) request.is_disjoint = Batches::are_copies_disjoint(extents, remote_step, steps);
         }
+        if (!released && extents.size() > kMaxExtentsWithGil) released.emplace();
         status = self.link->submit(request, std::move(extents));
     }
     if (status == Status::malformed) throw nb::value_error("a batch with this ID is already in flight");
@@ -123,7 +126,8 @@ void bind_link(nb::module_& m) {
                 std::string text(data.c_str(), data.size());
                 Status status;
                 {
-                    ReleasedGil released;
+                    std::optional<ReleasedGil> released;
+                    if (self.tcp() || !Deferred::is_deferring()) released.emplace();  // TCP may also send queued pages.
                     status = self.link->note(text);
                 }
                 return to_python(status);

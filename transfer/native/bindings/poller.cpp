@@ -32,9 +32,18 @@ private:
     double until_ = 0;
 };
 
+nb::object call_batched(nb::handle function, nb::handle argument) {
+    Deferred::Scope deferring(true);
+    nb::object result = nb::steal(PyObject_CallFunctionObjArgs(function.ptr(), argument.ptr(), nullptr));
+    if (Deferred::has_work()) ReleasedGil flushing;
+    if (!result.is_valid()) throw nb::python_error();
+    return result;
+}
+
 }  // namespace
 
 void bind_poller(nb::module_& m) {
+    m.def("call_batched", &call_batched, "function"_a, "argument"_a.none());
     nb::class_<Polled>(m, "Polled")
         .def(
             "__init__", [](Polled* self, PyLink& source) { new (self) Polled(*source.link); }, nb::keep_alive<1, 2>())

@@ -12,6 +12,7 @@
 
 #include <array>
 
+#include "common/deferred.hpp"
 #include "common/probes.hpp"
 #include "common/status.hpp"
 
@@ -24,9 +25,13 @@ using Words = nb::ndarray<const uint64_t, nb::ndim<1>, nb::c_contig, nb::device:
 using Bytes = nb::ndarray<uint8_t, nb::ndim<1>, nb::c_contig, nb::device::cpu>;
 using ReadableBytes = nb::ndarray<const uint8_t, nb::ndim<1>, nb::c_contig, nb::device::cpu>;
 
+// It first does the thread's deferred work, because the caller may be about to wait for the results.
 struct ReleasedGil {
+    ReleasedGil() { Deferred::flush(); }
+
     nb::gil_scoped_release released;
     probes::ReleasedTimer timer;
+    Deferred::Scope immediate{false};
 };
 
 // The Python Status members and Event class, cached so that the core returns the same types as the fallback.

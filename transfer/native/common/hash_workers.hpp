@@ -8,6 +8,7 @@
 #include <shared_mutex>
 
 #include "common/copying.hpp"
+#include "common/deferred.hpp"
 #include "common/reactor.hpp"
 
 namespace kvferry {
@@ -44,13 +45,14 @@ public:
 
     // Has a worker advance `shared`, for as long as the caller keeps it.
     void start(const std::shared_ptr<SharedHasher>& shared, uint32_t done, uint32_t total) {
-        reactor_.add([pool = pool_, weak = std::weak_ptr(shared), done, total](Waiter&) {
+        auto step = [pool = pool_, weak = std::weak_ptr(shared), done, total](Waiter&) {
             std::shared_lock reading(pool->mutex);
             auto found = weak.lock();
             if (!found || found->is_claimed || pool->is_closed) return Next::done;
             std::lock_guard lock(found->mutex);
             return found->hasher.advance(pool->memory, done, total, kStepBytes) ? Next::done : Next::again;
-        });
+        };
+        Deferred::run([&reactor = reactor_, step] { reactor.add(step); });
     }
 
     // Waits for the running steps. No worker reads the memory afterwards.

@@ -1,6 +1,7 @@
 #include "common/reactor.hpp"
 
 #include <pthread.h>
+#include <sched.h>
 #include <sys/epoll.h>
 #include <sys/timerfd.h>
 
@@ -13,6 +14,8 @@ namespace {
 
 // How long a busy task keeps its thread while others may be waiting for one.
 constexpr double kTurnSeconds = 200e-6;
+// Enough for two TCP streams per rank of an eight-GPU host.
+constexpr int kMaxWorkers = 16;
 constexpr int kMaxEvents = 64;
 constexpr double kRetrySeconds = 1e-3;
 
@@ -26,6 +29,12 @@ Reactor& get_or_create(std::atomic<Reactor*>& instance, Create create) {
     if (found) return *found;
     std::unique_ptr<Reactor> created(create());
     return instance.compare_exchange_strong(found, created.get()) ? *created.release() : *found;
+}
+
+// Threads beyond the number of CPUs would each be woken for one task that a running thread could take next.
+size_t choose_max_threads() {
+    cpu_set_t cpus;
+    return static_cast<size_t>(sched_getaffinity(0, sizeof cpus, &cpus) ? kMaxWorkers : std::clamp(CPU_COUNT(&cpus), 2, kMaxWorkers));
 }
 
 Fd require_fd(int fd, const char* what) {
@@ -96,8 +105,9 @@ Reactor& Reactor::get_poller() {
 
 void Reactor::reserve(size_t count) {
     Lock lock(mutex_);
+    max_threads_ = std::max(max_threads_, choose_max_threads());  // An earlier caller may have been pinned to one CPU.
     try {
-        for (; num_threads_ < std::min(num_reserved_ + count, kMaxWorkers); ++num_threads_) std::thread([this] { work(); }).detach();
+        for (; num_threads_ < std::min(num_reserved_ + count, max_threads_); ++num_threads_) std::thread([this] { work(); }).detach();
     } catch (const std::system_error&) {  // The thread limit is reached.
         if (!num_threads_) throw;
     }

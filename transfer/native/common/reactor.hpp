@@ -49,10 +49,7 @@ using TaskStep = std::function<Next(Waiter&)>;
 
 class Reactor {
 public:
-    // Enough for two TCP streams per rank of an eight-GPU host.
-    static constexpr size_t kMaxWorkers = 16;
-
-    // Returns the process's reactor for native work. It has one thread per reservation, up to kMaxWorkers.
+    // Returns the process's reactor for native work. It has one thread per reservation, up to a limit.
     static Reactor& get_workers();
     // Returns the process's reactor that has no threads of its own, and is run by the callers of run_until_held().
     static Reactor& get_poller();
@@ -101,13 +98,14 @@ private:
     void make_ready(Task& task);
     void set_timer(Task& task, double due);
     void expire_timers();
-    bool has_surplus_thread() const { return num_threads_ > std::min(num_reserved_, kMaxWorkers); }
+    bool has_surplus_thread() const { return num_threads_ > std::min(num_reserved_, max_threads_); }
     void unlock_and_signal(Lock& lock);
 
     const Fd epoll_, signal_, timer_;
     std::mutex mutex_;
     std::unordered_map<TaskId, Task> tasks_;
     std::deque<Task*> ready_;
+    size_t max_threads_ = 0;
     std::set<std::pair<double, TaskId>> timers_;
     double timer_due_ = INFINITY;  // When timer_ fires.
     TaskId last_id_ = 0;

@@ -5,6 +5,8 @@
 
 #include <algorithm>
 
+#include "common/deferred.hpp"
+
 namespace kvferry {
 
 namespace {
@@ -110,12 +112,23 @@ Status VerbsLink::submit(const Request& request, std::vector<Extent> extents) {
     if (status != Status::ok) return status;
     status = batches_.add(std::move(batch), now());
     if (status != Status::ok) return status;
+    Deferred::run([self = shared_from_this()] { self->send_queued(); });
+    return Status::ok;
+}
+
+// Sends the queued control messages and slices, as far as the rails accept them. The poller sends the rest.
+void VerbsLink::send_queued() {
+    bool has_unsent = false;
     {
         std::lock_guard lock(mutex_);
+        if (ended_) return;
         submit_slices();
+        for (auto& rail : rails_) {
+            if (!rail->control.flush()) fail(*rail);
+            has_unsent |= rail->control.has_unsent();
+        }
     }
-    if (batches_.has_completions()) notify();
-    return Status::ok;
+    if (has_unsent || batches_.has_completions()) notify();
 }
 
 void VerbsLink::submit_slices() {
@@ -240,14 +253,14 @@ void VerbsLink::requeue(Rail& rail, const Job& job) {
 Status VerbsLink::note(const std::string& data) {
     if (data.size() > kMaxNoteBytes) return Status::out_of_range;
     if (ended_) return Status::peer_lost;
-    std::lock_guard lock(mutex_);
+    std::unique_lock lock(mutex_);
     Command command{};
     command.magic_or_size = kMagic;
     command.kind = Kind::note;
     command.nbytes = data.size();
     if (rails_.empty() || !rails_.front()->control.enqueue(command, data.data())) return Status::busy;
-    if (!rails_.front()->control.flush()) fail(*rails_.front());
-    else if (rails_.front()->control.has_unsent()) notify();  // The poller must flush the rest.
+    lock.unlock();
+    Deferred::run([self = shared_from_this()] { self->send_queued(); });
     return Status::ok;
 }
 

@@ -14,7 +14,7 @@
 
 namespace kvferry {
 
-class VerbsLink final : public Link {
+class VerbsLink final : public Link, public std::enable_shared_from_this<VerbsLink> {
 public:
     explicit VerbsLink(std::shared_ptr<Context> context) : Link(std::move(context)) {}
     ~VerbsLink() override { end(); }
@@ -91,6 +91,8 @@ private:
         uint64_t failed_id = 0;  // Posted::id of the first slice that failed.
         ibv_wc_status reason = IBV_WC_SUCCESS;
     };
+
+    void send_queued();
 
     // The methods in this group require mutex_.
     void submit_slices();
