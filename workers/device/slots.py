@@ -3,7 +3,8 @@
 A receiver holds slots while it waits for a sender, which may need slots in another pool. Three rules keep such waits acyclic:
 
 - A lease is granted whole. One that has to wait covers at most a quarter of the pool, so longer prompts move in segments.
-- Receives and prefetches together leave a quarter to sends, and prefetches leave another quarter to receives.
+- Receives and prefetches together leave a quarter to sends, and prefetches leave another quarter to receives. A rank that
+  only prefills needs no such reserve. If it has to receive after all, it refuses to until it has regained the reserve.
 - Callers take a send lease only when its destination is granted and its kernels are queued, so it ends without another lease.
   They take a receive lease only for blocks that every sender has promised, which means that it can supply them without
   another prefill step, and end it without waiting for other ranks or segments.
@@ -38,6 +39,9 @@ class Lease:
 class SlotTable:
     """Grants leases in arrival order, except that sends pass leases that wait for their purpose's quota.
 
+    Attributes:
+        expects_receives: If this is cleared, call :meth:`reserve_for_receives` before requesting a receive lease.
+
     Raises:
         ValueError: The pool has fewer than :data:`MIN_SLOTS` slots.
     """
@@ -47,6 +51,7 @@ class SlotTable:
             raise ValueError(f"a staging pool needs at least {MIN_SLOTS} slots, got {num_slots}")
         self.num_slots = num_slots
         self.max_lease = num_slots // MIN_SLOTS
+        self.expects_receives = True
         self._free = list(range(num_slots))  # sorted, so that leases tend to be contiguous
         self._num_used = dict.fromkeys(Purpose, 0)
         self._waiting: dict[Lease, None] = {}
@@ -54,6 +59,11 @@ class SlotTable:
     @property
     def num_free(self) -> int:
         return len(self._free)
+
+    def reserve_for_receives(self) -> bool:
+        """Keep a quarter of the pool from further prefetches. Return False while earlier ones still occupy some of it."""
+        self.expects_receives = True
+        return self._num_used[Purpose.PREFETCH] <= self.num_slots - 2 * self.max_lease
 
     def count_receivable(self) -> int:
         """Return the size of the largest receive lease that would be granted at once."""
@@ -103,6 +113,6 @@ class SlotTable:
 
     def _fits_quota(self, lease: Lease) -> bool:
         num_receiving = self._num_used[Purpose.RECEIVE]
-        if lease.purpose is Purpose.PREFETCH:
+        if lease.purpose is Purpose.PREFETCH and self.expects_receives:
             num_receiving = max(num_receiving, self.max_lease)
         return self._num_used[Purpose.PREFETCH] + num_receiving + lease.num_slots <= self.num_slots - self.max_lease

@@ -9,7 +9,7 @@ from typing import Protocol
 
 from kvferry.transfer.exchange.channel import SOCKET_NAME, Channel, encode_frames
 from kvferry.transfer.exchange.marks import Marks
-from kvferry.transfer.exchange.messages import FromRank, Hello, Offer, ToRank
+from kvferry.transfer.exchange.messages import FromRank, Hello, Offer, Pages, PageState, ToRank
 from kvferry.transfer.exchange.serial import Serial
 
 __all__ = ["Link", "Outbox", "SidecarLink"]
@@ -64,6 +64,16 @@ class Outbox:
     def post(self, message: FromRank) -> None:
         self._messages.append(message)
         self._is_deferred = False
+
+    def post_downloading(self, key: int, first: int, count: int) -> None:
+        """Report that positions of an offer are being downloaded. Adjacent segments share one message."""
+        match self._messages:
+            case [*_, Pages(state=PageState.DOWNLOADING) as last] if (last.key, last.first + last.count) == (key, first):
+                first, count = last.first, last.count + count
+                self._messages.pop()
+            case _:
+                pass
+        self.post(Pages(key, first, count, PageState.DOWNLOADING))
 
     def defer_offers(self) -> None:
         """If only offers have been posted, keep them for the write of the next step. That saves the sidecar a wake-up."""

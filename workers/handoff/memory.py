@@ -47,6 +47,9 @@ class Memory(Protocol):
     def in_place(self) -> PageState | None:
         """How the sidecar can read blocks where they are, if it can."""
 
+    def reserve_for_receives(self) -> bool:
+        """Prepare for a load. Return False if its leases might have to wait for the readers of this rank's offers."""
+
     def count_receivable(self) -> int:
         """Return the number of slots that a receive can lease without waiting. It may exceed ``max_lease``."""
 
@@ -64,6 +67,9 @@ class ArenaMemory:
 
     max_blocks = max_lease = 0
     in_place = PageState.READY
+
+    def reserve_for_receives(self) -> bool:
+        return True
 
     def count_receivable(self) -> int:
         return 0
@@ -140,6 +146,9 @@ class StagedMemory:
         self.use(None)
         for copier in filter(None, (self._copier, self._host_copier)):
             copier.close()
+
+    def reserve_for_receives(self) -> bool:
+        return self.slots.reserve_for_receives()
 
     def count_receivable(self) -> int:
         return self.slots.count_receivable()

@@ -10,7 +10,7 @@ from msgspec import Struct, field
 from msgspec.structs import replace
 
 from kvferry.control import Receive
-from kvferry.errors import KvferryError, PeerUnavailableError
+from kvferry.errors import KvferryError, OverloadedError, PeerUnavailableError
 from kvferry.handoff import HandoffReport
 from kvferry.layout import Layout
 from kvferry.transfer.exchange import messages as m
@@ -92,6 +92,9 @@ class Receiver:
         self._loads[load] = None
         if self._outbox.link is None:
             self.abort(load, PeerUnavailableError("the engine has no sidecar attached", where=WHERE))
+        elif load.plan is not None and not self._memory.reserve_for_receives():
+            hint = "Give an instance that also receives KV the role kv_both."
+            self.abort(load, OverloadedError("the staging pool is full of KV that waits to be sent", where=WHERE, hint=hint))
         elif load.watched and load.error is None:
             load.watch, load.promised = new_key(), ()
             self._watches[load.watch] = load
@@ -185,7 +188,7 @@ class Receiver:
         table: tuple[BlockId, ...] = (*before, *slots)  # type: ignore[arg-type]
         name = RequestId(f"{load.name}#s{segment.number}") if segment.number else load.name
         wanted = Receive(name, len(table) * size, table, len(before) * size, credit.sources[0][1].seconds)
-        num_bytes, is_first = len(slots) * self._block_bytes * load.checks_size, not (segment.number or load.watched)
+        num_bytes, is_first = len(slots) * self._block_bytes * load.checks_size, not segment.number
         segment.fill = new_key()
         self._fills[segment.fill] = segment
         reports_grant = load.on_opened is not None

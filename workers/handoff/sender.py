@@ -158,7 +158,8 @@ class Sender:
         out.held.append(_Held(first, blocks, after))
         out.has_gap = False
         if state is None:
-            self._outbox.post(m.Pages(key, first, count, PageState.ON_DEMAND, metadata=metadata))
+            if metadata or not count or out.exposed.find(0, first, first + count) >= 0:  # A prefetch is already a promise.
+                self._outbox.post(m.Pages(key, first, count, PageState.ON_DEMAND, metadata=metadata))
             if self._is_exposed:
                 resident = m.Resident(key, first, _merge_layers(blocks), tuple(map(_merge_layers, other_groups)))
                 self._download(out, _Staging(), (), after, resident)
@@ -247,7 +248,7 @@ class Sender:
             self._outbox.post(ready)
             return
         if isinstance(ready, m.Pages):
-            self._outbox.post(m.Pages(ready.key, ready.first, ready.count, PageState.DOWNLOADING))
+            self._outbox.post_downloading(ready.key, ready.first, ready.count)
         out.copying.add(staging)
         when_copied(staging.copies, partial(self._run, self._end_download, out, staging, ready))
 

@@ -17,7 +17,7 @@ from kvferry.errors import CancelledByCallerError, DeadlineExceededError
 from kvferry.keys import Fingerprint
 from kvferry.node import WorkerInfo
 from kvferry.proto.codec import api, rpc
-from kvferry.types import BlockId, RequestId
+from kvferry.types import BlockId, RequestId, Role
 from kvferry.workers.handoff.link import Link
 from kvferry.workers.handoff.memory import ArenaMemory
 from kvferry.workers.session.attachment import Attachment
@@ -94,6 +94,8 @@ class TransferAgent(Runtime):
         self.num_requests = 0  # unfinished requests in the engine, updated with each step
         self.split: SplitWorker | None = None  # from the first split prefill on
         memory, direct = (ArenaMemory(), None) if device_cache is None else (device_cache.memory, device_cache.direct)
+        if device_cache is not None:
+            device_cache.memory.slots.expects_receives = worker.role is not Role.PREFILL
         super().__init__(settings, worker, rank, memory, self._get_load, self._abort_prefix, direct)
         self._block_tokens = worker.layout.block_tokens
         self._is_layerwise = device_cache is None and len(groups) <= 1

@@ -87,6 +87,8 @@ class Rank:
             layout = choose_pool_layout(layout, spec.num_slots, is_exported=spec.direct is not Direct.OFF)
             self.memory = StagedMemory(self.copier, view_pages(self.cache, self.layout), layout)
             self.memory.slots = _CheckedSlots(spec.num_slots)
+            is_decoding = any(world.plan.engines[decode].name == spec.name for _, decode in world.plan.pairs)
+            self.memory.slots.expects_receives = is_decoding or world.plan.seed % 3 == 0
             self.memory.max_blocks = min(self.memory.max_blocks, spec.segment_blocks or spec.num_slots)
         self.worker = WorkerInfo(Role.BOTH, "", "cells", "/nowhere", 64, layout, _FINGERPRINT)
         self.direct_pages = view_pages(self.cache, self.layout)

@@ -1,10 +1,20 @@
 """Staging leases under random schedules."""
 
 import random
+from unittest import mock
 
 import pytest
 
+from kvferry.errors import OverloadedError
+from kvferry.layout import DType, Layout
+from kvferry.transfer.exchange.messages import Request
+from kvferry.workers.device.base import HostDevice
+from kvferry.workers.device.copier import Copier
 from kvferry.workers.device.slots import Purpose, SlotTable
+from kvferry.workers.handoff.credits import BlockCredits
+from kvferry.workers.handoff.link import Outbox
+from kvferry.workers.handoff.memory import StagedMemory
+from kvferry.workers.handoff.receiver import Incoming, Receiver
 
 
 def test_pools_that_send_to_each_other_never_deadlock(run_seed):
@@ -13,6 +23,8 @@ def test_pools_that_send_to_each_other_never_deadlock(run_seed):
     for _ in range(100):
         tables = [SlotTable(rng.randint(4, 24)) for _ in range(3)]
         leases = {table: [] for table in tables}
+        for table in tables:
+            table.expects_receives = rng.random() < 0.5
 
         def request(table, purpose, leases=leases):
             leases[table].append(table.request(purpose, rng.randint(1, table.max_lease)))
@@ -20,6 +32,8 @@ def test_pools_that_send_to_each_other_never_deadlock(run_seed):
 
         def transfer(receiver, senders):
             request(senders[0], Purpose.PREFETCH)
+            if not receiver.reserve_for_receives():
+                return
             yield (receive := request(receiver, Purpose.RECEIVE))
             for sender in senders:
                 yield (send := request(sender, Purpose.SEND))
@@ -49,3 +63,25 @@ def test_small_leases_do_not_starve_a_large_one():
 def test_lease_above_a_quarter_of_the_pool_is_refused():
     with pytest.raises(ValueError, match="1 to 2 slots"):
         SlotTable(11).request(Purpose.SEND, 3)
+
+
+def test_a_prefill_rank_refuses_loads_only_until_it_has_regained_their_reserve():
+    layout = Layout(1, 2, 1, 2, DType.FLOAT16, 4, 8)
+    memory, outbox = StagedMemory(Copier(HostDevice()), [], layout), Outbox(pytest.fail)
+    outbox.switch(link := mock.Mock())
+    receiver, table = Receiver(memory, outbox, layout), memory.slots
+
+    def load():
+        incoming = Incoming("load", BlockCredits([0, 1], (("peer:1", Request("prompt")),), 2), (), None, lambda _: None)
+        outbox.serial.run(receiver.load, incoming)
+        return incoming
+
+    table.expects_receives = False
+    prefetches = [table.request(Purpose.PREFETCH, 2) for _ in range(4)]
+    assert [len(lease.slots) for lease in prefetches] == [2, 2, 2, 0]
+    assert isinstance(load().error, OverloadedError)
+    table.release(prefetches[0])
+    assert not table.request(Purpose.PREFETCH, 1).slots
+    assert load().error is None
+    [[[[fill]], _]] = link.send.call_args_list
+    assert fill.receive.blocks == (0, 1)
