@@ -327,6 +327,8 @@ class DiskTier:
         if await asyncio.to_thread(self._threads.is_quiet, _STALL_SECONDS):
             await asyncio.wait([closing := in_own_thread(self._close_all)], timeout=_CLOSE_SECONDS)
             closing.cancel()
+        elif not self._threads.measure_longest_wait():
+            log.info("stopping while the disk's index is being loaded: %s", logs.shown(folder=self._shown))
         else:
             log.error("the disk is not responding; leaving its files open: %s", logs.shown(folder=self._shown))
 
@@ -376,7 +378,7 @@ class DiskTier:
 
     async def _restore_while(self, blocks: DiskBlocks, work: Callable[[], None]) -> None:
         """Run a step of loading on a thread, and meanwhile the restores that need no later one. Raises the first error."""
-        step = asyncio.get_running_loop().run_in_executor(self._threads, work)
+        step = asyncio.get_running_loop().run_in_executor(self._threads, self._threads.run_untimed, work)
         step.add_done_callback(lambda _: self._wakeup.set())
         step.add_done_callback(lambda _: step.cancelled() or step.exception())
         running: dict[asyncio.Task[None], _Operation] = {}

@@ -47,6 +47,11 @@ class DiskThreads(Executor):
         while self._num_threads < self._max_threads:
             self._start_thread()
 
+    def run_untimed(self, work: Callable[[], R]) -> R:
+        """Run long ``work`` without counting it in :meth:`measure_longest_wait`. Call this on one of the threads."""
+        self._started_at.pop(threading.get_ident(), None)
+        return work()
+
     def measure_longest_wait(self) -> float:
         """Return the seconds for which the oldest running work has run."""
         now = time.monotonic()
@@ -82,5 +87,5 @@ class DiskThreads(Executor):
         except Exception as error:  # noqa: BLE001 - passed to the future
             done.set_exception(error)
         finally:
-            del self._started_at[threading.get_ident()]
+            self._started_at.pop(threading.get_ident(), None)
         return True

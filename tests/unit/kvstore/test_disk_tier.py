@@ -625,6 +625,25 @@ async def test_blocks_but_not_values_hit_while_records_are_read(
     assert await world.tier.bring(KEYS[:3], 0) == 3
 
 
+async def test_a_large_index_that_is_loading_is_not_a_stalled_disk(world, monkeypatch):
+    await world.keep(3)
+    waiting, go, prepare = threading.Event(), threading.Event(), disk_tier.prepare_changes
+    monkeypatch.setattr(disk_tier, "prepare_changes", lambda *arguments: (waiting.set(), go.wait(60), prepare(*arguments)))
+    await world.restart()
+    try:
+        await wait_until(waiting.is_set)
+        with monkeypatch.context() as patch:
+            patch.setattr(disk_tier, "_STALL_SECONDS", 1e-9)
+            impatient = asyncio.create_task(world.tier.bring(KEYS[-1:], 0))
+            await asyncio.sleep(0)
+            impatient.cancel()
+            await asyncio.wait([impatient])
+            assert world.tier.describe_failure() == ""
+        assert await world.tier.bring(KEYS[:3], 0) == 3
+    finally:
+        go.set()
+
+
 async def test_a_restore_that_precedes_its_records_does_not_wait_for_all_others(world, monkeypatch):
     await world.keep(3)
     gates, tried, read_rows = [threading.Event(), threading.Event()], asyncio.Event(), DiskFiles.read_rows
