@@ -112,7 +112,9 @@ context_option = partial(
     default_text="auto",
 )
 # Other requests wait for a prefill step, which takes about 1 s for 256 tokens of the default model on one core.
-chunk_tokens_option = partial(model_option, 256, "Maximum number of prompt tokens per step (chunked prefill).", positive=True)
+chunk_tokens_option = partial(
+    model_option, 256, "Maximum number of prompt tokens per step of the reference engine.", positive=True
+)
 pool_bytes_option = partial(
     memory_option,
     _DefaultSize(DEFAULT_POOL_BYTES),

@@ -94,7 +94,9 @@ def attribute(match: Match, seen: Circumstances) -> tuple[Miss, ...]:
             reusable = position + block - 1
     if position < reusable:
         add(reusable, Cause.BELOW_BLOCK, f"blocks of {block} tokens")
-    if change := match.change:
+    if match.change and visit.num_cached > reusable and total - visit.num_cached <= block:
+        add(total, Cause.BELOW_BLOCK, f"blocks of {block} tokens")  # Every block hit, so the template may ignore the change.
+    elif change := match.change:
         add(max(reusable, _to_tokens(visit, match.num_bytes + change.num_bytes)), change.cause, change.detail)
     elif (
         match.base

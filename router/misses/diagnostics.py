@@ -156,8 +156,9 @@ def describe_for_openai(comparison: Comparison | None, visit: Visit, causes: Map
     if causes is None or not earlier.num_tokens:
         return {"type": "unavailable"}
     num_missed = min(earlier.num_tokens, visit.num_tokens) - visit.num_cached
+    has_hit_fully = bool(visit.num_cached) and causes.keys() == {Cause.BELOW_BLOCK}
     has_same_parts = change is None or change.cause is Cause.OPTIONS_CHANGED
-    if num_missed <= (causes.get(Cause.BELOW_BLOCK, 0) if has_same_parts else 0):
+    if num_missed <= (causes.get(Cause.BELOW_BLOCK, 0) if has_same_parts or has_hit_fully else 0):
         return {"type": "cache_hit"}
     cause = change.cause if change else max(causes, key=causes.__getitem__)
     reason = _OPENAI_REASONS.get(cause)

@@ -44,7 +44,7 @@ async def explain_request(
             f"no node has a record of request {request_id!r}",
             why="each sidecar keeps its latest 1,024 lookups; prompts below one block and vLLM without a store make none"
             + (f"; {unreachable} did not respond" if unreachable else ""),
-            hint="Use the `id` field of the response, or the `request=` value in the router's log. "
+            hint="Use the response's `x-request-id` header, or the `request=` value in the router's log. "
             "Without an admin key, `kvferry blocks` does not see the router's own records.",
         )
     response, stores = pb.ExplainRequestResponse(request=record, failures=failures), [each for each in found if each.stores]

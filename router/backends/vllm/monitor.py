@@ -195,7 +195,7 @@ class Monitor(ProxyMonitor):
         # Without metrics, a canary that is queued behind a long prefill would look like a hang.
         if self._progress and is_stalled:
             why = f"it has made no progress for {self._stall_seconds:g} s"
-            hint = "If one engine step can take that long, raise --stall-timeout."
+            hint = "If one engine step can take that long, raise --stall-timeout or lower vLLM's --max-num-batched-tokens."
             error = HungError("the vLLM engine is hung", where=where, why=why, hint=hint)
             self._cluster.report_stall(self.client.name, error)
             raise error

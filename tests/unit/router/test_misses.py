@@ -59,6 +59,14 @@ def test_system_prompt_that_is_shorter_than_a_block():
     assert instance.send(chat(write(240), write(100, 2)), 350, 0) == (Cause.BELOW_BLOCK, "blocks of 784 tokens")
 
 
+def test_tools_that_the_template_ignores_cost_no_hit():
+    instance, body, first, second = Instance(128), {"input": write(294)}, {"id": "resp_1"}, {"id": "resp_2"}
+    instance.send(body, 294, 0, RESPONSES, first)
+    body |= {"tools": [{"name": write(20)}], "prompt_cache_options": {"comparison_response_id": first["id"]}}
+    assert instance.send(body, 294, 256, RESPONSES, second)[0] is Cause.BELOW_BLOCK
+    assert second["prompt_cache_diagnostics"] == {"type": "cache_hit"}
+
+
 def test_hits_that_are_coarser_than_the_reported_blocks():
     instance = Instance(2, hit_tokens=4096)
     instance.send(chat("", write(2048)), 2048, 0)

@@ -60,6 +60,7 @@ export function SizePlot({ predictions, storeBytes }: { predictions: SizePredict
     <div class="stack padded">
       <Plot predictions={predictions} storeBytes={storeBytes} />
       <p>{describeDoubling(predictions)}</p>
+      <p>This is for host memory alone. Hits that the engine or a disk already serves would save no further prefill.</p>
     </div>
   );
 }
