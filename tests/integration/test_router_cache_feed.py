@@ -56,6 +56,17 @@ def test_a_reader_has_exactly_the_cached_blocks_whenever_it_polls(seed):
             assert sorted(mirror.values()) == sorted(block for chain in chains for block in chain)
 
 
+@pytest.mark.parametrize(("windows", "followed"), [((None, 64), 0), ((2, 2, None), 2), ((64, 128), 0)])
+def test_hybrid_model_shows_its_blocks_of_full_attention(windows, followed):
+    log = CacheLog(8, windows)
+    for group in range(len(windows)):
+        event = store(str(group) * SIZE, 0)
+        event.group_idx = group
+        log.apply([event])
+    stored = msgspec.msgpack.decode(log.read(""), type=CacheChanges).stored
+    assert [*stored.values()] == hash_blocks((), [ord(str(followed))] * SIZE, SIZE)
+
+
 def test_hashes_are_the_same_in_every_process_with_or_without_the_core(monkeypatch):
     arguments = ("salt",), [0, 1, 2**32 - 1, 3, 4], 2
     assert hash_blocks(*arguments) == GOLDEN

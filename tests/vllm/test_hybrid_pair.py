@@ -13,6 +13,7 @@ import pytest_asyncio
 from playwright.sync_api import expect
 
 from kvferry.bench.dashboard.paint import launch_browser
+from tests.e2e.cluster_process import wait_until
 from tests.fakes import cluster
 from tests.fakes.agent_streams import Sdks, approximate, check_cuts, count, cutting, summarize
 from tests.fakes.cluster import eventually, stream_events
@@ -149,11 +150,12 @@ async def test_planted_misses_are_named_through_the_sdks_and_in_chromium(pair):
         for caller, (chat, first) in zip(callers, sent, strict=True):
             await caller.expect(chat, first, "weights_changed", "model_changed", None)
     assert [len(caller.planted) for caller in callers] == [12, 12]
-    await asyncio.to_thread(check_dashboard, str(pair.router.http.base_url).rstrip("/"), callers[1].planted)
+    names = [each["name"] for each in (await pair.router.post("/admin/api/ListInstances")).json()["instances"]]
+    await asyncio.to_thread(check_dashboard, str(pair.router.http.base_url).rstrip("/"), names, callers[1].planted)
 
 
-def check_dashboard(url, planted):
-    """Check the savings, and that each planted request shows the tokens that its SDK reported."""
+def check_dashboard(url, names, planted):
+    """Check the savings and the block map, and that each planted request shows the tokens that its SDK reported."""
     with launch_browser() as browser, open_dashboard(browser, url, ADMIN_KEY, view="overview?misses=router") as ui:
         priced = re.compile(r"%[1-9][\d,.]+ ([µm]?s|min)")
         expect(ui.row("Saved by caches", "Engine cache")).to_contain_text(priced)
@@ -164,6 +166,8 @@ def check_dashboard(url, planted):
             expect(ui.page.get_by_role("list", name="Misses")).to_contain_text(
                 f"{cause.replace('_', ' ')} {reply.misses[cause]} token"
             )
+        ui.show("Placement")
+        wait_until(lambda: all(ui.count_cells(each, "cached", "Engine cache") for each in names), 60, "the blocks are shown")
 
 
 async def count_received(pair):

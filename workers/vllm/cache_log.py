@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import secrets
 from collections import deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from itertools import islice
 from typing import Any
 
@@ -17,9 +17,13 @@ __all__ = ["CacheLog"]
 
 
 class CacheLog:
-    """The blocks of the first KV cache group, and the last ``max_changes`` that were stored or removed."""
+    """The blocks of one KV cache group, and the last ``max_changes`` that were stored or removed.
 
-    def __init__(self, max_changes: int) -> None:
+    ``windows`` says how far each group looks back. The log follows the first with full attention, because the others skip blocks.
+    """
+
+    def __init__(self, max_changes: int, windows: Sequence[int | None] = ()) -> None:
+        self._group = windows.index(None) if None in windows else 0
         self._changed: deque[int] = deque(maxlen=max_changes)
         self._block_tokens = 0
         self._clear()
@@ -29,7 +33,7 @@ class CacheLog:
             kind = type(event).__name__
             if kind == "AllBlocksCleared":
                 self._clear()
-            elif event.medium not in ("GPU", None) or getattr(event, "group_idx", None):
+            elif event.medium not in ("GPU", None) or (getattr(event, "group_idx", None) or 0) != self._group:
                 continue  # vLLM calls its own cache "GPU" on every device.
             elif kind == "BlockRemoved":
                 self._note(names := [*map(shorten_hash, event.block_hashes)])

@@ -314,7 +314,7 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
         """Receive vLLM's block pool. Despite the name, this is also called on CPUs."""
         self._scheduler.bind_pool(gpu_block_pool)
         if has_feed(self._vllm_config):
-            follow_pool(gpu_block_pool)
+            follow_pool(gpu_block_pool, self._groups.windows)
         self._staging = StagingPlanner(gpu_block_pool, self._groups, self._topology.num_ranks, is_staged=self._is_staged)
         # Another connector may still read freed blocks, and orders that only with the compute stream.
         self._overlaps = OverlapPlanner(watch_fenced_steps()) if self._is_staged and not self._has_siblings else None

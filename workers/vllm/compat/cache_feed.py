@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from kvferry.common.protocol.cache_changes import PATH
@@ -27,7 +27,7 @@ def has_feed(engine: VllmConfig) -> bool:
     return any("sidecar" in each for each in (settings, *children))
 
 
-def follow_pool(pool: BlockPool) -> None:
+def follow_pool(pool: BlockPool, windows: Sequence[int | None]) -> None:
     """Turn on the pool's KV events for the engine core that is being created. vLLM publishes them only if it was told to."""
     if (core := find_on_stack("EngineCore")) is None:
         return
@@ -35,7 +35,7 @@ def follow_pool(pool: BlockPool) -> None:
         log.warning("routers cannot see the prefix cache of this vLLM release without --kv-events-config")
         setattr(core, _METHOD, lambda _: None)
         return
-    cache_log, is_published, unpublished = CacheLog(len(pool.blocks)), pool.enable_kv_cache_events, list[Any]()
+    cache_log, is_published, unpublished = CacheLog(len(pool.blocks), windows), pool.enable_kv_cache_events, list[Any]()
     pool.enable_kv_cache_events, take_events = True, pool.take_events
 
     def collect() -> None:
