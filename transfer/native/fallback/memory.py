@@ -149,10 +149,6 @@ class _File:
             self._fd = -1
 
 
-class _Iovec(ctypes.Structure):
-    _fields_ = (("base", ctypes.c_void_p), ("length", ctypes.c_size_t))
-
-
 class _Process:
     """A peer's private memory, read with ``process_vm_readv``."""
 
