@@ -22,6 +22,7 @@ log = logging.getLogger(__name__)
 
 _MAX_SOCKETS = 1 << 14
 _HOST_TOPIC = "host="
+_FULL_ATTENTION = ("full_attention", "mla_attention", "sink_full_attention")
 
 
 def resolve_endpoint(bound: str, url: str, topic: str = "") -> str:
@@ -62,9 +63,10 @@ class CacheMirror:
     def __init__(self, endpoint: str, cache: EngineCache) -> None:
         self.endpoint = endpoint
         self.block_size = 0
-        self.is_complete = False
+        self.is_complete = self._has_all_events = False
         self.cleared_at = self.removed_at = -math.inf
         self._cached, cache.has_events = cache, True
+        self._group: int | None = None  # the first KV cache group with full attention; group 0 stands in until it is seen
         self._task = asyncio.create_task(self._subscribe())
 
     def count_cached(self, hashes: Sequence[int]) -> int:
@@ -107,14 +109,21 @@ class CacheMirror:
         if is_complete and len(self._cached):
             self.cleared_at = time.monotonic()
         self._cached.clear()
-        self.is_complete = is_complete
+        self.is_complete = self._has_all_events = is_complete
+        self._group = None
 
     def _apply(self, event: dict[str, Any]) -> None:
         if event["type"] == "BlockRemoved":  # Of any tier or group, such as a recurrent state.
             self.removed_at = time.monotonic()
+        group, is_local = event.get("group_idx") or 0, event.get("medium") in ("GPU", None)
+        if self._group is None and is_local and event.get("kv_cache_spec_kind") in _FULL_ATTENTION:
+            self._group = group
+            if group:  # Windows and recurrent states skip blocks, so drop what they have shown.
+                self._cached.clear()
+                self.is_complete = self._has_all_events
         if event["type"] == "AllBlocksCleared":
             self._clear(is_complete=True)
-        elif event.get("medium") not in ("GPU", None) or event.get("group_idx"):
+        elif not is_local or group != (self._group or 0):
             return  # Engines call their own cache "GPU" on every device. The directory covers KV stores.
         elif event["type"] == "BlockRemoved":
             self._cached.remove(event["block_hashes"])
