@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable
 from itertools import chain, islice
 
 from kvferry.keys import BlockKey
-from kvferry.kvstore.pool.journal import Changes, Removed, Stored
+from kvferry.kvstore.pool.journal import Changes, Removal, Removed, Stored
 
 __all__ = ["Backlog"]
 
@@ -58,7 +58,8 @@ class Backlog:
                     if not written(key) and key not in self._urgent:
                         self._waiting[key] = event
                 case Removed(key):
-                    self.missed += (self._waiting.pop(key, None) or self._urgent.pop(key, None)) is not None
+                    was_waiting = (self._waiting.pop(key, None) or self._urgent.pop(key, None)) is not None
+                    self.missed += was_waiting and event.why not in (Removal.ASKED, Removal.EXPIRED)
 
     def next(self, most: int) -> tuple[Stored, ...]:
         """Return up to ``most`` of the oldest blocks, leaving them queued."""

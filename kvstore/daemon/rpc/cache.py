@@ -315,6 +315,8 @@ class CacheServices:
     def _store_blocks(self, request: Seal) -> None:
         store, after = self._node.generation.store, request.after
         store.seal(request.owner, request.blocks, request.keys, after)
+        if self._node.disk is not None:
+            self._node.disk.wake()
         if after is not None:
             store.ask(lambda pool, _: pool.add_tail(after, pool.keys_of(request.owner)))
 

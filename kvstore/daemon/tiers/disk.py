@@ -156,6 +156,10 @@ class DiskTier:
         """Return ``work(path)`` for a file in one of the directories. It blocks, and raises TimeoutError if that drive hangs."""
         return self._drives.find_drive(path).run(partial(work, path))
 
+    def wake(self) -> None:
+        """Look for new blocks now. A burst of puts could otherwise evict them before the next poll."""
+        self._wakeup.set()
+
     def keep(self, keys: Collection[BlockKey], level: Keep) -> None:
         """Set the level of the prefixes that end at ``keys``, until the pool generation changes."""
         if self._kept_in is not (store := self._node.store_or_none):

@@ -91,6 +91,7 @@ class DiskBlocks:
         self._written = 0
         self._restored = 0
         self._num_corrupt = 0
+        self._next_loss_warning = 1
         self._arena = arena
         self._files = files
         self._threads = threads
@@ -399,6 +400,9 @@ class DiskBlocks:
         obsolete = [record for key in expired | changed if (record := self.index.forget(key)) is not None]
         obsolete += self.index.forget_from(evicted)
         self._backlog.follow(changes, (on_disk - {record.key for record in obsolete}).__contains__)
+        if self._backlog.missed >= self._next_loss_warning:
+            self._next_loss_warning = 4 * self._backlog.missed
+            log.warning("blocks left memory before they were written to disk: %s", logs.shown(total=self._backlog.missed))
         if obsolete:
             self._unwritten.difference_update(record.key for record in obsolete)
             self._updates.append(partial(self._files.forget, obsolete))

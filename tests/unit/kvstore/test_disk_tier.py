@@ -659,3 +659,13 @@ async def test_a_restore_that_precedes_its_records_does_not_wait_for_all_others(
         assert await asyncio.wait_for(bringing, 20) == 3
     finally:
         gates[1].set()
+
+
+async def test_blocks_that_are_evicted_before_their_write_are_reported(world, caplog):
+    await world.tier.find_format_dirs()
+    world.store.seal(W, world.store.acquire(W, (), 3).blocks, KEYS[:3])
+    world.store.release(W)
+    world.store.evict(KEYS[2:3])  # A deleted block is no loss.
+    world.store.acquire(W, (), BLOCKS)
+    world.tier.wake()
+    await wait_until(lambda: "before they were written to disk: total=2" in caplog.text)
