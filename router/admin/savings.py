@@ -67,7 +67,7 @@ class Savings:
         self._seconds: dict[tuple[_Kind, str], float] = defaultdict(float)
         self._unpriced: dict[str, _Counts] = defaultdict(Counter)  # By model.
         self._token_seconds: dict[str, float] = {}  # By model.
-        self._reports: dict[Hashable, tuple[int, _Counts]] = {}  # Each reporter's last total, and the most that it has reported.
+        self._reports: dict[Hashable, tuple[int, _Counts]] = {}  # Each reporter's last total, and what was counted of it.
 
     def add_miss(self, model: str, miss: Miss) -> None:
         """Count tokens that one of this router's requests had to compute."""
@@ -112,10 +112,17 @@ class Savings:
         """Add the growth of a reporter's counters. If its ``total`` has fallen, it has restarted."""
         last_total, before = self._reports.pop(reporter, (0, Counter()))
         before = before if total >= last_total else Counter()
-        self._reports[reporter] = total, before | counts
+        growth = counts - before
+        # An estimated split can move tokens to another source, where they must not count again.
+        num_left = sum(counts[key] - before[key] for key in counts | before if key[0] is _Kind.SAVED)
+        for key in growth:
+            if key[0] is _Kind.SAVED:
+                growth[key] = max(0, min(growth[key], num_left))
+                num_left -= growth[key]
+        self._reports[reporter] = total, before + growth
         if len(self._reports) > _MAX_REPORTERS:
             del self._reports[next(iter(self._reports))]
-        for (kind, name), num_tokens in (counts - before).items():
+        for (kind, name), num_tokens in (+growth).items():
             self._tokens[kind, name] += num_tokens
             self._unpriced[model][kind, name] += num_tokens
             if kind is _Kind.PROMPT:
