@@ -17,7 +17,7 @@ CONCURRENCY = 8
 
 
 async def run_round(route, number, args):
-    """Return the mean CPU time of the round's steps, and of the connector's hooks in them."""
+    """Return the mean CPU time of the round's steps, that of the connector's hooks in them, and their mean batch size."""
 
     async def send(client):
         for prompt in make_prompts(f"{number} {client}", args.prompts, args.input_tokens):
@@ -26,7 +26,7 @@ async def run_round(route, number, args):
     num_earlier = len(route.read_records())
     await asyncio.gather(*map(send, range(CONCURRENCY)))
     steps = route.read_records()[num_earlier:]
-    return mean(step["cpu"] for step in steps), mean(step["hooks"] for step in steps)
+    return [mean(step[name] for step in steps) for name in ("cpu", "hooks", "batch")]
 
 
 async def measure(args, folder):
@@ -49,8 +49,8 @@ def main():
     with tempfile.TemporaryDirectory() as folder:
         rounds = asyncio.run(measure(args, Path(folder)))
     for name in rounds[0]:
-        step, hooks = (median(each[name][column] for each in rounds) for column in range(2))
-        print(f"{name}: {1e3 * step:.2f} ms per step, of which {1e6 * hooks:.0f} us in the connector")
+        step, hooks, batch = (median(each[name][column] for each in rounds) for column in range(3))
+        print(f"{name}: {1e3 * step:.2f} ms per step of {batch:.2f} requests, of which {1e6 * hooks:.0f} us in the connector")
     ratios = [each["kvferry"][0] / each["nixl"][0] for each in rounds]
     print(f"kvferry / nixl: {median(ratios):.3f} per step ({min(ratios):.3f} to {max(ratios):.3f})")
 
