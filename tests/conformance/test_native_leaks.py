@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable
 
 import numpy as np
+import pytest
 
 from kvferry.transfer.native.status import EventKind, Status, Verb
 from tests.conformance.conftest import MakePair
@@ -46,6 +47,15 @@ def one_batch(pair: Pair, number: int) -> None:
     if number % 50 == 0:
         pair.target.look()
         pair.target.seen.clear()
+
+
+def test_ended_links_need_no_garbage_collection_to_free_their_descriptors():
+    endpoint = pytest.importorskip("kvferry.transfer.native._core").Endpoint()
+    before, links = descriptors(), [endpoint.connect_tcp() for _ in range(100)]
+    for link in links:
+        link.end()
+    assert descriptors() < before + 10
+    endpoint.close()
 
 
 def test_ten_thousand_batches(make_pair: MakePair) -> None:

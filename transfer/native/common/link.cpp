@@ -6,6 +6,8 @@ namespace kvferry {
 
 namespace {
 
+constexpr double kRecheckSeconds = 1e-3;
+
 // Waits for one link on the calling thread.
 class BlockingWaiter final : public Waiter {
 public:
@@ -31,9 +33,19 @@ private:
 
 void Link::poll(double seconds, std::vector<Completion>& out) {
     double until = now() + seconds;
+    if (seconds > 0 && !has_wake_) {
+        try {
+            wake_ = make_event();
+            has_wake_ = true;
+        } catch (const std::system_error&) {  // The process is out of descriptors, so the loop below checks periodically.
+        }
+    }
     BlockingWaiter waiter;
-    for (Next next; (next = step(waiter, until)) != Next::hold;)
-        if (next == Next::wait) waiter.wait(wake_.get());
+    for (Next next; (next = step(waiter, until)) != Next::hold;) {
+        if (next != Next::wait) continue;
+        if (!has_wake_) waiter.wake_at(now() + kRecheckSeconds);
+        waiter.wait(wake_.get());
+    }
     collect(out);
 }
 

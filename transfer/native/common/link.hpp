@@ -12,7 +12,7 @@ namespace kvferry {
 
 class Link : public Pollable {
 public:
-    explicit Link(std::shared_ptr<Context> context) : context_(std::move(context)), wake_(make_event()) {}
+    explicit Link(std::shared_ptr<Context> context) : context_(std::move(context)) {}
     virtual ~Link() = default;
     Link(const Link&) = delete;
 
@@ -64,14 +64,17 @@ protected:
     void notify() {
         if (!sleeping_.load(std::memory_order_seq_cst)) return;
         if (TaskId task = poller_task_) Reactor::get_poller().wake(task);
-        else signal_event(wake_.get());
+        else if (has_wake_) signal_event(wake_.get());
     }
 
     std::shared_ptr<Context> context_;
     SpinWait spinner_{kReplySpinSeconds};
 
 private:
-    Fd wake_;  // Interrupts poll().
+    // Interrupts poll(), which creates it. Python may keep an ended link until a full garbage collection, so a link that never
+    // connected or that the poller served must own no descriptor by then.
+    Fd wake_;
+    std::atomic<bool> has_wake_{false};
     std::atomic<TaskId> poller_task_{0};
     std::atomic<bool> sleeping_{false};
     std::atomic<bool> woken_{false};
