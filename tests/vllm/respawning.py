@@ -9,6 +9,7 @@ from tests.vllm.forking import fork_workers
 
 if __name__ == "__main__":
     os.environ["TORCHDYNAMO_DISABLE"] = "1"
+    import psutil
     import vllm.entrypoints.cli.benchmark.main
     import vllm.entrypoints.cli.serve
     import vllm.model_executor.models.llama
@@ -16,6 +17,8 @@ if __name__ == "__main__":
     from vllm.entrypoints.cli.main import main
 
     fork_workers()
+    # A forked engine core shares the port. vLLM's shutdown looks it up for a log line, and fails if it exits meanwhile.
+    psutil.net_connections = lambda *_, **__: []
     signal.signal(signal.SIGTERM, lambda *_: sys.exit())
     while pid := os.fork():
         try:
