@@ -51,7 +51,7 @@ class DoorbellReader:
                 self.descriptors: tuple[int, int] | None = create_doorbell()
                 for descriptor in self.descriptors:
                     stack.callback(os.close, descriptor)
-                self._doorbell = Doorbell(*self.descriptors)
+                self._doorbell: Doorbell | None = Doorbell(*self.descriptors)
                 stack.pop_all()
         except OSError as error:
             raise PeerUnavailableError(  # The worker retries after this error type.
@@ -103,7 +103,7 @@ class DoorbellReader:
             if self._close_error is not None:
                 raise copy.copy(self._close_error) from self._close_error.__cause__
             self._feeds[push] = handoff
-        self._doorbell.wake()
+        self._wake()
 
     def forget(self, push: int) -> None:
         """Drop further records of a push. Its hand-off may still receive one span."""
@@ -119,7 +119,8 @@ class DoorbellReader:
             for fd in self.descriptors:
                 os.close(fd)
         self.descriptors = None
-        self._doorbell.wake()
+        self._wake()
+        self._doorbell = None  # This frees its descriptors. The session may live on until a full garbage collection.
 
     def join(self, seconds: float) -> bool:
         """Wait for the thread to exit after :meth:`close`, and return whether it has."""
@@ -141,6 +142,10 @@ class DoorbellReader:
             log.exception("the doorbell thread failed")
             self._fail(InternalError("the doorbell thread failed", where=Where(stage=Stage.HANDOFF), why=repr(unexpected)))
 
+    def _wake(self) -> None:
+        if (doorbell := self._doorbell) is not None:
+            doorbell.wake()
+
     def _run(self) -> None:
         while not self.over:
             self.turn(self._timeout)
@@ -159,7 +164,7 @@ class DoorbellReader:
 
     def _drain(self, seconds: float) -> bytes:
         try:
-            return self._doorbell.drain(seconds)
+            return b"" if (doorbell := self._doorbell) is None else doorbell.drain(seconds)
         except RuntimeError as error:
             where = Where(stage=Stage.HANDOFF, peer="the attached worker")
             raise ProtocolError("the worker's doorbell is broken", where=where, why=str(error)) from error
