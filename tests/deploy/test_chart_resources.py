@@ -31,6 +31,9 @@ def get_resources(objects, container, role="prefill"):
         ({"kind": "sglang", "dataParallelSize": 2, "args": ["--tp", 4]}, 8, 5558),
         ({"kind": "sglang", "tensorParallelSize": 8, "args": ["--dp-size=8", "--enable-dp-attention"]}, 8, 5564),
         ({"kind": "sglang", "tensorParallelSize": 16, "nodes": 2, "args": ["--attn-dp-size=4"]}, 8, 5560),
+        ({"kind": "sglang", "tensorParallelSize": 2, "args": ["--pp-size=3"]}, 6, 5557),
+        ({"kind": "sglang", "pipelineParallelSize": 4, "nodes": 2}, 2, 5557),
+        ({"kind": "sglang", "tensorParallelSize": 8, "pipelineParallelSize": 2, "nodes": 4}, 4, 5557),
     ],
 )
 def test_each_rank_gets_a_gpu_and_each_publisher_a_port(engine, num_gpus, last_port):
@@ -174,7 +177,7 @@ def test_sidecar_with_a_secondary_network_is_the_first_regular_container():
         ({"engine": {"nodes": 2, "tensorParallelSize": 2, "dataParallelSize": 3}}, "cannot divide evenly"),
         ({"engine": {"kind": "sglang", "nodes": 2}}, "cannot divide evenly"),
         ({"engine": {"kind": "sglang", "nodes": 2, "dataParallelSize": 2}}, "replicas cannot span nodes"),
-        ({"engine": {"kind": "sglang", "pipelineParallelSize": 2}}, "does not support pipeline parallelism"),
+        ({"engine": {"kind": "sglang", "nodes": 2, "tensorParallelSize": 2, "pipelineParallelSize": 3}}, "cannot divide evenly"),
         ({"engine": {"nodes": 2, "tensorParallelSize": 2}, "fullnameOverride": "x" * 40}, "shorter fullnameOverride"),
         ({"engine": {"cacheVolume": {"persistent": True}}}, "needs engine.cacheVolume.size"),
         ({"engine": {"cacheClaim": "a", "cacheVolume": {"persistent": True, "size": "1Gi"}}}, "Set either"),

@@ -1,5 +1,6 @@
 """Runs the chart's SGLang pods as local processes, with mTLS and API keys."""
 
+import os
 from pathlib import Path
 
 import httpx
@@ -18,15 +19,19 @@ def test_sglang_pods_serve_and_drain(runtime, model):
     arguments = [*CPU_ARGUMENTS, "--dtype=float32", "--max-total-tokens=4096", "--max-running-requests=8"]
     variables = {name: value for name, value in CPU_ENVIRONMENT.items() if name not in ("SGLANG_HOST_IP", "TORCH_EXTENSIONS_DIR")}
     variables["PATH"] = f"/image:{Path(PYTHON).parent.resolve()}:/usr/bin:/bin"  # KV events compile an extension with ninja.
+    environment = [{"name": name, "value": value} for name, value in variables.items()]
+    cores = os.sched_getaffinity(0)
+    binding = {"name": "SGLANG_CPU_OMP_THREADS_BIND", "value": f"{min(cores)}|{max(cores)}"}
     values = {
         "model": {"name": "/models/tiny", "servedName": "tiny"},
         "pod": {"volumes": [{"name": "model", "hostPath": {"path": str(model)}}]},
         "engine": {
             "kind": "sglang",
             "args": arguments,
-            "env": [{"name": name, "value": value} for name, value in variables.items()],
+            "env": environment,
             "volumeMounts": [{"name": "model", "mountPath": "/models/tiny", "readOnly": True}],
         },
+        "prefill": {"engine": {"pipelineParallelSize": 2, "env": [*environment, binding]}},
         "decode": {"engine": {"args": [*arguments, "--disaggregation-decode-retraction-backup=cpu_tensor"]}},
         "drainSeconds": 280,
     }

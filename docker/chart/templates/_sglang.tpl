@@ -9,14 +9,14 @@
 {{- $attentionDp := include "kvferry.parallelSize" (list $engine 1 "--attn-dp-size" "--attention-data-parallel-size") | int -}}
 {{- /* DP attention divides the tensor-parallel ranks instead of repeating them. */ -}}
 {{- $replicas := has "--enable-dp-attention" $engine.args | ternary 1 $dp -}}
-{{- if gt $pp 1 }}{{ fail "kvferry does not support pipeline parallelism with SGLang." }}{{ end -}}
 {{- if and (gt .nodes 1) (gt $replicas 1) -}}
 {{- fail "SGLang's data-parallel replicas cannot span nodes. Put --attn-dp-size in engine.args, or raise the pool's replicas." -}}
 {{- end -}}
-{{- if mod $tp .nodes -}}
-{{- fail (printf "The %s pool has %d rank(s), which engine.nodes=%d cannot divide evenly." .role $tp .nodes) -}}
+{{- /* A node has either whole stages or an equal part of one. */ -}}
+{{- if or (mod (mul $tp $pp) .nodes) (and (mod $pp .nodes) (mod .nodes $pp)) -}}
+{{- fail (printf "The %s pool has %d pipeline stage(s) of %d rank(s), which engine.nodes=%d cannot divide evenly." .role $pp $tp .nodes) -}}
 {{- end -}}
-{{- $ranks := div (mul $tp $replicas) .nodes -}}
+{{- $ranks := div (mul $tp $pp $replicas) .nodes -}}
 {{- $addsStore := and .sidecar.storeBytes (eq .role "prefill") -}}
 {{- $hasStore := or $addsStore (has "--enable-hierarchical-cache" $engine.args) -}}
 {{- $hasCache := or (eq .role "prefill") (has "--disaggregation-decode-enable-radix-cache" $engine.args) -}}
@@ -26,6 +26,9 @@ args:
   - "--host={{ include "kvferry.anyHost" .root }}"
   - --port=8000
   - --tp-size={{ $tp }}
+  {{- if gt $pp 1 }}
+  - --pp-size={{ $pp }}
+  {{- end }}
   {{- if gt $dp 1 }}
   - --dp-size={{ $dp }}
   {{- end }}
