@@ -19,6 +19,7 @@ from rich.table import Table
 from kvferry.cli.baseline import Prompt, generate
 from kvferry.cli.demo_vllm import VllmDemo
 from kvferry.common.terminal import create_console, join_lines, styled
+from kvferry.common.values import format_count
 from kvferry.config import DemoConfig, Engine
 from kvferry.errors import ConfigError, InternalError
 from kvferry.launch.cluster import processes
@@ -98,7 +99,7 @@ async def _send(running: RunningCluster, console: Console, name: str, vllm: Vllm
         if vllm:
             report = await vllm.take_handoff(running.directory)
             completion = replace(completion, kv_bytes=report.bytes, path=report.path.value, gbps=report.gigabytes_per_second)
-    heading = styled(name, "bold") + styled(f" ({len(completion.prompt_ids)} prompt tokens)")
+    heading = styled(name, "bold") + styled(f" ({format_count(len(completion.prompt_ids), 'prompt token')})")
     console.print(join_lines(["", heading, *completion.text.strip().split("\n"), ""]))
     return completion
 

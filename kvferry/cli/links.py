@@ -17,6 +17,7 @@ from kvferry.cli.blocks.tables import ago, new_console, new_table
 from kvferry.clock import SystemClock
 from kvferry.common.protocol.links import format_rate
 from kvferry.common.terminal import join_lines, styled
+from kvferry.common.values import format_count
 from kvferry.config.links import LinksConfig
 from kvferry.errors import PeerUnavailableError
 from kvferry.launch.status import EXIT_FAILED
@@ -105,7 +106,9 @@ def print_matrix(console: Console, matrix: pb.LinkMatrix) -> None:
             f"Links need two sidecars, but found {matrix.num_instances}. Start more with --directory, or list them in --daemon."
         )
     elif len(matrix.instances) < matrix.num_instances:
-        console.print(f"Showing {len(matrix.instances)} of {matrix.num_instances} sidecars. Select others with --node.")
+        console.print(
+            f"Showing {len(matrix.instances)} of {format_count(matrix.num_instances, 'sidecar')}. Select others with --node."
+        )
     for link in matrix.links:
         if link.error:
             console.print(styled(f"{link.sender} → {link.receiver} on {link.rail}: {link.error}", "red"))

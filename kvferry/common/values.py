@@ -20,6 +20,7 @@ from urllib.parse import urlsplit
 
 __all__ = [
     "file_path",
+    "format_count",
     "format_size",
     "list_of",
     "name_list",
@@ -139,6 +140,11 @@ def parse_rate(text: str) -> int:
     if 0 < rate < _MIN_BYTES_PER_SECOND:
         raise ValueError("the rate must be at least 1Mbit; a number without a unit is in bytes per second")
     return int(_bounded(rate))
+
+
+def format_count(count: int, noun: str) -> str:
+    """Return the count and the noun, such as "1 block" or "2 blocks"."""
+    return f"{count} {noun}{'' if count == 1 else 's'}"
 
 
 def format_size(nbytes: int) -> str:

@@ -6,6 +6,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from kvferry.common.redact import redact
+from kvferry.common.values import format_count
 from kvferry.handoff import HandoffRecord
 from kvferry.proto import admin_pb2 as pb
 from kvferry.router.admin.control.fleet import Member, list_pools
@@ -81,7 +82,7 @@ def _list_faults(member: Member) -> Iterator[str]:
         if (status := pool.status) is None:
             continue
         if status.pool.quarantined:
-            yield f"{pool.node} has {status.pool.quarantined} blocks in quarantine"
+            yield f"{pool.node} has {format_count(status.pool.quarantined, 'block')} in quarantine"
         yield from list_node_warnings(status.info)
         if status.disk_error:
             yield f"The disk tier of {pool.node} is out of service: {status.disk_error}"

@@ -124,7 +124,7 @@ async def test_evicting_a_hard_pinned_prefix_fails_and_changes_nothing(tmp_path,
             with pytest.raises(grpc.aio.AioRpcError, match="pinned with --hard"):
                 await admin("EvictPrefix", prefix=query)
         assert await admin.count_cached() == [4, 4]
-        assert (await admin("EvictPrefix", prefix={"key": longer})).operation.summary == "1 blocks evicted on a"
+        assert (await admin("EvictPrefix", prefix={"key": longer})).operation.summary == "1 block evicted on a"
 
 
 async def test_an_instance_that_keeps_a_prefix_fails_the_eviction_or_move(tmp_path):
@@ -146,7 +146,7 @@ async def test_evicting_a_prefix_that_is_in_use_does_not_report_success(tmp_path
         key = BlockKey(bytes.fromhex(await admin.store("a", tokens)))
         await admin.store("a")
         await admin.ranks["a"][0].worker.call(api.ACQUIRE, Acquire("user/prefill", (key,), 1, "acme", "version:7"))
-        with pytest.raises(grpc.aio.AioRpcError, match="only 2 blocks of longer prefixes were evicted"):
+        with pytest.raises(grpc.aio.AioRpcError, match="evicted only 2 blocks of longer prefixes"):
             await admin("EvictPrefix", prefix=QUERY | {"token_ids": tokens})
 
 

@@ -89,7 +89,7 @@ async def test_rolling_restart_loses_no_request(cluster):
             )
             await load.wait_for_more()
     assert load.failures == []
-    assert re.search(r"has drained: [1-9]\S* cached blocks migrated", instances[-1].log.read_text())
+    assert re.search(r"has drained: [1-9]\S* cached blocks? migrated", instances[-1].log.read_text())
 
 
 @pytest.mark.parametrize(("source", "destination"), [("prefill", "decode"), ("decode", "router")])

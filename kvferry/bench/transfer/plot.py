@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING
 from kvferry.bench.transfer.report import format_impl, size_text
 from kvferry.bench.transfer.results import Row
 from kvferry.common.charts import check_plot_file, write_figure
+from kvferry.common.values import format_count
 
 if TYPE_CHECKING:
     from matplotlib.axes import Axes
@@ -45,7 +46,7 @@ def _draw_panel(axes: Axes, rows: Sequence[Row]) -> None:
         positions = [group - 0.42 + width * (index + 0.5) for group in range(len(sizes))]
         rates = [min((row.gbps for row in members if row.size == size and row.gbps), default=0.0) for size in sizes]
         count, unit = (streams, "stream") if is_sweep else (members[0].data_threads, "thread")
-        label = format_impl(impl) + (f" ({count} {unit}{'s' if count > 1 else ''})" if count else "")
+        label = format_impl(impl) + (f" ({format_count(count, unit)})" if count else "")
         bars = axes.bar(positions, rates, width, label=label, color=None if is_sweep else _COLORS.get(impl) or next(grays))
         axes.bar_label(bars, [f"{rate:.{2 if rate < 1 else 1}f}" if rate else "n/a" for rate in rates], fontsize=7)
     axes.set_xticks(range(len(sizes)), [f"{size_text(size)} pages" for size in sizes])

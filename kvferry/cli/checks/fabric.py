@@ -8,6 +8,7 @@ from shlex import quote
 
 from kvferry.cli.checks.pcie import check_pcie, read_attribute
 from kvferry.cli.checks.row import Row, State
+from kvferry.common.values import format_count
 from kvferry.transfer.fabric.diagnosis import Signal
 from kvferry.transfer.fabric.netlink import Dcb, read_dcb
 from kvferry.transfer.fabric.port_counters import PortCounters, shows_counters
@@ -38,7 +39,7 @@ def _check_counters(port: Port, root: Path) -> Row:
     if not signals:
         why = f"cannot tell why a link is slow: {source} has no counters that kvferry knows for this port"
         return Row(what, State.UNKNOWN, why, f"Compare `rdma statistic show link {quote(str(port))}` here and on the host.")
-    why = f"{len(signals)} kinds of event from {source}"
+    why = f"{format_count(len(signals), 'kind')} of event from {source}"
     if Signal.SENT_PACKETS in signals:
         return Row(what, State.OK, why)
     command = f"rdma statistic set link {quote(str(port))} optional-counters "

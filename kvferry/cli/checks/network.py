@@ -11,6 +11,7 @@ from pathlib import Path
 
 from kvferry.cli.checks.row import Row, State
 from kvferry.common.redact import redact
+from kvferry.common.values import format_count
 from kvferry.errors import KvferryError
 from kvferry.kvstore.daemon.membership.directory_client import open_directory
 
@@ -93,7 +94,7 @@ def directory(target: str) -> Row:
     except KvferryError as error:
         why = ": ".join(redact(part) for part in (error.what, error.why) if part)
         return Row(what, State.MISSING, why, error.hint, needed=True)
-    return Row(what, State.OK, f"{redact(target)} is reachable and lists {num_nodes} nodes", needed=True)
+    return Row(what, State.OK, f"{redact(target)} is reachable and lists {format_count(num_nodes, 'node')}", needed=True)
 
 
 async def _count_nodes(target: str) -> int:

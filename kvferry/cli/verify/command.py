@@ -19,6 +19,7 @@ from kvferry.cli.verify.results import NOT_TESTED, RIGHT, Row
 from kvferry.cli.verify.routes import NUM_LOAD_PROMPTS, Job, plan_jobs
 from kvferry.cli.verify.session import Session
 from kvferry.common.terminal import styled
+from kvferry.common.values import format_count
 from kvferry.config.verify import Check, VerifyConfig
 from kvferry.errors import ConfigError, KvferryError, NotFoundError
 from kvferry.launch.status import EXIT_FAILED, EXIT_INTERRUPTED
@@ -70,9 +71,8 @@ class _Verification:
         session = self.session
         jobs = [job for job in plan_jobs(session) if {job.check.value, *["speed"] * (job.check is Check.HANDOFF)} - self._skipped]
         self._num_jobs, slots = len(jobs), asyncio.Semaphore(min(_MAX_JOBS, 1 + len(session.engines) // _INSTANCES_PER_JOB))
-        self._console.print(
-            styled(f"Checking {len(jobs)} routes of {len(session.engines)} instances as {session.tenant}", "bold")
-        )
+        routes, instances = format_count(len(jobs), "route"), format_count(len(session.engines), "instance")
+        self._console.print(styled(f"Checking {routes} of {instances} as {session.tenant}", "bold"))
         for number in _STOP_SIGNALS if threading.current_thread() is threading.main_thread() else ():
             asyncio.get_running_loop().add_signal_handler(number, self._interrupt)
         if not any("host" in session.list_tiers(name) for name in session.engines):
@@ -89,7 +89,8 @@ class _Verification:
         while True:
             await asyncio.sleep(_PROGRESS_SECONDS)
             running = ", ".join(f"{job.check.value} {job.route}" for job in self._running)
-            line = f"[{self._num_done}/{self._num_jobs}] {self.session.num_answered} prompts so far; running {running}"
+            prompts = format_count(self.session.num_answered, "prompt")
+            line = f"[{self._num_done}/{self._num_jobs}] {prompts} so far; running {running}"
             self._console.print(styled(line, "dim"), soft_wrap=True)
 
     def _interrupt(self) -> None:

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from kvferry.common.protocol.links import format_rate
+from kvferry.common.values import format_count
 from kvferry.proto import admin_pb2 as pb
 
 __all__ = [
@@ -112,7 +113,7 @@ def judge_route(check: str, route: str, answers: Sequence[pb.AuditPromptResponse
     if why := next((each.reason for each in answers if each.outcome != "right"), missed):
         return Row(check, route, NOT_TESTED, why, len(answers), max_error)
     paths = "".join(f", over {path}" for path in sorted({each.path for each in answers} - {""}))
-    count = "1 prompt" if len(answers) == 1 else f"{len(answers)} prompts"
+    count = format_count(len(answers), "prompt")
     return Row(check, route, RIGHT, f"{count}{paths}, largest error {max_error:.3f}", len(answers), max_error)
 
 

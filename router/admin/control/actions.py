@@ -8,6 +8,7 @@ import re
 from collections.abc import Awaitable, Callable
 from contextlib import aclosing
 
+from kvferry.common.values import format_count
 from kvferry.control import CopyProgress, CopyPrompt, Drain, DrainProgress, EvictPrompt, ListPrompts, PinPrompt
 from kvferry.errors import ConfigError, InvalidRequestError, LayoutMismatchError, NotFoundError, PeerUnavailableError, Where
 from kvferry.proto import admin_pb2 as pb
@@ -58,7 +59,8 @@ async def evict(fleet: Fleet, request: pb.EvictPrefixRequest, operation: pb.Oper
         num_evicted = await fleet.call(pool, api.EVICT_PROMPT, wanted)
         remaining, _ = await find_prefix(fleet, pb.PrefixQuery(key=key), pool.node)
         if any((each.num_in_memory if keeps_disk else each.num_cached) == each.num_blocks > 0 for each in remaining):
-            what = f"only {num_evicted} blocks of longer prefixes were evicted" if num_evicted else "no blocks were evicted"
+            evicted = format_count(num_evicted, "block")
+            what = f"evicted only {evicted} of longer prefixes" if num_evicted else "no blocks were evicted"
             raise ConfigError(what, why="the prefix is in use or pinned", hint="Retry when its requests have finished.")
         return num_evicted
 
@@ -87,7 +89,7 @@ async def migrate(fleet: Fleet, request: pb.MigratePrefixRequest, operation: pb.
                 operation.num_blocks_done = min(each.stored for each in progress.values())
                 operation.num_blocks_copied = max(each.copied for each in progress.values())
                 operation.summary = (
-                    f"{destination} now has {operation.num_blocks_done} blocks of the prefix; "
+                    f"{destination} now has {format_count(operation.num_blocks_done, 'block')} of the prefix; "
                     f"{operation.num_blocks_copied} copied from {operation.instance}"
                 )
 
@@ -135,7 +137,7 @@ async def _evict_objects(fleet: Fleet, request: pb.EvictPrefixRequest, operation
     if not (operation.num_blocks or failures):
         raise NotFoundError("no blocks were evicted", why="the object store does not have the prefix")
     operation.num_blocks_done = operation.num_blocks
-    operation.summary = f"{operation.num_blocks} blocks deleted from the object store"
+    operation.summary = f"{format_count(operation.num_blocks, 'block')} deleted from the object store"
 
 
 async def _change(
@@ -172,7 +174,7 @@ async def _change(
     operation.num_blocks = operation.num_blocks_done = sum(changed.values())
     operation.error = "; ".join(f"{each.instance}: {each.error}" for each in operation.results if each.error)
     if names := [member.name for member, count in changed.items() if count]:
-        operation.summary = f"{operation.num_blocks} blocks {done} on {', '.join(names)}"
+        operation.summary = f"{format_count(operation.num_blocks, 'block')} {done} on {', '.join(names)}"
     elif refusals and len(refusals) == len(failures) + len(unreachable):
         raise refusals[0]
     elif not operation.error:
@@ -244,8 +246,10 @@ async def _require_movable(fleet: Fleet, pool: Pool, key: str) -> None:
 
 
 def _format_drain(progress: DrainProgress) -> str:
-    running = f"{progress.holders} request{'' if progress.holders == 1 else 's'}"
-    stored = f"{progress.handed_over} cached blocks migrated" + (f" to {progress.successor}" if progress.successor else "")
+    running = format_count(progress.holders, "request")
+    stored = f"{format_count(progress.handed_over, 'cached block')} migrated" + (
+        f" to {progress.successor}" if progress.successor else ""
+    )
     if not progress.done:
         return f"is draining: {running} in flight, {stored}"
     return f"has drained{f', aborting {running}' if progress.holders else ''}: {stored}" + f" ({progress.why})" * bool(

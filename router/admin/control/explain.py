@@ -6,6 +6,7 @@ import asyncio
 import time
 from collections.abc import Iterable, Sequence
 
+from kvferry.common.values import format_count
 from kvferry.control import FindBlocks, PromptKeys
 from kvferry.errors import InvalidRequestError, KvferryError, NotFoundError
 from kvferry.node import WorkerInfo
@@ -74,7 +75,9 @@ async def explain_request(
 def _add_restore(record: pb.RequestRecord, lookup: pb.CacheLookup, end: float) -> None:
     """Add a stage for a restore that ended ``end`` seconds after the request arrived. A prefill that waited starts then."""
     end = min(max(end, 0), record.duration_seconds)
-    detail = ", ".join(f"{count} blocks from {_TIER_NAMES[tier]}" for tier, count in sorted(lookup.restored_blocks.items()))
+    detail = ", ".join(
+        f"{format_count(count, 'block')} from {_TIER_NAMES[tier]}" for tier, count in sorted(lookup.restored_blocks.items())
+    )
     start, stages = max(0, end - lookup.restore_seconds), list(record.stages)
     is_prefill = lookup.instance == (record.prefill or record.decode)
     waiting = [each for each in stages if is_prefill and each.name == "prefill" and each.start_seconds < end < each.end_seconds]

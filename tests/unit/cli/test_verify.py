@@ -177,4 +177,6 @@ def test_failed_clean_up_does_not_put_the_routers_address_into_the_report(router
 def test_progress_is_shown_while_a_route_runs(router, tmp_path, monkeypatch, capsys):
     monkeypatch.setattr("kvferry.cli.verify.command._PROGRESS_SECONDS", 0)
     assert router.verify(tmp_path)[0] == 0
-    assert "prompts so far; running hand-off" in capsys.readouterr().out
+    output = capsys.readouterr().out
+    assert "prompts so far; running hand-off" in output
+    assert " 1 prompts" not in output
