@@ -6,9 +6,9 @@ import os
 import time
 from functools import partial
 
-from vllm.distributed import nixl_utils
 from vllm.distributed.kv_transfer import get_kv_transfer_group
 from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorBase_V1, SupportsHMA
+from vllm.distributed.kv_transfer.kv_connector.v1.nixl import base_worker
 from vllm.v1.core.sched.async_scheduler import AsyncScheduler
 from vllm.v1.worker.gpu.async_utils import AsyncOutput
 
@@ -19,7 +19,7 @@ class TunedNixl:
     """An empty worker extension. vLLM imports it early enough for this module to turn off NIXL's progress thread."""
 
 
-nixl_utils.nixl_agent_config = partial(nixl_utils.nixl_agent_config, enable_prog_thread=False)
+base_worker.nixl_agent_config = partial(base_worker.nixl_agent_config, enable_prog_thread=False)
 
 
 class CountingScheduler(AsyncScheduler):

@@ -36,7 +36,7 @@ def _configure(setup, role):
         config = managed_config(role, pool_bytes="128MiB")
         config["kv_connector_extra_config"] |= {"reshard": True, "staging_bytes": "64MiB"}
         return config
-    if setup == "nixl":
+    if setup in ("nixl", "nixl-control"):
         return nixl
     children = [nixl, managed_config(role, store_bytes="16MiB")]
     return {"kv_connector": "MultiConnector", "kv_role": role, "kv_connector_extra_config": {"connectors": children}}
@@ -44,14 +44,16 @@ def _configure(setup, role):
 
 @contextlib.asynccontextmanager
 async def start_routes(model, folder, scheduler, setups):
-    """Yield a route for each of ``setups``, out of "kvferry", "nixl" and "both"."""
+    """Yield a route for each of ``setups``, out of "kvferry", "nixl", its copy "nixl-control", and "both"."""
     async with contextlib.AsyncExitStack() as stack:
         stack.enter_context(mock.patch.dict(os.environ, _UCX))
 
         async def start(setup, role, *flags):
             log, flags = folder / f"{setup}-{role}.log", (f"--worker-extension-cls={_RECORDER}.TunedNixl", *flags)
             url = await stack.enter_async_context(serving(model, log, _configure(setup, role), *flags, forks=True))
-            return Instance(await stack.enter_async_context(httpx.AsyncClient(base_url=url, timeout=600, trust_env=False)), log)
+            limits = httpx.Limits(max_keepalive_connections=0)  # vLLM may close an idle connection just as it is reused.
+            http = httpx.AsyncClient(base_url=url, timeout=600, limits=limits, trust_env=False)
+            return Instance(await stack.enter_async_context(http), log)
 
         prefills = {setup: await start(setup, "kv_producer") for setup in ("kvferry", "nixl")}
         flags = f"--scheduler-cls={_RECORDER}.{scheduler}", "--async-scheduling"
