@@ -364,12 +364,14 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
         self._readers.set_blocking(self._idle.may_block)
         scheduled = scheduler_output.num_scheduled_tokens.values()
         self._scheduler.meter.start_step(scheduled, scheduler_output.total_num_scheduled_tokens, time.monotonic())
-        work, sketches = None if plan == EMPTY_PLAN else plan, self._audits.plan(scheduler_output)
+        work, sketches = None if plan is EMPTY_PLAN or plan == EMPTY_PLAN else plan, self._audits.plan(scheduler_output)
         return StepMetadata(work, is_idle, weights, num_requests, traces, self._idle.may_block, sketches)
 
     def update_connector_output(self, connector_output: ConnectorOutput) -> None:
         if connector_output.finished_recving or connector_output.finished_sending or connector_output.kv_connector_worker_meta:
             self._idle.note_change()
+        elif not (connector_output.failed_recving or connector_output.invalid_block_ids):
+            return
         failed = connector_output.failed_recving or ()
         self._scheduler.stop_renewing(connector_output.finished_recving or ())
         self._scheduler.defer_failed_loads(failed)
@@ -394,7 +396,8 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
 
     def take_events(self) -> Iterable[Any]:
         """Return the store's KV events, which vLLM publishes with its own."""
-        return [_to_kv_event(change, self._block_tokens, self._kind) for change in self._scheduler.store.take_changes()]
+        changes = self._scheduler.store.take_changes()
+        return [_to_kv_event(change, self._block_tokens, self._kind) for change in changes] if changes else []
 
     def reset_cache(self) -> bool:
         """Have the weights checked again. Stored blocks stay: their keys name the weights that computed them."""
@@ -462,7 +465,8 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
         self._worker.wait_for_layer(layer_name)
 
     def save_kv_layer(self, layer_name: str, kv_layer: torch.Tensor, attn_metadata: object, **_: object) -> None:
-        self._worker.layer_written(layer_name)
+        if self._plan is not EMPTY_PLAN:
+            self._worker.layer_written(layer_name)
 
     def wait_for_save(self) -> None:
         self._worker.end(self._plan)
@@ -484,7 +488,7 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
     def get_kv_connector_stats(self) -> Stats | None:
         """Return and clear this process's counters. vLLM sums those of the scheduler and all ranks."""
         stats, self._stats = self._stats, None
-        if self.role.name == "SCHEDULER":
+        if hasattr(self, "_scheduler"):
             self._scheduler.meter.end_step(time.monotonic())  # vLLM calls this once with the output of each step.
             if counts := self._scheduler.meter.take_counts():
                 stats = Stats(counts).aggregate(stats or Stats({}))

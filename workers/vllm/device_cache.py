@@ -123,6 +123,8 @@ class DeviceCache:
 
     def take_released(self) -> tuple[int | LoadHold, ...]:
         """Return and clear the holds whose blocks this rank no longer accesses."""
+        if not self._holds:
+            return ()
         released = tuple(hold for hold, work in self._holds.items() if all(each.done() for each in work))
         for hold in released:
             del self._holds[hold]

@@ -145,7 +145,7 @@ class Loads:
             if (loading := self._loading.get(request)) is not None:
                 loading.is_aborted = True
                 self.abort(request, CancelledByCallerError("the load was aborted", where=WHERE))
-        ended = FinishedTransfers(sent, set(), set(), 0, [])
+        ended = FinishedTransfers(sent, set(), set(), 0, [], [])
         while not self._ended.empty():
             if (outcome := self._ended.get()) is None:
                 continue

@@ -71,6 +71,8 @@ class Renewals:
         self._queued.pop(request, None)
 
     def take_due(self, now: float) -> tuple[Source, ...]:
+        if not self._queued:
+            return ()
         due = list(takewhile(lambda request: self._queued[request][0] <= now, self._queued))
         for request in due:
             self.add(request, self._queued.pop(request)[1], now)

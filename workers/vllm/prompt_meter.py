@@ -51,6 +51,6 @@ class PromptMeter:
 
     def take_counts(self) -> dict[str, float]:
         """Return and clear the increments."""
-        counts = dict(self._counts)
+        counts = dict(self._counts) if self._counts else {}
         self._counts.clear()
         return counts

@@ -35,10 +35,11 @@ from kvferry.workers.vllm.extras import start_split_points
 from kvferry.workers.vllm.groups import Groups, order_blocks
 from kvferry.workers.vllm.identity.inputs import AdapterFiles, MediaHasher
 from kvferry.workers.vllm.identity.weights import EngineWeights, WeightIdentity, WeightReport
-from kvferry.workers.vllm.metadata import Load, Prompt, SidecarStatus, StepPlan, digest_of
+from kvferry.workers.vllm.metadata import EMPTY_PLAN, Load, Prompt, SidecarStatus, StepPlan, digest_of
 from kvferry.workers.vllm.params import Renewals, Source, build_response_params, get_transfer_id, source_of
 from kvferry.workers.vllm.prompt_meter import PromptMeter
 from kvferry.workers.vllm.records import Prefill, Record, RequestView
+from kvferry.workers.vllm.store.messages import EMPTY_STORE_PLAN
 from kvferry.workers.vllm.store.scheduler import StoreScheduler
 from kvferry.workers.vllm.topology import Shards, Topology
 
@@ -319,7 +320,8 @@ class SchedulerSide:
     def build_plan(self, step: Step) -> StepPlan:
         """Return the ranks' work for this step."""
         unchain_block_copies(step)
-        self._unwanted += [response.request for response in self._responses if not response.params["do_remote_prefill"]]
+        if self._responses:
+            self._unwanted += [response.request for response in self._responses if not response.params["do_remote_prefill"]]
         prompts, started = self._offer_prompts(step) if self.prefills else ((), ())
         stored = self.store.build_plan(step, self._requests)
         transfers = prompts, tuple(self._loads), tuple(self._unwanted), tuple(self._declined)
@@ -327,6 +329,8 @@ class SchedulerSide:
         self._finished.clear()
         renewed = self._renewals.take_due(time.monotonic())
         asked = () if self.splits is None else self.splits.take_asked()
+        if not (any(transfers) or asked or renewed or started) and stored is EMPTY_STORE_PLAN:
+            return EMPTY_PLAN
         return StepPlan(*transfers, stored, asked, renewed=renewed, started=started)
 
     def finish_request(self, request: Request, blocks: tuple[list[int], ...]) -> tuple[bool, dict[str, Any] | None]:

@@ -51,6 +51,7 @@ __all__ = ["RankReport", "WorkerSide", "find_device_cache"]
 log = logging.getLogger(__name__)
 
 _STORE_ATTACH_SECONDS = 5.0
+_NO_STORE_REPORT = StoreReport()
 _ROLES = {"kv_producer": Role.PREFILL, "kv_consumer": Role.DECODE, "kv_both": Role.BOTH}
 
 
@@ -162,7 +163,7 @@ class WorkerSide:
         self._chains = Chains(read_groups(config, topology.dcp_size))
         # The engine ID is the operator's choice, and data-parallel engines may have the same.
         self._store_info = replace(info, role=Role.STORE, engine_id=hash_values(engine.instance_id, topology.dp_index))
-        self._reported: SidecarStatus | None = None
+        self._reported: object = None  # the fields of the latest SidecarStatus
         if settings.store_dir is not None:
             self._open_store(settings.store_dir, is_shared=False)
         self._may_wait = False  # whether the current step computes nothing, and has not waited yet
@@ -267,7 +268,7 @@ class WorkerSide:
     def take_report(self) -> RankReport | None:
         """Return and clear what the scheduler must learn after a step, or None if there is nothing."""
         store, staging = self._store, self._staging
-        stored, released = store.take_report() if store else StoreReport(), staging.take_released() if staging else ()
+        stored, released = store.take_report() if store else _NO_STORE_REPORT, staging.take_released() if staging else ()
         news = stored, self.agent.take_split_points(), self.weights.take_reports(), self.take_status(), released
         held, self._held = tuple(self._held), []
         return RankReport(*news, held) if held or any(news) else None
@@ -276,8 +277,9 @@ class WorkerSide:
         """Return this rank's sidecar status if it has changed since the last call."""
         sharding = self._cache.model.sharding if self._cache.is_packed else None
         access = self._store.pool.access if self._store else None
-        previous, self._reported = self._reported, SidecarStatus(self.agent.address, self._store is not None, sharding, access)
-        return {} if self._reported == previous else {self.rank: self._reported}
+        status = self.agent.address, self._store is not None, sharding, access
+        previous, self._reported = self._reported, status
+        return {} if status == previous else {self.rank: SidecarStatus(*status)}
 
     def _open_store(self, directory: Path, *, is_shared: bool) -> None:
         # A non-empty target makes the daemon allocate the pool's blocks.

@@ -101,7 +101,8 @@ class Indexes:
     def take_report(self) -> StoreReport:
         """Return and clear the results."""
         with self._news:
-            report, self._report = self._report, StoreReport()
+            if report := self._report:
+                self._report = StoreReport()
         return report
 
     async def close(self) -> None:

@@ -214,7 +214,7 @@ class StoreScheduler:
         if self._blocks.num_held:
             disable_cascade_attention(step)
         orders, self._relayed, self._wait_seconds = tuple(self._relayed), [], self._max_wait_seconds
-        return StorePlan(reads, writes, orders, self._relays if orders else {})
+        return StorePlan(reads, writes, orders, self._relays if orders else {}) if reads or writes or orders else EMPTY_STORE_PLAN
 
     def apply(self, report: StoreReport) -> None:
         """Take in what the ranks report after a step."""

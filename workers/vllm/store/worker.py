@@ -46,10 +46,12 @@ class StoreWorker:
     def begin(self, plan: StorePlan) -> None:
         if (access := plan.relays.get(self._rank)) is not None:
             self._indexes.submit([access], plan.orders)
-        self.pool.read(self._check_adapters(plan.reads))
+        if plan.reads:
+            self.pool.read(self._check_adapters(plan.reads))
 
     def end(self, plan: StorePlan) -> None:
-        self.pool.write(self._check_adapters(plan.writes))
+        if plan.writes:
+            self.pool.write(self._check_adapters(plan.writes))
 
     def wait_briefly(self) -> None:
         """Wait in an idle step for whatever the scheduler is waiting for."""
@@ -66,7 +68,8 @@ class StoreWorker:
         copies, self._copies = self._copies, ()
         loaded = self._adapters.list_loaded() if self._adapters and not self._rank else self._reported
         changed, self._reported = None if loaded == self._reported else loaded, loaded
-        return self._indexes.take_report() + StoreReport(copies=copies, adapters=changed)
+        report = self._indexes.take_report()
+        return report + StoreReport(copies=copies, adapters=changed) if copies or changed is not None else report
 
     def _check_adapters(self, copies: Iterable[Copy]) -> Iterable[Copy]:
         """Fail the copies whose keys name other adapter weights than this rank uses."""
