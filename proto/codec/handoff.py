@@ -13,6 +13,7 @@ from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar
 from google.protobuf.message import DecodeError
 
 from kvferry.common import tracing
+from kvferry.common.protocol.block_tables import to_array
 from kvferry.control import Empty, HandOver, OpenRank, Piece, Pull, Pulled, Segment
 from kvferry.errors import CancelledByCallerError, KvferryError, PeerUnavailableError, ProtocolError, Stage, Where
 from kvferry.handoff import DataEndpoint, Grant, HandoffReport, Ticket
@@ -62,8 +63,11 @@ def decode_ticket(call: Call) -> Ticket | None:
     """Undo :func:`encode_pool`. Raises ProtocolError if a number would not fit its unsigned field in the RPCs."""
     if (grant := call.grant) is None:
         return None
+    known = _decode_pool(call.pool)
     try:
-        numbers = array("I", (grant.epoch, grant.tokens, grant.cached_tokens, grant.checksum_every, *grant.blocks))
+        numbers = array("I", (grant.epoch, grant.tokens, grant.cached_tokens, grant.checksum_every))
+        if to_array(grant.blocks, known.layout.blocks) is None:  # The transfer needs this array too.
+            numbers.extend(grant.blocks)
         for piece in call.request.pieces:
             numbers.extend(_unpack_piece(piece))
         is_valid = grant.grant >= 0 and len(grant.request) <= _MAX_GRANT_NAME
@@ -71,7 +75,6 @@ def decode_ticket(call: Call) -> Ticket | None:
         is_valid = False
     if not is_valid:
         raise ProtocolError("a hand-off request has an invalid grant", where=_WHERE)
-    known = _decode_pool(call.pool)
     return Ticket(grant, known.target, known.endpoint, known.layout, known.fingerprint)
 
 

@@ -10,14 +10,14 @@ import socket
 import struct
 import threading
 from collections.abc import Callable, Iterable
-from functools import cache, partial
+from functools import cache, lru_cache, partial
 from typing import Any
 
 import msgspec
 
 from kvferry.errors import KvferryError
 from kvferry.transfer import native
-from kvferry.transfer.exchange.messages import Hello, Message, Ping
+from kvferry.transfer.exchange.messages import FromRank, Hello, Message, Ping
 from kvferry.transfer.protocol.authentication import Cipher
 from kvferry.transfer.protocol.wire import error_fields, read_error
 
@@ -85,6 +85,7 @@ class Channel:
         self._sock = sock
         self._write, self._read = _bind_calls(sock)
         self._decode_frame = _get_decoder(kinds).decode
+        self._decode_short_frame = _decode_from_rank if kinds == FromRank else self._decode_frame
         self._on_messages = on_messages
         self._on_close = on_close
         self._cipher = cipher
@@ -178,7 +179,7 @@ class Channel:
                 raise ValueError(f"a frame has {size} bytes")
             if len(received) < (end := 4 + size):
                 break
-            messages.append(self._decode_frame(received[4:end]))
+            messages.append((self._decode_frame if size > _READ_BYTES else self._decode_short_frame)(bytes(received[4:end])))
             del received[:end]  # A bytearray does this without moving the rest.
         return messages
 
@@ -257,4 +258,6 @@ def _get_decoder(kinds: Any) -> msgspec.msgpack.Decoder[Any]:
     return msgspec.msgpack.Decoder(kinds, dec_hook=_decode_error)
 
 
+# The ranks of a request mostly report the same pages, so they share one immutable message and its block table.
+_decode_from_rank = lru_cache(32)(_get_decoder(FromRank).decode)
 _ENCODER = msgspec.msgpack.Encoder(enc_hook=_encode_error)

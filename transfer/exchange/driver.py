@@ -210,7 +210,8 @@ class Exchange:
         self._execute_offers(self.offers.handle(event, self._loop.time()))
 
     def _step_fills(self, event: object) -> None:
-        self._execute_fills(self.fills.handle(event, self._loop.time()))
+        if commands := self.fills.handle(event, self._loop.time()):
+            self._execute_fills(commands)
 
     def _execute_offers(self, commands: Iterable[sends.Command]) -> None:
         for command in commands:

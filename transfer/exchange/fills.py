@@ -287,6 +287,8 @@ class FillTable:
             fill.may_retry = all(answer.may_retry for answer in fill.answers.values())
             self._fail(fill, fill.setback)
             return
+        if not (order.num_bytes or fill.state is FillState.CONFIRMING):
+            return
         reports: tuple[HandoffReport, ...] = ()
         tokens: tuple[int, ...] = ()
         metadata = b""

@@ -35,7 +35,7 @@ class PageTable:
 
     @property
     def is_computed(self) -> bool:
-        return self.is_promised and PageState.COMPUTING not in self._states
+        return PageState.UNKNOWN not in self._states and PageState.COMPUTING not in self._states
 
     def update(self, pages: Pages) -> None:
         """Raises ProtocolError if the message does not fit the offer."""

@@ -32,34 +32,31 @@ class Serial:
         with self._lock:
             if self._is_running:
                 self._steps.append((step, arguments))
-            else:
-                self._drain(step, arguments)
+                return
+            self._is_running, steps = True, self._steps
+            try:
+                while True:
+                    try:
+                        step(*arguments)
+                    except Exception as error:  # noqa: BLE001 - the thread that runs a step may have nothing to do with it
+                        self._on_error(error)
+                    if not steps:
+                        self._flush()
+                        if not steps:
+                            return
+                    step, arguments = steps.popleft()
+            finally:
+                self._is_running = False
 
     def __enter__(self) -> None:
         self._lock.acquire()
         self._is_running = True
 
     def __exit__(self, *exc_info: object) -> None:
+        self._is_running = False
         try:
             if self._steps:
-                self._drain(*self._steps.popleft())
+                step, arguments = self._steps.popleft()
+                self.run(step, *arguments)
         finally:
-            self._is_running = False
             self._lock.release()
-
-    def _drain(self, step: Callable[..., object], arguments: tuple[Any, ...]) -> None:
-        """Run ``step`` and then the pending ones."""
-        self._is_running, steps = True, self._steps
-        try:
-            while True:
-                try:
-                    step(*arguments)
-                except Exception as error:  # noqa: BLE001 - the thread that runs a step may have nothing to do with it
-                    self._on_error(error)
-                if not steps:
-                    self._flush()
-                    if not steps:
-                        return
-                step, arguments = steps.popleft()
-        finally:
-            self._is_running = False

@@ -81,6 +81,8 @@ class Arrivals:
     def find_complete_end(self) -> int:
         """Return the token up to which every head of every layer has arrived."""
         first = self._grant.cached_tokens
+        if self._latest is not None and self._latest.shard is self._shard:  # There can be no other writer.
+            return self._latest.pages.find_end(first)
         if sum([len(layers) * len(heads) for layers, heads in self._writers]) < self._layout.layers * self._layout.heads:
             return first
         return min([writer.pages.find_end(first) for writer in self._writers.values()])
@@ -136,7 +138,8 @@ class Arrivals:
     def verify(self, checksums: Sequence[int], source: Layout | None) -> None:
         """Compare the checksums of the received pages with a writer's. Raises ChecksumMismatchError if any differs."""
         writer = self._get_writer(source)
-        if mismatches := differing(checksums, writer.checksums):
+        if tuple(checksums) != writer.checksums:
+            mismatches = differing(checksums, writer.checksums)
             first = self._grant.blocks[writer.checked[mismatches[0]]]
             raise ChecksumMismatchError(
                 f"checksum mismatch in the KV pages of request {self._grant.request}",

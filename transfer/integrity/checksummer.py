@@ -152,10 +152,7 @@ class RunningChecksums:
         self._grant = grant  # narrowed to the tokens that advance_tokens() has not taken
         self._parts: list[native.Hasher] = []  # for the tokens that it has taken
         self._hasher: native.Hasher | None = None  # Planning waits for the first step, so that it does not delay any page.
-        self._num_steps = count_ordered_layers(pool, target) or 1  # Unordered layers are hashed in one step at the end.
-        (layers, _), cell_bytes, _ = find_overlap(pool, target)
-        self._num_layers = len(layers)
-        self._token_bytes = len(layers) * cell_bytes
+        self._num_steps, self._num_layers, self._token_bytes = _measure_overlap(pool, target)
         self._step_bytes = self._count_bytes(grant) // self._num_steps
         self._num_started = 0
 
@@ -215,6 +212,13 @@ class RunningChecksums:
     def _hash(self, hashers: Sequence[native.Hasher]) -> list[int]:
         memory = self._checks.memory
         return [value for hasher in hashers for value in hasher.advance(memory, 1, 1)]
+
+
+@lru_cache
+def _measure_overlap(pool: Layout, target: Layout) -> tuple[int, int, int]:
+    """Return the number of steps, the number of layers and the bytes per token. Unordered layers are hashed in one step."""
+    (layers, _), cell_bytes, _ = find_overlap(pool, target)
+    return count_ordered_layers(pool, target) or 1, len(layers), len(layers) * cell_bytes
 
 
 @lru_cache

@@ -75,7 +75,7 @@ def checked_blocks(target: Layout, grant: Grant) -> range:
     if not interval or grant.cached_tokens >= grant.tokens:
         return range(0)
     first = grant.cached_tokens // target.block_tokens
-    return range(first + (grant.grant - first) % interval, target.blocks_for(grant.tokens), interval)
+    return range(first + (grant.grant - first) % interval, -(-grant.tokens // target.block_tokens), interval)
 
 
 def checksummed(pool: Layout, blocks: Blocks, target: Layout, grant: Grant) -> Summed:

@@ -255,6 +255,9 @@ def name_target(address: NodeAddress) -> str:
     return f"{address.node}@{address.incarnation}" if _DEVICE in address.incarnation else address.node
 
 
+_FRAME_TYPES = {kind.value: kind for kind in _FrameType}  # Calling the enum would run Python code.
+
+
 def encode(frame: Frame) -> bytes:
     """Serialize a frame's header and body. Raises ProtocolError if the body exceeds the limit for its type."""
     kind, body = _encode_body(frame)
@@ -289,7 +292,7 @@ def decode_head(head: bytes | bytearray | memoryview) -> tuple[int, int]:
 
 def decode(number: int, body: bytes | bytearray | memoryview) -> Frame:
     """Parse the body of a frame with type ``number``. Raises ProtocolError if it is malformed."""
-    kind = _FrameType(number)
+    kind = _FRAME_TYPES.get(number) or _FrameType(number)
     try:
         return _READERS[kind](bytes(body))
     except (ValueError, KeyError, TypeError, struct.error, RecursionError) as error:
@@ -298,6 +301,11 @@ def decode(number: int, body: bytes | bytearray | memoryview) -> Frame:
 
 def _encode_body(frame: Frame) -> tuple[_FrameType, bytes]:
     match frame:
+        case Checksums(grant, epoch, values):
+            scope, packed = _SCOPE.pack(grant, epoch), struct.pack(f"<{len(values)}Q", *values)
+            if isinstance(values, PlacedChecksums):
+                return _FrameType.CHECKSUMS_AT, scope + _BLOCK.pack(values.first_block) + packed
+            return _FrameType.CHECKSUMS, scope + packed
         case Hello(identity, path, link, stream, regions, queue, checksums, target):
             request: dict[str, Any] = {"path": path.value, "link": link, "stream": stream, "regions": _region_fields(regions)}
             request["checksums"] = checksums
@@ -315,11 +323,6 @@ def _encode_body(frame: Frame) -> tuple[_FrameType, bytes]:
             return _FrameType.REFUSE, checked.dump({**_identity_fields(identity), "error": error_fields(error)})
         case Fail(grant, epoch, error):
             return _FrameType.FAIL, _SCOPE.pack(grant, epoch) + checked.dump(error_fields(error))
-        case Checksums(grant, epoch, values):
-            scope, packed = _SCOPE.pack(grant, epoch), struct.pack(f"<{len(values)}Q", *values)
-            if isinstance(values, PlacedChecksums):
-                return _FrameType.CHECKSUMS_AT, scope + _BLOCK.pack(values.first_block) + packed
-            return _FrameType.CHECKSUMS, scope + packed
         case StartTls(target):
             return _FrameType.STARTTLS, checked.dump({"target": target})
 
@@ -331,16 +334,18 @@ def _read_fail(body: bytes) -> Fail:
 
 def _read_checksums(body: bytes) -> Checksums:
     grant, epoch = _SCOPE.unpack_from(body)
-    values = struct.unpack(f"<{(len(body) - _SCOPE.size) // 8}Q", body[_SCOPE.size :])
-    if not values:
-        raise ValueError("expected at least one checksum")
-    return Checksums(GrantId(grant), Epoch(epoch), values)
+    return Checksums(grant, epoch, _unpack_checksums(body[_SCOPE.size :]))
 
 
 def _read_checksums_at(body: bytes) -> Checksums:
-    (first_block,) = _BLOCK.unpack_from(body, _SCOPE.size)
-    frame = _read_checksums(body[: _SCOPE.size] + body[_SCOPE.size + _BLOCK.size :])
-    return Checksums(frame.grant, frame.epoch, PlacedChecksums(frame.values, first_block))
+    (grant, epoch), (first_block,) = _SCOPE.unpack_from(body), _BLOCK.unpack_from(body, _SCOPE.size)
+    return Checksums(grant, epoch, PlacedChecksums(_unpack_checksums(body[_SCOPE.size + _BLOCK.size :]), first_block))
+
+
+def _unpack_checksums(data: bytes) -> tuple[int, ...]:
+    if not data:
+        raise ValueError("expected at least one checksum")
+    return struct.unpack(f"<{len(data) // 8}Q", data)
 
 
 def _read_refuse(body: bytes) -> Refuse:

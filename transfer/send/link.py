@@ -240,14 +240,14 @@ class Link:
                     self._propagate_failure(handoff)
                     touched.append(handoff)
             self._out.send()
-            due = [handoff for handoff in touched if self._claim_checksums(handoff)]
+            due = list(filter(self._claim_checksums, touched))
             is_idle = not self._handoffs and now - self._used_at >= IDLE_SECONDS
         if has_ended:
             fatal = [completion.status for completion in done if completion.status in _FATAL_STATUSES]
             self._handle_disconnect(fatal[0] if fatal else Status.PEER_LOST)
         for handoff in due:
             self._finish_checksums(handoff)
-        if touched:
+        if touched and self._handoffs:
             self._resolve_ended(touched)
         if is_idle:
             self.end(CancelledByCallerError("the link was closed after its idle timeout", where=self.where), unless_used=True)

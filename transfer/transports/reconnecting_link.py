@@ -142,7 +142,7 @@ class ReconnectingLink(NativeLink):
         return accepted
 
     def poll(self, seconds: float) -> list[Completion]:
-        done = super().poll(min(seconds, self.max_poll_interval))
+        done = super().poll(seconds and min(seconds, self.max_poll_interval))
         broken = self.broke()
         if broken and not self._stopped.is_set():
             with self._lock:
@@ -150,7 +150,7 @@ class ReconnectingLink(NativeLink):
                 self._recent_notes.clear()
             log.warning("streams disconnected %s", shown(peer=self._target, broken=broken, left=self.left()))
             self._start_reconnect()
-        for _ in range(min(len(self._resend_queue), _MAX_RESENDS_PER_POLL)):
+        for _ in range(min(len(self._resend_queue), _MAX_RESENDS_PER_POLL)) if self._resend_queue else ():
             if not self.note(self._resend_queue[0]):
                 break
             self._resend_queue.popleft()

@@ -264,7 +264,6 @@ class RdmaLink(ReconnectingLink):
         return done
 
     def broke(self) -> int:
-        now = self._clock.now()
         with self._queues_lock:
             ended = self._rails.gone_rails()
             carried = self._rails.carried()  # Read after gone_rails(), so ended rails' counts are final.
@@ -272,6 +271,8 @@ class RdmaLink(ReconnectingLink):
             for number, nbytes in carried.items():
                 self._uses.sent(self._queues[number].port, nbytes)
                 self._uses.record_traffic(self._queues[number].route, nbytes, seconds.get(number, 0.0))
+            if not ended:
+                return 0
             gone = [(self._queues.pop(number), WorkStatus(why)) for number, why in ended]
             for rail, why in gone:
                 if rail.is_draining:
@@ -279,7 +280,7 @@ class RdmaLink(ReconnectingLink):
                 if why is WorkStatus.REM_ACCESS_ERR:  # A write came after its grant had ended.
                     self._ports.remove(rail.port)
                 else:
-                    self._ports.broke(rail.port, now)
+                    self._ports.broke(rail.port, self._clock.now())
         for rail, why in gone:
             rail.queue.close()
             self._uses.ended(rail.port, broke=not (rail.is_draining or self._stopped.is_set()))

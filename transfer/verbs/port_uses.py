@@ -5,6 +5,8 @@ from __future__ import annotations
 import threading
 from collections.abc import Iterable
 
+from msgspec import Struct
+
 from kvferry.node import RailUse
 from kvferry.transfer.verbs.device import Port
 
@@ -16,24 +18,34 @@ Route = tuple[str, str, str]
 _MAX_ROUTES = 16384
 
 
+class _Use(Struct):
+    num_rails: int = 0
+    num_broken: int = 0
+    sent_bytes: int = 0
+
+
 class PortUses:
     """Counts active rails, failed rails and bytes sent on each port, across all links. Thread-safe."""
 
     def __init__(self, ports: Iterable[Port]) -> None:
         self._lock = threading.Lock()
-        self._uses = {port: RailUse(str(port), 0, 0, 0) for port in ports}
+        self._uses = {port: _Use() for port in ports}
         self._traffic: dict[Route, tuple[int, float]] = {}  # Least recently used first.
 
     def made(self, port: Port) -> None:
         """Record that a rail connected on ``port``."""
-        self._add(port, rails=1)
+        with self._lock:
+            self._uses[port].num_rails += 1
 
     def ended(self, port: Port, *, broke: bool) -> None:
         """Record that a rail ended. ``broke`` distinguishes a failure from the shutdown of its link."""
-        self._add(port, rails=-1, broken=int(broke))
+        with self._lock:
+            self._uses[port].num_rails -= 1
+            self._uses[port].num_broken += broke
 
     def sent(self, port: Port, nbytes: int) -> None:
-        self._add(port, sent_bytes=nbytes)
+        with self._lock:
+            self._uses[port].sent_bytes += nbytes
 
     def record_traffic(self, route: Route, nbytes: int, seconds: float) -> None:
         with self._lock:
@@ -49,9 +61,4 @@ class PortUses:
 
     def counts(self) -> tuple[RailUse, ...]:
         with self._lock:
-            return tuple(self._uses.values())
-
-    def _add(self, port: Port, rails: int = 0, broken: int = 0, sent_bytes: int = 0) -> None:
-        with self._lock:
-            use = self._uses[port]
-            self._uses[port] = RailUse(use.port, use.rails + rails, use.broken + broken, use.sent_bytes + sent_bytes)
+            return tuple(RailUse(str(port), use.num_rails, use.num_broken, use.sent_bytes) for port, use in self._uses.items())

@@ -6,7 +6,6 @@ import asyncio
 import logging
 import math
 import socket
-from collections import Counter
 from collections.abc import Callable, Collection, Hashable, Sequence
 from contextlib import ExitStack, suppress
 from functools import partial
@@ -62,7 +61,7 @@ class Peers:
         self._peers: dict[str, _Peer] = {}
         self._unflushed: set[_Peer] = set()
         self._numbers = count(1)
-        self._cohorts = Counter[Hashable]()
+        self._cohorts = dict[Hashable, int]()  # the number of ranks that each still waits for
         self._timer: asyncio.TimerHandle | None = None
         self._tasks: set[asyncio.Task[None]] = set()
 
@@ -90,15 +89,16 @@ class Peers:
 
     def flush_with(self, cohorts: Collection[Hashable], size: int) -> None:
         """Send the queued requests, unless a rank's new ones all belong to cohorts that have fewer than ``size`` ranks so far."""
-        if size > 1 and None not in cohorts:
-            self._cohorts.update(cohorts)
-            if all(self._cohorts[cohort] < size for cohort in cohorts):
-                self._timer = self._timer or self._loop.call_later(_GATHER_SECONDS, self._flush, True)
-                return
-            for cohort in cohorts:
-                if self._cohorts[cohort] >= size:
-                    del self._cohorts[cohort]
-        self._flush(not self._cohorts)
+        is_due = size <= 1 or None in cohorts
+        for cohort in () if is_due else cohorts:
+            if num_missing := self._cohorts.pop(cohort, size) - 1:
+                self._cohorts[cohort] = num_missing
+            else:
+                is_due = True
+        if is_due:
+            self._flush(not self._cohorts)
+        elif self._timer is None:
+            self._timer = self._loop.call_later(_GATHER_SECONDS, self._flush, True)
 
     async def close(self) -> None:
         for task in self._tasks:

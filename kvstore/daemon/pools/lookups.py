@@ -130,7 +130,7 @@ class Lookups:
     def _touch(self, namespace: Namespace) -> _Use:
         """Return the counters of a namespace's tenant and mark them as most recently used."""
         tenant = get_tenant(namespace)
-        use = self._uses.setdefault(tenant, _Use())
+        use = self._uses.get(tenant) or self._uses.setdefault(tenant, _Use())
         self._uses.move_to_end(tenant)
         while len(self._uses) > _MAX_NAMESPACES:
             self._uses.popitem(last=False)

@@ -88,3 +88,21 @@ def test_only_offers_wait_for_the_next_step():
     assert not writes
     outbox.serial.run(lambda: (outbox.post(withdrawal), outbox.defer_offers()))
     assert writes == [[offer, withdrawal]]
+
+
+async def test_ranks_share_a_block_table_only_if_they_report_the_same_pages():
+    tables = [tuple(range(512)), tuple(range(512)), (*range(511), 600), tuple(range(30_000))]
+    received = []
+    for table in tables:
+        ours, theirs = socket.socketpair()
+        rank, sidecar = (
+            Channel(ours, m.ToRank, pytest.fail, pytest.fail),
+            Channel(theirs, m.FromRank, received.extend, pytest.fail),
+        )
+        rank.send([m.Pages(1, 0, len(table), m.PageState.READY, table)])
+        while sidecar.read():
+            pass
+        rank.close()
+        sidecar.close()
+    assert [pages.blocks for pages in received] == tables
+    assert received[0].blocks is received[1].blocks

@@ -43,9 +43,10 @@ ByteSet::ByteSet(const uint64_t* offsets, const uint64_t* lengths, size_t count)
         return;
     }
     std::vector<std::pair<uint64_t, uint64_t>> sorted;
-    sorted.reserve(count);
-    for (size_t i = 0; i < count; ++i)
-        if (lengths[i]) sorted.emplace_back(offsets[i], offsets[i] + lengths[i]);
+    for (size_t i = 0; i < count; ++i) {  // Staging slots are mostly adjacent, which leaves little to sort.
+        if (!sorted.empty() && sorted.back().second == offsets[i]) sorted.back().second += lengths[i];
+        else if (lengths[i]) sorted.emplace_back(offsets[i], offsets[i] + lengths[i]);
+    }
     std::sort(sorted.begin(), sorted.end());
     for (auto& run : sorted) {
         if (!runs_.empty() && run.first <= runs_.back().second) runs_.back().second = std::max(runs_.back().second, run.second);
