@@ -78,6 +78,7 @@ class DiskIndex:
         self.slots = RecordTable(slots)
         self.reported = ReportedKeys(self.slots)
         self._find = self.slots.find
+        self._words = self.slots.rows.data  # It is faster than NumPy for single values.
         self._children = Children(self.slots.rows)
         self.num_children: Mapping[BlockKey, int] = _Counts(self.slots, self._children, tails_only=False)
         self.num_tails: Mapping[BlockKey, int] = _Counts(self.slots, self._children, tails_only=True)
@@ -131,8 +132,8 @@ class DiskIndex:
 
     def set_checksum(self, record: Record, checksum: int) -> Record:
         """Replace a current record with one that has ``checksum``, and return that."""
-        self.slots.rows[record.slot, CHECKSUM] = checksum
-        return self.slots.read(record.slot)
+        self._words[record.slot, CHECKSUM] = checksum
+        return Record(record.slot, record.key, record.parent, checksum, record.turn, record.tenant)
 
     def get(self, key: BlockKey) -> Record | None:
         """Return a block's record without marking it as used."""
@@ -271,7 +272,7 @@ class DiskIndex:
         return slot
 
     def _get_tenant(self, slot: int) -> int:
-        return int(self.slots.rows[slot, TENANT])
+        return self._words[slot, TENANT]
 
     def _free_slot(self, slot: int) -> None:
         if slot not in self._locked:

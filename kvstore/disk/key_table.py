@@ -52,7 +52,7 @@ class KeyTable:
         position = gap = self._probe(key)[0]
         while cell := cells[position := (position + 1) % size]:
             start = (cell - 1) * self._row_bytes
-            home = int.from_bytes(self._bytes[start : start + KEY_BYTES], "little") * self._factor % size
+            home = int.from_bytes(self._bytes[start : start + KEY_BYTES].tobytes(), "little") * self._factor % size
             if (position - home) % size >= (position - gap) % size:
                 cells[gap], gap = cell, position
         cells[gap] = 0
@@ -100,7 +100,7 @@ class KeyTable:
         cells, position = self._cells, int.from_bytes(key, "little") * self._factor % self._size
         while cell := cells[position]:
             start = (cell - 1) * self._row_bytes
-            if self._bytes[start : start + KEY_BYTES] == key:
+            if self._bytes[start : start + KEY_BYTES].tobytes() == key:
                 break
             position = (position + 1) % self._size
         return position, cell - 1

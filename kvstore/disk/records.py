@@ -45,7 +45,8 @@ NOBODY = 0
 """Tenant ID of blocks without a namespace, and of records that predate tenant IDs."""
 
 
-@dataclass(frozen=True, slots=True)
+# Records are immutable, but not frozen: that would triple the cost of reading one.
+@dataclass(slots=True, unsafe_hash=True)
 class Record:
     """Metadata of one stored block.
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 import numpy as np
 
 from kvferry.kvstore.disk.rows import Slots
@@ -10,13 +12,15 @@ __all__ = ["NO_QUEUE", "SlotQueues"]
 
 NO_QUEUE = 0
 _NO_RANK = (1 << 63) - 1
+_MAX_RECENT = 4
 
 
 class SlotQueues:
     """Queues numbered from 1. Every slot has a rank, and is in at most one queue. The lowest rank comes first.
 
     Each queue knows the lowest rank in every group of about sqrt(slots) slots. An operation scans at most one group and those
-    minima, which takes NumPy microseconds.
+    minima, which takes NumPy microseconds. The slots that were pushed last stay out of the minima, so writing or evicting a
+    prefix, which removes each slot right after pushing it, scans nothing.
 
     Attributes:
         ranks: A view of each slot's rank. Assign to it only for a slot that is in no queue.
@@ -29,6 +33,8 @@ class SlotQueues:
         self._queues = np.zeros(num_slots, np.min_scalar_type(num_queues))
         self._minima = np.full((num_queues + 1, (num_slots >> self._shift) + 1), _NO_RANK)
         self._minima_views = [minima.data for minima in self._minima]
+        self._recent: list[list[int]] = [[] for _ in self._minima]
+        self._firsts: dict[int, list[int]] = {}  # by queue, if known: the first of its other slots, unless it has none
         self.ranks, self.queues = self._ranks.data, self._queues.data
 
     def load(self, slots: Slots, ranks: Slots) -> None:
@@ -37,20 +43,31 @@ class SlotQueues:
 
     def push_all(self, slots: Slots, queue: int) -> None:
         self._queues[slots] = queue
+        self._firsts.pop(queue, None)
         np.minimum.at(self._minima[queue], slots >> self._shift, self._ranks[slots])
 
     def push(self, slot: int, queue: int) -> None:
         """Put a slot that is in no other queue into ``queue``."""
+        if self.queues[slot] == queue:
+            return
         self.queues[slot] = queue
-        minima, group = self._minima_views[queue], slot >> self._shift
-        minima[group] = min(minima[group], self.ranks[slot])
+        recent = self._recent[queue]
+        recent.append(slot)
+        if len(recent) > _MAX_RECENT:
+            oldest = recent.pop(0)
+            minima, group = self._minima_views[queue], oldest >> self._shift
+            minima[group] = min(minima[group], self.ranks[oldest])
+            self._firsts.pop(queue, None)
 
     def remove(self, slot: int) -> None:
         """Take a slot out of its queue, if it is in one."""
         queue, self.queues[slot], group = self.queues[slot], NO_QUEUE, slot >> self._shift
-        if queue != NO_QUEUE and self._minima_views[queue][group] == self.ranks[slot]:
+        if slot in self._recent[queue]:
+            self._recent[queue].remove(slot)
+        elif queue != NO_QUEUE and self._minima_views[queue][group] == self.ranks[slot]:
             ranks = self._mask_group(group, queue)
             self._minima_views[queue][group] = int(ranks[ranks.argmin()])
+            self._firsts.pop(queue, None)
 
     def set_rank(self, slot: int, rank: int) -> None:
         if (queue := self.queues[slot]) != NO_QUEUE:
@@ -59,17 +76,25 @@ class SlotQueues:
         if queue != NO_QUEUE:
             self.push(slot, queue)
 
-    def find_first(self, queue: int) -> int | None:
-        """Return the slot with the lowest rank, or None if the queue is empty."""
-        group = int(self._minima[queue].argmin())
-        if self._minima_views[queue][group] == _NO_RANK:
-            return None
-        return (group << self._shift) + int(self._mask_group(group, queue).argmin())
+    def find_first(self, queues: Iterable[int]) -> int | None:
+        """Return the slot with the lowest rank in ``queues``, or None if they are empty."""
+        candidates = []
+        for queue in queues:
+            if queue not in self._firsts:
+                group = int(self._minima[queue].argmin())
+                is_empty = self._minima_views[queue][group] == _NO_RANK
+                self._firsts[queue] = [] if is_empty else [(group << self._shift) + int(self._mask_group(group, queue).argmin())]
+            candidates += self._firsts[queue] + self._recent[queue]
+        return min(candidates, key=self.ranks.__getitem__) if candidates else None
 
     def select_queued(self, slots: Slots) -> Slots:
         return slots[np.flatnonzero(self._queues[slots] != NO_QUEUE)]
 
     def _mask_group(self, group: int, queue: int) -> Slots:
-        """Return the ranks of a group's slots, with _NO_RANK for those that are not in ``queue``."""
+        """Return the ranks of a group's slots, with _NO_RANK for those that are recent or not in ``queue``."""
         slots = slice(group << self._shift, (group + 1) << self._shift)
-        return np.where(self._queues[slots] == queue, self._ranks[slots], _NO_RANK)
+        ranks = np.where(self._queues[slots] == queue, self._ranks[slots], _NO_RANK)
+        for slot in self._recent[queue]:
+            if slot >> self._shift == group:
+                ranks[slot - slots.start] = _NO_RANK
+        return ranks

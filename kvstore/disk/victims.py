@@ -33,7 +33,8 @@ class Victims:
         self._lifetimes = lifetimes
         self._max_lifetime = lifetimes.max_lifetime if lifetimes else 0
         self._queue_of = {tenant: queue for queue, tenant in enumerate(limited, _SHARED + 1)}
-        self._leaves = SlotQueues(num_slots, _SHARED + len(self._queue_of))
+        self._all_queues = (_SHARED, *self._queue_of.values())
+        self._leaves = SlotQueues(num_slots, len(self._all_queues))
         self._time = 0
 
     def load(self, rows: Rows, slots: Slots, leaves: Slots) -> None:
@@ -80,9 +81,7 @@ class Victims:
 
     def choose(self, tenant: int | None = None) -> int | None:
         """Return the slot to evict next, if any. ``tenant`` restricts the choice to a tenant that has a quota."""
-        queues = (_SHARED, *self._queue_of.values()) if tenant is None else (self._queue_of[tenant],)
-        firsts = [slot for slot in map(self._leaves.find_first, queues) if slot is not None]
-        return min(firsts, key=self._leaves.ranks.__getitem__, default=None)
+        return self._leaves.find_first(self._all_queues if tenant is None else (self._queue_of[tenant],))
 
     def _renew(self, slot: int, lifetime: int) -> None:
         self._time += 1

@@ -48,7 +48,7 @@ _MAX_DIRTY_FRACTION = 0.75
 _MAX_UNSYNCED_ROOTS = 4096
 # A call lets the event loop run after this many blocks, which take a few milliseconds.
 _SLICE = 256
-THREADS = 4
+THREADS = 8
 """Number of batches in flight for each directory. Some are copied and checksummed while the others wait for the disk."""
 
 

@@ -17,6 +17,7 @@ from kvferry.kvstore.disk.backlog import Backlog
 from kvferry.kvstore.disk.index import DiskIndex, Keep, SlotBusyError
 from kvferry.kvstore.disk.records import NOBODY, RECORD_BYTES, Record, read_records
 from kvferry.kvstore.disk.rows import make_rows, parse_rows
+from kvferry.kvstore.disk.slot_queues import SlotQueues
 from kvferry.kvstore.pool.journal import Changes, Removed, Stored
 
 SLOTS = 5
@@ -282,6 +283,23 @@ def test_what_leaves_the_pool_while_it_is_read_is_not_taken_for_whole() -> None:
     assert (len(backlog), backlog.missed) == (0, 2)
     backlog.follow(Changes(9, (block("q"),), anew=True), lambda _: False)
     assert [each.key for each in backlog.next(5)] == [key("q")]
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_slot_queues_agree_with_a_search_of_all_slots(seed: int) -> None:
+    random, queues, queue_of, ranks = Random(seed), SlotQueues(40, 2), dict[int, int](), [0] * 40
+    for _ in range(2000):
+        slot, wanted = random.randrange(40), random.choice(((1,), (2,), (1, 2)))
+        if random.random() < 0.6:
+            queues.push(slot, queue_of.setdefault(slot, wanted[0]))
+        else:
+            ranks[slot] = random.randrange(30)
+            queues.set_rank(slot, ranks[slot])
+        found, queued = queues.find_first(wanted), [each for each, queue in queue_of.items() if queue in wanted]
+        assert found in ([each for each in queued if ranks[each] == min(map(ranks.__getitem__, queued))] or [None])
+        if found is not None and random.random() < 0.2 * (1 + seed):
+            queues.remove(slot := random.choice((found, slot)))
+            queue_of.pop(slot, None)
 
 
 def test_a_locked_slot_is_not_reused_until_it_is_unlocked() -> None:

@@ -150,40 +150,57 @@ std::vector<uint64_t> checksums(ReadableBytes memory, Words offsets, Words lengt
     return digests;
 }
 
+// Steps this short let the CPU hash one while the stores of the previous one drain, so the checksum is almost free.
+constexpr uint64_t kStepBytes = 1024;
+constexpr uint64_t kAheadBytes = 4096;
+
+// Copies a step past the cache and prefetches one at `ahead`. Call finish_steps() before publishing the copies.
+#if defined(__x86_64__) && !defined(__clang__)
+__attribute__((target("avx2"))) void copy_step(uint8_t* dst, const uint8_t* src, uint64_t length, uintptr_t ahead) {
+    if (length < kStepBytes || reinterpret_cast<uintptr_t>(dst) % 64) {
+        memcpy(dst, src, length);
+        return;
+    }
+    for (uint64_t at = 0; at < kStepBytes; at += 64) {
+        __builtin_prefetch(reinterpret_cast<const void*>(ahead + at), 0, 2);
+        auto* from = reinterpret_cast<const __m256i*>(src + at);
+        auto* to = reinterpret_cast<__m256i*>(dst + at);
+        _mm256_stream_si256(to, _mm256_loadu_si256(from));
+        _mm256_stream_si256(to + 1, _mm256_loadu_si256(from + 1));
+    }
+}
+void finish_steps() { _mm_sfence(); }
+#else
+void copy_step(uint8_t* dst, const uint8_t* src, uint64_t length, uintptr_t) { memcpy(dst, src, length); }
+void finish_steps() {}
+#endif
+
 // Hashes the source of each step right after copying it, while it is still in the L1 cache.
 std::vector<uint64_t> copy_and_hash(Bytes dst, ReadableBytes src, Words dst_offsets, Words src_offsets, Words lengths,
                                     Words ends) {
-    constexpr uint64_t kStepBytes = kSingleCopyBytes + 4096;  // Large enough for non-temporal stores.
     require_extents(dst, src, dst_offsets, src_offsets, lengths);
     require_groups(src.size(), src_offsets, lengths, ends);
     ReleasedGil released;
     std::vector<uint64_t> digests(ends.size());
-    std::vector<Extent> step;
     XXH3_state_t state;
     XXH3_INITSTATE(&state);
-    for (uint64_t i = 0, at = 0, within = 0; i < digests.size(); ++i) {
+    for (size_t i = 0, at = 0; i < digests.size(); ++i) {
         XXH3_64bits_reset(&state);
-        while (at < ends.data()[i]) {
-            step.clear();
-            for (uint64_t room = kStepBytes; room && at < ends.data()[i];) {
-                uint64_t length = std::min(room, lengths.data()[at] - within);
-                step.push_back({src_offsets.data()[at] + within, dst_offsets.data()[at] + within, length});
-                room -= length;
-                if ((within += length) == lengths.data()[at]) ++at, within = 0;
+        for (; at < ends.data()[i]; ++at) {
+            const uint8_t* from = src.data() + src_offsets.data()[at];
+            const uint8_t* next = src.data() + src_offsets.data()[std::min(at + 1, lengths.size() - 1)];
+            uint8_t* to = dst.data() + dst_offsets.data()[at];
+            const uint64_t size = lengths.data()[at];
+            for (uint64_t done = 0; done < size; done += kStepBytes) {
+                uint64_t length = std::min(kStepBytes, size - done), ahead = done + std::min(kAheadBytes, size);
+                uintptr_t base = ahead < size ? reinterpret_cast<uintptr_t>(from) : reinterpret_cast<uintptr_t>(next) - size;
+                copy_step(to + done, from + done, length, base + ahead);
+                XXH3_64bits_update(&state, from + done, length);
             }
-            copy_extents(dst.data(), src.data(), step.data(), step.size());
-            // The next step's source is fetched while this one is hashed.
-            const uint8_t* next = at < lengths.size() ? src.data() + src_offsets.data()[at] + within : nullptr;
-            const uint8_t* next_end = next ? next + (lengths.data()[at] - within) : nullptr;
-            for (const Extent& extent : step)
-                for (uint64_t done = 0, length; (length = std::min<uint64_t>(1024, extent.length - done)); done += length) {
-                    for (uint64_t ahead = 0; ahead < length && next_end - next >= 64; ahead += 64, next += 64)
-                        __builtin_prefetch(next, 0, 2);
-                    XXH3_64bits_update(&state, src.data() + extent.src + done, length);
-                }
         }
         digests[i] = XXH3_64bits_digest(&state);
     }
+    finish_steps();
     return digests;
 }
 #endif
