@@ -25,16 +25,17 @@ _NUM_BINS = len(_EDGES) - 1
 _MIN_REFIT_INTERVAL, _MAX_REFIT_INTERVAL = 16, 1024  # in releases
 # Without data, every bin has this chance of reuse. Older bins are wider, so the policy starts as LRU.
 _PRIOR_HAZARD = 0.05
-# A class needs about this many reuses to outweigh its parent class, overall and in a single bin.
-_PRIOR_REUSES, _PRIOR_BIN_REUSES = 2.0, 4.0
-# So do this many releases, if the parent class is hardly ever reused in that bin.
-_MAX_PRIOR_RELEASES = 256
+# A group of classes corrects its hazards in three steps: at all ages, within two doublings of each age, and in each bin. A step
+# has weights for the bins, and takes about this many reuses to outweigh the estimate before it.
+_BINS = np.arange(_NUM_BINS)
+_STEPS = ((np.ones((_NUM_BINS, 1)), 2.0), ((1 - abs(_BINS[:, None] - _BINS) / 4).clip(0), 4.0), (np.eye(_NUM_BINS), 16.0))
 
 
 class ReuseModel:
-    """A class is a flat index into an array of ``shape``. Its parent class has the same features, except for the last.
+    """A class is a flat index into an array of ``shape``. The first feature is its kind.
 
-    The model is fitted to the latest ``window`` releases, and so follows a workload that changes.
+    Within a kind, each other feature multiplies the hazard by a factor, so a class learns from all that share any feature with
+    it. The model is fitted to the latest ``window`` releases, and so follows a workload that changes.
     """
 
     def __init__(self, shape: tuple[int, ...], window: int = 1 << 15) -> None:
@@ -78,21 +79,26 @@ class ReuseModel:
             self._next_fit = self._num_releases + min(max(self._num_releases // 16, _MIN_REFIT_INTERVAL), _MAX_REFIT_INTERVAL)
             seen = np.array(sorted(self._seen), np.intp)
             self._values[seen] = _compute_values(self._fit_hazards(seen, now))
-        return self._values[classes, _find_bins(now - times)]
+        fractions, whole = np.modf(np.interp(now - times, _EDGES[:-1], _BINS))
+        cells, flat = classes * _NUM_BINS + whole.astype(np.intp), self._values.ravel()
+        values: Floats = flat[cells] * (1 - fractions) + flat[cells + (fractions > 0)] * fractions
+        return values
 
     def fit_lifetimes(self, room: int, now: float) -> Floats:
         """Return the seconds for which to keep each class, so that the ``room`` most valuable releases are kept at a time.
 
-        All are 0 if there is room for every release that has not been reused.
+        All are 0 if there is room for every release that has not been reused. A class without a release copies a neighbor.
         """
         waiting = np.flatnonzero(self._unused > 0)
         if len(waiting) <= room:
             return np.zeros(len(self._values))
+        seen = np.array(sorted(self._seen), np.intp)
+        rows = seen[:-1].searchsorted(np.arange(len(self._values)))
         # A block is gone once its value has been too low, even if that rises again later.
-        lowest = np.minimum.accumulate(_compute_values(self._fit_hazards(np.arange(len(self._values)), now)), axis=1)
-        values = lowest[self._classes[waiting], _find_bins(now - self._times[waiting])]
+        lowest = np.minimum.accumulate(_compute_values(self._fit_hazards(seen, now)), axis=1)
+        values = lowest[rows[self._classes[waiting]], _find_bins(now - self._times[waiting])]
         lifetimes: Floats = _EDGES[np.count_nonzero(lowest >= np.partition(values, -room - 1)[-room - 1], axis=1)]
-        return lifetimes
+        return lifetimes[rows]
 
     def _fit_hazards(self, classes: Ints, now: float) -> Floats:
         """Return, by class and bin, the chance that a block that has reached the bin is reused within it.
@@ -107,17 +113,15 @@ class ReuseModel:
         reused = _count(len(classes), rows[self._reused[reuses] % self._window], self._bins[reuses], fractions)
         waiting = _count(len(classes), rows, _find_bins(now - self._times[releases]), self._unused[releases].clip(0))
         at_risk = np.cumsum((reused + waiting)[:, ::-1], axis=1)[:, ::-1] - waiting / 2
-        hazards: Floats = np.broadcast_to((reused.sum(0) + _PRIOR_HAZARD) / (at_risk.sum(0) + 1), reused.shape)
-        for num_features in range(1, len(self._shape) + 1):
-            is_first = np.diff(classes // math.prod(self._shape[num_features:]), prepend=-1) > 0
-            firsts = np.flatnonzero(is_first)
-            hazards = _refine(hazards[firsts], np.add.reduceat(reused, firsts), np.add.reduceat(at_risk, firsts))
-            hazards = hazards[is_first.cumsum() - 1]
+        hazards: Floats = np.full(reused.shape, _PRIOR_HAZARD)
+        kinds, *features = np.unravel_index(classes, self._shape)
+        for groups in (np.zeros_like(kinds), kinds, *(each * self._shape[0] + kinds for each in features)):
+            hazards = (hazards * _fit_factors(groups, reused, at_risk * hazards)).clip(1e-9, 0.9)
         return hazards
 
 
 def _count(num_rows: int, rows: Ints, bins: Ints, weights: Floats) -> Floats:
-    cells = np.bincount(rows * _NUM_BINS + bins, weights, num_rows * _NUM_BINS)
+    cells = np.bincount((rows * _NUM_BINS + bins).ravel(), weights.ravel(), num_rows * _NUM_BINS)
     return cells.astype(np.float64, copy=False).reshape(num_rows, _NUM_BINS)
 
 
@@ -125,12 +129,14 @@ def _find_bins(ages: Floats) -> Ints:
     return _INNER_EDGES.searchsorted(ages, "right")
 
 
-def _refine(parent: Floats, reused: Floats, at_risk: Floats) -> Floats:
-    """Scale the parent's hazards to the class's overall rate of reuse, and then move each bin toward the class's own data."""
-    scale = (reused.sum(-1, keepdims=True) + _PRIOR_REUSES) / ((at_risk * parent).sum(-1, keepdims=True) + _PRIOR_REUSES)
-    weight = np.minimum(_PRIOR_BIN_REUSES / (parent * scale), _MAX_PRIOR_RELEASES)
-    hazards: Floats = (reused + weight * parent * scale) / (at_risk + weight)
-    return hazards.clip(1e-9, 0.9)
+def _fit_factors(groups: Ints, reused: Floats, expected: Floats) -> Floats:
+    """Return, by class and bin, how many times the expected reuses the class's group had. Sparse data gives about 1."""
+    present, rows = np.unique(groups, return_inverse=True)
+    reused, expected = (_count(len(present), rows[:, None], _BINS, each) for each in (reused, expected))
+    factors = np.ones_like(reused)
+    for weights, prior in _STEPS:
+        factors *= (np.einsum("ij,jk", reused, weights) + prior) / (np.einsum("ij,jk", expected * factors, weights) + prior)
+    return factors[rows]
 
 
 def _compute_values(hazards: Floats) -> Floats:

@@ -30,14 +30,15 @@ class _Kind(IntEnum):
     """The windows and states of a hybrid model."""
 
 
-# After its kind, these are the features of a class, from the most to the least telling.
-_TURN_EDGES = (1, 2, 3, 5, 9)
-_PAUSE_EDGES = (4.0, 16.0, 32.0, 64.0, 128.0, 256.0)  # seconds
+# After its kind, these are the features of a class.
+_TURN_EDGES = (1, 2, 3, 5, 9, 17, 33, 65)
+_PAUSE_EDGES = (1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0)  # seconds
 _LENGTH_EDGES = (2, 8, 32, 128, 512)  # blocks
 SHAPE = (len(_Kind), len(_TURN_EDGES) + 1, len(_PAUSE_EDGES) + 1, len(_LENGTH_EDGES) + 1)
 
 # A restore releases its blocks just before its request acquires them. That is one use, not two.
 _MIN_PAUSE_SECONDS = 0.025
+_MAX_AVERAGED_PAUSES = 8
 # The table has two generations of this many keys, or of twice the pool. A key takes about 100 bytes.
 _MIN_KEYS = 1 << 16
 
@@ -49,7 +50,7 @@ class Visit:
     Attributes:
         release: Its number in the model.
         num_turns: How many uses led up to this one. New blocks take it from the prefix that they extend.
-        pause: Seconds between the previous use and this one.
+        pause: The moving geometric mean of the seconds between those uses.
         prompt_end: The position after the last block that was released together with these.
         acquired_at: The last time at which any of the blocks was acquired again.
         last_key: The key of its last block, or None once some of its keys belong to a later visit.
@@ -158,7 +159,10 @@ class History:
         pause = max(past.acquired_at, stored_at) - past.released_at
         is_new_use = pause >= _MIN_PAUSE_SECONDS
         self.model.add_reuse(past.release, num_blocks / past.num_blocks, pause if is_new_use else None)
-        return (past.num_turns + 1, pause) if is_new_use else (past.num_turns, past.pause)
+        if not is_new_use:
+            return past.num_turns, past.pause
+        weight = 1 / min(past.num_turns + 1, _MAX_AVERAGED_PAUSES)
+        return past.num_turns + 1, pause**weight * past.pause ** (1 - weight)
 
 
 def _classify(kind: _Kind, num_turns: int, pause: float, num_blocks: int) -> int:

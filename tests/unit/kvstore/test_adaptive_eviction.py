@@ -1,14 +1,19 @@
 """The adaptive policy on generated sessions whose best strategy is known. The pool's state machine checks its safety."""
 
 import random
+from collections import Counter
 from dataclasses import replace
 
+import numpy as np
 import pytest
 
 from kvferry.bench.eviction.replay import pool_hits
+from kvferry.bench.reuse.config import BenchReuseConfig
+from kvferry.bench.reuse.workload import draw_workload
 from kvferry.common.protocol.tail_keys import mark_tail
 from kvferry.keys import BlockKey
 from kvferry.kvstore.eviction import policy_of
+from kvferry.kvstore.eviction.adaptive.hazards import ReuseModel
 from kvferry.kvstore.pool import BlockPool
 from kvferry.sim.traces import TraceRequest
 from kvferry.types import Eviction
@@ -47,6 +52,29 @@ def test_keeps_the_sessions_that_will_return():
     possible = count_hits(trace, Eviction.LRU, 50_000)
     assert count_hits(trace, Eviction.ADAPTIVE) > 0.9 * possible
     assert max(count_hits(trace, Eviction.LRU), count_hits(trace, Eviction.S3FIFO)) < 0.5 * possible
+
+
+def test_beats_lru_within_its_first_few_hundred_requests():
+    hits = Counter()
+    for seed in range(6):
+        workload = draw_workload(BenchReuseConfig(pressure=True, sessions=40, system_tokens=1, seed=seed))
+        trace = [TraceRequest(turn.seconds, make_keys(turn.session, 2 * turn.number + 2)) for turn in workload.turns]
+        hits.update(
+            {each: count_hits(trace, each, workload.max_open_tokens // 126) for each in (Eviction.ADAPTIVE, Eviction.LRU)}
+        )
+    assert hits[Eviction.ADAPTIVE] > 1.02 * hits[Eviction.LRU]
+
+
+def test_a_new_class_learns_from_those_that_share_a_feature():
+    """Only the last feature decides whether a block returns. Classes 2 and 3 differ from 0 and 1 in the other one."""
+    model = ReuseModel((1, 2, 2))
+    for now in range(50):
+        model.add_release(0, now)
+        model.add_reuse(model.add_release(1, now), 1.0, 10.0)
+    for class_ in (2, 3):
+        model.add_release(class_, 100.0)
+    once, lasting = model.estimate_values(np.array([2, 3]), np.full(2, 100.0), 101.0)
+    assert lasting > 5 * once
 
 
 def test_learns_from_a_trace_without_times():
