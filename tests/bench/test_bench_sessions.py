@@ -4,6 +4,7 @@ import json
 from collections import Counter
 from dataclasses import replace
 from itertools import pairwise
+from statistics import quantiles
 from xml.etree import ElementTree
 
 import pytest
@@ -81,6 +82,15 @@ def test_under_pressure_sessions_come_and_go_and_overflow_the_store(tmp_path):
     memory = plan_memory(config, workload, tmp_path)
     assert memory.store_bytes / memory.token_bytes == pytest.approx(workload.max_open_tokens / 3, rel=0.01)
     assert workload.max_context <= memory.cache_tokens < memory.store_bytes / memory.token_bytes
+
+
+def test_under_pressure_sessions_pause_like_those_of_the_agent_trace():
+    turns = draw_workload(replace(CONFIG, pressure=True, sessions=300, turns=12, tool_tokens=1)).turns
+    times = {(turn.session, turn.number): turn.seconds for turn in turns}
+    assert list(times.values()) == sorted(times.values())
+    pauses = [seconds - times[session, number - 1] for (session, number), seconds in times.items() if number]
+    assert quantiles(pauses) == pytest.approx([10, 16, 35], rel=0.2)
+    assert not any(turn.seconds for turn in draw_workload(CONFIG).turns)
 
 
 def test_a_model_of_unknown_shape_is_refused(tmp_path):

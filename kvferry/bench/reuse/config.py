@@ -77,7 +77,7 @@ class BenchReuseConfig(UpConfig):
     pressure: bool = _sessions(
         False,
         "Let sessions start, pause and end like those of coding agents, with --turns requests on average. Each store then holds "
-        "a third of the peak KV of the open sessions, and --oversubscription divides that. Use 40 sessions or more.",
+        "a third of the peak KV of the open sessions, and --oversubscription divides that. Pauses last up to 30 minutes.",
     )
     against: tuple[ReuseSetup, ...] = _comparison(
         (ReuseSetup.KVFERRY, ReuseSetup.MOONCAKE, ReuseSetup.LMCACHE, ReuseSetup.OFFLOADING),

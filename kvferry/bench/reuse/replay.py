@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import json
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
@@ -17,6 +16,7 @@ from random import Random
 import aiohttp
 from rich.progress import track
 
+from kvferry.bench.load import send_request
 from kvferry.bench.reuse.config import BenchReuseConfig, ReuseSetup
 from kvferry.bench.reuse.results import Measurement, Response
 from kvferry.bench.reuse.setups import Memory, build_engine, build_store, remove_shared_memory
@@ -75,8 +75,8 @@ class _Contender:
         """Run ``step``. If it fails, record why and stop the setup, or raise PeerUnavailableError if the run needs it."""
         try:
             await step
-        except (KvferryError, aiohttp.ClientError, TimeoutError) as error:
-            self.failure = str(error) or repr(error)
+        except KvferryError as error:
+            self.failure = str(error)
         if self._exits:  # A restarted process has lost its cache.
             self.failure = self._exits[0].partition("; restarting")[0]
         if self.failure:
@@ -94,19 +94,14 @@ class _Contender:
         """Generate greedily and append the response to ``responses``."""
         body = {"model": self._model, "prompt": prompt, "max_tokens": num_tokens, "temperature": 0, "ignore_eos": True}
         body |= {"stream": True, "stream_options": {"include_usage": True}, "return_token_ids": True}
-        data, tokens, ttft, num_cached = aiohttp.JsonPayload(body), list[int](), 0.0, 0
-        started = time.monotonic()
-        async with self._client.post(f"http://{HOST}:{self.port}/v1/completions", data=data) as response:
-            async for line in response.content:
-                if line.startswith(b"data: {"):
-                    if not tokens:
-                        ttft = time.monotonic() - started
-                    event = json.loads(line[6:])
-                    tokens += [token for choice in event.get("choices", ()) for token in choice.get("token_ids") or ()]
-                    num_cached = ((event.get("usage") or {}).get("prompt_tokens_details") or {}).get("cached_tokens") or 0
-        if len(tokens) != num_tokens:
-            raise PeerUnavailableError(f"a request ended with HTTP status {response.status} after {len(tokens)} tokens")
-        self.responses.append(Response(ttft, len(prompt), num_cached, tuple(tokens)))
+        response = await send_request(self._client, f"http://{HOST}:{self.port}/v1/completions", body, "vLLM")
+        events = list(response.parse_events())
+        tokens = [
+            (at, token) for at, event in events for each in event.get("choices", ()) for token in each.get("token_ids") or ()
+        ]
+        response.require(len(tokens) == num_tokens)
+        num_cached = ((events[-1][1].get("usage") or {}).get("prompt_tokens_details") or {}).get("cached_tokens") or 0
+        self.responses.append(Response(tokens[0][0], len(prompt), num_cached, tuple(token for _, token in tokens)))
         await asyncio.sleep(_SETTLE_SECONDS)
 
 
@@ -144,7 +139,9 @@ async def replay(
                 await _warm_up(send, config.block_tokens, memory.cache_tokens - workload.output_tokens)
             baselines = {each: (len(each.responses), each.read_cpu_seconds()) for each in contenders}
             histories: dict[int, tuple[int, ...]] = {}
+            started = time.monotonic() - workload.turns[0].seconds
             for turn in track(workload.turns, "replaying the sessions", console=console, transient=True):
+                await asyncio.sleep(started + turn.seconds - time.monotonic())
                 prompt = histories.get(turn.session, workload.system_prompt) + turn.tool_result
                 await send(prompt)
                 histories[turn.session] = prompt + contenders[0].responses[-1].tokens

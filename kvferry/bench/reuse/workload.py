@@ -24,11 +24,12 @@ _START_SPREAD = 2.3  # Sessions start within this multiple of their mean duratio
 
 @dataclass(frozen=True, slots=True)
 class Turn:
-    """One request. Its prompt is the session's previous prompt and response, followed by ``tool_result``."""
+    """One request, due after ``seconds``. Its prompt is the session's previous prompt and response, then ``tool_result``."""
 
     session: int
     number: int
     tool_result: tuple[int, ...]
+    seconds: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,22 +79,21 @@ def draw_workload(config: BenchReuseConfig) -> Workload:
         return [max(1, round(weight * scale)) for weight in weights]
 
     lengths, sessions = [draw_lengths() for _ in range(config.sessions)], range(config.sessions)
-    rounds = ((session, number) for number in range(config.turns) for session in rng.sample(sessions, len(sessions)))
+    rounds = ((0.0, session, number) for number in range(config.turns) for session in rng.sample(sessions, len(sessions)))
     order = _draw_arrivals(rng, list(map(len, lengths))) if config.pressure else rounds
-    turns = tuple(Turn(session, number, draw_tokens(lengths[session][number])) for session, number in order)
+    turns = tuple(Turn(session, number, draw_tokens(lengths[session][number]), at) for at, session, number in order)
     return Workload(draw_tokens(config.system_tokens), turns, config.output_tokens)
 
 
-def _draw_arrivals(rng: Random, turn_counts: list[int]) -> list[tuple[int, int]]:
-    """Return the session and number of each turn, in order of arrival. The replay keeps that order, but does not wait."""
+def _draw_arrivals(rng: Random, turn_counts: list[int]) -> list[tuple[float, int, int]]:
+    """Return the time, session and number of each turn, in order of arrival."""
     timelines = []
     for num_turns in turn_counts:
         median = _MEDIAN_EXTRA_SECONDS * rng.lognormvariate(0, _SESSION_SIGMA)
         pauses = (_MIN_PAUSE_SECONDS + median * rng.lognormvariate(0, _PAUSE_SIGMA) for _ in range(num_turns - 1))
         timelines.append(list(accumulate((min(pause, _MAX_PAUSE_SECONDS) for pause in pauses), initial=0.0)))
     spread = _START_SPREAD * mean(times[-1] for times in timelines)
-    arrivals = {}
-    for session, times in enumerate(timelines):
-        start = rng.uniform(0, spread)
-        arrivals.update({(session, number): start + seconds for number, seconds in enumerate(times)})
-    return sorted(arrivals, key=arrivals.__getitem__)
+    starts = [rng.uniform(0, spread) for _ in timelines]
+    return sorted(
+        (starts[session] + at, session, number) for session, times in enumerate(timelines) for number, at in enumerate(times)
+    )
