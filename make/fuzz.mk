@@ -17,7 +17,7 @@ fuzz-parsers fuzz-events fuzz-json: fuzz-%: $(FUZZ)/%
 $(FUZZ)/events: $(FUZZ)/tests/fuzz/events.o $(FUZZ)/transfer/native/relay/events.o
 	$(FUZZ_CXX) $^ -o $@
 
-$(FUZZ)/json: $(FUZZ)/tests/fuzz/json.o $(FUZZ)/transfer/native/prompts/json.o
+$(FUZZ)/json: $(FUZZ)/tests/fuzz/json.o $(addprefix $(FUZZ)/transfer/native/prompts/,json.o parts.o index.o)
 	$(FUZZ_CXX) $^ -o $@
 
 $(FUZZ)/parsers: $(FUZZ_SOURCES:%.cpp=$(FUZZ)/%.o)

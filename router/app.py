@@ -139,8 +139,6 @@ class Router:
     async def _get_metrics(self, _: web.Request) -> web.Response:
         self.admin.update_savings(self.admin.fleet.group([each.pool for each in await self._watch.answers()]))
         self.cluster.gate.update_gauges()
-        self.backend.vllm.misses.export_metrics()
-        self.backend.sglang.misses.export_metrics()
         export_link_metrics(self.admin.links.tracker, self.cluster.metrics)
         views.count_nodes(self.cluster.registry, self.cluster.metrics)
         return web.Response(body=generate_latest(self.cluster.metrics.registry), headers={"content-type": CONTENT_TYPE_LATEST})

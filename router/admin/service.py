@@ -107,6 +107,7 @@ class AdminService:
         self._requests = RequestLog()
         self._series = TimeSeries(time.time())
         self._savings = Savings(cluster.metrics)
+        self._miss_ledgers = backend.vllm.misses, backend.sglang.misses
         self._replies: Memo[Reply] = Memo(_MAX_CACHED_REPLIES)
         admission.on_finish = self._record_request
 
@@ -136,6 +137,7 @@ class AdminService:
 
     def update_savings(self, members: list[Member]) -> None:
         """Add up what all instances have reported, and have their engines' counters read again for the next call."""
+        self._collect_misses()
         self._savings.update(members)
         for member in members:
             if member.cache is not None:
@@ -143,6 +145,7 @@ class AdminService:
 
     async def _respond(self, method: str, request: Any, caller: str, *, is_admin: bool) -> Reply:
         response: Message
+        self._collect_misses()
         match method:
             case "GetCluster":
                 response = await self._describe_cluster()
@@ -221,8 +224,12 @@ class AdminService:
             request = FinishedRequest.from_exchange(exchange, endpoint, self._cluster.clock.now())
             self._requests.add(request)
             self._series.add(request)
-            for miss in request.misses:
-                self._savings.add_miss(request.pair.model if request.pair else "", miss)
+
+    def _collect_misses(self) -> None:
+        """Bring the causes of misses up to date in the request log, the savings and the metrics."""
+        for ledger in self._miss_ledgers:
+            for model, miss in ledger.collect():
+                self._savings.add_miss(model, miss)
 
     def _record_operation(self, operation: pb.Operation) -> None:
         details = {name: getattr(operation, name) or None for name in ("instance", "destination", "key", "summary", "error")}

@@ -46,6 +46,7 @@ class Circumstances(msgspec.Struct):
         num_stored: The longest prefix that the directory listed in a store, in tokens.
         may_fetch: The placement allowed it to read from other instances' stores.
         lookup: The result of the lookup in its own store, if the router has asked for that.
+        lacks_history: It has continued a stored conversation that the router does not know.
     """
 
     now: float
@@ -54,12 +55,13 @@ class Circumstances(msgspec.Struct):
     has_states: bool = False
     bypass: str = ""
     reset_at: float = -math.inf
+    num_ranks: int = 1
+    is_shared: bool = False
     removed_at: float = math.inf
     num_stored: int = 0
     may_fetch: bool = True
-    num_ranks: int = 1
-    is_shared: bool = False
     lookup: Sequence[LookupPart] = ()
+    lacks_history: bool = False
 
 
 def estimate_reusable(match: Match) -> int:
@@ -74,6 +76,8 @@ def attribute(match: Match, seen: Circumstances) -> tuple[Miss, ...]:
     """Return misses that add up to the uncached tokens of ``match.visit``, whose counts must have been filled in."""
     visit, block, misses = match.visit, seen.block_tokens, []
     position, total = visit.num_cached, visit.num_tokens
+    if seen.lacks_history:
+        return (Miss(Cause.UNEXPLAINED, total - position, "this router has not seen the stored conversation"),)
 
     def add(end: int, cause: Cause, detail: str = "") -> None:
         nonlocal position
@@ -98,12 +102,8 @@ def attribute(match: Match, seen: Circumstances) -> tuple[Miss, ...]:
         add(total, Cause.BELOW_BLOCK, f"blocks of {block} tokens")  # Every block hit, so the template may ignore the change.
     elif change := match.change:
         add(max(reusable, _to_tokens(visit, match.num_bytes + change.num_bytes)), change.cause, change.detail)
-    elif (
-        match.base
-        and match.extends
-        and (output_bytes := match.prompt.measure_output(match.num_parts) * (not match.prompt.is_text))
-    ):
-        num_output = (total - reusable) * output_bytes // (visit.num_bytes - match.num_bytes)
+    elif match.base and match.output_bytes:
+        num_output = (total - reusable) * match.output_bytes // (visit.num_bytes - match.num_bytes)
         add(reusable + min(num_output, match.base.num_output or num_output), Cause.PREVIOUS_OUTPUT)
     if match.foreign_bytes:
         add(_to_tokens(visit, match.foreign_bytes) // block * block, Cause.OTHER_TENANT)
@@ -174,14 +174,14 @@ def _blame_eviction(base: Visit, seen: Circumstances) -> tuple[Cause, str]:
 
 def _blame_template(match: Match, seen: Circumstances, reusable: int, has_pressure: bool) -> tuple[Cause, str] | None:
     """Return how the new messages can have made the chat template render the earlier ones differently, if they can."""
-    prompt, visit = match.prompt, match.visit
-    is_large = not (has_pressure or _is_near(visit.num_cached, reusable, seen))
-    if is_large and (index := prompt.find_system_message(match.num_parts)) is not None:
-        return Cause.SYSTEM_CHANGED, f"{prompt.name_part(index)} is a system message, which the template moves to the start"
-    if (index := prompt.find_dropped_reasoning(match.num_parts)) is None:
+    visit = match.visit
+    if match.new_system and not (has_pressure or _is_near(visit.num_cached, reusable, seen)):
+        return Cause.SYSTEM_CHANGED, f"{match.new_system} is a system message, which the template moves to the start"
+    if match.old_reasoning is None:
         return None
-    is_there = _is_near(visit.num_cached, _to_tokens(visit, sum(prompt.sizes[:index])), seen)
-    return (Cause.REASONING_DROPPED, prompt.name_part(index)) if is_there or (seen.has_states and not has_pressure) else None
+    name, offset = match.old_reasoning
+    is_there = _is_near(visit.num_cached, _to_tokens(visit, offset), seen)
+    return (Cause.REASONING_DROPPED, name) if is_there or (seen.has_states and not has_pressure) else None
 
 
 def _explain_store(seen: Circumstances, num_cached: int) -> tuple[Cause, str] | None:

@@ -11,12 +11,15 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from itertools import compress, count
 from operator import ne
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from kvferry.errors import InvalidRequestError
 from kvferry.router.misses.causes import Cause
 from kvferry.router.misses.memory import Change, Match, Visit, name_change
-from kvferry.router.misses.prompts import FIRST_MESSAGE, Prompt
+from kvferry.router.misses.prompts import FIRST_MESSAGE
+
+if TYPE_CHECKING:
+    from kvferry.transfer.native._core import Prompt
 
 __all__ = [
     "MESSAGES_PATH",
@@ -70,7 +73,7 @@ class Sent:
 
     @staticmethod
     def from_prompt(prompt: Prompt, visit: Visit, scope: int) -> Sent:
-        return Sent(visit, scope, array("Q", prompt.hashes), array("Q", prompt.sizes))
+        return Sent(visit, scope, array("Q", prompt.pack_hashes()), array("Q", prompt.pack_sizes()))
 
 
 class SentPrompts:
@@ -115,21 +118,21 @@ def read_compared_id(path: str, body: Mapping[str, Any]) -> str | None:
     return given or ("" if path == MESSAGES_PATH else None)
 
 
-def compare(match: Match, scope: int, sent: Sent) -> Comparison:
+def compare(prompt: Prompt, match: Match, scope: int, sent: Sent) -> Comparison:
     """Find the first difference from ``sent``. It replaces the change that ``match`` has inferred, unless that comes later."""
-    earlier, visit, prompt = sent.visit, match.visit, match.prompt
+    earlier, visit, hashes = sent.visit, match.visit, array("Q", prompt.pack_hashes())
     if sent.scope != scope:  # Salts isolate users from each other, so the prompts are not compared.
         match.change = Change(Cause.SALT_CHANGED, "", visit.num_bytes - match.num_bytes)
         return Comparison(visit, match.change)
     variation = visit.variant.find_change(earlier.variant)
-    index = next(compress(count(), map(ne, prompt.hashes, sent.hashes)), None)
+    index = next(compress(count(), map(ne, hashes, sent.hashes)), None)
     if variation and (index is None or variation[0] is not Cause.OPTIONS_CHANGED):
         return Comparison(earlier, Change(*variation, earlier.num_bytes))
     if index is None:
         return Comparison(earlier, None)
     later = {each: at for at, each in enumerate(sent.hashes) if at > index}
-    has_moved_up = any(later.get(each, 0) > at for at, each in enumerate(prompt.hashes[index:], index))
-    is_truncated = index >= FIRST_MESSAGE and (visit.num_parts < earlier.num_parts or prompt.hashes[index] in later)
+    has_moved_up = any(later.get(each, 0) > at for at, each in enumerate(hashes[index:], index))
+    is_truncated = index >= FIRST_MESSAGE and (visit.num_parts < earlier.num_parts or hashes[index] in later)
     is_truncated &= has_moved_up or 2 * visit.num_bytes < earlier.num_bytes or visit.num_parts < earlier.num_parts - 2
     change = Change(*name_change(prompt, index, is_truncated=is_truncated), sum(sent.sizes[index:]))
     if index >= match.num_parts and not match.extends:

@@ -12,11 +12,16 @@ from dataclasses import dataclass, field, replace
 from os.path import commonprefix
 from types import SimpleNamespace
 
+import pytest
+
 from kvferry.clock import ManualClock
 from kvferry.common.metrics import Metrics
 from kvferry.router.backends.proxy import bodies
 from kvferry.router.backends.proxy.miss_tracking import MissLedger, MissTracker
 from kvferry.router.fleet.engine_cache import EngineCache
+from kvferry.router.misses.prompts import split
+
+needs_core = pytest.mark.skipif(not MissLedger.is_enabled, reason="the native core is not in use")
 
 CHAT, MESSAGES, RESPONSES, TEXT = "/v1/chat/completions", "/v1/messages", "/v1/responses", "/v1/completions"
 EDITS = ("tools_changed", "system_changed", "message_changed", "history_truncated")
@@ -80,13 +85,14 @@ class Tracking:
 
     def __init__(self):
         self.clock, self.metrics = ManualClock(), Metrics()
+        self.flushes = True
         self.ledger = MissLedger(SimpleNamespace(clock=self.clock, metrics=self.metrics))
 
     def dispatch(self, path, raw, monitor, *, drops_billing=False, rank=None):
         """Return a function that takes the engine's counts and response, and returns the request's misses."""
         self.clock.advance(2)
         body, run = bodies.read(bytearray(raw)), SimpleNamespace(feedback=SimpleNamespace(flight=None), misses=())
-        prompt = self.ledger.splitter.split(body, path == MESSAGES, drops_billing)
+        prompt = split(body, bodies.encode_messages(body), self.ledger.seed, path == MESSAGES, drops_billing)
         tracker = MissTracker(self.ledger, run, path, body, prompt, str(body.get("cache_salt", "")))
         tracker.dispatch(body.get("model", "base"), monitor, monitor.instance.label, rank)
 
@@ -94,6 +100,8 @@ class Tracking:
             run.prompt_tokens, run.cached_tokens, run.completion_tokens, run.first_token_at = num_tokens, num_cached, 0, None
             tracker.annotate({} if response is None else response)
             tracker.finish()
+            if self.flushes:
+                self.ledger.flush()
             return run.misses
 
         return finish

@@ -8,10 +8,12 @@ import pytest
 from kvferry.control import Acquire
 from kvferry.proto.codec import api
 from tests.fakes.cluster import eventually
+from tests.fakes.miss_world import needs_core
 from tests.fakes.stores import STORE_BLOCKS, compute_keys, store_fleet
 from tests.fakes.vllm import vllm_cluster
 from tests.integration.daemons import LAYOUT
 
+pytestmark = needs_core
 PROMPT, ADMIN_KEY = "0123456789abcdef" * 40, "an-admin-key-for-the-tests"
 STORED = PROMPT[: 8 * LAYOUT.block_tokens]
 

@@ -7,7 +7,7 @@ In the core, ``endpoint.cpp`` owns the links, which have a folder for each path 
 Their work runs as tasks of ``common/reactor.cpp``, on threads that the whole process shares.
 ``doorbell.cpp`` is the ring between an engine and its sidecar, ``baselines.cpp`` serves benchmarks, and ``bindings`` is the API.
 ``relay`` forwards the router's streams.
-``prompts`` scans the router's JSON bodies and hashes their tokens.
+``prompts`` scans the router's JSON bodies, hashes their tokens and compares them with recent prompts.
 """
 
 from __future__ import annotations

@@ -89,8 +89,41 @@ class HashWorkers:
 # latest inbound batch arrived. Both are recorded from the first call on.
 def read_probes() -> tuple[float, float]: ...
 
-# The submodule `prompts`, which is documented in prompts/json.hpp and prompts/hashing.hpp. Tokens are native uint32.
+# `prompts.Prompt`. It holds the buffers of its three texts until it is deleted. Hashes and sizes are packed as native uint64.
+class Prompt:
+    first_index: int
+    is_text: bool
+    def __init__(
+        self,
+        seed: int,
+        tools: bytes | memoryview,
+        system: bytes | memoryview,
+        content: object,
+        has_messages: bool,
+        is_anthropic: bool,
+        drops_billing: bool,
+        /,
+    ) -> None: ...
+    def pack_hashes(self) -> bytes: ...
+    def pack_sizes(self) -> bytes: ...
+    def continue_from(self, hashes: list[int], sizes: list[int], /) -> None: ...
+
+_Prompt: TypeAlias = Prompt
+
+class _PromptIndex:
+    def __init__(self, max_hashes: int, /) -> None: ...
+    def __len__(self) -> int: ...
+    # `PromptMemory.add` in router/misses/memory.py names the results.
+    def add(
+        self, prompt: Prompt, tenant: str, variant: object, instance: str, /
+    ) -> tuple[
+        int, int, int, int, tuple[int, int, bool, int, int], tuple[int, bool] | None, int | None, tuple[int, int] | None
+    ]: ...
+
+# The submodule `prompts`, which is documented in the headers in prompts/. Tokens are native uint32.
 class _Prompts:
+    Prompt: type[_Prompt]
+    PromptIndex: type[_PromptIndex]
     def normalize(self, text: memoryview, max_members: int) -> list[tuple[int, int, int, int, int]]: ...
     def drop_members(self, text: memoryview, name: str, through: tuple[str, ...]) -> int: ...
     def outline(self, text: memoryview, through: tuple[str, ...], kept: tuple[str, ...], max_bytes: int, /) -> bytes | None: ...

@@ -19,8 +19,9 @@ from kvferry.transfer import native
 
 __all__ = [
     "MAX_PARSED_BYTES",
-    "count_text_bytes",
+    "MESSAGE_FIELDS",
     "edit_events",
+    "encode_messages",
     "find_message",
     "find_stream_error",
     "has_final_event",
@@ -37,6 +38,8 @@ __all__ = [
 
 MAX_PARSED_BYTES = 16 << 10
 """A larger request is not parsed as a whole."""
+
+MESSAGE_FIELDS = ("messages", "input")
 
 _MAX_COMPARED_BYTES = 4 << 20
 _FALSE = frozenset({"", "0", "f", "false", "n", "no", "off"})
@@ -95,6 +98,17 @@ def write(value: object) -> bytes:
             return json.dumps(value, separators=(",", ":"), default=lambda raw: parse(bytes(raw))).encode()
     except RecursionError:
         raise InvalidRequestError("the body is nested too deeply") from None
+
+
+def encode_messages(body: Mapping[str, Any]) -> dict[str, msgspec.Raw]:
+    """Serialize a request's parsed messages, once for routing and for both engines. Raises InvalidRequestError."""
+    for name in MESSAGE_FIELDS:
+        if type(messages := body.get(name)) is list:
+            try:
+                return {name: msgspec.Raw(msgspec.json.encode(messages))}
+            except (ValueError, TypeError, RecursionError):  # One unusual message must not change how the others are escaped.
+                return {name: msgspec.Raw(b"[%b]" % b",".join(map(write, messages)))}
+    return {}
 
 
 def splice(body: Mapping[str, Any]) -> Outgoing:
@@ -165,10 +179,10 @@ def measure_prompt(body: Mapping[str, Any], serialized: bytes = b"") -> tuple[in
         parts = [body[name] for name in PROMPT_FIELDS if name in body]
         text = write([each for each in parts if type(each) is not Raw])
         size = len(text) + sum(len(each.text) - each.num_media_bytes for each in parts if type(each) is Raw)
-    return 0, size - len(text) + count_text_bytes(text) if len(text) > _MEDIA_BYTES and b'"data' in text else size
+    return 0, size - len(text) + _count_text_bytes(text) if len(text) > _MEDIA_BYTES and b'"data' in text else size
 
 
-def count_text_bytes(text: bytes | memoryview) -> int:
+def _count_text_bytes(text: bytes) -> int:
     """Return the size of JSON text in which each inline image or sound counts as 4 KiB at most."""
     return len(text) - sum(max(0, each.end() - each.start() - _MEDIA_BYTES) for each in _INLINE_MEDIA.finditer(text))
 

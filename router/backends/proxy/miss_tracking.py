@@ -9,7 +9,8 @@ import re
 import secrets
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
-from typing import Any
+from functools import cached_property
+from typing import TYPE_CHECKING, Any
 
 from kvferry.errors import KvferryError
 from kvferry.proto.codec import api, rpc
@@ -22,11 +23,15 @@ from kvferry.router.misses.attribution import Circumstances, attribute, estimate
 from kvferry.router.misses.causes import Cause, Miss, hide_other_tenants
 from kvferry.router.misses.diagnostics import MESSAGES_PATH, RESPONSES_PATH, Comparison, Sent, SentPrompts
 from kvferry.router.misses.memory import Match, PromptMemory, Variant
-from kvferry.router.misses.prompts import FIRST_MESSAGE, Prompt, Splitter
+from kvferry.router.misses.prompts import FIRST_MESSAGE, hash_options
 from kvferry.router.request.dispatch import Run
 from kvferry.router.scheduling.policy import Flight
 from kvferry.stored import LookupPart
+from kvferry.transfer import native
 from kvferry.types import RequestId
+
+if TYPE_CHECKING:
+    from kvferry.transfer.native._core import Prompt
 
 __all__ = ["MissLedger", "MissTracker"]
 
@@ -35,32 +40,62 @@ log = logging.getLogger(__name__)
 _LOOKUP_SECONDS = 1.0
 # A call to a sidecar costs about a fifth of a request, so each request earns this many, and a few can be saved up.
 _LOOKUPS_PER_REQUEST, _MAX_SAVED_LOOKUPS = 0.05, 32.0
-_BYTES_PER_TOKEN = 4
+# Attribution takes a quarter of the time in batches, because its code then stays in the CPU's caches.
+_BATCH_SIZE = 64
+_BYTES_PER_TOKEN, _MAX_REPLY_BYTES = 4, 1 << 32
 _RESPONSE_ID = re.compile(rb'"id": ?"([!#-~]+)"')
 
 
 class MissLedger:
-    """What the requests to one kind of engine share."""
+    """What the requests to one kind of engine share. Without the native core, misses are not tracked."""
+
+    is_enabled = native.prompts is not None
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
-        self.memory = PromptMemory(seed := secrets.randbits(64))
-        self.splitter = Splitter(seed)
+        self.seed = secrets.randbits(64)
         self.sent = SentPrompts()
         self._num_lookups = _MAX_SAVED_LOOKUPS
-        self._unexported = defaultdict[tuple[str, Cause], int](int)  # Tokens by model and cause.
+        self._batch: list[tuple[str, Match, Circumstances, list[Miss]]] = []
+        self._uncollected = defaultdict[tuple[str, str, Cause], int](int)  # Tokens by model, adapter and cause.
 
-    def count(self, model: str, misses: Sequence[Miss]) -> None:
-        """Add a request to the metrics, which need no key and therefore do not show other tenants."""
-        self._num_lookups = min(self._num_lookups + _LOOKUPS_PER_REQUEST, _MAX_SAVED_LOOKUPS)
-        for cause, num_tokens, _ in hide_other_tenants(misses):
-            self._unexported[model, cause] += num_tokens
+    @cached_property
+    def memory(self) -> PromptMemory:
+        return PromptMemory()
 
-    def export_metrics(self) -> None:
-        """Bring the metrics up to date. Call this before a scrape."""
-        for (model, cause), num_tokens in self._unexported.items():
-            self.cluster.metrics.counter("missed_tokens").labels(model, cause.value).inc(num_tokens)
-        self._unexported.clear()
+    def submit(self, model: str, match: Match, seen: Circumstances) -> list[Miss]:
+        """Return the list to which the next :meth:`flush` adds a finished request's misses."""
+        if self._num_lookups < _MAX_SAVED_LOOKUPS:
+            self._num_lookups += _LOOKUPS_PER_REQUEST
+        if match.base:  # That request may still be running, and what it does from now on explains nothing.
+            match.base = match.base.__copy__()
+        misses: list[Miss] = []
+        self._batch.append((model, match, seen, misses))
+        if len(self._batch) >= _BATCH_SIZE:
+            self.flush()
+        return misses
+
+    def flush(self) -> None:
+        """Attribute the misses of all finished requests. Call this before reading any."""
+        for model, match, seen, misses in self._batch:
+            try:
+                misses.extend(attribute(match, seen))
+            except Exception:  # The other requests still get their causes.
+                log.exception("internal error while attributing cache misses")
+            for miss in misses:
+                self._uncollected[model, match.visit.variant.adapter, miss.cause] += miss.num_tokens
+        self._batch.clear()
+
+    def collect(self) -> list[tuple[str, Miss]]:
+        """Flush, update the metrics, and return each base model's misses since the last call."""
+        self.flush()
+        totals = []
+        for (model, adapter, cause), num_tokens in self._uncollected.items():
+            totals.append((model, miss := Miss(cause, num_tokens)))
+            (shown,) = hide_other_tenants([miss])  # Reading the metrics needs no key.
+            self.cluster.metrics.counter("missed_tokens").labels(adapter or model, shown.cause.value).inc(num_tokens)
+        self._uncollected.clear()
+        return totals
 
     def request_lookup(self, address: str, request: str) -> asyncio.Future[Sequence[LookupPart]] | None:
         """Start asking a store what it found for a request, unless too many requests have done so."""
@@ -88,6 +123,7 @@ class MissTracker:
     ) -> None:
         self._ledger, self._run, self._path, self._tenant = ledger, run, path, tenant
         self._prompt: Prompt | None = prompt
+        self._options = hash_options(body, ledger.seed)
         self._namespace = str(body.get("cache_salt") or "")
         self._compared_id = diagnostics.read_compared_id(path, body)
         self._bypass = "the request asks for the prompt's logprobs" if _needs_prompt_logprobs(body) else ""
@@ -105,12 +141,12 @@ class MissTracker:
         """Note an attempt that computes the prompt on the instance of ``monitor``, and decodes on the one labeled ``decode``."""
         if (prompt := self._prompt) is not None:
             base = monitor.cache.models[0] if monitor.cache.models else model
-            variant = Variant(base, model if model in monitor.adapters else "", prompt.options)
+            variant = Variant(base, model if model in monitor.adapters else "", self._options)
             self._match, self._prompt = self._ledger.memory.add(self._namespace, prompt, variant, monitor.instance.label), None
             if self._path in (MESSAGES_PATH, RESPONSES_PATH):
                 self._sent = Sent.from_prompt(prompt, self._match.visit, hash(self._namespace))
             if self._compared_id and (earlier := self._ledger.sent.get(self._tenant, self._compared_id)):
-                self._comparison = diagnostics.compare(self._match, hash(self._namespace), earlier)
+                self._comparison = diagnostics.compare(prompt, self._match, hash(self._namespace), earlier)
         visit, self._monitor, self._flight = self._match.visit, monitor, self._run.feedback.flight
         visit.instance, visit.rank, visit.decode = monitor.instance.label, rank, decode
         self._dispatched_at, self._counts, self._lookup = self._ledger.cluster.clock.now(), None, None
@@ -149,6 +185,7 @@ class MissTracker:
         if body.get("type") == "message_start":
             return
         self.finish()
+        self._ledger.flush()
         misses = hide_other_tenants(self._run.misses)
         holder["kvferry"] = {"misses": [each._asdict() for each in misses]}
         if self._path == RESPONSES_PATH:
@@ -156,19 +193,17 @@ class MissTracker:
             holder["prompt_cache_diagnostics"] = diagnostics.describe_for_openai(self._comparison, self._match.visit, causes)
 
     def finish(self) -> None:
-        """Attribute the misses, if the engine has reported its cached tokens. Later calls do nothing."""
+        """Submit the request for attribution, if the engine has reported its cached tokens. Later calls do nothing."""
         self._prompt = None
         if self._is_finished or self._dispatched_at == -math.inf:
             return
         self._is_finished = True
         try:
-            self._attribute()
+            self._submit()
         except Exception:  # The response is complete without its causes.
             log.exception("internal error while attributing cache misses")
-        finally:
-            self._match.prompt.release()
 
-    def _attribute(self) -> None:
+    def _submit(self) -> None:
         run, visit, monitor = self._run, self._match.visit, self._monitor
         self._is_attributed = self._read_counts()
         if visit.ready_at == math.inf and (run.first_token_at is not None or run.prompt_tokens):  # There was no hand-off.
@@ -177,13 +212,8 @@ class MissTracker:
         visit.num_output, visit.weights = run.completion_tokens, monitor.weights
         monitor.num_computed += visit.num_tokens - visit.num_cached + visit.num_output * (visit.instance == visit.decode)
         visit.num_computed = monitor.num_computed
-        if not self._is_attributed:
-            return
-        run.misses = attribute(self._match, self._describe_circumstances())
-        if self._lacks_history:
-            num_missed = visit.num_tokens - visit.num_cached
-            run.misses = (Miss(Cause.UNEXPLAINED, num_missed, "this router has not seen the stored conversation"),)
-        self._ledger.count(visit.variant.adapter or monitor.instance.models[0], run.misses)
+        if self._is_attributed:
+            run.misses = self._ledger.submit(monitor.instance.models[0], self._match, self._describe_circumstances())
 
     def _continue(self, prompt: Prompt, response_id: str) -> bool:
         """Put a stored response's conversation before the prompt's messages, and return whether it is known."""
@@ -193,6 +223,7 @@ class MissTracker:
             return False
         visit = sent.visit
         size = visit.num_output * visit.num_bytes // visit.num_tokens if visit.num_tokens else visit.num_output * _BYTES_PER_TOKEN
+        size = min(max(size, 0), _MAX_REPLY_BYTES)  # An engine supplied the counts.
         prompt.continue_from([*sent.hashes[FIRST_MESSAGE:], reply], [*sent.sizes[FIRST_MESSAGE:], size])
         return True
 
@@ -218,9 +249,10 @@ class MissTracker:
             monitor.has_states,
             self._bypass or ("" if monitor.has_prefix_cache or monitor.store else "the instance has no prefix cache"),
             monitor.reset_at,
-            num_ranks=num_ranks,
-            is_shared=bool(flight and flight.prefill.backlog.num_foreign),
+            num_ranks,
+            bool(flight and flight.prefill.backlog.num_foreign),
         )
+        seen.lacks_history = self._lacks_history
         if mirror := monitor.mirror:
             seen.reset_at = max(seen.reset_at, *(each.cleared_at for each in mirror.ranks))
             seen.removed_at = max(each.removed_at for each in mirror.ranks) if mirror.is_complete else math.inf

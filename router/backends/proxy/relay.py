@@ -16,7 +16,7 @@ from kvferry.errors import InvalidRequestError, ProtocolError
 from kvferry.router.api.exchange import Exchange
 from kvferry.router.api.headers import filter_headers
 from kvferry.router.backends.proxy import usage
-from kvferry.router.backends.proxy.bodies import edit_events, find_message, has_final_event, is_set, parse, write
+from kvferry.router.backends.proxy.bodies import edit_events, encode_messages, find_message, has_final_event, is_set, parse, write
 from kvferry.router.backends.proxy.endings import TYPED_EVENT_PATHS, has_last_event
 from kvferry.router.backends.proxy.keep_alive import KEEP_ALIVE, add_keep_alives
 from kvferry.router.backends.proxy.native import NATIVE_RELAY, NativeStream
@@ -46,6 +46,7 @@ async def serve(request: ProxyRequest[Any], exchange: Exchange, edited: AsyncGen
     if _LOGGABLE.fullmatch(model := str(request.call.body.get("model", ""))):
         exchange.log_fields["model"] = model
     if request.call.path in _GENERATING_PATHS:
+        request.encoded = encode_messages(request.call.body)
         await request.track_misses(exchange.tenant)
     exchange.attach(request.run)
     if sampler := request.sampler:

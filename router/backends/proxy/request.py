@@ -7,6 +7,8 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, ClassVar, Generic, TypeVar
 
+import msgspec
+
 from kvferry.router.api.bulk import Outgoing, offload
 from kvferry.router.api.folds import Folds
 from kvferry.router.audit.marks import Mark
@@ -23,6 +25,7 @@ from kvferry.router.backends.proxy.resume import trail as trails
 from kvferry.router.backends.proxy.resume.trail import Trail
 from kvferry.router.fleet.instances import SGLANG, Pair
 from kvferry.router.misses.diagnostics import MESSAGES_PATH
+from kvferry.router.misses.prompts import split
 from kvferry.router.request.dispatch import Run
 from kvferry.router.request.lifecycle import MAX_ATTEMPTS, Rules
 from kvferry.router.scheduling.history import hash_prefixes
@@ -36,6 +39,7 @@ COMPLETION_PATHS = ("/v1/completions", "/v1/chat/completions")
 
 # A miss means recomputing the prefix, while requests that hit the cache are short. So a hit is worth several queued requests.
 _HIT_WEIGHT = 4.0
+_MAX_INLINE_SPLIT_BYTES = 1 << 20  # Up to this size, a thread would cost more than splitting the prompt does.
 
 
 @dataclass(slots=True)
@@ -120,7 +124,7 @@ class ProxyRequest(ABC, Generic[B]):
         self.num_samples = 1
         self.move_targets: dict[str, int] = {}
         self.misses: MissTracker | None = None
-        self.encoded: Mapping[str, object] = {}
+        self.encoded: Mapping[str, msgspec.Raw] = {}
         self._ranks: Mapping[str, int] = {}  # Those of the latest attempt.
         self._obstacle: str | None = None
         self._backend, self.sampler = backend, backend.sampler
@@ -141,12 +145,11 @@ class ProxyRequest(ABC, Generic[B]):
     async def track_misses(self, tenant: str) -> None:
         """Prepare to explain the cache misses of a request that generates tokens. Raises InvalidRequestError."""
         call, ledger = self.call, self._backend.misses
-        if call.body.get("prompt_embeds") or is_batch(call.body):
+        if not ledger.is_enabled or call.body.get("prompt_embeds") or is_batch(call.body):
             return
-        options = call.path == MESSAGES_PATH, self._backend.engine != SGLANG
-        # A thread would cost more than the new messages of a conversation do.
-        prompt = await offload(call.size // 4, ledger.splitter.split, call.body, *options)
-        self.misses, self.encoded = MissTracker(ledger, self.run, call.path, call.body, prompt, tenant), prompt.encoded
+        arguments = call.body, self.encoded, ledger.seed, call.path == MESSAGES_PATH, self._backend.engine != SGLANG
+        prompt = split(*arguments) if call.size <= _MAX_INLINE_SPLIT_BYTES else await offload(call.size, split, *arguments)
+        self.misses = MissTracker(ledger, self.run, call.path, call.body, prompt, tenant)
 
     def start(self, pair: Pair) -> Attempt:
         if self._backend.history:

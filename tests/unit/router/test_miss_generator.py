@@ -7,8 +7,9 @@ import pytest
 
 from kvferry.router.misses import attribution, memory
 from kvferry.router.misses.causes import Cause, hide_other_tenants
-from tests.fakes.miss_world import World
+from tests.fakes.miss_world import World, needs_core
 
+pytestmark = needs_core
 SEEDS = range(int(os.environ.get("KVFERRY_TEST_MISS_SEEDS", "12")))
 NUM_SCENARIOS = 20
 
@@ -46,15 +47,26 @@ def test_planted_causes_are_named():
 def test_tenant_sees_the_same_whether_or_not_another_has_sent_its_prompt(seed):
     def list_visible(world):
         results = [each for each in world.run(5, ("other_tenant",)) if each.planted == "other_tenant"]
+        assert world.tracking.ledger.collect()
         assert "other_tenant" not in str(list(world.tracking.metrics.registry.collect()))
         return [tuple(hide_other_tenants(each.misses)) for each in results]
 
     assert list_visible(World(seed)) == list_visible(World(seed, hides_other_tenants=True))
 
 
+@pytest.mark.parametrize("seed", range(2))
+def test_batches_change_no_cause(seed):
+    world, unbatched = World(seed), World(seed)
+    world.tracking.flushes = False
+    results = world.run(NUM_SCENARIOS)
+    assert (bool(results[0].misses), results[-1].misses) == (True, []), "only a full batch is attributed unasked"
+    totals = world.tracking.ledger.collect()
+    assert (results, totals) == (unbatched.run(NUM_SCENARIOS), unbatched.tracking.ledger.collect())
+
+
 @pytest.mark.parametrize(
     ("module", "name", "value"),
-    [(attribution, "_ESTIMATE_ERROR", 2), (attribution, "_PRESSURE", 100), (memory, "_MIN_EVIDENCE_BYTES", 1 << 30)],
+    [(attribution, "_ESTIMATE_ERROR", 2), (attribution, "_PRESSURE", 100), (memory, "FIRST_MESSAGE", 0)],
 )
 def test_generator_finds_planted_bugs(monkeypatch, module, name, value):
     monkeypatch.setattr(module, name, value)

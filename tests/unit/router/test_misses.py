@@ -11,18 +11,19 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvferry.errors import InvalidRequestError
-from kvferry.router.backends.proxy import bodies as requests
-from kvferry.router.misses import attribution
+from kvferry.router.misses import attribution, prompts
 from kvferry.router.misses.causes import Cause
 from kvferry.router.misses.diagnostics import Sent, SentPrompts
 from kvferry.router.misses.memory import PromptMemory, Variant
-from kvferry.router.misses.prompts import Splitter
 from kvferry.stored import LookupPart, MissReason
-from kvferry.transfer import native
-from tests.fakes.miss_world import CHAT, MESSAGES, RESPONSES, TEXT, Tracking, create_monitor
+from tests.fakes.miss_world import CHAT, MESSAGES, RESPONSES, TEXT, Tracking, create_monitor, needs_core
 
+pytestmark = needs_core
 BASE = Variant("base", "", ())
-split = Splitter(1).split
+
+
+def split(body):
+    return prompts.split(body, {}, 1)
 
 
 def write(num_tokens, seed=0):
@@ -193,39 +194,23 @@ def test_option_is_a_reason_only_if_it_has_cost_a_hit(field, reason):
     ],
 )
 def test_evidence_from_the_stores(evidence, cause, detail):
-    memory = PromptMemory(1)
+    memory = PromptMemory()
     for instance in "ab":
         match = memory.add("", split(chat("", write(1000))), BASE)
         match.visit.instance, match.visit.num_tokens = instance, 1000
     assert attribution.attribute(match, attribution.Circumstances(0, 16, **evidence))[0] == (cause, 992, detail)
 
 
-@pytest.mark.parametrize("seed", range(6))
-def test_long_conversation_is_split_as_if_it_were_new(seed):
-    rng, splitter, is_anthropic = random.Random(seed), Splitter(1), seed % 2 == 1
-    messages, num_reused = chat(write(3000))["messages"] * (seed % 3), 0
-    for turn in range(30):
-        messages += chat("", *(write(rng.choice((5, 500, 3000)), (turn, each)) for each in range(2)))["messages"][1:]
-        if rng.random() < 0.2:
-            del messages[(start := rng.randrange(len(messages))) : start + rng.randint(1, 6)]
-        hinted = [*messages[:-1], *({"cache_control": {"type": "ephemeral"}, **each} for each in messages[-1:])]
-        body = requests.read(bytearray(json.dumps({"system": f"{turn // 7}", "messages": hinted}).encode()))
-        ours, fresh = (each.split(body, is_anthropic) for each in (splitter, Splitter(1)))
-        num_reused += None in ours.parts
-        assert (ours.hashes, ours.sizes, ours.first_index) == (fresh.hashes, fresh.sizes, fresh.first_index)
-        assert [ours.get_part(index) for index in range(len(ours.parts))] == fresh.parts
-        assert ours.hashes == split({"system": body["system"], "messages": messages}, is_anthropic).hashes
-        assert None not in splitter.split({**body, "cache_salt": f"other {turn}"}, is_anthropic).parts
-    assert num_reused > 5 or native.prompts is None
-
-
 def test_memory_is_bounded_and_keeps_what_is_in_use():
-    memory, sent, kept = PromptMemory(1, max_hashes=2000), SentPrompts(50_000), chat(write(100), write(100, -1))
+    memory, sent, kept = PromptMemory(max_hashes=2000), SentPrompts(50_000), chat(write(100), write(100, -1))
     for number in range(500):
         match = memory.add("", prompt := split(chat(write(50, number), write(60, number))), BASE)
         sent.add("", str(number), Sent.from_prompt(prompt, match.visit, 0))
         assert memory.add("", split(kept), BASE).extends == (number > 0)
-    assert len(memory._known.current) + len(memory._known.previous) < 2100
+    for _ in range(500):
+        memory.add("", split(kept), BASE)
+    assert len(memory._index) < 2100
+    assert len(memory._visits) < 200
     assert (sent.get("", "0"), sent.get("other", "499"), bool(sent.get("", "499"))) == (None, None, True)
 
 

@@ -1,6 +1,7 @@
-// The submodule `prompts`, with which the router scans bodies and hashes prompts. All but pack_tokens work without the GIL.
+// The submodule `prompts`, with which the router scans bodies and hashes prompts. Long scans run without the GIL.
 #include "bindings/support.hpp"
 #include "prompts/hashing.hpp"
+#include "prompts/index.hpp"
 #include "prompts/json.hpp"
 
 namespace kvferry::bindings {
@@ -33,10 +34,79 @@ size_t count_blocks(const Tokens& tokens, uint32_t block_tokens) {
     return tokens.size() / block_tokens;
 }
 
+// Keeps an object's buffer from being freed or resized. It costs much less than an ndarray.
+class HeldText {
+public:
+    explicit HeldText(nb::handle owner) {
+        if (PyObject_GetBuffer(owner.ptr(), &buffer_, PyBUF_SIMPLE)) throw nb::python_error();
+    }
+    HeldText(const HeldText&) = delete;
+    ~HeldText() { PyBuffer_Release(&buffer_); }
+    operator std::string_view() const { return {static_cast<const char*>(buffer_.buf), size_t(buffer_.len)}; }
+
+private:
+    Py_buffer buffer_;
+};
+
+struct HeldPrompt {
+    HeldPrompt(uint64_t seed, nb::handle tools, nb::handle system, nb::handle content, bool has_messages, bool is_anthropic,
+               bool drops_billing)
+        : texts{HeldText(tools), HeldText(system), HeldText(content)},
+          prompt(split({texts[0], texts[1], texts[2], has_messages, is_anthropic, drops_billing}, seed)) {}
+
+    static misses::Prompt split(const misses::Fields& fields, uint64_t seed) {
+        auto work = [&] { return misses::Prompt(fields, seed); };
+        return fields.tools.size() + fields.system.size() + fields.content.size() > 256 << 10 ? without_gil(work) : work();
+    }
+
+    nb::bytes pack(uint64_t misses::Part::*field) const {
+        std::vector<uint64_t> words;
+        words.reserve(prompt.parts.size());
+        for (const auto& part : prompt.parts) words.push_back(part.*field);
+        return to_bytes(words);
+    }
+
+    HeldText texts[3];
+    misses::Prompt prompt;
+};
+
+nb::tuple add_prompt(misses::PromptIndex& index, const HeldPrompt& held, nb::handle tenant, nb::handle variant, nb::handle instance) {
+    const misses::Prompt& prompt = held.prompt;
+    const misses::Match match = index.add(prompt, nb::hash(tenant), nb::hash(variant), nb::hash(instance));
+    const size_t first_new = match.extends ? match.num_parts : prompt.parts.size();
+    const auto reasoning = prompt.find_dropped_reasoning(first_new);
+    return nb::make_tuple(
+        match.visit.id, match.visit.num_parts, match.visit.num_bytes, match.base ? int64_t(match.base->id) : -1,
+        nb::make_tuple(match.num_parts, match.num_bytes, match.extends, match.foreign_bytes, prompt.measure_output(first_new)),
+        match.changed_bytes ? nb::object(nb::make_tuple(*match.changed_bytes, match.is_truncated)) : nb::none(),
+        prompt.find_system_message(first_new),
+        reasoning ? nb::object(nb::make_tuple(*reasoning, prompt.measure(0, *reasoning))) : nb::none());
+}
+
+void bind_misses(nb::module_& m) {
+    nb::class_<HeldPrompt>(m, "Prompt")
+        .def(nb::init<uint64_t, nb::handle, nb::handle, nb::handle, bool, bool, bool>())
+        .def_prop_ro("first_index", [](const HeldPrompt& held) { return held.prompt.first_index; })
+        .def_prop_ro("is_text", [](const HeldPrompt& held) { return held.prompt.is_text; })
+        .def("pack_hashes", [](const HeldPrompt& held) { return held.pack(&misses::Part::hash); })
+        .def("pack_sizes", [](const HeldPrompt& held) { return held.pack(&misses::Part::size); })
+        .def("continue_from", [](HeldPrompt& held, const std::vector<uint64_t>& hashes, const std::vector<uint64_t>& sizes) {
+            require(hashes.size() == sizes.size(), "each part needs a hash and a size");
+            std::vector<misses::Part> stored;
+            for (size_t i = 0; i < hashes.size(); ++i) stored.push_back({{}, hashes[i], sizes[i]});
+            held.prompt.continue_from(stored);
+        });
+    nb::class_<misses::PromptIndex>(m, "PromptIndex")
+        .def(nb::init<size_t>())
+        .def("__len__", &misses::PromptIndex::size)
+        .def("add", &add_prompt);
+}
+
 }  // namespace
 
 void bind_prompts(nb::module_& parent) {
     nb::module_ m = parent.def_submodule("prompts");
+    bind_misses(m);
     m.def("normalize", [](Bytes text, size_t max_members) {
         std::vector<json::Member> members;
         without_gil([&] { return json::normalize(as_chars(text), text.size(), &members, max_members); });

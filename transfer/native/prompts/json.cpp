@@ -16,6 +16,13 @@ bool is_digit(char c) { return c >= '0' && c <= '9'; }
 bool is_space(char c) { return c == ' ' || c == '\n' || c == '\r' || c == '\t'; }
 bool has(const Names& names, std::string_view name) { return std::find(names.begin(), names.end(), name) != names.end(); }
 
+// Returns how much of a quoted string is base64 data beyond kMediaBytes. `is_data` means that its name is "data".
+size_t count_media_bytes(std::string_view string, bool is_data) {
+    if (string.size() <= kMediaBytes) return 0;
+    std::string_view head = string.substr(0, 80);
+    return is_data || (head.substr(0, 6) == "\"data:" && head.find(";base64,") != head.npos) ? string.size() - kMediaBytes : 0;
+}
+
 // Returns whether eight bytes are all printable ASCII, without a quote or a backslash.
 bool is_plain(uint64_t word) {
     constexpr uint64_t ones = 0x0101010101010101;
@@ -163,11 +170,7 @@ private:
         } else if (peek() == '"') {
             size_t start = size_;
             string();
-            if (size_ - start > kMediaBytes) {
-                std::string_view head(data_ + start, 80);
-                if (is_data || (head.substr(0, 6) == "\"data:" && head.find(";base64,") != head.npos))
-                    num_media_bytes_ += size_ - start - kMediaBytes;
-            }
+            num_media_bytes_ += count_media_bytes({data_ + start, size_ - start}, is_data);
         } else {
             scalar();
         }
@@ -387,6 +390,34 @@ struct ItemFinder : Cursor {
     }
 };
 
+struct ItemScanner : Cursor {
+    Item scan() {
+        size_t depth = 0;
+        for (char c; (c = peek()) && (depth || (c != ',' && c != ']' && c != '}'));) {
+            depth += (c == '[' || c == '{') - (c == ']' || c == '}');
+            c == '"' ? string() : void(++at_);
+        }
+        item.text = since(0);
+        return std::move(item);
+    }
+
+    void string() {
+        size_t start = at_;
+        skip_string();
+        std::string_view quoted = since(start);
+        item.num_media_bytes += count_media_bytes(quoted, is_data);
+        is_data = peek() == ':' && peek(1) == '"' && quoted == "\"data\"";
+        bool is_hint = quoted == "\"cache_control\"" || quoted == "\"prompt_cache_breakpoint\"";
+        if (!is_hint || peek() != ':' || (peek(1) != '{' && peek(1) != 'n')) return;
+        size_t value = ++at_;
+        skip_value();
+        if (since(value + 1).find('{') == text_.npos) item.hints.emplace_back(start, at_);  // A hint is null or a flat object.
+    }
+
+    Item item{};
+    bool is_data = false;
+};
+
 struct BulkFinder : Cursor {
     void value(int depth, bool is_entered) {
         check_depth(depth);
@@ -449,6 +480,19 @@ std::optional<std::string> outline(std::string_view text, const Names& through, 
 
 size_t find_item(std::string_view array, size_t offset) {
     return ItemFinder{Cursor(array)}.find(offset);
+}
+
+Item scan_item(std::string_view text) { return ItemScanner{Cursor(text)}.scan(); }
+
+std::optional<std::vector<Item>> scan_items(std::string_view array, size_t max_items) {
+    if (array.substr(0, 1) != "[") return std::nullopt;
+    std::vector<Item> items;
+    items.reserve(16);
+    for (size_t at = 1; at + 1 < array.size(); at += items.back().text.size() + 1) {
+        if (items.size() == max_items) return std::nullopt;
+        items.push_back(scan_item(array.substr(at)));
+    }
+    return items;
 }
 
 std::vector<Span> find_bulk(std::string_view text, size_t min_bytes, const Names& entered, const Names& skipped) {

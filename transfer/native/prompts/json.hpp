@@ -21,6 +21,13 @@ struct Member {
     size_t num_media_bytes;  // Base64 data in the value, beyond the first 4096 bytes of each string.
 };
 
+// A part of a prompt, such as a message.
+struct Item {
+    std::string_view text;
+    size_t num_media_bytes;
+    std::vector<Span> hints;  // The members of `text` that are cache hints, at any depth.
+};
+
 // Validates one value as Python's json module does and rewrites it in place, without whitespace and with the fewest escapes, so
 // that a name has only one spelling. Pads the rest with spaces and returns the new size. Throws std::invalid_argument.
 // If `members` is given, it receives up to `max_members` + 1 of them.
@@ -36,6 +43,12 @@ std::optional<std::string> outline(std::string_view text, const Names& through, 
 
 // Returns where the array's item that contains `offset` starts.
 size_t find_item(std::string_view array, size_t offset);
+
+// Scans the value at the start of normalized text, which may be empty. Throws std::invalid_argument.
+Item scan_item(std::string_view text);
+
+// Scans each item of a normalized array. Returns nothing for another value, or if it has more than `max_items`.
+std::optional<std::vector<Item>> scan_items(std::string_view array, size_t max_items);
 
 // Returns, in order, the long strings and the runs of items between the first and the last of each long array. It enters but
 // never reports the outermost array and those called `entered`, and ignores the members in `skipped`.
