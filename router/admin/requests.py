@@ -60,6 +60,7 @@ class FinishedRequest(msgspec.Struct):
     ttft: float | None = None
     tpot: float | None = None
     misses: Sequence[Miss] = ()
+    response_id: str = ""
 
     @staticmethod
     def from_exchange(exchange: Exchange, endpoint: str, now: float) -> FinishedRequest:
@@ -79,6 +80,7 @@ class FinishedRequest(msgspec.Struct):
         if run := exchange.run:
             summary.pair, summary.report, summary.timeline = run.pair, run.report, run.timeline
             summary.num_attempts, summary.ttft, summary.misses = run.attempts, run.ttft_seconds, run.misses
+            summary.response_id = run.response_id
             summary.prompt_tokens, summary.output_tokens = run.prompt_tokens, run.completion_tokens
             summary.cached_tokens = run.cached_tokens if isinstance(run.cached_tokens, int) else None  # An engine supplied it.
             if run.first_token_at is not None and run.completion_tokens > 1:
@@ -106,9 +108,10 @@ class RequestLog:
         return response
 
     def find(self, request_id: str) -> pb.RequestRecord | None:
-        """Return a request with its routing, given its ID or one that an engine derived from it, such as ``cmpl-ID-0``."""
+        """Return a request with its routing, given its ID, its response's, or a derived one such as ``cmpl-ID-0``."""
         derived = f"-{request_id.partition('-')[2]}-", f"-{request_id}-"
-        found = [each for each in self._requests if any(text.startswith(f"-{each.id}-") for text in derived)]
+        found = [each for each in self._requests if request_id and each.response_id == request_id]
+        found = found or [each for each in self._requests if any(text.startswith(f"-{each.id}-") for text in derived)]
         if not found:
             return None
         request = max(found, key=lambda each: len(each.id))

@@ -44,10 +44,10 @@ def split(
         drops_billing: The engine removes the block of the system prompt in which Claude Code sends a hash of each request.
     """
     for name in _CONTENT_FIELDS:
-        if content := body.get(name):
+        if body.get(name):
             break
     tools, system = _serialize(body.get("tools")), _serialize(body.get("system") or body.get("instructions"))
-    text = encoded.get(name) or _serialize(content)
+    text = encoded.get(name) or _serialize(body.get(name))
     return native.prompts.Prompt(seed, tools, system, text, name in MESSAGE_FIELDS, is_anthropic, drops_billing)
 
 

@@ -99,6 +99,7 @@ class Run(Generic[T]):
         self.prompt_tokens = self.completion_tokens = 0
         self.cached_tokens: int | None = None
         self.misses: Sequence[Miss] = ()
+        self.response_id = ""  # What the client sees on the Responses and Messages APIs.
         self.first_token_at: float | None = None
         self.last_token_at = self._arrived = arrived
         self.recall: Callable[[], None] = lambda: None

@@ -5,6 +5,7 @@ import json
 
 import pytest
 
+from kvferry.cli import blocks
 from kvferry.control import Acquire
 from kvferry.proto.codec import api
 from tests.fakes.cluster import eventually
@@ -39,6 +40,20 @@ async def test_stream_without_usage_is_attributed_from_its_prefill():
         for prompt in (f"{PROMPT}abc", f"{PROMPT}abcdefg"):
             (await router.ask(prompt=prompt, stream=True)).raise_for_status()
         assert await list_misses(router) == [{"new_content": 643}, {"below_block": 3, "new_content": 4}]
+
+
+@pytest.mark.parametrize(("path", "field"), [("messages", "messages"), ("responses", "input")])
+async def test_blocks_explain_takes_the_id_that_the_client_sees(path, field, capsys):
+    async with vllm_cluster([{}], [{}], admin_key=ADMIN_KEY) as router:
+        complete = router.decode[0]._complete
+        router.decode[0]._complete = lambda body: {"id": f"msg_{body['tools'][0]['name']}", **complete(body)}
+        for tool in ("old", "new"):
+            body = {"model": "m", "max_tokens": 2, "tools": [{"name": tool}], field: [{"role": "user", "content": PROMPT}]}
+            router.prefill[0]._cache.clear()
+            response = (await router.http.post(f"/v1/{path}", json=body)).raise_for_status()
+        arguments = ["explain", response.json()["id"], f"--router={router.cluster.url}", f"--admin-key={ADMIN_KEY}"]
+        assert await asyncio.to_thread(blocks.run, arguments) == 0
+        assert "tools_changed" in capsys.readouterr().out
 
 
 async def get_largest_miss(fleet):

@@ -27,6 +27,7 @@ def run(config: ExplainConfig) -> int:
         console = new_console()
         if response.HasField("request"):
             console.print(response.request.routing.reason)
+            _show_misses(console, response)
         for lookup in response.lookups:
             _show(console, lookup)
     return report_failures(config, response.failures)
@@ -52,6 +53,15 @@ def _to_json(lookup: pb.CacheLookup) -> dict[str, Any]:
             for part in lookup.parts
         ],
     }
+
+
+def _show_misses(console: Console, response: pb.ExplainRequestResponse) -> None:
+    table = new_table("missed tokens", "cause", "meaning")
+    for miss in response.request.misses:
+        cause = f"{miss.cause}: {miss.detail}" if miss.detail else miss.cause
+        table.add_row(str(miss.num_tokens), cause, response.miss_descriptions[miss.cause])
+    if table.rows:
+        console.print(table)
 
 
 def _show(console: Console, lookup: pb.CacheLookup) -> None:

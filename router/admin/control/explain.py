@@ -32,8 +32,10 @@ async def explain_request(
     if not (request_id := RequestId(request.request_id.strip())):
         raise InvalidRequestError("request_id: is required", field="request_id")
 
-    async def fetch(member: Member) -> list[Lookup]:
-        ranks = await asyncio.gather(*(fleet.call(pool, api.GET_LOOKUPS, request_id) for pool in member.stores))
+    async def fetch(member: Member, name: RequestId = request_id) -> list[Lookup]:
+        ranks = await asyncio.gather(*(fleet.call(pool, api.GET_LOOKUPS, name) for pool in member.stores))
+        if not any(ranks) and record and record.id not in name:  # The engine may know a response by its request's ID.
+            return await fetch(member, RequestId(record.id))
         return list(min(filter(None, ranks), key=_count_hits, default=()))
 
     found, failures = await fan_out(await fleet.select(request.instance), fetch)

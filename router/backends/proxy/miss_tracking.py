@@ -12,6 +12,8 @@ from collections.abc import Mapping, Sequence
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
+from msgspec.structs import replace
+
 from kvferry.errors import KvferryError
 from kvferry.proto.codec import api, rpc
 from kvferry.router.backends.proxy import usage
@@ -68,7 +70,7 @@ class MissLedger:
         if self._num_lookups < _MAX_SAVED_LOOKUPS:
             self._num_lookups += _LOOKUPS_PER_REQUEST
         if match.base:  # That request may still be running, and what it does from now on explains nothing.
-            match.base = match.base.__copy__()
+            match.base = replace(match.base)
         misses: list[Miss] = []
         self._batch.append((model, match, seen, misses))
         if len(self._batch) >= _BATCH_SIZE:
@@ -178,6 +180,7 @@ class MissTracker:
         holder = body.get("message") or body.get("response") or body
         if isinstance(response_id := holder.get("id"), str):
             self._ledger.sent.add(self._tenant, response_id, self._sent)
+            self._run.response_id = response_id
         if self._compared_id is None:
             return
         if self._path == MESSAGES_PATH and response_id:
