@@ -19,7 +19,7 @@ from kvferry.router.misses.memory import Change, Match, Visit, name_change
 from kvferry.router.misses.prompts import FIRST_MESSAGE
 
 if TYPE_CHECKING:
-    from kvferry.transfer.native._core import Prompt
+    from kvferry.router.misses.prompts import Prompt
 
 __all__ = [
     "MESSAGES_PATH",

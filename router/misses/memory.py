@@ -12,7 +12,7 @@ from kvferry.router.misses.prompts import FIRST_MESSAGE, TOOLS, Options, name_pa
 from kvferry.transfer import native
 
 if TYPE_CHECKING:
-    from kvferry.transfer.native._core import Prompt
+    from kvferry.router.misses.prompts import Prompt
 
 __all__ = ["Change", "Match", "PromptMemory", "Variant", "Visit", "name_change"]
 
@@ -62,6 +62,7 @@ class Visit(msgspec.Struct, gc=False):
     num_tokens: int = 0
     num_cached: int = 0
     num_output: int = 0
+    is_finished: bool = False
 
 
 class Change(NamedTuple):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 import msgspec
 from xxhash import xxh3_64_intdigest
@@ -13,9 +13,9 @@ from kvferry.router.backends.proxy.raw import Raw
 from kvferry.transfer import native
 
 if TYPE_CHECKING:
-    from kvferry.transfer.native._core import Prompt
+    Prompt: TypeAlias = native.Prompt
 
-__all__ = ["FIRST_MESSAGE", "TOOLS", "Options", "hash_options", "name_part", "split"]
+__all__ = ["FIRST_MESSAGE", "OPTION_FIELDS", "TOOLS", "Options", "hash_options", "name_part", "split"]
 
 TOOLS, FIRST_MESSAGE = 0, 2
 """The positions of a prompt's parts. The system prompt is between these."""
@@ -24,7 +24,7 @@ Options = tuple[tuple[str, int], ...]
 """The name and the hash of each field that a request sets and that a chat template can read."""
 
 _CONTENT_FIELDS = (*MESSAGE_FIELDS, "prompt", "token_ids", "text", "input_ids")
-_OPTION_FIELDS = frozenset(
+OPTION_FIELDS = frozenset(
     {"chat_template", "chat_template_kwargs", "documents", "mm_processor_kwargs", "truncate_prompt_tokens"}
     | {"reasoning_effort", "reasoning", "thinking", "output_config", "tool_choice", "response_format", "verbosity", "text"}
 )
@@ -46,15 +46,14 @@ def split(
     for name in _CONTENT_FIELDS:
         if body.get(name):
             break
-    tools, system = _serialize(body.get("tools")), _serialize(body.get("system") or body.get("instructions"))
+    tools = _serialize(value) if (value := body.get("tools")) else b""
+    system = _serialize(value) if (value := body.get("system") or body.get("instructions")) else b""
     text = encoded.get(name) or _serialize(body.get(name))
     return native.prompts.Prompt(seed, tools, system, text, name in MESSAGE_FIELDS, is_anthropic, drops_billing)
 
 
 def hash_options(body: Mapping[str, Any], seed: int) -> Options:
-    if _OPTION_FIELDS.isdisjoint(body):
-        return ()
-    fields = {name: body[name] for name in _OPTION_FIELDS.intersection(body)}
+    fields = {name: body[name] for name in OPTION_FIELDS.intersection(body)}
     if isinstance(text := fields.pop("text", None), dict):  # Otherwise it is SGLang's prompt.
         fields |= {"text.format": text.get("format"), "text.verbosity": text.get("verbosity")}
     return tuple((name, xxh3_64_intdigest(_serialize(fields[name]), seed)) for name in sorted(fields) if fields[name])

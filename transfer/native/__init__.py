@@ -93,6 +93,7 @@ if TYPE_CHECKING:
         receive_now,
         send_now,
     )
+    from kvferry.transfer.native._core import Prompt as Prompt
     from kvferry.transfer.native.fallback import Doorbell, Endpoint, Link, checksums, copy, create_doorbell, create_ring
 else:
     _chosen, DETAIL = _select_implementation()

@@ -25,7 +25,7 @@ from kvferry.router.misses.attribution import Circumstances, attribute, estimate
 from kvferry.router.misses.causes import Cause, Miss, hide_other_tenants
 from kvferry.router.misses.diagnostics import MESSAGES_PATH, RESPONSES_PATH, Comparison, Sent, SentPrompts
 from kvferry.router.misses.memory import Match, PromptMemory, Variant
-from kvferry.router.misses.prompts import FIRST_MESSAGE, hash_options
+from kvferry.router.misses.prompts import FIRST_MESSAGE, OPTION_FIELDS, hash_options
 from kvferry.router.request.dispatch import Run
 from kvferry.router.scheduling.policy import Flight
 from kvferry.stored import LookupPart
@@ -33,7 +33,7 @@ from kvferry.transfer import native
 from kvferry.types import RequestId
 
 if TYPE_CHECKING:
-    from kvferry.transfer.native._core import Prompt
+    from kvferry.router.misses.prompts import Prompt
 
 __all__ = ["MissLedger", "MissTracker"]
 
@@ -45,6 +45,8 @@ _LOOKUPS_PER_REQUEST, _MAX_SAVED_LOOKUPS = 0.05, 32.0
 # Attribution takes a quarter of the time in batches, because its code then stays in the CPU's caches.
 _BATCH_SIZE = 64
 _BYTES_PER_TOKEN, _MAX_REPLY_BYTES = 4, 1 << 32
+_COMPARABLE_PATHS = frozenset({MESSAGES_PATH, RESPONSES_PATH})
+_LOGPROB_FIELDS = frozenset({"echo", "prompt_logprobs", "return_logprob"})
 _RESPONSE_ID = re.compile(rb'"id": ?"([!#-~]+)"')
 
 
@@ -59,7 +61,7 @@ class MissLedger:
         self.sent = SentPrompts()
         self._num_lookups = _MAX_SAVED_LOOKUPS
         self._batch: list[tuple[str, Match, Circumstances, list[Miss]]] = []
-        self._uncollected = defaultdict[tuple[str, str, Cause], int](int)  # Tokens by model, adapter and cause.
+        self._uncollected = defaultdict[tuple[str, str], dict[Cause, int]](dict)  # Tokens by model, adapter and cause.
 
     @cached_property
     def memory(self) -> PromptMemory:
@@ -69,7 +71,7 @@ class MissLedger:
         """Return the list to which the next :meth:`flush` adds a finished request's misses."""
         if self._num_lookups < _MAX_SAVED_LOOKUPS:
             self._num_lookups += _LOOKUPS_PER_REQUEST
-        if match.base:  # That request may still be running, and what it does from now on explains nothing.
+        if match.base and not match.base.is_finished:  # What that request does from now on explains nothing.
             match.base = replace(match.base)
         misses: list[Miss] = []
         self._batch.append((model, match, seen, misses))
@@ -84,18 +86,20 @@ class MissLedger:
                 misses.extend(attribute(match, seen))
             except Exception:  # The other requests still get their causes.
                 log.exception("internal error while attributing cache misses")
-            for miss in misses:
-                self._uncollected[model, match.visit.variant.adapter, miss.cause] += miss.num_tokens
+            totals = self._uncollected[model, match.visit.variant.adapter]
+            for cause, num_tokens, _ in misses:
+                totals[cause] = totals.get(cause, 0) + num_tokens
         self._batch.clear()
 
     def collect(self) -> list[tuple[str, Miss]]:
         """Flush, update the metrics, and return each base model's misses since the last call."""
         self.flush()
         totals = []
-        for (model, adapter, cause), num_tokens in self._uncollected.items():
-            totals.append((model, miss := Miss(cause, num_tokens)))
-            (shown,) = hide_other_tenants([miss])  # Reading the metrics needs no key.
-            self.cluster.metrics.counter("missed_tokens").labels(adapter or model, shown.cause.value).inc(num_tokens)
+        for (model, adapter), counts in self._uncollected.items():
+            misses = [Miss(*each) for each in counts.items()]
+            totals += [(model, each) for each in misses]
+            for cause, num_tokens, _ in hide_other_tenants(misses):  # Reading the metrics needs no key.
+                self.cluster.metrics.counter("missed_tokens").labels(adapter or model, cause.value).inc(num_tokens)
         self._uncollected.clear()
         return totals
 
@@ -125,10 +129,12 @@ class MissTracker:
     ) -> None:
         self._ledger, self._run, self._path, self._tenant = ledger, run, path, tenant
         self._prompt: Prompt | None = prompt
-        self._options = hash_options(body, ledger.seed)
         self._namespace = str(body.get("cache_salt") or "")
-        self._compared_id = diagnostics.read_compared_id(path, body)
-        self._bypass = "the request asks for the prompt's logprobs" if _needs_prompt_logprobs(body) else ""
+        self._options = () if OPTION_FIELDS.isdisjoint(body) else hash_options(body, ledger.seed)
+        self._is_comparable = path in _COMPARABLE_PATHS
+        self._compared_id = diagnostics.read_compared_id(path, body) if self._is_comparable else None
+        needs_logprobs = not _LOGPROB_FIELDS.isdisjoint(body) and _needs_prompt_logprobs(body)
+        self._bypass = "the request asks for the prompt's logprobs" if needs_logprobs else ""
         self._comparison: Comparison | None = None
         self._sent: Sent | None = None
         self._flight: Flight | None = None
@@ -141,16 +147,17 @@ class MissTracker:
 
     def dispatch(self, model: str, monitor: ProxyMonitor, decode: str, rank: int | None) -> None:
         """Note an attempt that computes the prompt on the instance of ``monitor``, and decodes on the one labeled ``decode``."""
+        label = monitor.instance.label
         if (prompt := self._prompt) is not None:
             base = monitor.cache.models[0] if monitor.cache.models else model
             variant = Variant(base, model if model in monitor.adapters else "", self._options)
-            self._match, self._prompt = self._ledger.memory.add(self._namespace, prompt, variant, monitor.instance.label), None
-            if self._path in (MESSAGES_PATH, RESPONSES_PATH):
+            self._match, self._prompt = self._ledger.memory.add(self._namespace, prompt, variant, label), None
+            if self._is_comparable:
                 self._sent = Sent.from_prompt(prompt, self._match.visit, hash(self._namespace))
             if self._compared_id and (earlier := self._ledger.sent.get(self._tenant, self._compared_id)):
                 self._comparison = diagnostics.compare(prompt, self._match, hash(self._namespace), earlier)
         visit, self._monitor, self._flight = self._match.visit, monitor, self._run.feedback.flight
-        visit.instance, visit.rank, visit.decode = monitor.instance.label, rank, decode
+        visit.instance, visit.rank, visit.decode = label, rank, decode
         self._dispatched_at, self._counts, self._lookup = self._ledger.cluster.clock.now(), None, None
 
     def note_prefill(self, response: bytes, found: Mapping[str, Any] | None = None) -> None:
@@ -214,7 +221,7 @@ class MissTracker:
             visit.ready_at = run.first_token_at or visit.used_at
         visit.num_output, visit.weights = run.completion_tokens, monitor.weights
         monitor.num_computed += visit.num_tokens - visit.num_cached + visit.num_output * (visit.instance == visit.decode)
-        visit.num_computed = monitor.num_computed
+        visit.num_computed, visit.is_finished = monitor.num_computed, True
         if self._is_attributed:
             run.misses = self._ledger.submit(monitor.instance.models[0], self._match, self._describe_circumstances())
 
@@ -239,7 +246,7 @@ class MissTracker:
             cached = (cached or 0) if reports else None
         if type(cached) is not int or visit.num_tokens <= 0:
             return False
-        visit.num_cached = min(max(cached, 0), visit.num_tokens)
+        visit.num_cached = 0 if cached < 0 else min(visit.num_tokens, cached)
         return True
 
     def _describe_circumstances(self) -> Circumstances:
@@ -274,6 +281,6 @@ def _get_hit_tokens(monitor: ProxyMonitor) -> int:
 
 def _needs_prompt_logprobs(body: Mapping[str, Any]) -> bool:
     """Return whether the engine has to compute the whole prompt, whatever it has cached."""
-    if "echo" in body and is_set(body, "echo") and body.get("logprobs") is not None:
+    if is_set(body, "echo") and body.get("logprobs") is not None:
         return True
     return body.get("prompt_logprobs") is not None or (body.get("logprob_start_len") == 0 and is_set(body, "return_logprob"))

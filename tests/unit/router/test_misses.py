@@ -145,6 +145,16 @@ def test_prefix_that_is_still_being_computed():
     assert instance.send(chat(write(3000), "two"), 3010, 0)[0] is Cause.NOT_READY
 
 
+def test_what_an_earlier_request_does_before_the_batch_is_attributed_changes_nothing():
+    instance = Instance()
+    instance.tracking.flushes = False
+    finish_earlier = instance.dispatch(chat(write(3000), "one"))
+    misses = instance.dispatch(chat(write(3000), "two"))(3010, 0)
+    finish_earlier(3010, 0)
+    instance.tracking.ledger.flush()
+    assert misses[0].cause is Cause.NOT_READY
+
+
 def test_image_counts_as_its_tokens_and_not_as_its_bytes():
     image = {"role": "user", "content": [{"type": "image_url", "image_url": {"url": f"data:image/png;base64,{write(200_000)}"}}]}
     instance = Instance()
