@@ -11,7 +11,15 @@ from kvferry.router.admin.events import EventLog
 from kvferry.router.fleet.cluster import Cluster
 from kvferry.router.fleet.records import Record
 
-__all__ = ["Health", "HealthTracker", "describe_state", "describe_store_error", "get_severity", "list_node_warnings"]
+__all__ = [
+    "Health",
+    "HealthTracker",
+    "describe_rejected_key",
+    "describe_state",
+    "describe_store_error",
+    "get_severity",
+    "list_node_warnings",
+]
 
 _GONE_SECONDS = 600.0
 _STATES = {
@@ -31,6 +39,10 @@ def get_severity(state: str) -> str:
 
 def describe_state(name: str, state: str, cause: str) -> str:
     return f"{name} {_STATES[state][1]}" + (f": {cause}" if cause else "")
+
+
+def describe_rejected_key(record: Record) -> str:
+    return f"{record.instance.label} rejects the key in --engine-api-key-file; it must equal the engine's --api-key"
 
 
 def describe_store_error(node: NodeInfo) -> str:

@@ -11,7 +11,7 @@ from kvferry.handoff import HandoffRecord
 from kvferry.proto import admin_pb2 as pb
 from kvferry.router.admin.control.fleet import Member, list_pools
 from kvferry.router.admin.control.usage import describe_member
-from kvferry.router.admin.health import Health, describe_state, get_severity, list_node_warnings
+from kvferry.router.admin.health import Health, describe_rejected_key, describe_state, get_severity, list_node_warnings
 from kvferry.router.admin.views import is_whole
 from kvferry.router.fleet.cluster import Cluster
 from kvferry.router.fleet.coverage import list_gaps
@@ -55,6 +55,8 @@ def describe_cluster(
         for each in instances
         if each.state != "ready"
     ]
+    rejecting = (each for each in registry.records.values() if each.rejects_key)
+    problems += [("error", each.instance.label, describe_rejected_key(each)) for each in rejecting]
     if cluster.directory_error:
         problems.append(("error", "", f"The directory is unreachable: {redact(str(cluster.directory_error))}"))
     if not registry.is_ready() and not registry.is_directory_only():
@@ -68,7 +70,7 @@ def describe_cluster(
     return pb.GetClusterResponse(
         ready=registry.is_ready(),
         whole=is_whole(registry),
-        models=sorted({each.model for each in instances} - {""}),
+        models=sorted({each.model for each in instances if each.state != "gone"} - {""}),
         warnings=[
             pb.ClusterWarning(severity=level, instance=name, message=text) for level, name, text in problems[:_MAX_WARNINGS]
         ],

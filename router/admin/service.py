@@ -28,7 +28,7 @@ from kvferry.router.admin.control.paging import take_page
 from kvferry.router.admin.control.plane import ACTIONS, ControlPlane
 from kvferry.router.admin.events import EventLog
 from kvferry.router.admin.findings import Findings
-from kvferry.router.admin.health import HealthTracker
+from kvferry.router.admin.health import HealthTracker, describe_rejected_key
 from kvferry.router.admin.link_reports import create_link_monitor
 from kvferry.router.admin.privacy import conceal, needs_admin
 from kvferry.router.admin.requests import FinishedRequest, RequestLog
@@ -44,6 +44,7 @@ from kvferry.security import get_credentials, list_warnings
 
 __all__ = ["AdminService", "Reply"]
 
+log = logging.getLogger(__name__)
 audit = logging.getLogger("kvferry.audit")
 
 _POLLED_METHODS = (
@@ -102,6 +103,7 @@ class AdminService:
             backend.vllm.sampler = backend.sglang.sampler = self.continuous_audit
         self._config = config
         self._admission = admission
+        self._vllm_monitors = backend.vllm.monitors
         self._plane = ControlPlane(self.fleet, self._record_operation)
         self._health = HealthTracker(cluster, self.events)
         self._requests = RequestLog()
@@ -212,8 +214,19 @@ class AdminService:
         return response
 
     def _track_health(self) -> None:
+        if self._config.engine_api_key_file:
+            self._track_engine_key()
         if self._health.update():
             self._clear_caches()
+
+    def _track_engine_key(self) -> None:
+        """Mark the vLLM instances that reject the router's key. Unlike SGLang's, their health checks still pass."""
+        for name, monitor in self._vllm_monitors.items():
+            if (record := self._cluster.registry.records.get(name)) and record.rejects_key != monitor.requires_key:
+                record.rejects_key = monitor.requires_key
+                self._replies.clear()
+                if record.rejects_key:
+                    log.warning("%s", describe_rejected_key(record))
 
     def _clear_caches(self) -> None:
         self._replies.clear()

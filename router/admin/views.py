@@ -11,7 +11,7 @@ from kvferry.common.redact import redact
 from kvferry.errors import KvferryError
 from kvferry.handoff import HandoffRecord
 from kvferry.node import Holding, NodeInfo, NodeState, NodeStatus, WorkerInfo
-from kvferry.router.admin.health import list_node_warnings
+from kvferry.router.admin.health import describe_rejected_key, list_node_warnings
 from kvferry.router.admin.watch import Answer
 from kvferry.router.fleet.coverage import assess_models, list_gaps
 from kvferry.router.fleet.registry import Incompatible, PairState, PairStatus, Record, Registry
@@ -101,6 +101,8 @@ def _explain_degradation(registry: Registry, statuses: Sequence[PairStatus], inc
     problems += [each.error for each in statuses if each.error and each.pair.decode.standalone]
     if problems:
         return f"degraded: {problems[0]}"
+    if rejecting := next((record for record in registry.records.values() if record.rejects_key), None):
+        return f"degraded: {describe_rejected_key(rejecting)}"
     if paused := [record.instance.label for record in registry.records.values() if record.is_paused]:
         return f"paused: {', '.join(paused)}"
     # Suspect pairs of announced workers do not count: usually one worker has left and its entry is about to expire.

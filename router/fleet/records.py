@@ -54,6 +54,7 @@ class Record:
         last_chosen: Sequence number of the last request that was routed there. Negative, in listing order, before the first.
         pairs: Its tracked pairs as the prefill side and as the decode side, by partner name.
         num_ranks: Its data-parallel ranks. ``load`` and ``backlog`` are sums over them.
+        rejects_key: It refuses the key in ``--engine-api-key-file``. It stays ready, because clients may send their own.
     """
 
     instance: Instance
@@ -66,6 +67,7 @@ class Record:
     pairs: tuple[dict[str, PairStatus], dict[str, PairStatus]] = field(default_factory=lambda: ({}, {}))
     backlog: Backlog = field(default_factory=Backlog)
     num_ranks: int = 1
+    rejects_key: bool = False
 
     @property
     def is_paused(self) -> bool:

@@ -237,3 +237,14 @@ async def test_kv_events_override_routing_history():
             await publisher.send_multipart([b"malformed"])
             await eventually(lambda: not mirror.block_size, "the subscription has ended")
             assert (await router.ask()).json()["text"] == ANSWER
+
+
+async def test_dashboard_does_not_offer_a_model_whose_instances_are_gone(fleet):
+    async def offers(*models):
+        return (await fleet.http.post("/admin/api/GetCluster", json={})).json()["models"] == list(models)
+
+    await fleet.add("d1", "d2")
+    fleet.servers["d2"].models = ("n",)
+    await eventually(lambda: offers("m", "n"), "both models are offered")
+    await fleet.cluster.directory.withdraw(fleet.nodes["d1"].address)
+    await eventually(lambda: offers("n"), "only the new model is offered")

@@ -105,6 +105,11 @@ class Member:
         return served or (self.worker.model if self.worker else "")
 
     @property
+    def model_names(self) -> set[str]:
+        """All names of its base model. Instances of one model may list them in different orders."""
+        return {self.model, *(() if self.cache is None else self.cache.models)} - {""}
+
+    @property
     def block_tokens(self) -> int:
         worker = (self.stores[0].worker if self.stores else None) or self.worker
         return worker.layout.block_tokens if worker else 0 if self.cache is None else self.cache.block_tokens

@@ -142,7 +142,8 @@ async def _find_tokens(fleet: Fleet, members: Sequence[Member], query: pb.Prefix
         slots = member.cache.find_slots(compute_hashes(member.cache.block_tokens)) if member.cache else []
         return Match(member, ranks, member.block_tokens and len(tokens) // member.block_tokens, slots)
 
-    serving = [each for each in members if each.error or (each.model == model and (each.stores or each.cache is not None))]
+    names = {each.model for each in members if model in each.model_names}
+    serving = [each for each in members if each.error or (each.model in names and (each.stores or each.cache is not None))]
     matches, failures = await fan_out(serving, search)
     return list(matches.values()), failures
 
@@ -179,14 +180,14 @@ async def _find_by_name(fleet: Fleet, members: Sequence[Member], wanted: LocateB
 
 def _find_in_engines(matches: Sequence[Match]) -> None:
     """Fill in the engine slots. This needs one engine that still caches the blocks that it has stored."""
-    hashes, model = list[int](), ""
+    hashes, names = list[int](), set[str]()
     for match in matches:
         if (engine := match.member.cache) and match.ranks:
             known = [each for each in map(engine.translate, match.ranks[0].engine_hashes) if each is not None]
             if len(known) > len(hashes):
-                hashes, model = known, match.member.model
+                hashes, names = known, match.member.model_names
     for match in matches:
-        if match.member.cache and match.member.model == model:
+        if match.member.cache and match.member.model_names & names:
             match.engine_slots = match.member.cache.find_slots(hashes)
 
 
@@ -209,9 +210,9 @@ async def _count_blocks(fleet: Fleet, pool: Pool, wanted: LocateBlocks, *, disk:
 
 def _select_model(name: str, members: Sequence[Member]) -> str:
     served = {each.model for each in members} - {""}
-    name = next((each.model for each in members if each.cache is not None and name in each.cache.models), name)
-    if name in served or (not name and len(served) == 1):
-        return name or served.pop()
+    name = name or min(served.intersection(*(each.model_names for each in members if each.model)), default="")
+    if any(name in each.model_names for each in members):
+        return name
     why, hint = f"served models: {', '.join(sorted(served)) or 'none'}", "Select one with --model or the model field."
     if name:
         raise UnknownModelError(f"unknown model {name!r}", why=why, hint=hint, field="model")
