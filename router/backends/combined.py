@@ -11,7 +11,7 @@ from typing import Any
 from pydantic_core import to_json
 
 from kvferry.config import RouterConfig
-from kvferry.errors import KvferryError, NoWorkersError
+from kvferry.errors import KvferryError, NoWorkersError, Stage, Where
 from kvferry.handoff import HandoffReport
 from kvferry.node import NodeInfo
 from kvferry.router.api.bulk import offload
@@ -120,6 +120,10 @@ class CombinedBackend:
             body = await offload(len(raw), bodies.read, raw) if fallback.method != "GET" else {}
             proxy = self._find_proxy(str(body.get("model") or ""))
             await endpoints.get(proxy.engine if proxy else REFERENCE, fallback).handle(exchange, raw)
+        elif not active and REFERENCE in endpoints:
+            # Only malformed JSON is the client's fault. Which fields are valid depends on the engine that will be announced.
+            await offload(len(raw), bodies.read, raw)
+            raise NoWorkersError("no worker has been announced yet", where=Where(stage=Stage.ADMISSION), hint="See /ready.")
         elif engines or not active:
             await (endpoints[engines[0]] if engines else fallback).handle(exchange, raw)
         else:

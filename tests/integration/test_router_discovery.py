@@ -113,6 +113,14 @@ async def test_ready_badge_and_log_name_the_models_that_cannot_be_disaggregated(
     await expect_gaps(no_prefill)
 
 
+@pytest.mark.parametrize("path", ["/v1/completions", "/v1/chat/completions", "/tokenize", "/v1/messages"])
+async def test_request_for_an_engine_that_is_not_announced_yet_can_be_retried(fleet, path):
+    prompt = {"prompt": "x"} if path == "/v1/completions" else {"messages": [{"role": "user", "content": "x"}]}
+    response = await fleet.http.post(path, json={"model": "m", "max_tokens": 9, "min_tokens": 2, **prompt})
+    assert (response.status_code, "retry-after" in response.headers) == (503, True)
+    assert (await fleet.http.post(path, content="{")).status_code == 400
+
+
 async def test_upgrade_script_restarts_an_instance_only_when_the_last_one_is_back(fleet):
     """The script's commands report to this test and wait for it. A restarted instance is back after two polls."""
     names, drained, starting = ["p1", "p2", "d"], [], {}
