@@ -25,7 +25,7 @@ from kvferry.router.misses.attribution import Circumstances, attribute, estimate
 from kvferry.router.misses.causes import Cause, Miss, hide_other_tenants
 from kvferry.router.misses.diagnostics import MESSAGES_PATH, RESPONSES_PATH, Comparison, Sent, SentPrompts
 from kvferry.router.misses.memory import Match, PromptMemory, Variant
-from kvferry.router.misses.prompts import FIRST_MESSAGE, OPTION_FIELDS, hash_options
+from kvferry.router.misses.prompts import FIRST_MESSAGE, OPTION_FIELDS, Options, hash_options
 from kvferry.router.request.dispatch import Run
 from kvferry.router.scheduling.policy import Flight
 from kvferry.stored import LookupPart
@@ -46,7 +46,7 @@ _LOOKUPS_PER_REQUEST, _MAX_SAVED_LOOKUPS = 0.05, 32.0
 _BATCH_SIZE = 64
 _BYTES_PER_TOKEN, _MAX_REPLY_BYTES = 4, 1 << 32
 _COMPARABLE_PATHS = frozenset({MESSAGES_PATH, RESPONSES_PATH})
-_LOGPROB_FIELDS = frozenset({"echo", "prompt_logprobs", "return_logprob"})
+_RARE_FIELDS = OPTION_FIELDS | {"echo", "prompt_logprobs", "return_logprob"}
 _RESPONSE_ID = re.compile(rb'"id": ?"([!#-~]+)"')
 
 
@@ -123,6 +123,17 @@ class MissTracker:
 
     _match: Match  # These are set by the first call of `dispatch`.
     _monitor: ProxyMonitor
+    # Most requests change few of these, so their initial values are class attributes.
+    _options: Options = ()
+    _bypass = ""
+    _compared_id: str | None = None
+    _comparison: Comparison | None = None
+    _sent: Sent | None = None
+    _flight: Flight | None = None
+    _dispatched_at = -math.inf
+    _counts: usage.Counts | None = None
+    _lookup: asyncio.Future[Sequence[LookupPart]] | None = None
+    _is_finished = _is_attributed = _lacks_history = False
 
     def __init__(
         self, ledger: MissLedger, run: Run[bytes], path: str, body: Mapping[str, Any], prompt: Prompt, tenant: str
@@ -130,20 +141,13 @@ class MissTracker:
         self._ledger, self._run, self._path, self._tenant = ledger, run, path, tenant
         self._prompt: Prompt | None = prompt
         self._namespace = str(body.get("cache_salt") or "")
-        self._options = () if OPTION_FIELDS.isdisjoint(body) else hash_options(body, ledger.seed)
-        self._is_comparable = path in _COMPARABLE_PATHS
-        self._compared_id = diagnostics.read_compared_id(path, body) if self._is_comparable else None
-        needs_logprobs = not _LOGPROB_FIELDS.isdisjoint(body) and _needs_prompt_logprobs(body)
-        self._bypass = "the request asks for the prompt's logprobs" if needs_logprobs else ""
-        self._comparison: Comparison | None = None
-        self._sent: Sent | None = None
-        self._flight: Flight | None = None
-        self._dispatched_at = -math.inf
-        self._counts: usage.Counts | None = None
-        self._lookup: asyncio.Future[Sequence[LookupPart]] | None = None
-        self._is_finished = self._is_attributed = False
-        previous = body.get("previous_response_id") if path == RESPONSES_PATH else None
-        self._lacks_history = isinstance(previous, str) and not self._continue(prompt, previous)
+        if not _RARE_FIELDS.isdisjoint(body):
+            self._options = hash_options(body, ledger.seed)
+            self._bypass = "the request asks for the prompt's logprobs" if _needs_prompt_logprobs(body) else ""
+        if path in _COMPARABLE_PATHS:
+            self._compared_id = diagnostics.read_compared_id(path, body)
+            previous = body.get("previous_response_id") if path == RESPONSES_PATH else None
+            self._lacks_history = isinstance(previous, str) and not self._continue(prompt, previous)
 
     def dispatch(self, model: str, monitor: ProxyMonitor, decode: str, rank: int | None) -> None:
         """Note an attempt that computes the prompt on the instance of ``monitor``, and decodes on the one labeled ``decode``."""
@@ -152,7 +156,7 @@ class MissTracker:
             base = monitor.cache.models[0] if monitor.cache.models else model
             variant = Variant(base, model if model in monitor.adapters else "", self._options)
             self._match, self._prompt = self._ledger.memory.add(self._namespace, prompt, variant, label), None
-            if self._is_comparable:
+            if self._path in _COMPARABLE_PATHS:
                 self._sent = Sent.from_prompt(prompt, self._match.visit, hash(self._namespace))
             if self._compared_id and (earlier := self._ledger.sent.get(self._tenant, self._compared_id)):
                 self._comparison = diagnostics.compare(prompt, self._match, hash(self._namespace), earlier)
