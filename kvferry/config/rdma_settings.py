@@ -64,9 +64,13 @@ class GpuDevices:
     @staticmethod
     def parse(text: str) -> GpuDevices:
         """Parse ``GPU=NAME[:PORT],...``, with addresses as sysfs, lspci or nvidia-smi print them. Raises ValueError."""
-        matches = [_GPU_ENTRY.fullmatch(item) for item in re.findall(r"[^,;\s\"']+", text)]
+        items = re.findall(r"[^,;\s\"']+", text)
+        matches = [_GPU_ENTRY.fullmatch(item) for item in items]
         if not all(matches):
-            raise ValueError("expected a list of GPUs by PCI address, such as 0000:1b:00.0=mlx5_0,0000:43:00.0=mlx5_1:1")
+            raise ValueError(
+                "expected a list of GPUs by PCI address, such as 0000:1b:00.0=mlx5_0,0000:43:00.0=mlx5_1:1, "
+                f"but found {items[matches.index(None)]!r:.80}; to give a GPU several NICs, repeat its address"
+            )
         rows = (match.groups("0") for match in matches if match)
         return GpuDevices(tuple((f"{int(domain, 16):04x}:{rest.lower()}", name, int(port)) for domain, rest, name, port in rows))
 

@@ -94,7 +94,7 @@ def allowed_ports(policy: PathPolicy, memory: npt.NDArray[np.uint8], settings: R
             raise
         if should_warn:
             instead = ", ".join(path.value for path in policy.paths if path is not Path.RDMA)
-            log.warning("RDMA is unavailable, falling back %s", shown(instead=instead, error=error))
+            log.warning("RDMA is unavailable, falling back: %s", shown(instead=instead, error=error))
         return ()
 
 

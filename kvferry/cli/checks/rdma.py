@@ -48,7 +48,10 @@ def examine(
 def _check_all(ports: tuple[Port, ...], pool_bytes: int, needed: bool, root: Path) -> list[Row]:
     what = "RDMA"
     if not ports:
-        hint = "Install the NIC's driver, or test with soft-RoCE: modprobe rdma_rxe; rdma link add rxe0 type rxe netdev INTERFACE"
+        hint = (
+            "Install the NIC's driver. A container needs /dev/infiniband and, for RoCE, the port's network interface. "
+            "To test with soft-RoCE: modprobe rdma_rxe; rdma link add rxe0 type rxe netdev INTERFACE"
+        )
         why = "no RDMA device found; transfers between hosts will use TCP"
         return [Row(what, State.MISSING, why, hint if needed else "", needed)]
     core = _check_core()

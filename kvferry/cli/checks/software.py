@@ -9,6 +9,7 @@ from importlib import metadata
 from pathlib import Path
 
 from kvferry.cli.checks.row import Row, State
+from kvferry.errors import ConfigError
 
 __all__ = ["cores", "gpu", "native_core", "packages"]
 
@@ -18,9 +19,14 @@ _ROOT = Path("/")
 def native_core() -> Row:
     """Check whether transfers use the native core or the pure-Python fallback."""
     from kvferry.transfer.native import DETAIL, describe_implementation
+    from kvferry.transfer.native.verbs import require_core
 
     if DETAIL.startswith("native core"):
-        return Row("native core", State.OK, "compiled and loaded")
+        try:
+            require_core()
+        except ConfigError:
+            return Row("native core", State.OK, "compiled and loaded, without RDMA, which needs libibverbs-dev at build time")
+        return Row("native core", State.OK, "compiled and loaded, with RDMA")
     hint = "Install a C++17 compiler (g++ or clang++), reinstall kvferry, and leave KVFERRY_NATIVE unset."
     return Row("native core", State.SLOW, f"transfers use the {describe_implementation()}", hint)
 

@@ -111,6 +111,8 @@ def judge_route(check: str, route: str, answers: Sequence[pb.AuditPromptResponse
         finding = {each.name: getattr(wrong.finding, each.name) for each in wrong.finding.DESCRIPTOR.fields}
         return Row(check, route, WRONG, wrong.reason, len(answers), max_error, finding)
     if why := next((each.reason for each in answers if each.outcome != "right"), missed):
+        if "timed out" in why:
+            why = f"{why.rstrip('.')}. If the engines are only slow, raise the router's --idle-timeout and --stall-timeout."
         return Row(check, route, NOT_TESTED, why, len(answers), max_error)
     paths = "".join(f", over {path}" for path in sorted({each.path for each in answers} - {""}))
     count = format_count(len(answers), "prompt")

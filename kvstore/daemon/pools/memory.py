@@ -217,7 +217,7 @@ class PoolMemory:
         with progress.track(self), contextlib.ExitStack() as stack:
             arena = create_arena(nbytes, config.arena_dir, nodes=nodes, on_progress=report)
             stack.callback(arena.close)
-            with progress.watch_thread(self, f"registering {what} with the NICs"):
+            with progress.watch_thread(self, f"registering {what} for transfers"):
                 regions = _register_with_fallback(config.path, arena, config.rdma)
             regions.adapters.steering = self._steering
             stack.pop_all()

@@ -397,3 +397,10 @@ def test_only_what_is_needed_and_missing_prevents_serving() -> None:
         (state, needed) for state in State for needed in (False, True) if Row("x", state, "y", needed=needed).prevents_serving
     ]
     assert preventing == [(State.MISSING, True)]
+
+
+@pytest.mark.parametrize(("link", "words"), [(object, "with RDMA"), (None, "without RDMA")])
+def test_a_host_without_a_nic_learns_whether_its_build_has_rdma(monkeypatch, link, words):
+    monkeypatch.setattr("kvferry.transfer.native.DETAIL", "native core")
+    monkeypatch.setattr("kvferry.transfer.native.verbs.VerbsLink", link)
+    assert words in software.native_core().why
