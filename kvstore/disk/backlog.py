@@ -53,13 +53,12 @@ class Backlog:
         if changes.anew:
             self._waiting.clear()
         for event in changes.events:
-            match event:
-                case Stored(key):
-                    if not written(key) and key not in self._urgent:
-                        self._waiting[key] = event
-                case Removed(key):
-                    was_waiting = (self._waiting.pop(key, None) or self._urgent.pop(key, None)) is not None
-                    self.missed += was_waiting and event.why not in (Removal.ASKED, Removal.EXPIRED)
+            key = event.key
+            if isinstance(event, Removed):
+                was_waiting = (self._waiting.pop(key, None) or self._urgent.pop(key, None)) is not None
+                self.missed += was_waiting and event.why not in (Removal.ASKED, Removal.EXPIRED)
+            elif not written(key) and key not in self._urgent:
+                self._waiting[key] = event
 
     def next(self, most: int) -> tuple[Stored, ...]:
         """Return up to ``most`` of the oldest blocks, leaving them queued."""

@@ -317,8 +317,9 @@ class DiskBlocks:
     async def _place_group(self) -> list[tuple[BlockId, Record]]:
         """Give locked slots to the next blocks of the backlog. Inactive formats shrink before any block is evicted."""
         files, size = self._files, self._buffers.slots
-        # Leave work for the other threads, so that all finish together.
-        num_blocks = size * max(1, min(self._buffers.group_batches, self._backlog.num_due // (size * self._num_threads)))
+        # Groups start small, so that an idle disk gets work at once, and end small, so that all threads finish together.
+        num_shared = min(2 * len(self._unwritten) + size * self._num_threads, self._backlog.num_due)
+        num_blocks = size * max(1, min(self._buffers.group_batches, num_shared // (size * self._num_threads)))
         while self.count_writes() and self.index.num_free < min(self._backlog.num_due, num_blocks):
             if not isinstance(files, StripedFiles) or not files.can_grow:
                 break

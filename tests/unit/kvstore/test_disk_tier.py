@@ -572,7 +572,7 @@ async def test_many_batches_in_flight_wrap_around_a_small_disk(world: World, mon
 @pytest.mark.parametrize("seconds", [-1.0, 60.0])
 async def test_a_group_of_batches_is_written_whole_even_if_it_is_interrupted(world, monkeypatch, seconds):
     monkeypatch.setattr(slots, "BATCH_BYTES", 4096)
-    monkeypatch.setattr(disk_tier, "THREADS", 1)
+    monkeypatch.setattr(disk_tier, "THREADS", 2)
     monkeypatch.setattr(disk_blocks, "GROUP_SECONDS", seconds)
     await world.restart()
     content = await world.keep(BLOCKS)
