@@ -204,7 +204,8 @@ def _grant_not_taken_back() -> Iterator[Patch]:
 
 def _checksums_not_compared() -> Iterator[Patch]:
     """Pages count as those that were sent, whatever they have become on the way."""
-    yield arrivals, "differing", lambda ours, theirs: []
+    plain = arrivals.Arrivals.verify
+    yield arrivals.Arrivals, "verify", lambda self, _, source: plain(self, self._get_writer(source).checksums, source)
 
 
 def _blocks_for_who_let_go() -> Iterator[Patch]:
