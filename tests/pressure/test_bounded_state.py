@@ -20,6 +20,7 @@ from kvferry.kvstore.eviction.adaptive import Adaptive
 from kvferry.kvstore.pool import BlockPool
 from kvferry.kvstore.pool.misses import Misses
 from kvferry.router.backends.vllm.known_prompts import KnownPrompts
+from kvferry.router.misses.memory import PromptMemory
 from kvferry.router.scheduling.history import RoutingHistory
 from tests.client.conftest import SPEC, random_kv, run, start_sidecar, wait_until  # noqa: F401
 from tests.fakes.cluster import eventually, serving
@@ -87,6 +88,7 @@ async def test_a_router_keeps_nothing_beyond_its_histories(tmp_path, monkeypatch
         "admin.series._BIN_RATIO": 1e9,
         "scheduling.estimates.fits._NUM_KEPT": 2,
         "backends.proxy.backend.RoutingHistory": partial(RoutingHistory, 100),
+        "backends.proxy.miss_tracking.PromptMemory": partial(PromptMemory, 100),
         "backends.vllm.tokenizing.KnownPrompts": partial(KnownPrompts, 200_000),
         "backends.vllm.known_prompts._MAX_SEEN_PROMPTS": 4,
         "backends.vllm.prefixes._TOKENIZE_SECONDS": 30,
