@@ -33,7 +33,7 @@ from kvferry.node import ReadCount
 from kvferry.proto.codec import api, rpc
 from kvferry.stored import MissReason
 from kvferry.transfer.transports.shm import ShmTransport
-from kvferry.types import Epoch, GrantId, OwnerId, Path, Role
+from kvferry.types import OwnerId, Path, Role
 from tests.integration.daemons import (
     CALL_SECONDS,
     LAYOUT,
@@ -381,10 +381,11 @@ async def test_the_part_of_one_that_hangs_comes_from_another(tmp_path: FilePath,
         assert reads == {"complete": (2, 8), "deadline_exceeded": (1, 0)}
 
 
-def _first(store: Store) -> tuple[GrantId, Epoch]:
-    """The grant for the first part, which comes from who has least."""
-    grant = next(iter(store._ledger.unadopted.values()))
-    return grant.grant, grant.epoch
+def has_first_part_begun(store: Store) -> bool:
+    """Return whether pages have arrived for the first grant, whose source has the fewest blocks."""
+    with store._lock:  # The receiver's thread changes the grants.
+        grant = next(iter(store._ledger.unadopted.values()), None)
+        return grant is not None and not store._grants.is_untouched(grant.grant, grant.epoch)
 
 
 async def test_the_part_of_one_that_is_killed_comes_from_another(tmp_path: FilePath, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -418,7 +419,7 @@ async def test_the_part_of_one_that_is_killed_comes_from_another(tmp_path: FileP
         reading = asyncio.create_task(worker.acquire(OwnerId("r"), len(keys), keys))
         store_here = here.node.generation.store
         async with asyncio.timeout(30):
-            while not store_here._ledger.unadopted or store_here._grants.is_untouched(*_first(store_here)):  # noqa: ASYNC110
+            while not has_first_part_begun(store_here):  # noqa: ASYNC110
                 await asyncio.sleep(0)
         there[0].kill()
         found = await reading
