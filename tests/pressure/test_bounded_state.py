@@ -22,6 +22,7 @@ from kvferry.kvstore.pool.misses import Misses
 from kvferry.router.backends.vllm.known_prompts import KnownPrompts
 from kvferry.router.misses.memory import PromptMemory
 from kvferry.router.scheduling.history import RoutingHistory
+from kvferry.router.scheduling.recent import RecentHashes
 from tests.client.conftest import SPEC, random_kv, run, start_sidecar, wait_until  # noqa: F401
 from tests.fakes.cluster import eventually, serving
 from tests.pressure import traffic
@@ -34,7 +35,7 @@ SHARED = (types.FrameType, type, types.ModuleType, asyncio.AbstractEventLoop, lo
 # Timers decide the size of these. They hold idle connections, or copies of a pool's keys.
 UNSTEADY = ("_Server.", "Connection.", "_Pool.", "ClientSite.", "Placements.", "Inventory.", "ReportedKeys.")
 # These fill and empty in turn. Their bounds have tests of their own.
-UNSTEADY += ("RecentHashes.current", "History._recent", "History._earlier")
+UNSTEADY += ("RecentHashes.", "History._recent", "History._earlier")
 # These count the prefixes in a full pool, which the eviction policy decides and the pool's size bounds.
 UNSTEADY += ("Adaptive._runs", "Tree.leaves")
 
@@ -106,6 +107,15 @@ async def test_a_router_keeps_nothing_beyond_its_histories(tmp_path, monkeypatch
                 sizes.append(measure([cluster.router]))
     assert all(sizes[1][path] for path in ("RequestLog._requests", "KnownPrompts._known", "RecentHashes.previous"))
     assert not list_growing(*sizes)
+
+
+def test_recent_hashes_exceed_their_limit_by_at_most_two_batches():
+    recent = RecentHashes(100)
+    for first in range(0, 3000, 30):
+        recent.current.update(dict.fromkeys(range(first, first + 30), True))
+        recent.trim()
+        assert len(recent.current) + len(recent.previous) <= 100 + 2 * 30
+    assert all(map(recent.get, range(2950, 3000)))
 
 
 def test_sidecars_keep_nothing_beyond_their_histories(start_sidecar, monkeypatch):  # noqa: F811
