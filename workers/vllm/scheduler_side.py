@@ -226,7 +226,8 @@ class SchedulerSide:
             stored = self.store.count_stored(request, computed)
             stored = stored and stored * may_reuse_kv(request)  # The store still learns which blocks it lacks.
             return stored, bool(stored)
-        is_usable = self._can_resume and may_reuse_kv(request) and can_hold_back(request, self._groups.num_held_back)
+        num_cut = max(0, self._groups.num_held_back - record.source.num_outputs)  # A moved stream's outputs are held back first.
+        is_usable = self._can_resume and may_reuse_kv(request) and can_hold_back(request, num_cut)
         if self._get_weight_salt(record) is None or not is_usable or record.source.num_outputs > request.num_output_tokens:
             return 0, False
         split_point = record.source.tokens if self.splits is None else self.splits.tokens(record.id, record.source)

@@ -12,7 +12,7 @@ from vllm.v1.request import Request
 from tests.sim.data_net import Violation
 from tests.sim.vllm.caches import find_adapter
 from tests.sim.vllm.clients import Clients, Job
-from tests.sim.vllm.model import hash_text
+from tests.sim.vllm.model import generate, hash_text
 from tests.sim.vllm.plan import EngineSpec, Faults, Plan, Traffic
 from tests.sim.vllm.sidecar import Sidecar
 from tests.vllm.gpu_configs import Config
@@ -258,6 +258,14 @@ async def handoff_skips_cached_attention_without_its_state(world, send, prefill,
         await _reach(world, lambda name=name: decode.get_state(name) == "WAITING_FOR_REMOTE_KVS")
         _require(decode.connectors[0]._scheduler._unfinished[name].num_cached, (0, 64, 0)[number], "the cached tokens")
         await response.done
+
+
+@_scenario(replace(_ENGINE, config=Config("gdn")), replace(_DECODE, config=Config("gdn"), store_blocks=0))
+async def stream_with_a_prompt_of_one_token_moves_with_its_state(world, send, prefill, decode):
+    job = Job([1], 6, earlier=tuple(generate([1], 4)))
+    source = (await send(prefill, "p", replace(job, num_tokens=1), dict(_PREFILL)).done).params
+    await send(decode, "d", job, source).done
+    _require(decode.first_starts["d"], 4, "the number of received tokens")
 
 
 @_scenario(_ENGINE, _DECODE, is_lockstep=True)
