@@ -83,9 +83,10 @@ class Deployment:
         await ready([instance.url for instance in pair])
         return pair
 
-    async def start_router(self, decode):
+    async def start_router(self, decode, *flags):
         """Start a router and wait until it uses both instances."""
-        router = Server(await self.stack.enter_async_context(router_process([], [], extra=[f"--directory-listen={self.target}"])))
+        extra = [f"--directory-listen={self.target}", *flags]
+        router = Server(await self.stack.enter_async_context(router_process([], [], extra=extra)))
         await wait_for_handoffs(router, decode)
         assert (await router.http.get("/ready")).json()["why"] is None
         return router

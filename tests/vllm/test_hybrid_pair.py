@@ -55,7 +55,7 @@ async def pair(tmp_path_factory):
             prefill = await start(deployment, "prefill", model, read_handoff_recipe(role="kv_producer", **options), *FLAGS)
             decode = await start(deployment, "decode", model, read_handoff_recipe(role="kv_consumer", **options), *FLAGS)
             await ready([prefill.url, decode.url])
-            router = await deployment.start_router(decode)
+            router = await deployment.start_router(decode, "--stall-timeout=300")  # An interpreted step can exceed 20 s.
         yield SimpleNamespace(model=model, prefill=prefill, decode=decode, router=router)
 
 
