@@ -496,6 +496,26 @@ async def test_a_shared_prefix_stays_cached_and_is_reported_under_concurrent_dis
         assert any("transfer_id" in asked.body["kv_transfer_params"] for asked in router.decode[0].asked[-9:])
 
 
+@pytest.mark.parametrize("num_system_bytes", [400, 20_000])
+@pytest.mark.parametrize("path", ["messages", "chat/completions"])
+async def test_claude_codes_billing_header_does_not_scatter_a_conversation(path, num_system_bytes):
+    async with vllm_cluster([{}] * 4, placement=Placement.PREFIX) as router:
+        for turn in range(4):
+            for name in "abcde":
+                header = f"x-anthropic-billing-header: cc_version=2.1; cch={name}{turn};"
+                body = {"model": "m", "max_tokens": 2, "user": name}
+                body["messages"] = [{"role": "user", "content": f"{name}{each} " * 80} for each in range(turn + 1)]
+                if path == "messages":
+                    body["system"] = [{"type": "text", "text": text} for text in (header, name * num_system_bytes)]
+                else:  # A gateway has joined the blocks.
+                    body["messages"].insert(0, {"role": "system", "content": f"{header}\n{name * num_system_bytes}"})
+                (await router.http.post(f"/v1/{path}", json=body)).raise_for_status()
+        names = [{each.body["user"] for each in server.asked} for server in router.prefill]
+        assert sorted(name for each in names for name in each) == [*"abcde"]
+        assert all(names), "the rest of the system prompt still counts"
+        assert all("cch=" in str(each.body) for server in router.prefill for each in server.asked)
+
+
 @pytest.mark.parametrize(("placement", "num_instances"), [(Placement.PREFIX, 1), (Placement.LOAD, 4)])
 async def test_chat_turns_return_to_their_prefill_instance(placement, num_instances):
     async with vllm_cluster([{}] * 4, placement=placement) as router:

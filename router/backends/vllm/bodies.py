@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from typing import Any
 
@@ -15,6 +16,7 @@ from kvferry.types import RequestId
 
 __all__ = [
     "DIALECT",
+    "drop_billing_header",
     "drop_cache_ids",
     "drop_transfer_params",
     "find_aggregation_reason",
@@ -41,6 +43,9 @@ DIALECT = Dialect(
     omits_ids=False,
     holds_back_text=True,
 )
+
+_BILLING_HEADER = b':"x-anthropic-billing-header'
+_REST_OF_LINE = re.compile(rb'[^"\\]{0,1024}')
 
 _PREFILL_PARAMS = {
     "do_remote_decode": True,
@@ -86,6 +91,13 @@ def drop_transfer_params(body: dict[str, Any]) -> None:
     for fields in (*holders, *bags):
         for name in [*filter(is_transfer_field, fields)] if isinstance(fields, dict) else ():
             del fields[name]
+
+
+def drop_billing_header(prompt: bytes) -> bytes:
+    """Return a serialized prompt without the line in which Claude Code sends a hash of each request. vLLM removes it too."""
+    if (start := prompt.find(_BILLING_HEADER)) < 0:
+        return prompt
+    return prompt[:start] + _REST_OF_LINE.sub(b"", prompt[start + len(_BILLING_HEADER) :], count=1)
 
 
 def drop_cache_ids(body: dict[str, Any]) -> None:

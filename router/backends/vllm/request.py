@@ -72,7 +72,8 @@ class VllmRequest(ProxyRequest[VllmBackend]):
 
     async def prepare(self) -> Demand:
         if self._backend.history is not None and self.call.path in SPLIT_PATHS and self._prompt_size is None:
-            self._hash_prompt(text := bodies.serialize_prompt({**self.call.body, **self.encoded}))
+            text = bodies.serialize_prompt({**self.call.body, **self.encoded})
+            self._hash_prompt(bodies.drop_billing_header(text))
             self._prompt_size = measure_prompt(self.call.body, text)
         if self._has_samples:  # Once they have different output, they need different KV.
             splits = self._backend.splits_samples(self.model)
