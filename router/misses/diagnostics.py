@@ -105,6 +105,15 @@ class Comparison(NamedTuple):
         """Estimate the tokens of the earlier prompt that the difference makes unusable."""
         return self.earlier.num_tokens * self.change.num_bytes // max(1, self.earlier.num_bytes) if self.change else 0
 
+    def is_covered_by(self, visit: Visit, block_tokens: int) -> bool:
+        """Return whether ``visit`` has hit as many blocks as the earlier prompt had, so that no difference has cost a hit."""
+        return 0 < self.earlier.num_tokens // block_tokens <= visit.num_cached // block_tokens
+
+    def discard_change(self, match: Match) -> None:
+        """Stop blaming this difference for the misses of ``match``. A change that was inferred elsewhere in the prompt stays."""
+        if self.change and match.change and (self.change.cause, self.change.detail) == (match.change.cause, match.change.detail):
+            match.change = match.change._replace(num_bytes=0)
+
 
 def read_compared_id(path: str, body: Mapping[str, Any]) -> str | None:
     """Return the ID to compare with, "" if the request only opts in, or None. Raises InvalidRequestError."""

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+from collections.abc import Hashable
 from typing import TYPE_CHECKING, NamedTuple
 
 import msgspec
@@ -111,7 +112,7 @@ class PromptMemory:
         self._index = native.prompts.PromptIndex(max_hashes)
         self._visits: dict[int, Visit] = {}  # The index reuses the IDs of those that it has forgotten.
 
-    def add(self, namespace: str, prompt: Prompt, variant: Variant, instance: str = "") -> Match:
+    def add(self, namespace: Hashable, prompt: Prompt, variant: Variant, instance: str = "") -> Match:
         """Compare a prompt that goes to ``instance`` with the earlier ones, and remember it."""
         found = self._index.add(prompt, namespace, variant, instance)
         visit_id, num_parts, num_bytes, base_id, relation, change, system, reasoning = found

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Hashable, Mapping
 from typing import TYPE_CHECKING, Any, TypeAlias
 
 import msgspec
@@ -15,18 +15,21 @@ from kvferry.transfer import native
 if TYPE_CHECKING:
     Prompt: TypeAlias = native.Prompt
 
-__all__ = ["FIRST_MESSAGE", "OPTION_FIELDS", "TOOLS", "Options", "hash_options", "name_part", "split"]
+__all__ = ["FIRST_MESSAGE", "OPTION_FIELDS", "TOOLS", "Options", "derive_scope", "hash_options", "name_part", "split"]
 
 TOOLS, FIRST_MESSAGE = 0, 2
 """The positions of a prompt's parts. The system prompt is between these."""
 
 Options = tuple[tuple[str, int], ...]
-"""The name and the hash of each field that a request sets and that a chat template can read."""
+"""The name and the hash of each field that a request sets and that can change the tokens of the same parts."""
 
 _CONTENT_FIELDS = (*MESSAGE_FIELDS, "prompt", "token_ids", "text", "input_ids")
 OPTION_FIELDS = frozenset(
     {"chat_template", "chat_template_kwargs", "documents", "mm_processor_kwargs", "truncate_prompt_tokens"}
     | {"reasoning_effort", "reasoning", "thinking", "output_config", "tool_choice", "response_format", "verbosity", "text"}
+    | {"add_special_tokens", "truncation", "truncation_side", "media_io_kwargs", "images_config", "video_config"}
+    | {"min_dynamic_patch", "max_dynamic_patch", "image_max_dynamic_patch", "video_max_dynamic_patch", "use_audio_in_video"}
+    | {"image_data", "video_data", "audio_data"}  # SGLang's /generate has its media beside the text.
 )
 
 
@@ -49,14 +52,24 @@ def split(
     tools = _serialize(value) if (value := body.get("tools")) else b""
     system = _serialize(value) if (value := body.get("system") or body.get("instructions")) else b""
     text = encoded.get(name) or _serialize(body.get(name))
-    return native.prompts.Prompt(seed, tools, system, text, name in MESSAGE_FIELDS, is_anthropic, drops_billing)
+    unwraps_blocks = True  # In every API, a single text block means the same as a string.
+    return native.prompts.Prompt(
+        seed, tools, system, text, name in MESSAGE_FIELDS, unwraps_blocks, is_anthropic and drops_billing
+    )
 
 
 def hash_options(body: Mapping[str, Any], seed: int) -> Options:
     fields = {name: body[name] for name in OPTION_FIELDS.intersection(body)}
     if isinstance(text := fields.pop("text", None), dict):  # Otherwise it is SGLang's prompt.
         fields |= {"text.format": text.get("format"), "text.verbosity": text.get("verbosity")}
-    return tuple((name, xxh3_64_intdigest(_serialize(fields[name]), seed)) for name in sorted(fields) if fields[name])
+    names = sorted(name for name, value in fields.items() if value or value is False)  # A flag may be on by default.
+    return tuple((name, xxh3_64_intdigest(_serialize(fields[name]), seed)) for name in names)
+
+
+def derive_scope(body: Mapping[str, Any], *, reads_extra_key: bool) -> Hashable:
+    """Return what two requests must have in common to share a cache. SGLang separates caches by ``extra_key`` too."""
+    salt = str(body.get("cache_salt") or "")
+    return (salt, bytes(_serialize(key))) if reads_extra_key and (key := body.get("extra_key")) else salt
 
 
 def name_part(prompt: Prompt, index: int) -> str:

@@ -13,6 +13,7 @@ from tests.fakes.miss_world import needs_core
 from tests.fakes.stores import STORE_BLOCKS, compute_keys, store_fleet
 from tests.fakes.vllm import vllm_cluster
 from tests.integration.daemons import LAYOUT
+from tests.integration.test_router_sglang import serve_pair
 
 pytestmark = needs_core
 PROMPT, ADMIN_KEY = "0123456789abcdef" * 40, "an-admin-key-for-the-tests"
@@ -33,6 +34,22 @@ async def test_only_admins_see_that_another_tenant_has_sent_a_prompt():
         assert await list_misses(router) == [{"new_content": 641}] * 2
         assert await router.counted('missed_tokens_total{cause="new_content",model="m"}') == 2 * 641
         assert "other_tenant" not in await router.cluster.metrics()
+
+
+async def test_sglangs_extra_key_separates_caches_as_a_salt_does():
+    async with serve_pair(admin_key=ADMIN_KEY) as (cluster, prefill, decode):
+        prefill.result = decode.result = {"text": "", "meta_info": {"prompt_tokens": 641, "cached_tokens": 0}}
+        for key in ("red", "blue"):
+            (await cluster.http.post("/generate", json={"text": PROMPT, "extra_key": key})).raise_for_status()
+        assert await list_misses(cluster, ADMIN_KEY) == [{"new_content": 641}, {"other_tenant": 640, "new_content": 1}]
+        assert await list_misses(cluster) == [{"new_content": 641}] * 2
+
+
+async def test_vllm_ignores_extra_key():
+    async with vllm_cluster([{}], [{}]) as router:
+        for key in ("red", "blue"):
+            (await router.ask(prompt=f"{PROMPT}!", extra_key=key)).raise_for_status()
+        assert await list_misses(router) == [{"new_content": 641}, {"below_block": 1}]
 
 
 async def test_stream_without_usage_is_attributed_from_its_prefill():

@@ -115,7 +115,7 @@ class _PromptIndex:
     def __len__(self) -> int: ...
     # `PromptMemory.add` in router/misses/memory.py names the results.
     def add(
-        self, prompt: Prompt, tenant: str, variant: object, instance: str, /
+        self, prompt: Prompt, tenant: object, variant: object, instance: str, /
     ) -> tuple[
         int, int, int, int, tuple[int, int, bool, int, int], tuple[int, bool] | None, int | None, tuple[int, int] | None
     ]: ...

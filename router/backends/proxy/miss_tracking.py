@@ -25,7 +25,7 @@ from kvferry.router.misses.attribution import Circumstances, attribute, estimate
 from kvferry.router.misses.causes import Cause, Miss, hide_other_tenants
 from kvferry.router.misses.diagnostics import MESSAGES_PATH, RESPONSES_PATH, Comparison, Sent, SentPrompts
 from kvferry.router.misses.memory import Match, PromptMemory, Variant
-from kvferry.router.misses.prompts import FIRST_MESSAGE, OPTION_FIELDS, Options, hash_options
+from kvferry.router.misses.prompts import FIRST_MESSAGE, OPTION_FIELDS, Options, derive_scope, hash_options
 from kvferry.router.request.dispatch import Run
 from kvferry.router.scheduling.policy import Flight
 from kvferry.stored import LookupPart
@@ -136,11 +136,19 @@ class MissTracker:
     _is_finished = _is_attributed = _lacks_history = False
 
     def __init__(
-        self, ledger: MissLedger, run: Run[bytes], path: str, body: Mapping[str, Any], prompt: Prompt, tenant: str
+        self,
+        ledger: MissLedger,
+        run: Run[bytes],
+        path: str,
+        body: Mapping[str, Any],
+        prompt: Prompt,
+        tenant: str,
+        *,
+        is_sglang: bool = False,
     ) -> None:
         self._ledger, self._run, self._path, self._tenant = ledger, run, path, tenant
         self._prompt: Prompt | None = prompt
-        self._namespace = str(body.get("cache_salt") or "")
+        self._namespace = derive_scope(body, reads_extra_key=is_sglang)
         if not _RARE_FIELDS.isdisjoint(body):
             self._options = hash_options(body, ledger.seed)
             self._bypass = "the request asks for the prompt's logprobs" if _needs_prompt_logprobs(body) else ""
@@ -204,7 +212,8 @@ class MissTracker:
         holder["kvferry"] = {"misses": [each._asdict() for each in misses]}
         if self._path == RESPONSES_PATH:
             causes = {each.cause: each.num_tokens for each in misses} if self._is_attributed else None
-            holder["prompt_cache_diagnostics"] = diagnostics.describe_for_openai(self._comparison, self._match.visit, causes)
+            described = diagnostics.describe_for_openai(self._comparison, self._match.visit, causes)
+            holder["prompt_cache_diagnostics"] = {"type": "cache_hit"} if self._has_hit_compared() else described
 
     def finish(self) -> None:
         """Submit the request for attribution, if the engine has reported its cached tokens. Later calls do nothing."""
@@ -227,7 +236,14 @@ class MissTracker:
         monitor.num_computed += visit.num_tokens - visit.num_cached + visit.num_output * (visit.instance == visit.decode)
         visit.num_computed, visit.is_finished = monitor.num_computed, True
         if self._is_attributed:
+            if self._comparison and self._has_hit_compared():
+                self._comparison.discard_change(self._match)
             run.misses = self._ledger.submit(monitor.instance.models[0], self._match, self._describe_circumstances())
+
+    def _has_hit_compared(self) -> bool:
+        """Return whether the request names an earlier one, and has hit all of its whole blocks."""
+        comparison = self._comparison if self._is_attributed else None
+        return comparison is not None and comparison.is_covered_by(self._match.visit, _get_hit_tokens(self._monitor))
 
     def _continue(self, prompt: Prompt, response_id: str) -> bool:
         """Put a stored response's conversation before the prompt's messages, and return whether it is known."""

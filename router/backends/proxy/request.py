@@ -147,9 +147,10 @@ class ProxyRequest(ABC, Generic[B]):
         call, ledger = self.call, self._backend.misses
         if not ledger.is_enabled or call.body.get("prompt_embeds") or is_batch(call.body):
             return
-        arguments = call.body, self.encoded, ledger.seed, call.path == MESSAGES_PATH, self._backend.engine != SGLANG
+        is_sglang = self._backend.engine == SGLANG
+        arguments = call.body, self.encoded, ledger.seed, call.path == MESSAGES_PATH, not is_sglang
         prompt = split(*arguments) if call.size <= _MAX_INLINE_SPLIT_BYTES else await offload(call.size, split, *arguments)
-        self.misses = MissTracker(ledger, self.run, call.path, call.body, prompt, tenant)
+        self.misses = MissTracker(ledger, self.run, call.path, call.body, prompt, tenant, is_sglang=is_sglang)
 
     def start(self, pair: Pair) -> Attempt:
         if self._backend.history:

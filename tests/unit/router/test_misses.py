@@ -107,6 +107,48 @@ def test_billing_header_changes_the_system_prompt_unless_the_engine_drops_it(dro
     assert (response["diagnostics"] is None) == drops_billing
 
 
+def as_block(message):
+    return message | {"content": [{"type": "text", "text": message["content"], "cache_control": {"type": "ephemeral"}}]}
+
+
+@pytest.mark.parametrize("path", [CHAT, MESSAGES])
+@pytest.mark.parametrize("role", ["system", "user"])
+def test_string_that_was_a_block_with_a_cache_hint_does_not_hide_an_eviction(path, role):
+    instance, first = Instance(), {"role": role, "content": write(3000)}
+    instance.send({"messages": [as_block(first)]}, 3000, 0, path)
+    instance.tracking.clock.advance(600)
+    turn = {"messages": [first, as_block({"role": "user", "content": write(50)})]}
+    assert instance.send(turn, 3050, 0, path)[0] is Cause.EVICTED
+
+
+@pytest.mark.parametrize(("num_cached", "kind"), [(2992, "cache_hit"), (2976, "cache_miss")])
+def test_difference_is_no_miss_if_all_blocks_of_the_compared_prompt_hit(num_cached, kind):
+    instance, messages = Instance(), chat("", write(3000), write(100), write(100, 1))["messages"][1:]
+    instance.send({"input": messages[:1]}, 3000, 0, RESPONSES, {"id": "r1"})
+    body = {"input": [each | {"type": "message"} for each in messages], "prompt_cache_options": {"comparison_response_id": "r1"}}
+    misses = instance.dispatch(body, RESPONSES)(3400, num_cached, response := {})
+    assert response["prompt_cache_diagnostics"]["type"] == kind
+    assert (Cause.MESSAGE_CHANGED in [each.cause for each in misses]) == (kind == "cache_miss")
+
+
+@pytest.mark.parametrize(
+    ("name", "first", "second"),
+    [
+        ("image_data", "cat.png", "dog.png"),
+        ("audio_data", write(100_000, 1), write(100_000, 2)),
+        ("media_io_kwargs", {"video": {"num_frames": 8}}, {"video": {"num_frames": 16}}),
+        ("max_dynamic_patch", None, 6),
+        ("truncation_side", "left", "right"),
+        ("add_special_tokens", None, False),
+    ],
+    ids=lambda value: str(value)[:20],
+)
+def test_field_that_changes_the_tokens_of_the_same_text_is_named(name, first, second):
+    instance = Instance()
+    instance.send({"prompt": write(1000), name: first}, 1000, 0, TEXT)
+    assert instance.send({"prompt": write(1000), name: second}, 1000, 0, TEXT) == (Cause.OPTIONS_CHANGED, name)
+
+
 def test_timestamp_in_the_system_prompt_of_single_turns():
     instance = Instance()
     causes = [instance.send(chat(f"It is 12:0{n}. {write(900)} Request {n}.", write(40, n)), 960, 0)[0] for n in range(2)]
