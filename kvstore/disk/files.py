@@ -106,6 +106,7 @@ class DiskFiles:
             raise
         try:
             self._prepare(make_header(description))
+            self._linked = [fd for fd in (self._index, self._content) if os.fstat(fd).st_nlink]  # FUSE may not count links.
         except OSError:
             self.close()
             raise
@@ -171,7 +172,9 @@ class DiskFiles:
             _write(self._content, part.data, first * self.slot_bytes)
 
     def write_records(self, records: Sequence[Record]) -> None:
-        """Write the records of blocks whose contents are on disk."""
+        """Write the records of blocks whose contents are on disk. Fails if a file was deleted, as a restart would lose them."""
+        if not all(os.fstat(fd).st_nlink for fd in self._linked):
+            raise OSError(errno.ENOENT, "the cache's files were deleted")
         for at, first, count in _coalesce(list(enumerate(records))):
             _write(self._index, b"".join(map(Record.packed, records[at : at + count])), DESCRIPTION_BYTES + first * RECORD_BYTES)
 

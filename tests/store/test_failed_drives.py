@@ -2,6 +2,7 @@
 
 import errno
 import os
+import shutil
 import threading
 from concurrent import futures
 from pathlib import Path
@@ -84,6 +85,28 @@ def test_a_failed_drive_costs_only_its_blocks_until_it_is_repaired(worker, broke
     assert [read(worker, keys) for keys in (*PREFIXES, later)] == [1, 1, 1, 6]
     assert not worker.status().disk_error
     assert [record.levelname for record in caplog.records].count("ERROR") == 1
+
+
+@pytest.mark.parametrize("deleted", ["", "index", "blocks"], ids=["directory", "index", "blocks"])
+@pytest.mark.parametrize("num_drives", [1, 3])
+def test_deleted_files_are_created_again(start_sidecar, attach, tmp_path, monkeypatch, caplog, num_drives, deleted):
+    monkeypatch.setattr(slots, "BATCH_BYTES", 4096)
+    monkeypatch.setattr(disk, "_MIN_RETRY_SECONDS", 0.02)
+    sidecar = start_sidecar(store_bytes="16KiB", disk_dir=tmp_path / "drive{rank}", disk_bytes=8 * 4160)
+    worker = attach(sidecar, num_ranks=num_drives)
+    wait_for_drives(worker, num_drives)
+    if deleted:
+        (tmp_path / "drive0" / deleted).unlink()
+    else:
+        shutil.rmtree(tmp_path / "drive0")
+    worker.store(keys := chain("after the deletion", 3))
+    wait_until(lambda: "files were deleted" in caplog.text)
+    wait_for_drives(worker, num_drives)
+    worker.wait_for_disk(3)
+    worker.close()
+    sidecar.stop()
+    sidecar.start()
+    assert read(attach(sidecar, num_ranks=num_drives), keys) == 3
 
 
 def test_eviction_warns_that_the_failed_drive_may_have_the_blocks(worker, broken):
