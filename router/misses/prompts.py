@@ -37,14 +37,13 @@ def split(
     body: Mapping[str, Any],
     encoded: Mapping[str, msgspec.Raw],
     seed: int,
-    is_anthropic: bool = False,
     drops_billing: bool = False,
 ) -> Prompt:
     """Return the prompt of a request, which need not be valid. The request's buffer cannot be freed while it exists.
 
     Args:
         encoded: The fields of ``body`` that are already serialized.
-        drops_billing: The engine removes the block of the system prompt in which Claude Code sends a hash of each request.
+        drops_billing: The engine removes the line of the system prompt in which Claude Code sends a hash of each request.
     """
     for name in _CONTENT_FIELDS:
         if body.get(name):
@@ -52,10 +51,7 @@ def split(
     tools = _serialize(value) if (value := body.get("tools")) else b""
     system = _serialize(value) if (value := body.get("system") or body.get("instructions")) else b""
     text = encoded.get(name) or _serialize(body.get(name))
-    unwraps_blocks = True  # In every API, a single text block means the same as a string.
-    return native.prompts.Prompt(
-        seed, tools, system, text, name in MESSAGE_FIELDS, unwraps_blocks, is_anthropic and drops_billing
-    )
+    return native.prompts.Prompt(seed, tools, system, text, name in MESSAGE_FIELDS, drops_billing)
 
 
 def hash_options(body: Mapping[str, Any], seed: int) -> Options:

@@ -92,7 +92,7 @@ class Tracking:
         """Return a function that takes the engine's counts and response, and returns the request's misses."""
         self.clock.advance(2)
         body, run = bodies.read(bytearray(raw)), SimpleNamespace(feedback=SimpleNamespace(flight=None), misses=())
-        prompt = split(body, bodies.encode_messages(body), self.ledger.seed, path == MESSAGES, drops_billing)
+        prompt = split(body, bodies.encode_messages(body), self.ledger.seed, drops_billing)
         tracker = MissTracker(self.ledger, run, path, body, prompt, str(body.get("cache_salt", "")))
         tracker.dispatch(body.get("model", "base"), monitor, monitor.instance.label, rank)
 

@@ -29,7 +29,7 @@ void check_normal(std::string_view text) {
 
 // Adds a prompt twice, and aborts unless the first match lies within it and the second is complete. `bits` chooses the options.
 void check_prompt(misses::PromptIndex& index, std::string_view text, uint8_t bits) {
-    misses::Prompt prompt({bits & 1 ? text : "", bits & 2 ? text : "", text, bool(bits & 4), bool(bits & 8), true}, 1);
+    misses::Prompt prompt({bits & 1 ? text : "", bits & 2 ? text : "", text, bool(bits & 4), bool(bits & 8)}, 1);
     if (bits & 16) prompt.continue_from({{{}, 1, 200}});
     misses::Match match = index.add(prompt, bits & 32, bits & 64, 0);
     if (match.num_bytes + match.changed_bytes.value_or(0) > match.visit.num_bytes) std::abort();

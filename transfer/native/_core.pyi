@@ -100,7 +100,6 @@ class Prompt:
         system: bytes | memoryview,
         content: object,
         has_messages: bool,
-        is_anthropic: bool,
         drops_billing: bool,
         /,
     ) -> None: ...

@@ -24,7 +24,6 @@ from kvferry.router.backends.proxy.raw import outline
 from kvferry.router.backends.proxy.resume import trail as trails
 from kvferry.router.backends.proxy.resume.trail import Trail
 from kvferry.router.fleet.instances import SGLANG, Pair
-from kvferry.router.misses.diagnostics import MESSAGES_PATH
 from kvferry.router.misses.prompts import split
 from kvferry.router.request.dispatch import Run
 from kvferry.router.request.lifecycle import MAX_ATTEMPTS, Rules
@@ -148,7 +147,7 @@ class ProxyRequest(ABC, Generic[B]):
         if not ledger.is_enabled or call.body.get("prompt_embeds") or is_batch(call.body):
             return
         is_sglang = self._backend.engine == SGLANG
-        arguments = call.body, self.encoded, ledger.seed, call.path == MESSAGES_PATH, not is_sglang
+        arguments = call.body, self.encoded, ledger.seed, not is_sglang
         prompt = split(*arguments) if call.size <= _MAX_INLINE_SPLIT_BYTES else await offload(call.size, split, *arguments)
         self.misses = MissTracker(ledger, self.run, call.path, call.body, prompt, tenant, is_sglang=is_sglang)
 

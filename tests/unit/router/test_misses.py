@@ -149,6 +149,26 @@ def test_field_that_changes_the_tokens_of_the_same_text_is_named(name, first, se
     assert instance.send({"prompt": write(1000), name: second}, 1000, 0, TEXT) == (Cause.OPTIONS_CHANGED, name)
 
 
+@pytest.mark.parametrize("is_joined", [False, True])
+def test_billing_header_in_a_chat_is_dropped_up_to_the_end_of_its_line(is_joined):
+    def hash_parts(*texts):
+        content = "\n".join(texts) if is_joined else [{"type": "text", "text": text} for text in texts]
+        return prompts.split({"messages": [{"role": "system", "content": content}]}, {}, 1, drops_billing=True).pack_hashes()
+
+    header = 'x-anthropic-billing-header: cch="1\\n";'
+    assert hash_parts(header, "Be brief.") == hash_parts("Be brief.") != hash_parts(header, "Be thorough.")
+    assert hash_parts(f'Explain :"{header}') != hash_parts(f'Explain :"{header}2')
+
+
+@pytest.mark.parametrize(
+    ("fields", "kind"),
+    [({"role": "tool", "tool_call_id": f"chatcmpl-tool-{'0' * 32}"}, "text"), ({"role": "user"}, "input_text")],
+)
+def test_single_block_equals_its_string(fields, kind):
+    contents = "Hello", [{"type": kind, "text": "Hello"}], [{"text": "Hello", "type": kind}]
+    assert len({split({"input": [fields | {"content": each}]}).pack_hashes() for each in contents}) == 1
+
+
 def test_timestamp_in_the_system_prompt_of_single_turns():
     instance = Instance()
     causes = [instance.send(chat(f"It is 12:0{n}. {write(900)} Request {n}.", write(40, n)), 960, 0)[0] for n in range(2)]

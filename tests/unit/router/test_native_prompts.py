@@ -24,10 +24,10 @@ def write_message(rng, role):
     return dict([("role", role), ("content", text)][:: rng.choice((1, -1))])
 
 
-def add_hint(rng, message, is_anthropic):
+def add_hint(rng, message, has_blocks):
     """Return a message with the same tokens."""
     hint = rng.choice(("cache_control", "prompt_cache_breakpoint")), rng.choice((None, {"type": "ephemeral"}))
-    is_block = is_anthropic and message["role"] != "system"
+    is_block = has_blocks and message["role"] != "system"
     members = [("type", "text"), ("text", message["content"])][:: rng.choice((1, -1))] if is_block else [*message.items()]
     members.insert(rng.choice((0, 1, 2)), hint)
     return {**message, "content": [dict(members)]} if is_block else dict(members)
@@ -54,12 +54,12 @@ def generate(rng):
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_parts_and_common_prefixes_are_those_of_the_parsed_messages(seed):
-    rng, memory, is_anthropic = random.Random(seed), PromptMemory(), seed % 2 == 1
+    rng, memory, has_blocks = random.Random(seed), PromptMemory(), seed % 2 == 1
     hashes, history = {}, {"red": [], "blue": []}
     for number, messages in enumerate(generate(rng)):
-        hinted = [add_hint(rng, each, is_anthropic) if rng.random() < 0.2 else each for each in messages]
+        hinted = [add_hint(rng, each, has_blocks) if rng.random() < 0.2 else each for each in messages]
         body = bodies.read(bytearray(json.dumps({"messages": hinted}, indent=rng.choice((None, 1))).encode()))
-        prompt, parts = split(body, bodies.encode_messages(body), seed, is_anthropic), list_parts(messages)
+        prompt, parts = split(body, bodies.encode_messages(body), seed), list_parts(messages)
         assert list(array("Q", prompt.pack_sizes())) == list(map(len, parts))
         for part, found in zip(parts, array("Q", prompt.pack_hashes()), strict=True):
             assert hashes.setdefault(part, found) == found

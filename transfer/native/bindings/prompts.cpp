@@ -49,10 +49,9 @@ private:
 };
 
 struct HeldPrompt {
-    HeldPrompt(uint64_t seed, nb::handle tools, nb::handle system, nb::handle content, bool has_messages, bool is_anthropic,
-               bool drops_billing)
+    HeldPrompt(uint64_t seed, nb::handle tools, nb::handle system, nb::handle content, bool has_messages, bool drops_billing)
         : texts{HeldText(tools), HeldText(system), HeldText(content)},
-          prompt(split({texts[0], texts[1], texts[2], has_messages, is_anthropic, drops_billing}, seed)) {}
+          prompt(split({texts[0], texts[1], texts[2], has_messages, drops_billing}, seed)) {}
 
     static misses::Prompt split(const misses::Fields& fields, uint64_t seed) {
         auto work = [&] { return misses::Prompt(fields, seed); };
@@ -85,7 +84,7 @@ nb::tuple add_prompt(misses::PromptIndex& index, const HeldPrompt& held, nb::han
 
 void bind_misses(nb::module_& m) {
     nb::class_<HeldPrompt>(m, "Prompt")
-        .def(nb::init<uint64_t, nb::handle, nb::handle, nb::handle, bool, bool, bool>())
+        .def(nb::init<uint64_t, nb::handle, nb::handle, nb::handle, bool, bool>())
         .def_prop_ro("first_index", [](const HeldPrompt& held) { return held.prompt.first_index; })
         .def_prop_ro("is_text", [](const HeldPrompt& held) { return held.prompt.is_text; })
         .def("pack_hashes", [](const HeldPrompt& held) { return held.pack(&misses::Part::hash); })

@@ -16,9 +16,9 @@ using Text = std::string_view;
 constexpr size_t kMaxBytes = 16 << 20, kMaxMessages = 4096;
 constexpr size_t kMinMediaBytes = 8 << 10, kMaxSearchedBytes = 16 << 10;
 // How far from a message's edges its role, its first block and that block's type are expected.
-constexpr size_t kRoleBytes = 96, kBlockBytes = 64, kTypeBytes = 256;
+constexpr size_t kRoleBytes = 96, kBlockBytes = 192, kTypeBytes = 256;
 // Quotes inside JSON strings are escaped, so the text of a message cannot match the patterns in this file.
-constexpr Text kBlockStarts[] = {R"({"type":"text","text":")", R"({"text":")"};
+constexpr Text kBlockStarts[] = {R"({"type":"text","text":")", R"({"type":"input_text","text":")", R"({"text":")"};
 
 bool contains(Text text, Text word) { return text.find(word) != Text::npos; }
 bool starts_with(Text text, Text word) { return text.substr(0, word.size()) == word; }
@@ -57,14 +57,23 @@ bool has_reasoning(Text message) {
     return contains(message, R"("type":"thinking")") || contains(message, R"("type":"reasoning")") || contains(message, "</think>");
 }
 
-std::vector<json::Span> find_billing_blocks(Text system) {
+// Returns the lines with which strings start that are Claude Code's billing header, or their blocks if those have nothing else.
+std::vector<json::Span> find_billing_headers(Text system) {
     std::vector<json::Span> spans;
-    for (size_t at = 0; (at = system.find("{\"", at)) != Text::npos;) {
-        Text rest = system.substr(at);
-        bool is_billing = std::any_of(std::begin(kBlockStarts), std::end(kBlockStarts), [&](Text start) {
-            return starts_with(rest, start) && starts_with(rest.substr(start.size()), "x-anthropic-billing-header");
-        });
-        at = is_billing ? spans.emplace_back(at, at + json::scan_item(rest).text.size()).second : at + 1;
+    for (size_t at = 0; (at = system.find("\"x-anthropic-billing-header", at)) != Text::npos;) {
+        if (at++ && system[at - 2] != ':') continue;
+        size_t start = at, end = at;
+        while (end < system.size() && system[end] != '"' && system.substr(end, 2) != "\\n") end += 1 + (system[end] == '\\');
+        if (end >= system.size()) break;
+        if (system[end] != '"') end += 2;
+        const size_t done = spans.empty() ? 0 : spans.back().second;
+        for (Text opening : kBlockStarts) {
+            if (system.substr(end, 1) != "\"" || get_tail(system.substr(done, at - done), opening.size()) != opening) continue;
+            start = at - opening.size();
+            end = start + json::scan_item(system.substr(start)).text.size();
+            break;
+        }
+        at = spans.emplace_back(start, end).second;
     }
     return spans;
 }
@@ -91,7 +100,7 @@ Prompt::Prompt(const Fields& fields, uint64_t seed) : seed(seed) {
     parts.reserve(kFirstMessage + items->size() + 1);
 
     json::Item tools = json::scan_item(fields.tools), system = json::scan_item(fields.system);
-    add_part(remove_spans(tools.text, tools.hints), tools.num_media_bytes, fields.is_anthropic);
+    add_part(remove_spans(tools.text, tools.hints), tools.num_media_bytes);
 
     // The system messages at the start of the array belong to the system prompt.
     auto message = items->begin();
@@ -107,17 +116,17 @@ Prompt::Prompt(const Fields& fields, uint64_t seed) : seed(seed) {
         system.text = system.text.empty() ? messages : join({system.text, messages});
     }
     Text text = remove_spans(system.text, system.hints);
-    if (fields.is_anthropic && fields.drops_billing) text = remove_spans(text, find_billing_blocks(text));
-    add_part(text, system.num_media_bytes, fields.is_anthropic);
+    if (fields.drops_billing) text = remove_spans(text, find_billing_headers(text));
+    add_part(text, system.num_media_bytes);
 
     for (; message != items->end(); ++message)
-        add_part(remove_spans(message->text, message->hints), message->num_media_bytes, fields.is_anthropic);
+        add_part(remove_spans(message->text, message->hints), message->num_media_bytes);
     // Without its closing quote or bracket, a text is a prefix of its continuations.
-    if (is_text) add_part(content.substr(0, content.size() - !content.empty()), 0, false);
+    if (is_text) add_part(content.substr(0, content.size() - !content.empty()), 0);
 }
 
-void Prompt::add_part(Text text, size_t num_media_bytes, bool is_anthropic) {
-    if (is_anthropic) text = unwrap_block(text);
+void Prompt::add_part(Text text, size_t num_media_bytes) {
+    if (!is_text || parts.size() < kFirstMessage) text = unwrap_block(text);
     size_t size = text.size() - (text.size() > std::max(kMinMediaBytes, num_media_bytes) ? num_media_bytes : 0);
     text = text.substr(0, kMaxBytes);
     parts.push_back({text, hash_text(text, seed), std::min(size, kMaxBytes)});
@@ -152,7 +161,7 @@ Text Prompt::remove_spans(Text text, const std::vector<json::Span>& spans) {
 
 // Replaces a text block with its string. Clients make a string a block to attach a cache hint, and undo that in the next turn.
 Text Prompt::unwrap_block(Text text) {
-    constexpr Text closing = R"("}])", type = R"(,"type":"text")";
+    constexpr Text closing = R"("}])";
     const Text head = text.substr(0, kBlockBytes);
     const size_t at = head.find("[{");
     for (Text start : kBlockStarts) {
@@ -160,7 +169,8 @@ Text Prompt::unwrap_block(Text text) {
         size_t first = at + start.size(), last = text.rfind(closing);
         if (last == Text::npos || last <= first) break;
         Text string = text.substr(first, last + 1 - first);
-        if (get_tail(string, type.size()) == type) string.remove_suffix(type.size());
+        for (Text type : {R"(,"type":"text")", R"(,"type":"input_text")"})
+            if (get_tail(string, type.size()) == type) string.remove_suffix(type.size());
         return join({text.substr(0, at), string, text.substr(last + closing.size())});
     }
     return text;

@@ -23,8 +23,7 @@ uint64_t hash_text(std::string_view text, uint64_t seed);
 struct Fields {
     std::string_view tools, system, content;
     bool has_messages;   // The content is meant to be an array of messages, or a string that stands for a user's message.
-    bool is_anthropic;   // A single text block means the same as a string.
-    bool drops_billing;  // The engine removes the block of the system prompt in which Claude Code sends a hash of each request.
+    bool drops_billing;  // The engine removes the line of the system prompt in which Claude Code sends a hash of each request.
 };
 
 struct Part {
@@ -58,7 +57,7 @@ private:
     std::string_view join(std::initializer_list<std::string_view> pieces);
     std::string_view remove_spans(std::string_view text, const std::vector<json::Span>& spans);
     std::string_view unwrap_block(std::string_view text);
-    void add_part(std::string_view text, size_t num_media_bytes, bool is_anthropic);
+    void add_part(std::string_view text, size_t num_media_bytes);
 
     std::forward_list<std::string> edited_;  // The text of the parts that differ from the request's.
 };
