@@ -22,6 +22,7 @@ class PromptMeter:
         self._steps: deque[tuple[float, int, int]] = deque(maxlen=_MAX_STEPS_IN_FLIGHT)  # The start, prefill and all tokens.
         self._last_end = 0.0
         self._max_prefill_tokens = 0
+        self._is_warm = False
 
     def count_prompt(self, num_tokens: int, num_cached: int, num_stored: Sequence[int]) -> None:
         """Count a prompt of which vLLM had ``num_cached`` tokens, and which reads ``num_stored`` from each tier of the store."""
@@ -39,11 +40,15 @@ class PromptMeter:
         """End the oldest step. With several in flight, it has run since the one before it ended.
 
         Only large prefills are timed. In a small one the fixed cost of a step dominates, which a cache hit does not save.
+        The engine's first step is not timed either, because it may compile kernels.
         """
         if not self._steps:
             return
         started, num_prefilled, num_tokens = self._steps.popleft()
         seconds, self._last_end = now - max(started, self._last_end), now
+        if not self._is_warm:
+            self._is_warm = True
+            return
         self._max_prefill_tokens = max(self._max_prefill_tokens, num_prefilled)
         if num_prefilled and 2 * num_prefilled >= self._max_prefill_tokens:
             self._counts["timed_prefill_tokens"] += num_prefilled

@@ -12,8 +12,10 @@ def test_sources_add_up_to_the_prompt():
     assert meter.take_counts() == {}
 
 
-def test_only_large_prefills_are_timed_and_overlapping_steps_count_once():
+def test_only_large_prefills_after_the_first_step_are_timed_and_overlapping_steps_count_once():
     meter = PromptMeter()
+    meter.start_step([4000], 4000, now=-60)
+    meter.end_step(now=-1)
     meter.start_step([300, 300], 600, now=0)
     meter.start_step([396, 1, 1, 2], 400, now=1)
     meter.end_step(now=6)
