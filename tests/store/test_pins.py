@@ -1,5 +1,6 @@
 """Pins, tails and retention through a sidecar with a disk tier."""
 
+import os
 import time
 
 import pytest
@@ -8,6 +9,7 @@ from kvferry.common.protocol.tail_keys import mark_tail
 from kvferry.control import Acquire, Lease, ListPrompts, PinPrompt
 from kvferry.errors import ConfigError
 from kvferry.kvstore.daemon.tiers import keeper
+from kvferry.kvstore.disk.records import DESCRIPTION_BYTES
 from kvferry.kvstore.pool.pin_file import SavedPin, parse_pins
 from kvferry.proto.codec import api
 from kvferry.types import Pin
@@ -58,6 +60,14 @@ def test_pins_and_their_tails_return_after_a_restart(worker, attach, tmp_path):
         worker.sidecar.call(api.EVICT_PROMPT, KEYS[-1].hex(), POOL)
     assert (pin(worker, KEYS, None), pin(worker, OTHER[:2], None)) == (10, 2)
     assert not list((tmp_path / "disk").rglob("pins*"))
+
+
+def test_a_pin_whose_blocks_are_gone_is_dropped_with_a_warning(worker, attach, tmp_path, caplog):
+    store(worker, KEYS)
+    pin(worker, KEYS, Pin.HARD)
+    os.truncate(next((tmp_path / "disk").rglob("index")), DESCRIPTION_BYTES)
+    restart(worker, attach)
+    wait_until(lambda: f"neither in memory nor on disk: key={KEYS[-1].hex()}" in caplog.text)
 
 
 def test_soft_pin_applies_again_when_a_request_restores_it(worker):

@@ -138,6 +138,7 @@ class Keeper:
             if key in pool.stored():
                 self._pin(pool, key)
             elif key not in index and self._disk.is_whole:
+                log.warning("dropping a pin whose prefix is neither in memory nor on disk: %s", logs.shown(key=key.hex()))
                 del self._pins[key]
         for key in pool.pinned:
             saved = self._pins.get(key, SavedPin(Pin.SOFT))
