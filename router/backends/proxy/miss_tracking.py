@@ -59,6 +59,7 @@ class MissLedger:
         self.cluster = cluster
         self.seed = secrets.randbits(64)
         self.sent = SentPrompts()
+        self._has_warned = False
         self._num_lookups = _MAX_SAVED_LOOKUPS
         self._batch: list[tuple[str, Match, Circumstances, list[Miss]]] = []
         self._uncollected = defaultdict[tuple[str, str], dict[Cause, int]](dict)  # Tokens by model, adapter and cause.
@@ -102,6 +103,14 @@ class MissLedger:
                 self.cluster.metrics.counter("missed_tokens").labels(adapter or model, cause.value).inc(num_tokens)
         self._uncollected.clear()
         return totals
+
+    def warn_of_missing_counts(self) -> None:
+        if not self._has_warned:
+            self._has_warned = True
+            log.warning(
+                "a caller asked for cache diagnostics, but the engine did not report its cached tokens. "
+                "Start vLLM with --enable-prompt-tokens-details, or SGLang with --enable-cache-report."
+            )
 
     def request_lookup(self, address: str, request: str) -> asyncio.Future[Sequence[LookupPart]] | None:
         """Start asking a store what it found for a request, unless too many requests have done so."""
@@ -209,7 +218,9 @@ class MissTracker:
         self.finish()
         self._ledger.flush()
         misses = hide_other_tenants(self._run.misses)
-        holder["kvferry"] = {"misses": [each._asdict() for each in misses]}
+        holder["kvferry"] = {"misses": [each._asdict() for each in misses] if self._is_attributed else None}
+        if not self._is_attributed:
+            self._ledger.warn_of_missing_counts()
         if self._path == RESPONSES_PATH:
             causes = {each.cause: each.num_tokens for each in misses} if self._is_attributed else None
             described = diagnostics.describe_for_openai(self._comparison, self._match.visit, causes)

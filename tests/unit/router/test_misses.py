@@ -313,3 +313,12 @@ def test_any_body_and_any_counts_add_up(bodies, data):
 def test_guide_lists_every_cause():
     guide = (Path(__file__).parents[3] / "docs/operate/misses.md").read_text()
     assert [each for each in Cause if not (each.description and f"`{each}`" in guide)] == []
+
+
+def test_missing_count_of_cached_tokens_does_not_look_like_a_hit(caplog):
+    tracking, monitor = Tracking(), create_monitor("a", 16, 100)
+    body = {"messages": [{"role": "user", "content": write(400)}], "diagnostics": {"previous_message_id": None}}
+    for _ in range(2):
+        tracking.dispatch(MESSAGES, json.dumps(body).encode(), monitor)(400, None, response := {"id": "msg_1"})
+        assert response["kvferry"] == {"misses": None}
+    assert caplog.text.count("--enable-prompt-tokens-details") == 1
