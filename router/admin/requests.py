@@ -107,6 +107,10 @@ class RequestLog:
         response.requests.extend(map(_describe, take_page(found, request, response)))
         return response
 
+    def get_response_id(self, request_id: str) -> str:
+        """Return the ID that a request's response had on the Responses or Messages API, or an empty string."""
+        return next((each.response_id for each in reversed(self._requests) if each.id == request_id), "")
+
     def find(self, request_id: str) -> pb.RequestRecord | None:
         """Return a request with its routing, given its ID, its response's, or a derived one such as ``cmpl-ID-0``."""
         derived = f"-{request_id.partition('-')[2]}-", f"-{request_id}-"

@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cached_property, partial
-from typing import Any
+from typing import Any, cast
 
 from google.protobuf.json_format import MessageToDict
 from google.protobuf.message import Message
@@ -171,7 +171,10 @@ class AdminService:
                 response = self.events.list_events(request)
             case "ExplainRequest":
                 record = self._requests.find(request.request_id.strip())
-                response = await explain_request(self.fleet, request, record, compares=is_admin)
+                response_id = self._requests.get_response_id(request.request_id.strip())
+                response = await explain_request(self.fleet, request, record, response_id, compares=is_admin)
+            case "LocatePrefix":
+                response = await self._locate_prefix(request, caller)
             case _:
                 response = await self._plane.call(method, request, caller)
         if not is_admin:
@@ -179,6 +182,15 @@ class AdminService:
         if isinstance(response, pb.ExplainRequestResponse):  # Only now, or they would betray a concealed cause.
             response.miss_descriptions.update({each.cause: Cause(each.cause).description for each in response.request.misses})
         return Reply(response)
+
+    async def _locate_prefix(self, request: pb.LocatePrefixRequest, caller: str) -> Message:
+        """On the Responses API, an engine may know a request only by its response's ID."""
+        found = await self._plane.call("LocatePrefix", request, caller)
+        response_id = self._requests.get_response_id(request.prefix.request_id.strip())
+        if not response_id or cast("pb.LocatePrefixResponse", found).key:
+            return found
+        request.prefix.request_id = response_id
+        return await self._plane.call("LocatePrefix", request, caller)
 
     def _describe_session(self, principal: Principal) -> pb.GetSessionResponse:
         config = self._config

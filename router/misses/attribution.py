@@ -16,7 +16,7 @@ from kvferry.router.misses.causes import Cause, Miss
 from kvferry.router.misses.memory import Match, Visit
 from kvferry.stored import LookupPart, MissReason
 
-__all__ = ["Circumstances", "attribute", "estimate_reusable"]
+__all__ = ["Circumstances", "attribute", "estimate_reusable", "explain_lookup"]
 
 # A hit this far below an estimated border is taken to be at that border.
 _ESTIMATE_ERROR = 0.25
@@ -184,17 +184,27 @@ def _blame_template(match: Match, seen: Circumstances, reusable: int, has_pressu
     return (Cause.REASONING_DROPPED, name) if is_there or (seen.has_states and not has_pressure) else None
 
 
+def explain_lookup(parts: Sequence[LookupPart], *, is_listed: bool = False) -> tuple[Cause, str] | None:
+    """Return the cause of a store's first miss. An eviction explains nothing if the block ``is_listed`` in the directory."""
+    part = next((each for each in parts if each.missed), None)
+    if part is None or part.missed is None or (cause := _STORE_CAUSES.get(part.missed)) is None:
+        return None
+    if part.missed not in (MissReason.EVICTED, MissReason.EXPIRED):
+        return cause, part.missed.value.replace("_", " ")
+    return (
+        None
+        if is_listed
+        else (cause, f"{part.missed.value} from the store {part.seconds_before or 0:.0f} s before: {part.detail}")
+    )
+
+
 def _explain_store(seen: Circumstances, num_cached: int) -> tuple[Cause, str] | None:
     """Return why no store delivered the block after the first ``num_cached`` tokens, if the directory or the sidecar knows."""
     is_listed = seen.num_stored >= num_cached + seen.block_tokens
     if is_listed and not seen.may_fetch:
         return Cause.SLOW_FETCH, "the placement chose to recompute it"
-    part = next((each for each in seen.lookup if each.missed), None)
-    cause = _STORE_CAUSES.get(part.missed) if part and part.missed else None
-    if part and part.missed and cause and (cause is not Cause.EVICTED or part.missed is MissReason.STALE_INDEX or not is_listed):
-        if part.missed not in (MissReason.EVICTED, MissReason.EXPIRED):
-            return cause, part.missed.value.replace("_", " ")
-        return cause, f"{part.missed.value} from the store {part.seconds_before or 0:.0f} s before: {part.detail}"
+    if found := explain_lookup(seen.lookup, is_listed=is_listed):
+        return found
     return (Cause.SLOW_FETCH, "the sidecar did not restore it") if is_listed and not seen.has_states else None
 
 

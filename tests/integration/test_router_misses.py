@@ -8,6 +8,8 @@ import pytest
 from kvferry.cli import blocks
 from kvferry.control import Acquire
 from kvferry.proto.codec import api
+from kvferry.router.misses.causes import Cause, Miss
+from tests.fakes import stores
 from tests.fakes.cluster import eventually
 from tests.fakes.miss_world import needs_core
 from tests.fakes.stores import STORE_BLOCKS, compute_keys, store_fleet
@@ -114,6 +116,26 @@ async def test_sidecar_says_when_it_evicted_a_prefix(tmp_path, monkeypatch):
         (await asking).raise_for_status()
         cause, detail = await get_largest_miss(fleet)
         assert (cause, detail.startswith("evicted from the store"), len(lookups)) == ("evicted", True, 1)
+
+
+async def test_explanation_finds_a_lookup_under_the_responses_id_and_takes_its_cause(tmp_path, monkeypatch, capsys):
+    async with store_fleet(tmp_path) as fleet:
+        await asyncio.gather(fleet.add("p"), fleet.add("d", has_store=False))
+        unexplained = [Miss(Cause.UNEXPLAINED, 32)]
+        monkeypatch.setattr("kvferry.router.backends.proxy.miss_tracking.attribute", lambda *_: unexplained)
+        response = (await fleet.http.post("/v1/responses", json={"model": "m", "input": STORED})).raise_for_status()
+        request_id, name = response.headers["x-request-id"], f"{response.json()['id']}-12345678"
+        await fleet.store("p", STORED)
+        await fleet.store("p", "x" * STORE_BLOCKS * LAYOUT.block_tokens)
+        await fleet.workers["p"][0].call(api.ACQUIRE, Acquire(f"{name}/prefill", compute_keys(STORED), 8, ""))
+        await fleet.store("p", STORED[: LAYOUT.block_tokens])
+        explained = await fleet.admin("ExplainRequest", request_id=request_id)
+        assert [each["requestId"] for each in explained["lookups"]] == [name]
+        assert [each["cause"] for each in explained["request"]["misses"]] == ["evicted"]
+        assert (await fleet.admin("LocatePrefix", prefix={"request_id": request_id}))["key"]
+        arguments = ["explain", request_id, "--json", f"--router={fleet.cluster.url}", f"--admin-key={stores.ADMIN_KEY}"]
+        assert await asyncio.to_thread(blocks.run, arguments) == 0
+        assert [[miss["cause"] for miss in each["misses"]] for each in json.loads(capsys.readouterr().out)] == [["evicted"]]
 
 
 @pytest.mark.parametrize("extra", ["", ', "temperature": NaN', f', "tools": ["{"x" * 20_000}"], "top_p": NaN'])

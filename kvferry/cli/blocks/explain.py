@@ -22,7 +22,7 @@ def run(config: ExplainConfig) -> int:
     request = pb.ExplainRequestRequest(request_id=config.request, instance=config.node)
     response = with_client(config, lambda client: client.call(request, pb.ExplainRequestResponse))
     if config.json:
-        print(json.dumps([_to_json(each) for each in response.lookups], indent=2))
+        print(json.dumps([_to_json(each) | {"misses": _list_misses(response)} for each in response.lookups], indent=2))
     else:
         console = new_console()
         if response.HasField("request"):
@@ -53,6 +53,12 @@ def _to_json(lookup: pb.CacheLookup) -> dict[str, Any]:
             for part in lookup.parts
         ],
     }
+
+
+def _list_misses(response: pb.ExplainRequestResponse) -> list[dict[str, Any]] | None:
+    """Return the router's causes for the whole request, or None without its record."""
+    misses = [{"cause": each.cause, "num_tokens": each.num_tokens, "detail": each.detail} for each in response.request.misses]
+    return misses if response.HasField("request") else None
 
 
 def _show_misses(console: Console, response: pb.ExplainRequestResponse) -> None:

@@ -75,7 +75,7 @@ class NamespacesConfig(NodesConfig):
 
 @dataclass(frozen=True, slots=True, kw_only=True, repr=False)
 class ExplainConfig(NodesConfig):
-    """Show which blocks of a recent request were cache hits, and the reason for each miss."""
+    """Show which blocks of a recent request were cache hits, and why others missed. An admin key adds the router's causes."""
 
     request: str = option(dataclasses.MISSING, "Request ID from the response or the router's log.", parse_name, operand="REQUEST")
 

@@ -14,6 +14,8 @@ from kvferry.proto import admin_pb2 as pb
 from kvferry.proto.codec import api
 from kvferry.router.admin.control.fleet import Fleet, Member, Pool, fan_out
 from kvferry.router.admin.control.miss_causes import Guess, Sighting, guesses, refined
+from kvferry.router.misses.attribution import explain_lookup
+from kvferry.router.misses.causes import Cause
 from kvferry.stored import STORE_SOURCES, Lookup, LookupPart, MissReason
 from kvferry.types import RequestId, Role
 
@@ -23,7 +25,12 @@ _TIER_NAMES = {"disk": "disk", "peer": "another instance", "objects": "the objec
 
 
 async def explain_request(
-    fleet: Fleet, request: pb.ExplainRequestRequest, record: pb.RequestRecord | None = None, *, compares: bool = True
+    fleet: Fleet,
+    request: pb.ExplainRequestRequest,
+    record: pb.RequestRecord | None = None,
+    response_id: str = "",
+    *,
+    compares: bool = True,
 ) -> pb.ExplainRequestResponse:
     """Explain a request. Raises NotFoundError if there is neither a lookup nor the router's ``record``.
 
@@ -32,11 +39,13 @@ async def explain_request(
     if not (request_id := RequestId(request.request_id.strip())):
         raise InvalidRequestError("request_id: is required", field="request_id")
 
-    async def fetch(member: Member, name: RequestId = request_id) -> list[Lookup]:
-        ranks = await asyncio.gather(*(fleet.call(pool, api.GET_LOOKUPS, name) for pool in member.stores))
-        if not any(ranks) and record and record.id not in name:  # The engine may know a response by its request's ID.
-            return await fetch(member, RequestId(record.id))
-        return list(min(filter(None, ranks), key=_count_hits, default=()))
+    async def fetch(member: Member) -> list[Lookup]:
+        # The engine may know a request by the router's ID or by its response's.
+        for name in filter(None, (request_id, record.id if record and record.id not in request_id else "", response_id)):
+            ranks = await asyncio.gather(*(fleet.call(pool, api.GET_LOOKUPS, RequestId(name)) for pool in member.stores))
+            if any(ranks):
+                return list(min(filter(None, ranks), key=_count_hits))
+        return []
 
     found, failures = await fan_out(await fleet.select(request.instance), fetch)
     reported_at, reported_on = time.monotonic(), time.time()
@@ -47,7 +56,7 @@ async def explain_request(
             f"no node has a record of request {request_id!r}",
             why="each sidecar keeps its latest 1,024 lookups; prompts below one block and vLLM without a store make none"
             + (f"; {unreachable} did not respond" if unreachable else ""),
-            hint="Use the response's `x-request-id` header, or the `request=` value in the router's log. "
+            hint="Use the response's `id` or `x-request-id` header, or the `request=` value in the router's log. "
             "Without an admin key, `kvferry blocks` does not see the router's own records.",
         )
     response, stores = pb.ExplainRequestResponse(request=record, failures=failures), [each for each in found if each.stores]
@@ -71,7 +80,16 @@ async def explain_request(
         )
         if record is not None and any(lookup.restored):
             _add_restore(response.request, response.lookups[-1], reported_on - lookup.age_seconds - record.time)
+        if record is not None and member.name == (record.prefill or record.decode):
+            _explain_unexplained(response.request, lookup)
     return response
+
+
+def _explain_unexplained(record: pb.RequestRecord, lookup: Lookup) -> None:
+    """Take a cause from the store's lookup if the router found none. It asks the store about only some requests."""
+    for miss in record.misses:
+        if miss.cause == Cause.UNEXPLAINED.value and (found := explain_lookup(lookup.parts)):
+            miss.cause, miss.detail = found[0].value, found[1]
 
 
 def _add_restore(record: pb.RequestRecord, lookup: pb.CacheLookup, end: float) -> None:
