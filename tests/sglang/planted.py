@@ -72,9 +72,10 @@ def _run_with_other_weights(run, scheduler, batch, *args, **kwargs):
             weight.neg_()
 
 
-def register():
+def install():
     package = "sglang.srt.disaggregation"
     HookRegistry.register(f"{package}.decode.DecodeTransferQueue._commit_transfer_to_req", _after_handoff, HookType.AFTER)
     target = f"{package}.prefill.SchedulerDisaggregationPrefillMixin.process_batch_result_disagg_prefill"
     HookRegistry.register(target, _before_storing, HookType.BEFORE)
     HookRegistry.register("sglang.srt.managers.scheduler.Scheduler.run_batch", _run_with_other_weights, HookType.AROUND)
+    HookRegistry.apply_hooks()

@@ -29,15 +29,20 @@ CPU_ENVIRONMENT = {
     "GLOO_SOCKET_IFNAME": "lo",
     "HF_HUB_OFFLINE": "1",
     "OMP_NUM_THREADS": "1",
+    "TORCHDYNAMO_DISABLE": "1",
     "PYTHONDONTWRITEBYTECODE": "",  # Otherwise each server could compile SGLang anew.
 }
 CPU_ARGUMENTS = ("--device=cpu", "--attention-backend=torch_native", "--disable-overlap-schedule", "--sleep-on-idle")
-# Of SGLang itself, only what it imports before it loads its plugins, so that they patch it in the usual order.
 PRELOADED = Preloaded(
     PYTHON,
-    *("sglang.srt.server_args", "sglang.srt.utils", "openai.types.responses", "fastapi", "xgrammar", "compressed_tensors"),
-    late=("KVFERRY_", "UCX_", "TORCHDYNAMO_DISABLE", "SGLANG_CPU_OMP", "SGLANG_ENABLE_DISAGG", "SGLANG_MAMBA", "SGLANG_TEST"),
+    "tests.sglang.imports",
+    late=(
+        *(f"KVFERRY_{name}" for name in ("ADMIN_KEY", "DEVICE_PATH", "DIRECTORY", "SIDECAR", "SOCKET_DIR", "STAGING", "TEST")),
+        *(f"SGLANG_{name}" for name in ("CPU_OMP", "ENABLE_DISAGG", "MAMBA", "SWA_EVICTION", "TEST_RETRACT")),
+        "UCX_",
+    ),
 )
+PRELOADED_ROUTER = Preloaded(sys.executable, "kvferry.cli", "kvferry.router.main")
 
 http = httpx.Client(timeout=180, trust_env=False, limits=httpx.Limits(max_keepalive_connections=0))
 ports = count(20000)  # The network namespace is private, and these are below the ephemeral range.
@@ -126,7 +131,7 @@ class Servers(contextlib.ExitStack):
         """Start SGLang. ``arguments`` override the defaults. ``overlaps`` selects the scheduler that GPUs use by default."""
         port, cores = port or next(ports), sorted(os.sched_getaffinity(0))
         command = [
-            *(PRELOADED, "-m", "sglang.launch_server"),
+            *(PRELOADED, "-m", "tests.sglang.launch_server"),
             *(f"--model-path={self.model}", "--served-model-name=tiny", "--dtype=float32"),
             *("--host=127.0.0.1", f"--port={port}", f"--tp-size={tp_size}", f"--pp-size={pp_size}", *CPU_ARGUMENTS),
             *("--max-total-tokens=4096", "--max-running-requests=8", f"--page-size={PAGE_SIZE}", *arguments),
@@ -189,7 +194,7 @@ class Servers(contextlib.ExitStack):
     def start_router(self, name, *arguments):
         """Start kvferry's router. The result has the address of its ``directory``."""
         port, directory = next(ports), f"127.0.0.1:{next(ports)}"
-        command = [sys.executable, "-m", "kvferry.cli", "router", f"--port={port}", f"--directory-listen={directory}"]
+        command = [PRELOADED_ROUTER, "-m", "kvferry.cli", "router", f"--port={port}", f"--directory-listen={directory}"]
         router = self.start(name, [*command, *arguments], port, ready_path="/ready")
         router.directory = directory
         return router

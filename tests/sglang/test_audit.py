@@ -22,7 +22,7 @@ CHECKS = ("hand-off", "speed", "memory", "load")
 def pair(servers):
     """TP2 with a store to TP1, behind a router that audits every request."""
     router = servers.start_router("router", *AUDITING)
-    options = {"router": router, "TORCHDYNAMO_DISABLE": "1", **servers.audit_options}
+    options = {"router": router, **servers.audit_options}
     prefill = servers.start_instance("prefill", "prefill", "--chunked-prefill-size=128", has_store=True, tp_size=2, **options)
     decode = servers.start_instance("decode", "decode", **options)
     return SimpleNamespace(prefill=prefill.wait(), decode=decode.wait(), router=router.wait(), url=router.url)
@@ -111,7 +111,7 @@ def test_windows_are_evicted_with_their_prefix(tmp_path):
     with Servers(tmp_path, tiny_gemma3(tmp_path / "model", window=200)) as servers:
         router, objects = servers.start_router("router", *AUDITING), tmp_path / "objects"
         tiers = f"--disk-dir={tmp_path / 'disk'}", "--disk-bytes=64MiB", f"--object-url=file://{objects}"
-        options = {"router": router, "TORCHDYNAMO_DISABLE": "1", **servers.audit_options}
+        options = {"router": router, **servers.audit_options}
         prefill = servers.start_instance("prefill", "prefill", has_store=True, disk=tiers, **options)
         decode = servers.start_instance("decode", "decode", **options)
         pair = SimpleNamespace(prefill=prefill.wait(), decode=decode.wait(), router=router.wait())
@@ -160,7 +160,7 @@ def test_latent_is_audited_on_each_rank(tmp_path):
     (model / "config.json").write_text(json.dumps(config | {"moe_layer_freq": 1}))
     with Servers(tmp_path, model) as servers:
         router = servers.start_router("router", f"--admin-key={ADMIN_KEY}")
-        options = {"router": router, "TORCHDYNAMO_DISABLE": "1", **servers.audit_options}
+        options = {"router": router, **servers.audit_options}
         prefill = servers.start_instance("prefill", "prefill", "--page-size=1", **options)
         decode = servers.start_instance("decode", "decode", "--page-size=1", tp_size=2, **options)
         for server in (prefill, decode, router):

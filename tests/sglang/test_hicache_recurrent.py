@@ -13,7 +13,7 @@ pytestmark = pytest.mark.timeout(1200)
 
 # On a CPU, SGLang caches the prefixes of such a model only with one token per page.
 FLAGS = "--page-size=1", "--max-mamba-cache-size=32"
-ENVIRONMENT = {"TORCHDYNAMO_DISABLE": "1", "SGLANG_MAMBA_CONV_DTYPE": "float32"}
+ENVIRONMENT = {"SGLANG_MAMBA_CONV_DTYPE": "float32"}
 NUM_STORED = 300
 
 

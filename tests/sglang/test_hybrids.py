@@ -78,7 +78,7 @@ def gemma(tmp_path_factory):
 def wide(gemma):
     """A second prefill instance, at TP2, which takes the place of the single server."""
     options = {"router": gemma.router, "has_store": True, "disk": gemma.disk, **gemma.audit_options}
-    return gemma.start_instance("wide", "prefill", CHECKSUMS, tp_size=2, TORCHDYNAMO_DISABLE="1", **options)
+    return gemma.start_instance("wide", "prefill", CHECKSUMS, tp_size=2, **options)
 
 
 def check_pair(gemma, prefill, decode):

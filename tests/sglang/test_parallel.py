@@ -42,7 +42,7 @@ def test_tp1_to_tp2_sends_only_what_decode_has_not_cached(fleet, servers):
 
 
 def test_dp_attention_on_both_sides(servers):
-    flags, options = ("--attn-dp-size=2",), {"tp_size": 2, "TORCHDYNAMO_DISABLE": "1"}
+    flags, options = ("--attn-dp-size=2",), {"tp_size": 2}
     servers.model = tiny_qwen3(servers.directory / "qwen3")
     prefill, decode = (servers.start_instance(mode, mode, *flags, **options) for mode in ("prefill", "decode"))
     Reference(servers.model, PROMPTS[1:8]).check_pair(prefill, decode)
@@ -50,7 +50,7 @@ def test_dp_attention_on_both_sides(servers):
 
 def test_later_decode_stage_receives_its_layers_and_is_audited(model, servers):
     router = servers.start_router("router", f"--admin-key={ADMIN_KEY}")
-    options = {"router": router, "TORCHDYNAMO_DISABLE": "1", **servers.audit_options}
+    options = {"router": router, **servers.audit_options}
     prefill = servers.start_instance("prefill", "prefill", "--chunked-prefill-size=128", **options)
     decode = servers.start_instance("decode", "decode", pp_size=2, **options)
     Reference(model, PROMPTS[:8]).check_pair(prefill, decode)

@@ -19,7 +19,7 @@ from tests.tiny_models import tiny_qwen3_5
 
 # On a CPU, SGLang caches the prefixes of such a model only with one token per page.
 FLAGS = "--disable-radix-cache", "--disaggregation-enable-kv-checksum", "--chunked-prefill-size=64"
-ENVIRONMENT = {"TORCHDYNAMO_DISABLE": "1", "SGLANG_MAMBA_CONV_DTYPE": "float32"}
+ENVIRONMENT = {"SGLANG_MAMBA_CONV_DTYPE": "float32"}
 NIXL = {"UCX_TLS": "tcp", "UCX_NET_DEVICES": "lo"}
 CHECKS = ("hand-off", "speed", "load")
 _rng = random.Random(0)

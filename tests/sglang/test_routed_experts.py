@@ -91,7 +91,7 @@ def test_store_hit_on_a_server_without_handoffs(moe, servers, tp_size):
     sidecar = servers.start_sidecar(f"tp{tp_size}", "--pool-bytes=1MiB", "--store-bytes=32MiB")
     flags = f"--model-path={moe.servers.model}", *moe.flags, "--chunked-prefill-size=128"
     flags += build_hicache_arguments(sidecar.socket_dir)
-    server = servers.start_sglang(f"tp{tp_size}", *flags, tp_size=tp_size, overlaps=tp_size > 1, TORCHDYNAMO_DISABLE="1").wait()
+    server = servers.start_sglang(f"tp{tp_size}", *flags, tp_size=tp_size, overlaps=tp_size > 1).wait()
     check_store_hits(server.generate, server, moe.servers.model)
     server.kill()
 

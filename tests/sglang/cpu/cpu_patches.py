@@ -19,12 +19,7 @@ def apply():
     patch_lora()
     patch_mooncake()
     patch_routed_experts()
-    if "--disaggregation-transfer-backend=nixl" in sys.argv:
-        patch_nixl()
-    if "KVFERRY_TEST_FAULT" in os.environ:
-        from tests.sglang import planted
-
-        planted.register()
+    patch_nixl()
     if os.environ.get("OMP_NUM_THREADS") == "1":  # Forking is safe then, and saves importing SGLang in each process.
         multiprocessing.set_start_method("fork", force=True)
         multiprocessing.set_start_method = lambda *_, **__: None
@@ -39,11 +34,7 @@ def skip_unused_models():
     import sglang
 
     models = {path.stem for path in Path(sglang.__file__).parent.glob("srt/models/*.py")}
-    used = {"llama", "qwen3", "qwen3_moe", "deepseek_v2", "gemma3_causal"}
-    if any("qwen3_5" in argument for argument in sys.argv):
-        used.add("qwen3_5_text")
-    if "gpt_oss" in sys.argv:
-        used.add("gpt_oss")
+    used = {"llama", "qwen3", "qwen3_moe", "deepseek_v2", "gemma3_causal", "qwen3_5_text", "gpt_oss"}
     os.environ.setdefault("SGLANG_DISABLED_MODEL_ARCHS", ",".join(models - used))
 
 
@@ -72,6 +63,8 @@ def patch_mooncake():
 
 def patch_nixl():
     """Only NIXL's build for CUDA 12 is installed, without the package that selects a build. SGLang takes the cache for VRAM."""
+    if "--disaggregation-transfer-backend=nixl" not in sys.argv:
+        return
     for name in ("", "._api", "._bindings"):
         sys.modules[f"nixl{name}"] = import_module(f"nixl_cu12{name}")
     from sglang.srt.disaggregation.nixl import transport

@@ -1,14 +1,12 @@
 """An SGLang instance without its API server, whose schedulers run in processes of their own and step only when told to."""
 
+import gc
 import multiprocessing
 import os
 import signal
-import sys
 from contextlib import suppress
 from importlib import import_module
 from unittest import mock
-
-from sglang.srt.plugins import load_plugins
 
 _FLAGS = (
     "--device=cpu --attention-backend=torch_native --dtype=float32 --page-size=16 --chunked-prefill-size=64 --log-level=error "
@@ -21,10 +19,8 @@ _FORKS = multiprocessing.get_context("fork")
 
 def prepare():
     """Import what all schedulers need, before they are forked."""
-    sys.argv += "qwen3_5", "gpt_oss"  # The test plugin then keeps these models.
-    load_plugins()
-    for name in "entrypoints.engine", "models.registry":
-        import_module(f"sglang.srt.{name}")
+    import_module("tests.sglang.imports")
+    gc.freeze()  # Otherwise each scheduler's first collection would copy the whole heap.
 
 
 class Instance:

@@ -107,7 +107,6 @@ class World(ExitStack):
                 "UCX_TLS": "tcp",
                 "UCX_NET_DEVICES": "lo",
                 "SGLANG_CPU_OMP_THREADS_BIND": "0|0|0|0",
-                "TORCHDYNAMO_DISABLE": "1",
             }
             flags += f"{family.both} {getattr(family, side)}".split()
             if family.has_store and side == PREFILL:

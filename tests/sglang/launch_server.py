@@ -1,0 +1,14 @@
+"""Runs ``sglang.launch_server`` after :mod:`tests.sglang.imports`, with the settings that differ between servers."""
+
+import os
+import runpy
+import sys
+from importlib import import_module
+
+import_module("tests.sglang.imports")
+import_module("cpu_patches").patch_nixl()
+import_module("sglang.srt.managers.scheduler").TEST_RETRACT = "SGLANG_TEST_RETRACT" in os.environ
+if "KVFERRY_TEST_FAULT" in os.environ:
+    import_module("tests.sglang.planted").install()
+del sys.modules["sglang.launch_server"]  # runpy warns about a module that is already imported.
+runpy.run_module("sglang.launch_server", run_name="__main__", alter_sys=True)
