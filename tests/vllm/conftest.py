@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 import pytest_asyncio
+import torch
 
 from tests.tiny_models import tiny_llama, tiny_qwen3
 from tests.vllm.engines import Pair, pair
@@ -20,6 +21,15 @@ IS_OFFICIAL = any(Path(PYTHON).parent.parent.glob("lib/*/site-packages/vllm-on-c
 
 
 PAIRS = {"llama": (tiny_llama, False), "qwen3": (tiny_qwen3, False), "llama as on a GPU": (tiny_llama, True)}
+
+
+@pytest.fixture(scope="module", autouse=True)
+def single_threaded_torch():
+    """Compute reference tokens on one thread. OpenMP's threads spin while they wait for each other on a busy machine."""
+    num_threads = torch.get_num_threads()
+    torch.set_num_threads(1)
+    yield
+    torch.set_num_threads(num_threads)
 
 
 @pytest_asyncio.fixture(loop_scope="module", scope="module", params=PAIRS)

@@ -74,7 +74,7 @@ class Deployment:
         flags = ("--worker-extension-cls=tests.vllm.parallel_extension.Extension", *flags.split())
         transfer = minimal_config(sidecar) | self.connector
         transfer["kv_connector_extra_config"] |= self.settings
-        url = await stack.enter_async_context(serving(model, log, transfer, *flags, forks=True, port=port, python=python))
+        url = await stack.enter_async_context(serving(model, log, transfer, *flags, port=port, python=python))
         http = httpx.AsyncClient(base_url=url, timeout=120, trust_env=False, limits=httpx.Limits(max_keepalive_connections=0))
         return Instance(await stack.enter_async_context(http), log, sidecar)
 

@@ -18,6 +18,8 @@ import time
 import zlib
 from typing import Any
 
+from tests.vllm.forking import fork_workers
+
 
 def main() -> None:
     faulthandler.enable()
@@ -33,6 +35,8 @@ def main() -> None:
         from tests.vllm.as_on_gpu import schedule_ahead
 
         schedule_ahead()
+    if options["tensor_parallel_size"] > 1:
+        fork_workers()
     engine = LLM(**options).llm_engine
     commands: queue.Queue[dict[str, Any] | None] = queue.Queue()
     threading.Thread(target=_read, args=(commands,), daemon=True).start()

@@ -198,7 +198,7 @@ async def start_fleet(folder):
             stack.push_async_callback(sidecar.close)
             await sidecar.ready(directory)
             log, transfer = folder / f"{name}.serve.log", minimal_config(sidecar)
-            urls[name] = await stack.enter_async_context(serving(model, log, transfer, *_FLAGS, *flags, forks=True))
+            urls[name] = await stack.enter_async_context(serving(model, log, transfer, *_FLAGS, *flags))
             no_reuse = httpx.Limits(max_keepalive_connections=0)  # vLLM closes idle connections, which would race with a request
             http = await stack.enter_async_context(
                 httpx.AsyncClient(base_url=urls[name], timeout=120, trust_env=False, limits=no_reuse)

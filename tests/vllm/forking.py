@@ -2,6 +2,7 @@
 
 import gc
 import os
+import time
 
 
 def fork_workers():
@@ -16,6 +17,15 @@ def fork_workers():
         import vllm.v1.worker.cpu_worker  # noqa: F401
 
     CpuPlatform.check_and_update_config = staticmethod(update_and_fork)
+    if "PYTEST_CURRENT_TEST" in os.environ:  # Benchmarks measure vLLM's own polling.
+        _sleep_between_polls()
+
+
+def _sleep_between_polls():
+    """Keep the engine core and its workers from spinning on their queues. Tests run more ranks than there are cores."""
+    from vllm.distributed.device_communicators import shm_broadcast
+
+    shm_broadcast.sched_yield = lambda: time.sleep(0.001)
 
 
 if __name__ == "__main__":

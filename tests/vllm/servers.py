@@ -41,16 +41,13 @@ def minimal_config(daemon):
 
 
 @contextlib.asynccontextmanager
-async def serving(
-    model, log, transfer, *extra_flags, within=(), forks=False, port=0, module="vllm.entrypoints.cli.main", python=PYTHON
-):
-    """Start a ``vllm serve`` and yield its URL without waiting for it. ``forks`` makes it start with less CPU time."""
+async def serving(model, log, transfer, *extra_flags, within=(), forks=True, port=0, module="tests.vllm.forking", python=PYTHON):
+    """Start a ``vllm serve`` and yield its URL without waiting for it. Without ``forks``, each process repeats the imports."""
     port = port or free_port()
     connector = [f"--kv-transfer-config={json.dumps(transfer)}"] if transfer else []
     flags = (*_FLAGS, f"--port={port}", *connector, *extra_flags)
     environment = os.environ | ENVIRONMENT | _ADMIN_ROUTES | {"VLLM_NIXL_SIDE_CHANNEL_PORT": str(free_port())}
-    if forks:
-        python, module = preload_vllm(python), "tests.vllm.forking"
+    python, module = (preload_vllm(python), module) if forks else (python, "vllm.entrypoints.cli.main")
     command = (*within, python, "-m", module, "serve", str(model), *flags)
     with log.open("wb") as output:
         process = await asyncio.create_subprocess_exec(*command, stdout=output, stderr=output, env=environment)

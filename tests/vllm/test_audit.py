@@ -48,7 +48,7 @@ async def start_fleet(folder, model, configure, prefill_flags, decode_flags, tie
             options = f"--role={name}", f"--engine-url={(port := free_port())}", "--store-bytes=32MiB", *tiers
             stack.push_async_callback((sidecar := Daemon(name, folder, deployment.target, *options, pool_bytes=POOL_BYTES)).close)
             log, tiers = folder / f"{name}.serve.log", ()
-            server = serving(model, log, configure(role, sidecar), EXTENSION, *flags.split(), forks=True, port=port)
+            server = serving(model, log, configure(role, sidecar), EXTENSION, *flags.split(), port=port)
             with mock.patch.dict(os.environ, KVFERRY_ADMIN_KEY=ADMIN_KEY):
                 http = httpx.AsyncClient(base_url=await stack.enter_async_context(server), timeout=600, trust_env=False)
             instances.append(Instance(await stack.enter_async_context(http), log, sidecar))

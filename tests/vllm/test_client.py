@@ -30,7 +30,7 @@ async def test_model_with_tied_embeddings_refuses_untied_weights(tmp_path):
     )
     async with (
         processes(tmp_path, pool_bytes=64 << 20) as daemons,
-        serving(old, tmp_path / "vllm.log", kvferry_of(daemons.source), forks=True) as url,
+        serving(old, tmp_path / "vllm.log", kvferry_of(daemons.source)) as url,
         kvferry.AsyncClient() as trainer,
         httpx.AsyncClient(base_url=url, trust_env=False, timeout=120) as http,
     ):

@@ -47,7 +47,7 @@ async def test_conversations_stay_on_their_ranks(tmp_path):
     events = json.dumps({"enable_kv_cache_events": True, "endpoint": "tcp://*:0"})
     flags = "-dp", "2", "--api-server-count=1", "--enable-prompt-tokens-details", f"--kv-events-config={events}"
     async with contextlib.AsyncExitStack() as stack:
-        url = await stack.enter_async_context(serving(model, tmp_path / "serve.log", {}, *flags, forks=True))
+        url = await stack.enter_async_context(serving(model, tmp_path / "serve.log", {}, *flags))
         await ready([url])
         http = httpx.AsyncClient(base_url=url, timeout=120, trust_env=False, limits=httpx.Limits(max_keepalive_connections=0))
         engine = Server(await stack.enter_async_context(http))

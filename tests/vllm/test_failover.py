@@ -52,7 +52,7 @@ async def fleet(tmp_path_factory):
             server = serving(model, folder / f"{name}.serve.log", minimal_config(sidecar), module="tests.vllm.respawning")
             urls.append(await stack.enter_async_context(server))
         await ready(urls)
-        yield SimpleNamespace(prefill=tuple(urls[:1]), decode=tuple(urls[1:]))
+        yield SimpleNamespace(prefill=tuple(urls[:1]), decode=tuple(urls[1:]), undisturbed={})
 
 
 async def stream_directly(fleet, path, body):
@@ -63,7 +63,8 @@ async def stream_directly(fleet, path, body):
 async def disturb(fleet, path, num_events, fault, **options):
     """Call ``fault`` with the decode instance's process ID after ``num_events`` events, and check the stream."""
     body, events = {**GREEDY, **PROMPTS[path], "max_tokens": 250}, []
-    expected = merge(await stream_directly(fleet, path, body))
+    if path not in fleet.undisturbed:
+        fleet.undisturbed[path] = merge(await stream_directly(fleet, path, body))
     await ready(fleet.decode)
     received = {url: await fetched(url, "kvferry_received_prompts") for url in fleet.decode}
     async with cluster.serving([], prefill=fleet.prefill, decode=fleet.decode, **options) as router:
@@ -80,7 +81,7 @@ async def disturb(fleet, path, num_events, fault, **options):
         with contextlib.suppress(ProcessLookupError):
             os.killpg(pid, signal.SIGKILL)
     await eventually(lambda: pid not in children(get_pid(victim)), "the instance has exited", 60)
-    assert merge(events) == expected
+    assert merge(events) == fleet.undisturbed[path]
     assert events[-1]["kvferry"]["decode"] == survivor
     assert await fetched(survivor, "kvferry_received_prompts") == received[survivor] + 1
 

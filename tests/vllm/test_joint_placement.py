@@ -43,7 +43,7 @@ async def fleet(tmp_path, monkeypatch):
             sidecar = Daemon(role, tmp_path, address, *flags, pool_bytes=POOL_BYTES)
             stack.push_async_callback(sidecar.close)
             await sidecar.ready(cluster.directory)
-            url = await stack.enter_async_context(serving(old, log, minimal_config(sidecar), *_FLAGS, forks=True, port=port))
+            url = await stack.enter_async_context(serving(old, log, minimal_config(sidecar), *_FLAGS, port=port))
             http = httpx.AsyncClient(base_url=url, timeout=120, trust_env=False, headers={"connection": "close"})
             servers[url] = Server(await stack.enter_async_context(http), log, sidecar)
         await ready(list(servers))

@@ -31,7 +31,7 @@ pytestmark = [
 
 async def start(deployment, name, model, transfer, *flags):
     log, stack = deployment.folder / f"{name}.log", deployment.stack
-    url = await stack.enter_async_context(serving(model, log, transfer, *flags, forks=True))
+    url = await stack.enter_async_context(serving(model, log, transfer, *flags))
     return Instance(await stack.enter_async_context(httpx.AsyncClient(base_url=url, timeout=120, trust_env=False)), log)
 
 

@@ -31,7 +31,7 @@ async def test_connector_hits_and_resets(start_sidecar, tmp_path, monkeypatch): 
 
     def serve(name):
         launcher = (sys.executable, "-m", "kvferry.workers.mooncake")
-        return serving(model, tmp_path / f"{name}.log", CONNECTOR, within=launcher, forks=True)
+        return serving(model, tmp_path / f"{name}.log", CONNECTOR, within=launcher)
 
     async with httpx.AsyncClient(trust_env=False, timeout=300) as http:
 

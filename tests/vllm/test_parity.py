@@ -123,7 +123,7 @@ async def fleet(tmp_path_factory):
     model = tiny_llama(folder / "model", head_dim=32)
     async with processes(folder, pool_bytes=POOL_BYTES) as daemons, contextlib.AsyncExitStack() as stack:
         starts = {
-            "plain": serving(model, folder / "plain.serve.log", None, *FLAGS, module="tests.vllm.without_connector"),
+            "plain": serving(model, folder / "plain.serve.log", None, *FLAGS),
             "prefill": serving(model, folder / "prefill.serve.log", kvferry_of(daemons.source), *FLAGS),
             "decode": serving(model, folder / "decode.serve.log", kvferry_of(daemons.target), *FLAGS),
         }

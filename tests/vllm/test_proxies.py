@@ -51,9 +51,7 @@ async def pair(tmp_path_factory):
             local = flag.replace("kv-directory:7000", deployment.target).replace("4GiB", "16MiB")
             log, metrics = folder / f"{name}.log", tmp_path_factory.mktemp(name)
             within = "env", f"PROMETHEUS_MULTIPROC_DIR={metrics}"  # as in production-stack's chart
-            url = await stack.enter_async_context(
-                serving(model, log, nixl, local, "--enable-scale-out", within=within, forks=True)
-            )
+            url = await stack.enter_async_context(serving(model, log, nixl, local, "--enable-scale-out", within=within))
             http = httpx.AsyncClient(base_url=url, timeout=120, trust_env=False, limits=httpx.Limits(max_keepalive_connections=0))
             instances.append(Instance(await stack.enter_async_context(http), log))
         await ready([instance.url for instance in instances])

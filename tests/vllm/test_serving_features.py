@@ -53,7 +53,7 @@ async def start_pair(folder, configure):
             daemons.append(Daemon(role, folder, f"unix:{folder}/dir", f"--store-bytes={POOL_BYTES}", pool_bytes=POOL_BYTES))
             stack.push_async_callback(daemons[-1].close)
             await daemons[-1].ready(directory)
-            server = serving(model, folder / f"{role}.vllm.log", configure(daemons[-1], role), "--max-num-seqs=1", forks=True)
+            server = serving(model, folder / f"{role}.vllm.log", configure(daemons[-1], role), "--max-num-seqs=1")
             urls.append(await stack.enter_async_context(server))
         await ready(urls)
         yield Pair(await stack.enter_async_context(httpx.AsyncClient(trust_env=False, timeout=300)), urls, daemons), directory

@@ -29,7 +29,8 @@ async def test_released_and_current_instances_hand_off_both_ways(tmp_path, commi
             stack.push_async_callback(sidecar.close)
             await sidecar.ready(directory)
             log = tmp_path / f"{name}.serve.log"
-            urls.append(await stack.enter_async_context(serving(model, log, configure(sidecar), within=within, python=python)))
+            server = serving(model, log, configure(sidecar), within=within, forks=not within, python=python)
+            urls.append(await stack.enter_async_context(server))
             http = httpx.AsyncClient(base_url=urls[-1], timeout=120, trust_env=False, headers={"connection": "close"})
             servers.append(Server(await stack.enter_async_context(http), log, sidecar))
         await ready(urls)
