@@ -6,21 +6,26 @@ import asyncio
 import logging
 import math
 import time
+import uuid
 from bisect import bisect_left
 from collections.abc import Sequence
 from ipaddress import ip_address
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
 from kvferry.keys import Namespace
 from kvferry.router.fleet.engine_cache import EngineCache, hash_blocks
 from kvferry.security import is_loopback
 
+if TYPE_CHECKING:
+    from zmq.asyncio import Socket
+
 __all__ = ["CacheMirror", "resolve_endpoint"]
 
 log = logging.getLogger(__name__)
 
-_MAX_SOCKETS = 1 << 14
+_MAX_SOCKETS = 3 << 14  # A subscription takes one, and its monitor two.
+_RECONNECT_SECONDS = 0.1
 _HOST_TOPIC = "host="
 _FULL_ATTENTION = ("full_attention", "mla_attention", "sink_full_attention")
 
@@ -81,25 +86,52 @@ class CacheMirror:
         import msgspec  # Most routers never need these two.
         import zmq.asyncio
 
-        context, expected = zmq.asyncio.Context.instance(), 0
+        context = zmq.asyncio.Context.instance()
         context.set(zmq.MAX_SOCKETS, _MAX_SOCKETS)
         try:
-            with context.socket(zmq.SUB) as socket:
-                socket.linger, socket.ipv6 = 0, "[" in self.endpoint
-                socket.subscribe(b"")
-                socket.connect(self.endpoint)
-                while True:
-                    _, raw_sequence, payload = await socket.recv_multipart()
-                    sequence = int.from_bytes(raw_sequence)
-                    if sequence == 0 or sequence != expected:  # The engine restarted, or evictions may have been missed.
-                        self._clear(is_complete=sequence == 0)
-                    expected = sequence + 1
-                    for event in msgspec.msgpack.decode(payload)[1]:
-                        self._apply(event)
-                    await asyncio.sleep(0)  # Receiving does not yield while there is a backlog.
+            while True:
+                with context.socket(zmq.SUB) as socket:  # Closing it discards the queued events of an engine that has exited.
+                    await self._read_until_disconnected(socket)
+                # A restarted engine publishes nothing until it gets a request, so its sequence numbers would come too late.
+                self._clear(is_complete=False)
+                await asyncio.sleep(_RECONNECT_SECONDS)
         except (zmq.ZMQError, msgspec.DecodeError, ValueError, LookupError, TypeError) as error:
             log.warning("cannot read the KV events at %s; using routing history instead: %r", self.endpoint, error)
             self._stop()
+
+    async def _read_until_disconnected(self, socket: Socket) -> None:
+        import zmq
+
+        socket.linger, socket.ipv6 = 0, "[" in self.endpoint
+        socket.subscribe(b"")
+        with socket.get_monitor_socket(zmq.EVENT_DISCONNECTED, f"inproc://{uuid.uuid4()}") as disconnects:
+            reading = asyncio.create_task(self._read_events(socket))
+            try:
+                socket.connect(self.endpoint)
+                await asyncio.wait([reading, asyncio.ensure_future(disconnects.poll())], return_when=asyncio.FIRST_COMPLETED)
+                if reading.done():
+                    reading.result()
+            finally:
+                reading.cancel()
+                socket.disable_monitor()  # ZeroMQ's I/O thread would block on an event for a closed monitor.
+
+    async def _read_events(self, socket: Socket) -> None:
+        import msgspec
+
+        expected = 0
+        while True:
+            _, raw_sequence, payload = await socket.recv_multipart()
+            if self._task.cancelling():  # The cache may already belong to another subscription.
+                return
+            sequence = int.from_bytes(raw_sequence)
+            if sequence == 0 and self.block_size:
+                self.cleared_at = time.monotonic()
+            if sequence == 0 or sequence != expected:  # The engine restarted, or evictions may have been missed.
+                self._clear(is_complete=sequence == 0)
+            expected = sequence + 1
+            for event in msgspec.msgpack.decode(payload)[1]:
+                self._apply(event)
+            await asyncio.sleep(0)  # Receiving does not yield while there is a backlog.
 
     def _stop(self) -> None:
         self._clear(is_complete=False)

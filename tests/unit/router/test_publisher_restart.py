@@ -1,0 +1,29 @@
+"""The mirror of an engine's cache when the publisher of its KV events restarts."""
+
+import asyncio
+import contextlib
+import math
+
+import msgspec
+import zmq.asyncio
+
+from kvferry.router.backends.proxy.kv_events import CacheMirror
+from kvferry.router.fleet.engine_cache import EngineCache
+from tests.fakes.cluster import eventually
+
+STORED = {"type": "BlockStored", "parent_block_hash": None, "block_hashes": [1, 2], "token_ids": [1, 2, 3, 4], "block_size": 2}
+
+
+async def test_blocks_are_dropped_when_the_publisher_exits_and_its_successor_is_followed(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)  # The absolute path can be too long for a socket.
+    with contextlib.closing(CacheMirror("ipc://events", cache := EngineCache())) as mirror:
+        for has_restarted in (False, True):
+            with zmq.asyncio.Context() as context, context.socket(zmq.XPUB) as publisher:
+                publisher.linger = 0
+                publisher.bind(mirror.endpoint)
+                await asyncio.wait_for(publisher.recv(), 30)  # The subscription.
+                await publisher.send_multipart([b"", bytes(8), msgspec.msgpack.encode([0.0, [STORED], 0])])
+                await eventually(lambda: len(cache) == 2, "the blocks are mirrored")
+                assert (mirror.is_complete, mirror.cleared_at > -math.inf) == (True, has_restarted)
+            await eventually(lambda: not len(cache), "the blocks are dropped")
+            assert not mirror.is_complete
