@@ -10,6 +10,7 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from aiohttp import web
 
 from kvferry.clock import SystemClock
 from kvferry.keys import block_keys
@@ -256,3 +257,19 @@ async def test_dashboard_does_not_offer_a_model_whose_instances_are_gone(fleet):
     await eventually(lambda: offers("m", "n"), "both models are offered")
     await fleet.cluster.directory.withdraw(fleet.nodes["d1"].address)
     await eventually(lambda: offers("n"), "only the new model is offered")
+
+
+async def test_engine_behind_a_proxy_that_requires_the_key_on_every_route_is_monitored(monkeypatch, tmp_path):
+    handle, refused, key_file = FakeVllm.handle, [], tmp_path / "key"
+
+    async def require_key(server, request):
+        if request.headers.get("authorization") == "Bearer engine-key":
+            return await handle(server, request)
+        refused.append(request.path)
+        return web.Response(status=401)
+
+    monkeypatch.setattr(FakeVllm, "handle", require_key)
+    key_file.write_text("engine-key")
+    async with vllm_cluster([{"paused": True}], [{}], engine_api_key_file=key_file) as router:
+        assert refused == []
+        await router.until(lambda body: body["why"] == f"paused: {router.prefill[0].url}")

@@ -100,7 +100,10 @@ class Client:
             raise kind("the instance failed", where=Where(peer=self.name), why=redact(str(error))) from None
 
     async def fetch(self, path: str, headers: Mapping[str, str] | None = None, body: Outgoing | None = None) -> tuple[int, bytes]:
-        """Return the status and body of one of the router's own requests. Raises PeerUnavailableError."""
+        """Return the status and body of one of the router's own requests. Raises PeerUnavailableError.
+
+        ``headers`` defaults to the engines' API key, because a proxy may require it on routes that the engine leaves open.
+        """
         status, _, answer = await self.fetch_with_headers(path, headers, body)
         return status, answer
 
@@ -109,7 +112,7 @@ class Client:
     ) -> tuple[int, Mapping[str, str], bytes]:
         """Like :meth:`fetch`, but also return the response's headers, by lower-case name."""
         try:
-            with await self.open(path, headers or {}, body) as response:
+            with await self.open(path, self.key.get_headers() if headers is None else headers, body) as response:
                 return response.status, response.headers, await response.read()
         except EngineCrashedError as error:
             raise PeerUnavailableError("the vLLM engine has crashed", where=Where(peer=self.name), why=str(error)) from None
