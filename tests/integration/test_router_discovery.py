@@ -13,10 +13,13 @@ import pytest
 from aiohttp import web
 
 from kvferry.clock import SystemClock
+from kvferry.errors import KvferryError
 from kvferry.keys import block_keys
 from kvferry.kvstore.directory import EmbeddedDirectory
 from kvferry.kvstore.directory.placements import InventoryReport
 from kvferry.node import EngineInfo
+from kvferry.proto import admin_pb2 as pb
+from kvferry.router.api.auth import KeyRole, Principal
 from kvferry.types import Role
 from tests.fakes.cluster import eventually, serving
 from tests.fakes.node import FINGERPRINT, FakeNode
@@ -273,3 +276,10 @@ async def test_engine_behind_a_proxy_that_requires_the_key_on_every_route_is_mon
     async with vllm_cluster([{"paused": True}], [{}], engine_api_key_file=key_file) as router:
         assert refused == []
         await router.until(lambda body: body["why"] == f"paused: {router.prefill[0].url}")
+
+
+@pytest.mark.parametrize("model", ["", "m"])
+async def test_search_does_not_ask_for_a_model_before_any_is_served(fleet, model):
+    query = pb.LocatePrefixRequest(prefix=pb.PrefixQuery(text="x", model=model))
+    with pytest.raises(KvferryError, match="Retry when an instance is ready"):
+        await fleet.cluster.router.admin.call("LocatePrefix", query, Principal("test", KeyRole.ADMIN), "local")

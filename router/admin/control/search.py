@@ -213,7 +213,8 @@ def _select_model(name: str, members: Sequence[Member]) -> str:
     name = name or min(served.intersection(*(each.model_names for each in members if each.model)), default="")
     if any(name in each.model_names for each in members):
         return name
-    why, hint = f"served models: {', '.join(sorted(served)) or 'none'}", "Select one with --model or the model field."
+    why = f"served models: {', '.join(sorted(served)) or 'none'}"
+    hint = "Select one with --model or the model field." if served else "Retry when an instance is ready."
     if name:
         raise UnknownModelError(f"unknown model {name!r}", why=why, hint=hint, field="model")
     raise InvalidRequestError("cannot determine which model to use", why=why, hint=hint, field="model")
