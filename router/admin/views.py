@@ -13,7 +13,7 @@ from kvferry.handoff import HandoffRecord
 from kvferry.node import Holding, NodeInfo, NodeState, NodeStatus, WorkerInfo
 from kvferry.router.admin.health import describe_rejected_key, list_node_warnings
 from kvferry.router.admin.watch import Answer
-from kvferry.router.fleet.coverage import assess_models, list_gaps
+from kvferry.router.fleet.coverage import assess_models, explain_pause, list_gaps
 from kvferry.router.fleet.registry import Incompatible, PairState, PairStatus, Record, Registry
 from kvferry.types import PoolCounts, Role, is_probe, request_of
 
@@ -34,7 +34,7 @@ def readiness(members: Registry, directory_error: KvferryError | None) -> dict[s
         "directory_only": members.is_directory_only(),
         "why": why,
         "models": {
-            model: {"prefill": each.num_prefill, "decode": each.num_decode, "why": each.why}
+            model: {"prefill": each.num_prefill, "decode": each.num_decode, "why": each.why or explain_pause(members, model)}
             for model, each in assess_models(members).items()
         },
         "warnings": [warning for node in members.nodes() for warning in list_node_warnings(node)],

@@ -7,7 +7,7 @@ from typing import NamedTuple
 from kvferry.router.fleet.instances import ANY_MODEL, VLLM
 from kvferry.router.fleet.registry import Registry
 
-__all__ = ["Coverage", "assess_models", "list_gaps"]
+__all__ = ["Coverage", "assess_models", "explain_pause", "list_gaps"]
 
 
 class Coverage(NamedTuple):
@@ -35,6 +35,15 @@ def assess_models(registry: Registry) -> dict[str, Coverage]:
 def list_gaps(registry: Registry) -> list[str]:
     """Return a sentence for each model whose requests cannot be disaggregated."""
     return [each.why for each in assess_models(registry).values() if each.why]
+
+
+def explain_pause(registry: Registry, model: str) -> str | None:
+    """Return a sentence if all ready instances of one of a model's roles are paused. That is deliberate, so it is not a gap."""
+    for engine in [engine for engine, listed in registry.list_models() if listed == model]:
+        for side, role in enumerate(("prefill", "decode")):
+            if (names := registry.list_ready(model, engine, side)) and all(registry.records[name].is_paused for name in names):
+                return f"all of its {role} instances are paused"
+    return None
 
 
 def _explain(registry: Registry, engine: str, model: str, num_prefill: int, num_decode: int) -> str:

@@ -25,6 +25,7 @@ async def test_paused_instance_is_avoided_and_keeps_only_its_decode_requests(sid
         await eventually(lambda: paused.asked, "the request has arrived")
         paused.paused = True
         await router.until(lambda body: body["why"] == f"paused: {paused.url}")
+        assert {each["why"] for each in (await router.http.get("/ready")).json()["models"].values()} == {None}
         responses = await asyncio.gather(*(router.ask() for _ in range(8)))
         assert {each.json()["kvferry"][side] for each in responses} == {other.url}
         paused.paused = False
@@ -40,5 +41,7 @@ async def test_router_stays_ready_while_all_instances_are_paused():
         waiting = asyncio.gather(router.ask(), router.ask())
         await asyncio.sleep(3 * STALL_SECONDS)
         assert (await router.http.get("/ready")).status_code == 200
+        why = "all of its prefill instances are paused"
+        await router.until(lambda body: {each["why"] for each in body["models"].values()} == {why})
         hold.set()
         assert [(each.json()["text"], each.json()["kvferry"]["attempts"]) for each in await waiting] == [(ANSWER, 1)] * 2
