@@ -103,6 +103,8 @@ class CacheMirror:
         import zmq
 
         socket.linger, socket.ipv6 = 0, "[" in self.endpoint
+        # A subscriber never writes, so without probes it would wait forever for a host that has vanished.
+        socket.tcp_keepalive, socket.tcp_keepalive_idle, socket.tcp_keepalive_intvl, socket.tcp_keepalive_cnt = 1, 10, 5, 3
         socket.subscribe(b"")
         with socket.get_monitor_socket(zmq.EVENT_DISCONNECTED, f"inproc://{uuid.uuid4()}") as disconnects:
             reading = asyncio.create_task(self._read_events(socket))

@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import math
+from pathlib import Path
 
 import msgspec
 import zmq.asyncio
@@ -27,3 +28,14 @@ async def test_blocks_are_dropped_when_the_publisher_exits_and_its_successor_is_
                 assert (mirror.is_complete, mirror.cleared_at > -math.inf) == (True, has_restarted)
             await eventually(lambda: not len(cache), "the blocks are dropped")
             assert not mirror.is_complete
+
+
+async def test_the_kernel_probes_a_silent_publisher():
+    def has_keepalive_timer():
+        rows = [line.split() for line in Path("/proc/net/tcp").read_text().splitlines()]
+        return any(row[2].endswith(f":{port:04X}") and row[5].startswith("02:") for row in rows)
+
+    with zmq.asyncio.Context() as context, context.socket(zmq.XPUB) as publisher:
+        publisher.linger, port = 0, publisher.bind_to_random_port("tcp://127.0.0.1")
+        with contextlib.closing(CacheMirror(f"tcp://127.0.0.1:{port}", EngineCache())):
+            await eventually(has_keepalive_timer, "the subscription has a keepalive timer")
