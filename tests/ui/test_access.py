@@ -120,6 +120,9 @@ def test_sign_in_warnings_empty_views_and_outage(browser, locked_router):
         ui.click("Sign out")
         ui.page.goto(f"{url}/admin#key=viewer+0123456789/abcdef=")
         expect(ui.page.get_by_role("main")).to_contain_text("No instances yet")
-        ui.expected_errors.append("net::ERR_")
+        ui.expected_errors += ["status of 502", "net::ERR_"]
+        ui.page.route("**/admin/api/*", lambda route: route.fulfill(status=502, body="Bad Gateway"))
+        expect(ui.page.get_by_role("alert")).to_contain_text("A proxy cannot reach the router")
+        ui.page.unroute("**/admin/api/*")
         process.kill()
         expect(ui.page.get_by_role("alert")).to_contain_text("The router is not responding. The data below is out of date.")

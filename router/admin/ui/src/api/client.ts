@@ -44,5 +44,6 @@ export async function call<M extends Method>(method: M, request: RequestOf<M>, k
   if (response.ok && body) return body;
   // Authentication errors use OpenAI's envelope, and a proxy may send no JSON at all.
   const error = body?.error ?? body;
-  throw new ApiError(response.status, error?.message ?? `Unexpected response with HTTP status ${response.status}.`, error?.hint);
+  const cause = [502, 503, 504].includes(response.status) ? "A proxy cannot reach the router" : "The response was unexpected";
+  throw new ApiError(response.status, error?.message ?? `${cause} (HTTP status ${response.status}).`, error?.hint);
 }
