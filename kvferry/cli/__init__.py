@@ -18,7 +18,7 @@ from typing import TypeVar
 
 from kvferry import __version__
 from kvferry.common import tracing
-from kvferry.common.options import parse
+from kvferry.common.options import explain_sources, parse
 from kvferry.common.printable import escape_unprintable
 from kvferry.common.redact import redact
 from kvferry.config import DaemonConfig, DemoConfig, DoctorConfig, DrainConfig, RouterConfig, UpCommandConfig, WorkerConfig
@@ -81,7 +81,7 @@ def _run(argv: Sequence[str] | None) -> int:
     try:
         return command.run(arguments[1:])
     except KvferryError as error:
-        print(escape_unprintable(redact(f"kvferry: {error}")), file=sys.stderr)
+        print(escape_unprintable(redact(explain_sources(f"kvferry: {error}"))), file=sys.stderr)
         return exit_status(error)
     except ModuleNotFoundError as missing:
         if not command.extras or (missing.name or "").startswith("kvferry"):

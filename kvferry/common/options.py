@@ -35,6 +35,7 @@ __all__ = [
     "Option",
     "description_of",
     "environment_of_children",
+    "explain_sources",
     "file_path",
     "format_size",
     "grouped_options",
@@ -99,6 +100,8 @@ _METAVARS: dict[object, str] = {
     values.parse_target: "HOST:PORT",
     values.parse_url: "URL",
 }
+_sources: dict[str, str] = {}
+"""The variable or file that has set each flag's option in the latest :func:`parse`."""
 
 
 def option(
@@ -234,6 +237,7 @@ def parse(
         SystemExit: After ``--help`` (status 0) or a malformed command line (status 2).
     """
     environ = os.environ if environ is None else environ
+    _sources.clear()
     groups = grouped_options(cls)
     options = [each for group in groups.values() for each in group]
     (file_option,) = grouped_options(_FileOption)[_GENERAL]
@@ -246,7 +250,10 @@ def parse(
     path = file_option.convert(*(_find_text(file_option, given, environ) or ("", "")))
     settings = _read_file(path, prog, options) if path else {}
     for each in options:
-        if found := _find_text(each, given, environ):
+        found = _find_text(each, given, environ)
+        if each.name not in given and (found or each.name in settings):
+            _sources.update(dict.fromkeys(each.flags, found[1] if found else str(path)))
+        if found:
             settings[each.name] = each.convert(*found)
         elif each.required and each.name not in settings:
             raise ConfigError(f"{prog} needs {each.label} (or {each.variables[0]})", hint=each.help)
@@ -254,6 +261,12 @@ def parse(
     for warning in (*_misspelled_variables(options, settings, environ), *getattr(config, "warnings", tuple)()):
         print(f"{prog}: warning: {warning}", file=sys.stderr)  # noqa: T201  # Logging is not set up yet.
     return config
+
+
+def explain_sources(message: str) -> str:
+    """Add a note for each flag in an error message whose value came from a variable or a file that the message does not name."""
+    flags = [flag for flag in dict.fromkeys(re.findall(r"--[a-z][a-z0-9-]*", message)) if _sources.get(flag, "") not in message]
+    return " ".join([message, *(f"({flag} is set by {_sources[flag]}.)" for flag in flags)])
 
 
 def environment_of_children(environ: Mapping[str, str] | None = None) -> dict[str, str]:

@@ -4,6 +4,9 @@ import asyncio
 import errno
 import os
 import re
+import socket
+import subprocess
+import sys
 from datetime import timedelta
 
 import grpc
@@ -161,3 +164,15 @@ async def test_tenants_text_is_shown_literally_on_one_line(tmp_path, capsys):
             output = capsys.readouterr().out
             assert literal in output
             assert all(line.isprintable() for line in output.split("\n"))
+
+
+@pytest.mark.parametrize("source", ["variable", "file", "flag"])
+def test_a_start_up_error_names_where_its_setting_came_from(tmp_path, source):
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        port = taken.getsockname()[1]
+        (path := tmp_path / "kvferry.toml").write_text(f"[router]\nport = {port}")
+        command = [sys.executable, "-m", "kvferry.cli", "router", f"--config={path}", *[f"--port={port}"] * (source == "flag")]
+        environment = os.environ | ({} if source == "file" else {"KVFERRY_PORT": str(port)})
+        result = subprocess.run(command, env=environment, capture_output=True, text=True, timeout=120, check=False)
+    expected = {"variable": ["KVFERRY_PORT"], "file": [str(path)], "flag": []}[source]
+    assert (result.returncode, re.findall(r"--port is set by (.*)\.\)", result.stderr)) == (2, expected), result.stderr
