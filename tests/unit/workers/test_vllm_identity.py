@@ -177,6 +177,23 @@ def test_weights_are_unknown_during_and_after_a_failed_update(worker):
     assert worker.step() == unknown("a weight update failed")
 
 
+@pytest.mark.parametrize("writes", [False, True])
+def test_update_that_bypasses_the_loader_is_noticed(worker, writes):
+    worker.start_weight_update()
+    worker.model.weight.data.add_(int(writes))
+    worker.finish_weight_update()
+    assert worker.step().salt == (None if writes else "version:v1")
+
+
+def test_update_with_a_load_plan_is_not_identified_by_its_unplanned_tensors(worker):
+    worker.weight_transfer_engine = SimpleNamespace(_plan=object())
+    worker.start_weight_update()
+    worker.model.weight.data.add_(1)
+    worker.model.load_weights([("weight", torch.tensor(float("nan")))])  # a partial update
+    worker.finish_weight_update()
+    assert worker.step().salt is None
+
+
 def test_parameters_are_not_read_while_asleep(worker):
     worker.sleep(2)
     worker.model.weight.data.zero_()

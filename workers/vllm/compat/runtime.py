@@ -28,6 +28,7 @@ __all__ = [
     "gather_from_ranks",
     "get_host_address",
     "get_process_groups",
+    "has_load_plan",
     "intercept",
     "is_default_quantization",
     "reserve_for_loads",
@@ -150,6 +151,11 @@ def watch_weights(worker: Any, *, load: Handler, run_unobserved: Handler, **hand
         if hasattr(worker, method):
             intercept(worker, method, handler)
     intercept(worker.get_model(), "load_weights", load)
+
+
+def has_load_plan(worker: Any) -> bool:
+    """Return whether the worker's weight transfer backend copies tensors straight into parameters (``use_load_plan``)."""
+    return getattr(getattr(worker, "weight_transfer_engine", None), "_plan", None) is not None
 
 
 def watch_weight_rpcs(on_update: Callable[[], None]) -> None:

@@ -21,7 +21,7 @@ from typing import Any
 import torch
 
 from kvferry.common.protocol.digest import hash_values
-from kvferry.workers.vllm.compat.runtime import watch_weights
+from kvferry.workers.vllm.compat.runtime import has_load_plan, watch_weights
 from kvferry.workers.vllm.identity.checkpoints import Checkpoints
 from kvferry.workers.vllm.identity.inputs import Adapters
 from kvferry.workers.vllm.identity.weights import Origin, Update, WeightHistory, WeightIdentity, WeightReport, WeightView, unknown
@@ -29,7 +29,7 @@ from kvferry.workers.vllm.settings import parse_weight_version
 
 __all__ = ["WeightWatcher", "tensor_checksum"]
 
-# The weight transfer backends that pass every tensor through the model's load_weights.
+# The weight transfer backends that pass every tensor through the model's load_weights, unless they have a load plan.
 _OBSERVABLE_BACKENDS = frozenset({"ipc", "nccl", "sparse_nccl"})
 _ROW_WORDS = 4096
 _ROW_BYTES = 4 * _ROW_WORDS
@@ -51,6 +51,7 @@ class WeightWatcher:
 
     def __init__(self, worker: Any, rank: int, version: str = "", on_update: Callable[[], None] = lambda: None) -> None:
         self._on_update = on_update
+        self._worker = worker
         self._engine = worker.vllm_config
         self._model = worker.get_model()
         self.checkpoints = Checkpoints(self._engine)
@@ -213,15 +214,18 @@ class WeightWatcher:
             self._replace_identity(unknown("a weight update failed"))
         elif backend not in _OBSERVABLE_BACKENDS:
             self._replace_identity(unknown(f"the weight transfer backend {backend} may write to parameters directly"))
+        elif has_load_plan(self._worker):
+            self._replace_identity(unknown("the weight update uses a load plan, which writes to parameters directly"))
         self._in_session = True
 
     def _finish_session(self, finish: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
         if not self._in_session:  # an update of the draft model, whose weights do not affect the output
             finish(*args, **kwargs)
             return
+        baseline = self._baseline  # It remains only if no tensor was seen, and then the parameters must not have changed.
         with self._changing_weights():
             finish(*args, **kwargs)
-        self._in_session = False
+        self._in_session, self._baseline = False, baseline
         self._end_update()
 
     def _load(self, load: Callable[..., Any], /, weights: Iterable[tuple[str, torch.Tensor]], *args: Any, **kwargs: Any) -> Any:
