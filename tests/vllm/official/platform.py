@@ -18,6 +18,7 @@ class InterpretedPlatform(CpuPlatform):
 
     @classmethod
     def register_triton_kernel_overrides(cls):
+        from vllm.model_executor.layers.linear import LinearBase
         from vllm.v1.sample.ops import topk_topp_sampler
 
         from tests.vllm.official.interpreter import tune_interpreter
@@ -25,6 +26,8 @@ class InterpretedPlatform(CpuPlatform):
         super().register_triton_kernel_overrides()
         topk_topp_sampler.HAS_TRITON = False  # Its kernel casts a loop variable, which the interpreter makes a Python int.
         tune_interpreter()
+        # Keep the weights in their parameters, as on a GPU. vLLM cannot reload them in place once oneDNN has packed them.
+        LinearBase._cpu_skip_gemm_dispatch = True
 
     @classmethod
     def get_attn_backend_cls(cls, selected_backend, *args, **kwargs):
