@@ -81,7 +81,7 @@ def build_corpus():
         add(f"salt {path}", path, {"cache_salt": "pepper"})
         add(f"origin {path}", path, headers={"origin": "https://chat.example"})
         add(f"derender {path}", f"{path}/derender", status=400, handoffs=0)
-    add("n", "/v1/completions", {"n": 2, "temperature": 1, "top_k": 1}, handoffs=0, ignored=("prompt_tokens_details",))
+    add("n", "/v1/completions", {"n": 2, "temperature": 1, "top_k": 1}, ignored=("prompt_tokens_details",))
     add("echo", "/v1/completions", {"echo": True})
     add("too long", "/v1/completions", {"prompt": "x" * 2000}, status=400, handoffs=0)
     add("surrogate in the prompt", "/v1/completions", {"prompt": "a\ud83d"}, status=None, handoffs=0)

@@ -57,7 +57,7 @@ async def stock_router(prefill: str, decode: str, log: Path) -> AsyncIterator[ht
 
 
 @pytest.mark.parametrize("connector", ["kvferry", "nixl"])
-async def test_tokens_are_those_of_a_single_server(connector: str, tmp_path: Path) -> None:
+async def test_tokens_are_those_of_a_single_server(connector: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """And so they are behind vLLM's own router, which drives this connector as it does NIXL's."""
     draw = random.Random(1)
     prompts, others = ([[draw.randrange(VOCAB_SIZE) for _ in range(draw.randrange(1, 600))] for _ in range(50)] for _ in range(2))
@@ -66,10 +66,15 @@ async def test_tokens_are_those_of_a_single_server(connector: str, tmp_path: Pat
         if connector == "kvferry":
             daemons = await stack.enter_async_context(processes(tmp_path, pool_bytes=POOL_BYTES))
             transfers = [kvferry_of(daemon) for daemon in (daemons.source, daemons.target)]
-        else:
-            transfers = [{"kv_connector": "NixlConnector", "kv_buffer_device": "cpu", "kv_role": "kv_both"}] * 2
+            flags = []
+        else:  # NIXL's threads spin, which starves the engines on a small machine.
+            monkeypatch.setenv("UCX_NET_DEVICES", "lo")
+            monkeypatch.setenv("UCX_MM_ERROR_HANDLING", "y")  # Shared memory needs no progress on the idle sender.
+            nixl = {"kv_connector": "NixlConnector", "kv_buffer_device": "cpu", "kv_role": "kv_both"}
+            transfers = [nixl | {"kv_connector_extra_config": {"num_threads": 0}}] * 2
+            flags = ["--worker-extension-cls=tests.vllm.step_recorder.TunedNixl"]
         prefill, decode = [
-            await stack.enter_async_context(serving(model, tmp_path / f"{number}.serve.log", transfer))
+            await stack.enter_async_context(serving(model, tmp_path / f"{number}.serve.log", transfer, *flags))
             for number, transfer in enumerate(transfers)
         ]
         await ready((prefill, decode))
@@ -98,9 +103,10 @@ async def test_both_servers_compute_long_prompts(tmp_path: Path) -> None:
     draw = random.Random(2)
     prompts = [[draw.randrange(VOCAB_SIZE) for _ in range(900)] for _ in range(8)]
     model = tiny_llama(tmp_path / "model", num_hidden_layers=8, num_attention_heads=16, num_key_value_heads=16, head_dim=128)
+    flag = "--no-async-scheduling"  # Split prefill waits for layers within a step.
     async with processes(tmp_path, pool_bytes=1 << 30) as daemons, contextlib.AsyncExitStack() as stack:
         prefill, decode = [
-            await stack.enter_async_context(serving(model, tmp_path / f"{number}.serve.log", kvferry_of(daemon)))
+            await stack.enter_async_context(serving(model, tmp_path / f"{number}.serve.log", kvferry_of(daemon), flag))
             for number, daemon in enumerate((daemons.source, daemons.target))
         ]
         await ready((prefill, decode))

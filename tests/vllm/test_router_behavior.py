@@ -249,9 +249,11 @@ async def test_responses_equal_those_of_the_engine(fleet, router, path, body, st
 
 async def test_only_inference_routes_are_exposed(fleet, router):
     paths = (await fleet.d.http.get("/openapi.json")).json()["paths"]
-    hidden = {path for path in paths if "post" in paths[path] and (await router.http.get(path)).status_code == 404}
+    # A known route answers 405. A GET below /v1/responses would instead look for a stored response.
+    posted = [path.replace("{response_id}", "resp_1") for path in paths if "post" in paths[path]]
+    hidden = {path for path in posted if (await router.http.put(path)).status_code == 404}
     assert {"/collective_rpc", "/pause", "/reset_prefix_cache", "/sleep", "/update_weights"} <= hidden
-    assert {path for path in hidden if path.startswith("/v1") and "lora" not in path} == {"/v1/responses/{response_id}/cancel"}
+    assert not {path for path in hidden if path.startswith("/v1") and "lora" not in path}
 
 
 async def test_prompt_logprobs_skip_the_prefill_instance(fleet, router):
