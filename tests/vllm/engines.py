@@ -39,7 +39,8 @@ ENVIRONMENT = {
 
 def preload_vllm(python: str) -> str:
     """Return ``python`` with vLLM imported, except in the RDMA guest, which adapts each engine as it starts."""
-    late = "KVFERRY_", "UCX_", "VLLM_NIXL_", "VLLM_KV_CACHE_LAYOUT", "VLLM_SERVER_DEV_MODE", "VLLM_ALLOW_RUNTIME_LORA_UPDATING"
+    layouts = "VLLM_KV_CACHE_LAYOUT", "VLLM_SSM_CONV_STATE_LAYOUT"
+    late = "KVFERRY_", "UCX_", "VLLM_NIXL_", *layouts, "VLLM_SERVER_DEV_MODE", "VLLM_ALLOW_RUNTIME_", "VLLM_ENABLE_RESPONSES_"
     return python if "RDMA_VM" in os.environ else Preloaded(python, "tests.vllm.imports", late=late)
 
 
