@@ -11,9 +11,9 @@ from kvferry.config import Engine
 from tests.fakes import cluster
 from tests.fakes.agent_streams import ONLY_BYTES, TEXT, Sdks, approximate, build_case, count, number_ids, summarize
 from tests.fakes.failover import Cutter
-from tests.fakes.verify import ADMIN_KEY, audit, check_passes, find_faults, get_place
+from tests.fakes.verify import ADMIN_KEY, audit, call, check_passes, find_faults, get_place
 from tests.sglang.reference import Reference
-from tests.sglang.servers import PAGE_SIZE, Servers
+from tests.sglang.servers import PAGE_SIZE, Servers, wait_until
 from tests.sglang.test_resume import count_held
 from tests.tiny_models import tiny_qwen3_5
 
@@ -39,6 +39,18 @@ def qwen(tmp_path_factory):
         )
         servers.reference = Reference(servers.model, PROMPTS)
         yield servers
+
+
+@pytest.fixture
+def add_decode(qwen):
+    """Starts decode instances that leave the fleet after the test. ``kvferry verify`` fails on a sidecar without an engine."""
+
+    def list_names():
+        return {each["name"] for each in call(qwen.router.url, "ListInstances")["instances"] if each["state"] != "gone"}
+
+    with Servers(qwen.directory, qwen.model) as servers:
+        yield lambda name, **sizes: servers.start_instance(name, "decode", *FLAGS, **sizes, **qwen.options)
+    wait_until(lambda: list_names() == {"prefill", "decode"}, "the added instances have left")
 
 
 @pytest.mark.sglang_ci
@@ -99,18 +111,16 @@ def test_verify_passes_and_reports_a_zeroed_state(qwen):
     assert {(*place[:3], place[4]) for place in faults} == {("decode-0", 0, "layer 2", "hand-off")}
 
 
-def test_states_are_staged_to_two_ranks_and_audited_there(qwen):
-    decode = qwen.start_instance("wide", "decode", *FLAGS, tp_size=2, **qwen.options)
+def test_states_are_staged_to_two_ranks_and_audited_there(qwen, add_decode):
+    decode = add_decode("wide", tp_size=2)
     qwen.reference.check_pair(qwen.prefill, decode)
     assert audit(qwen.router.wait().url, ("prefill", "wide"), PROMPTS[0])["outcome"] == "right"
     with qwen.planting(when="received", kind="zeroed", layer=2, block=0, rank=1):
         assert get_place(audit(qwen.router.url, ("prefill", "wide"), PROMPTS[-1])) == ("wide", 1, "layer 2", 9, "hand-off")
-    decode.kill()
 
 
-def test_each_decode_stage_compares_the_checksum_of_its_own_layers(qwen):
-    decode = qwen.start_instance("deep", "decode", *FLAGS, pp_size=2, **qwen.options)
+def test_each_decode_stage_compares_the_checksum_of_its_own_layers(qwen, add_decode):
+    decode = add_decode("deep", pp_size=2)
     qwen.reference.check_pair(qwen.prefill, decode)
     sent, received = (set(re.findall(r"KV checksum (\d+)", each.log.read_text())) for each in (qwen.prefill, decode))
     assert len(sent & received) >= 2 * len(PROMPTS)
-    decode.kill()
