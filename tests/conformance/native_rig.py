@@ -354,9 +354,14 @@ class RawInitiator:
         begin = 4096 + (self.head if at is None else at) % self.sq_bytes
         self.ring[begin : begin + len(data)] = data
 
+    def store_word(self, offset: int, value: int) -> None:
+        """Store atomically. ``struct.pack_into`` zeroes the word first, and a polling target would see the position go back."""
+        with memoryview(self.ring).cast("Q") as words:
+            words[offset // 8] = value
+
     def publish(self, nbytes: int) -> None:
         self.head = (self.head + nbytes) % (1 << 64)
-        struct.pack_into("<Q", self.ring, 64, self.head)
+        self.store_word(64, self.head)
         os.eventfd_write(self.sq_event, 1)
 
     def write(self, op: int, extents: Sequence[tuple[int, int, int]], payload: bytes | None = None, **fields: Any) -> None:
@@ -387,7 +392,7 @@ class RawInitiator:
             tail = struct.unpack_from("<Q", self.ring, 320)[0]
             until(lambda: struct.unpack_from("<Q", self.ring, 256)[0] > tail, "an answer")
             data = self.ring[4096 + self.sq_bytes + tail % self.cq_entries * ANSWER.size :][: ANSWER.size]
-            struct.pack_into("<Q", self.ring, 320, tail + 1)
+            self.store_word(320, tail + 1)
         _, kind, status, _, op, _, _, nbytes = ANSWER.unpack(data)
         return kind, status, op, nbytes
 
