@@ -35,7 +35,7 @@ def main() -> None:
         from tests.vllm.as_on_gpu import schedule_ahead
 
         schedule_ahead()
-    if options["tensor_parallel_size"] > 1:
+    if options["tensor_parallel_size"] * options.get("pipeline_parallel_size", 1) > 1:
         fork_workers()
     engine = LLM(**options).llm_engine
     commands: queue.Queue[dict[str, Any] | None] = queue.Queue()

@@ -18,17 +18,21 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 
 
 @pytest.mark.skipif(not PYTHON, reason="needs vLLM: run make test-vllm")
-async def test_a_role_by_which_vllm_reuses_blocks_too_early_is_refused(tmp_path: Path) -> None:
-    """With several steps in flight, on a cache that is not staged."""
-    daemon = Daemon("d", tmp_path, f"unix:{tmp_path}/nobody.sock", pool_bytes=POOL_BYTES)
-    model, overrides = tiny_llama(tmp_path / "model"), {"pipeline_parallel_size": 2}
-    engine = Engine(PYTHON, model, daemon, "kv_producer", 32, overrides=overrides, socket_dir="/nowhere")
-    try:
-        with pytest.raises(AssertionError, match='Set "kv_role": "kv_both"'):
-            await engine.start()
-    finally:
-        await engine.kill()
-        await daemon.close()
+@pytest.mark.parametrize(("role", "is_staged"), [("kv_producer", True), ("kv_both", False)])
+async def test_cache_is_staged_if_vllm_would_reuse_blocks_too_early(tmp_path: Path, role: str, is_staged: bool) -> None:
+    """With several steps in flight, vLLM defers freeing blocks only on an engine that consumes KV."""
+    model, overrides = tiny_llama(tmp_path / "model", head_dim=32), {"pipeline_parallel_size": 2}
+    socket = tmp_path / "directory.sock"
+    async with directory_server(socket) as directory, contextlib.AsyncExitStack() as stack:
+        daemon = Daemon("d", tmp_path, f"unix:{socket}", pool_bytes=POOL_BYTES)
+        stack.push_async_callback(daemon.close)
+        await daemon.ready(directory)
+        engine = Engine(PYTHON, model, daemon, role, 32, overrides=overrides, socket_dir=str(daemon.socket_dir))
+        stack.push_async_callback(engine.kill)
+        await engine.start()
+        log = engine.log.read_text()
+        assert log.count("attached to") == 2
+        assert log.count("moved the KV cache to the sidecar's arena") == (0 if is_staged else 2)
 
 
 @pytest.mark.skipif(not PYTHON, reason="needs vLLM: run make test-vllm")
