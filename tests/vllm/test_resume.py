@@ -10,12 +10,13 @@ import signal
 import sys
 from types import SimpleNamespace
 
+import httpx
 import numpy as np
 import pytest
 import pytest_asyncio
 from PIL import Image
 
-from tests.e2e.cluster_process import children
+from tests.e2e.cluster_process import children, command_line
 from tests.fakes import cluster
 from tests.fakes.agent_streams import (
     ANSWER,
@@ -192,6 +193,18 @@ async def restart(url):
     os.kill(pid, signal.SIGTERM)
     await eventually(lambda: pid not in children(get_pid(url)), "the instance has exited", 90)
     await ready([url])
+
+
+async def test_polls_that_the_engine_never_answers_do_not_block_shutdown(fleet):
+    url = fleet.decode[0]
+    [server] = children(get_pid(url))
+    [core] = [each for each in children(server) if "EngineCore" in str(command_line(each))]
+    os.kill(core, signal.SIGSTOP)
+    async with httpx.AsyncClient(base_url=url, timeout=1, trust_env=False) as http:
+        for path in ("/v1/kvferry/cache", "/is_paused"):
+            with pytest.raises(httpx.ReadTimeout):
+                await http.get(path)
+    await restart(url)
 
 
 async def count_computed(url):

@@ -6,6 +6,7 @@ object, not to its class. A handler gets the original method, followed by the ca
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 import os
 import pkgutil
@@ -21,6 +22,7 @@ from kvferry.workers.vllm.compat.types import BlockPool
 
 __all__ = [
     "ProcessGroups",
+    "fail_calls_on_exit",
     "find_caller",
     "find_handoff_sibling",
     "find_on_stack",
@@ -42,6 +44,7 @@ __all__ = [
 # These read and write the same kv_transfer_params as kvferry, which MultiConnector treats as a fatal error.
 _HANDOFF_CONNECTORS = ("Nixl", "MooncakeConnector", "MoRIIO", "P2p")
 _WEIGHT_RPCS = ("reload_weights", "finish_weight_update", "kvferry_set_weight_version", "kvferry_fetch_weights")
+_LIVENESS_SECONDS = 0.5
 
 Handler = Callable[..., Any]
 
@@ -151,6 +154,27 @@ def watch_weights(worker: Any, *, load: Handler, run_unobserved: Handler, **hand
         if hasattr(worker, method):
             intercept(worker, method, handler)
     intercept(worker.get_model(), "load_weights", load)
+
+
+def fail_calls_on_exit(client: Any) -> None:
+    """Make the API server's pending calls to its engine core raise once that has exited. ``client`` is the ``AsyncMPClient``.
+
+    vLLM never completes them, and the server cannot exit while a handler waits. Routers poll routes that make such calls.
+    """
+
+    async def call(original: Handler, /, *args: Any, **kwargs: Any) -> Any:
+        task = asyncio.ensure_future(original(*args, **kwargs))
+        try:
+            while True:
+                await asyncio.wait([task], timeout=_LIVENESS_SECONDS)
+                if task.done():
+                    return task.result()
+                client.ensure_alive()
+        finally:
+            task.cancel()
+
+    if hasattr(client, "_call_utility_async") and hasattr(client, "ensure_alive"):
+        intercept(client, "_call_utility_async", call)
 
 
 def has_load_plan(worker: Any) -> bool:

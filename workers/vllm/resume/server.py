@@ -20,7 +20,7 @@ from kvferry.workers.resume.middleware import CURRENT, ResumeMiddleware
 from kvferry.workers.resume.stream import Stream
 from kvferry.workers.vllm.compat import resume as compat
 from kvferry.workers.vllm.compat.cache_feed import has_feed
-from kvferry.workers.vllm.compat.runtime import find_handoff_sibling
+from kvferry.workers.vllm.compat.runtime import fail_calls_on_exit, find_handoff_sibling
 from kvferry.workers.vllm.resume.scheduler import PARAM, can_continue
 
 __all__ = ["ServerAdapter"]
@@ -70,6 +70,7 @@ class ServerAdapter:
         engine, loop, loop_thread = client.vllm_config, asyncio.get_running_loop(), threading.current_thread()
         if not any(getattr(each, "restores_outputs", False) for each in compat.list_connectors(engine)):
             return set()
+        fail_calls_on_exit(getattr(client, "engine_core", None))
         transfer = engine.kv_transfer_config
         has_sibling = transfer.kv_connector == "MultiConnector" and find_handoff_sibling(transfer)
         features = (set() if has_sibling else {Feature.SAMPLES}) | ({Feature.CACHE} if has_feed(engine) else set())

@@ -1,0 +1,35 @@
+"""Calls from vLLM's API server to an engine core that is slow or has exited."""
+
+import asyncio
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+
+from kvferry.workers.vllm.compat import runtime
+from kvferry.workers.vllm.resume import server
+
+
+@pytest.fixture
+async def core(monkeypatch):
+    """The engine core's client in a server that has the connector, but cannot resume streams."""
+    monkeypatch.setattr(runtime, "_LIVENESS_SECONDS", 0.001)
+    monkeypatch.setattr(server.compat, "list_connectors", lambda _: [SimpleNamespace(restores_outputs=True)])
+    monkeypatch.setattr(server.compat, "find_server_obstacle", lambda _: "this is a stand-in")
+    result = asyncio.Future()
+    core = SimpleNamespace(result=result, _call_utility_async=lambda method, engine: result, ensure_alive=Mock())
+    transfer = SimpleNamespace(kv_connector="KvferryConnector", kv_connector_extra_config={})
+    client = SimpleNamespace(engine_core=core, vllm_config=SimpleNamespace(kv_transfer_config=transfer))
+    server.ServerAdapter(SimpleNamespace(engine_client=client)).start(None)
+    return core
+
+
+async def test_slow_call_returns_its_result(core):
+    asyncio.get_running_loop().call_later(0.02, core.result.set_result, b"changes")
+    assert await core._call_utility_async("kvferry_read_cache", engine=0) == b"changes"
+
+
+async def test_pending_call_fails_when_the_engine_exits(core):
+    core.ensure_alive.side_effect = [None, RuntimeError("the engine is dead")]
+    with pytest.raises(RuntimeError, match="dead"):
+        await asyncio.wait_for(core._call_utility_async("kvferry_read_cache", engine=0), 10)
