@@ -30,6 +30,10 @@ def format_url(port):
     return f"{'https' if IS_ON else 'http'}://127.0.0.1:{port}"
 
 
+def get_ca_file():
+    return _issue() / "ca.crt"
+
+
 def get_router_options():
     return {"http_cert_file": _issue() / "tls.crt", "http_key_file": _issue() / "tls.key"} if IS_ON else {}
 

@@ -85,7 +85,7 @@ async def wait_for_audit(fleet, outcome):
 
 
 async def run_verify(fleet, *flags):
-    trust = [f"--http-ca-file={path}" for path in [https.get_router_options().get("http_cert_file")] if path]
+    trust = [f"--http-ca-file={https.get_ca_file()}"] if https.IS_ON else []
     return await asyncio.to_thread(main, ["verify", f"--router={fleet.http.base_url}", *trust, *flags])
 
 

@@ -21,6 +21,7 @@ from kvferry.node import EngineInfo
 from kvferry.proto import admin_pb2 as pb
 from kvferry.router.api.auth import KeyRole, Principal
 from kvferry.types import Role
+from tests.fakes import https
 from tests.fakes.cluster import eventually, serving
 from tests.fakes.node import FINGERPRINT, FakeNode
 from tests.fakes.vllm import ANSWER, FakeVllm, VllmCluster, listening, vllm_cluster
@@ -135,6 +136,7 @@ async def test_upgrade_script_restarts_an_instance_only_when_the_last_one_is_bac
         'kvferry() { echo drain "$4"; read _; }; restart() { echo restart "$1"; read _; }; sleep() { echo wait; read _; }\n'
     )
     environment = {"ROUTER": str(fleet.http.base_url).rstrip("/"), "PATH": f"{Path(sys.executable).parent}:{os.defpath}"}
+    environment |= {"CURL_CA_BUNDLE": str(https.get_ca_file())} if https.IS_ON else {}
     pipes = {"stdin": asyncio.subprocess.PIPE, "stdout": asyncio.subprocess.PIPE}
     shell = await asyncio.create_subprocess_exec("sh", "-c", commands + script, "sh", *names, env=environment, **pipes)
     async for line in shell.stdout:
