@@ -40,5 +40,6 @@ async def engines(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempP
     folder = tmp_path_factory.mktemp("engines")
     tiny, as_on_gpu = PAIRS[request.param]
     model = tiny(folder / "model", head_dim=32)  # vLLM's kernels for CPUs have none for 16
-    async with pair(PYTHON, model, folder, as_on_gpu=as_on_gpu) as both:
+    python = OTHER_PYTHON if request.param == "qwen3" else PYTHON  # The older release has the V1 model runner.
+    async with pair(python or PYTHON, model, folder, as_on_gpu=as_on_gpu) as both:
         yield both

@@ -107,6 +107,13 @@ for options in (None, {"ignore": ["model.layers.0.self_attn.qkv_proj"]}, {"linea
     engine = engine_config(quantization="fp8_per_tensor", quantization_config=config)
     fingerprint = build_fingerprint(Fingerprint("m", "r", "float16"), engine, layout, [attention_layer()])
     found["quantizations"].append(fingerprint.quantization)
+
+from vllm.config import VllmConfig
+from kvferry.workers.vllm.compat.runtime import can_repeat_step
+
+engine = VllmConfig()
+engine.scheduler_config.async_scheduling = False
+found["repeats steps"] = can_repeat_step(engine)
 with open(sys.argv[1], "w") as file:
     json.dump(found, file)
 """
@@ -154,6 +161,11 @@ def test_gpudirect_and_direct_paths_ask_for_a_cache_that_can_be_registered(found
 
 def test_routed_experts_rule_out_external_kv_only_on_old_releases(found):
     assert found["loses experts"] == [False, not IS_OFFICIAL]
+
+
+def test_only_the_v1_model_runner_may_load_within_a_step(found):
+    """The V2 runner returns wrong tokens after such a load has failed. ``test_pair.py`` fails one wherever they are allowed."""
+    assert found["repeats steps"] is not IS_OFFICIAL
 
 
 def test_a_missing_weight_hook_is_named(found):

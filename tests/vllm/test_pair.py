@@ -12,6 +12,7 @@ import pytest
 from kvferry.handoff import HandoffRecord
 from tests.integration.daemons import eventually
 from tests.tiny_models import VOCAB_SIZE
+from tests.vllm.conftest import IS_OFFICIAL
 from tests.vllm.engines import KEEP_SECONDS, Pair
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(900)]
@@ -31,9 +32,12 @@ async def newest_handoffs(engines: Pair, count: int) -> tuple[HandoffRecord, ...
     return found
 
 
-def skip_on_gpu(engines: Pair) -> None:
-    if engines.as_on_gpu:
-        pytest.skip("engines on GPUs compute a prompt alone: their steps do not wait for layers")
+async def skip_unless_prompts_are_split(engines: Pair) -> None:
+    params = await engines.compute([1, 2, 3])
+    await engines.decode.ask([1, 2, 3], 1, params)
+    if not params["shares_prompts"]:
+        assert engines.as_on_gpu or IS_OFFICIAL
+        pytest.skip("split prefill needs a CPU and the V1 model runner")
 
 
 async def test_tokens_are_those_of_a_single_engine(engines: Pair) -> None:
@@ -56,7 +60,7 @@ async def test_pages_cross_while_the_prompt_is_computed(engines: Pair) -> None:
 
 async def test_both_engines_compute_a_prompt(engines: Pair) -> None:
     """The decode engine its end: while the beginning comes where it is idle, and otherwise after that."""
-    skip_on_gpu(engines)
+    await skip_unless_prompts_are_split(engines)
     draw = random.Random(12)
     known, *asked = [[draw.randrange(VOCAB_SIZE) for _ in range(draw.randrange(200, 900))] for _ in range(25)]
     single = [(await engines.prefill.ask(tokens, 12)).tokens for tokens in asked]
@@ -80,7 +84,7 @@ async def test_both_engines_compute_a_prompt(engines: Pair) -> None:
 @pytest.mark.parametrize("client", ["waits", "leaves"])
 async def test_split_prefill_recomputes_a_stalled_prefix(client: str, engines: Pair) -> None:
     """The prefill sidecar stalls while the decode engine computes the suffix."""
-    skip_on_gpu(engines)
+    await skip_unless_prompts_are_split(engines)
     draw = random.Random(client)
     tokens, name = [draw.randrange(VOCAB_SIZE) for _ in range(400)], f"client-{client}"
     params = (await engines.prefill.ask(tokens, 1, {"do_remote_decode": True, "may_share": True})).params

@@ -18,7 +18,7 @@ from tests.fakes.cluster import eventually, stream_events
 from tests.fakes.vllm import free_port, router_process
 from tests.integration.daemons import is_alive, processes
 from tests.tiny_models import VOCAB_SIZE, tiny_llama
-from tests.vllm.conftest import PYTHON
+from tests.vllm.conftest import OTHER_PYTHON, PYTHON
 from tests.vllm.engines import ENVIRONMENT, POOL_BYTES, START_SECONDS
 from tests.vllm.servers import fetched, kvferry_of, ready, serving
 
@@ -103,10 +103,12 @@ async def test_both_servers_compute_long_prompts(tmp_path: Path) -> None:
     draw = random.Random(2)
     prompts = [[draw.randrange(VOCAB_SIZE) for _ in range(900)] for _ in range(8)]
     model = tiny_llama(tmp_path / "model", num_hidden_layers=8, num_attention_heads=16, num_key_value_heads=16, head_dim=128)
-    flag = "--no-async-scheduling"  # Split prefill waits for layers within a step.
+    flag = "--no-async-scheduling"  # Split prefill waits for layers within a step, and needs the V1 model runner.
     async with processes(tmp_path, pool_bytes=1 << 30) as daemons, contextlib.AsyncExitStack() as stack:
         prefill, decode = [
-            await stack.enter_async_context(serving(model, tmp_path / f"{number}.serve.log", kvferry_of(daemon), flag))
+            await stack.enter_async_context(
+                serving(model, tmp_path / f"{number}.serve.log", kvferry_of(daemon), flag, python=OTHER_PYTHON)
+            )
             for number, daemon in enumerate((daemons.source, daemons.target))
         ]
         await ready((prefill, decode))

@@ -37,6 +37,7 @@ from kvferry.workers.vllm.compat.caches import (
 from kvferry.workers.vllm.compat.check import check_remapping, check_scheduler, loses_routed_experts
 from kvferry.workers.vllm.compat.polling import StepReaders, pause_between_steps
 from kvferry.workers.vllm.compat.runtime import (
+    can_repeat_step,
     find_handoff_sibling,
     find_parent_config,
     get_process_groups,
@@ -239,7 +240,7 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
                 vllm_config.scheduler_config.max_num_batched_tokens,
                 has_store=self._settings.store_dir is not None,
                 has_events=events is not None and events.enable_kv_cache_events,
-                can_wait=not (self._is_staged or vllm_config.scheduler_config.async_scheduling),
+                can_wait=not self._is_staged and can_repeat_step(vllm_config),
                 media=MediaHasher(vllm_config),
                 adapters=AdapterFiles(vllm_config.lora_config),
                 topology=topology,

@@ -18,10 +18,11 @@ from typing import Any, NamedTuple
 
 from kvferry.errors import ConfigError
 from kvferry.workers.engine_check import intercept
-from kvferry.workers.vllm.compat.types import BlockPool
+from kvferry.workers.vllm.compat.types import BlockPool, VllmConfig
 
 __all__ = [
     "ProcessGroups",
+    "can_repeat_step",
     "fail_calls_on_exit",
     "find_caller",
     "find_handoff_sibling",
@@ -175,6 +176,15 @@ def fail_calls_on_exit(client: Any) -> None:
 
     if hasattr(client, "_call_utility_async") and hasattr(client, "ensure_alive"):
         intercept(client, "_call_utility_async", call)
+
+
+def can_repeat_step(engine: VllmConfig) -> bool:
+    """Return whether vLLM recomputes a running request correctly after a step has read KV that failed to load.
+
+    The scheduler rewinds the request. But with asynchronous scheduling the next step has already started, and the V2 model runner
+    keeps its own count of computed tokens on the device, which it never rewinds.
+    """
+    return not (engine.scheduler_config.async_scheduling or getattr(engine, "use_v2_model_runner", True))
 
 
 def has_load_plan(worker: Any) -> bool:
