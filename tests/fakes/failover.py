@@ -126,4 +126,9 @@ def merge(events):
             for name, value in json.loads(json.dumps(fields), parse_float=lambda _: 0.0).items():
                 parts = merged.setdefault(name, [])
                 parts += value or () if isinstance(value, list | None) or name in ("text", "content") else [value]
-    return {name: "".join(parts) if name in ("text", "content") else parts for name, parts in merged.items()}
+    # vLLM 0.35 has a null weight_versions in its last event, which means the same as none.
+    return {
+        name: "".join(parts) if name in ("text", "content") else parts
+        for name, parts in merged.items()
+        if parts or name != "weight_versions"
+    }
