@@ -177,7 +177,7 @@ class RdmaLink(ReconnectingLink):
         self._uses = uses
         self._ports = PortChoice()
         self._queues: dict[int, _Rail] = {}
-        self._queues_lock = threading.Lock()  # Guards _ports, _queues and _ways.
+        self._queues_lock = threading.RLock()  # Guards _ports, _queues and _ways.
         self._ways: Ways = ()
         self._peer_layer: LinkLayer | None = None  # Set if the peer has no other.
         self._is_starting = True
@@ -265,14 +265,12 @@ class RdmaLink(ReconnectingLink):
 
     def broke(self) -> int:
         with self._queues_lock:
-            ended = self._rails.gone_rails()
-            carried = self._rails.carried()  # Read after gone_rails(), so ended rails' counts are final.
-            seconds = self._rails.busy_seconds() if carried else {}
-            for number, nbytes in carried.items():
-                self._uses.sent(self._queues[number].port, nbytes)
-                self._uses.record_traffic(self._queues[number].route, nbytes, seconds.get(number, 0.0))
-            if not ended:
+            if not (ended := self._rails.gone_rails()):
+                if self._queues:
+                    self._uses.uncounted.add(self._count_traffic)
                 return 0
+            self._uses.uncounted.discard(self._count_traffic)
+            self._count_traffic()  # This follows gone_rails(), so ended rails' counts are final.
             gone = [(self._queues.pop(number), WorkStatus(why)) for number, why in ended]
             for rail, why in gone:
                 if rail.is_draining:
@@ -291,6 +289,14 @@ class RdmaLink(ReconnectingLink):
     def end(self) -> None:
         super().end()
         self.broke()
+
+    def _count_traffic(self) -> None:
+        with self._queues_lock:
+            carried = self._rails.carried()
+            seconds = self._rails.busy_seconds() if carried else {}
+            for number, nbytes in carried.items():
+                self._uses.sent(self._queues[number].port, nbytes)
+                self._uses.record_traffic(self._queues[number].route, nbytes, seconds.get(number, 0.0))
 
     def _defer_stream(self, error: PeerUnavailableError) -> bool:
         if not self.left() or not unreached(error):

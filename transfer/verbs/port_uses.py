@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 
 from msgspec import Struct
 
@@ -25,9 +25,14 @@ class _Use(Struct):
 
 
 class PortUses:
-    """Counts active rails, failed rails and bytes sent on each port, across all links. Thread-safe."""
+    """Counts active rails, failed rails and bytes sent on each port, across all links. Thread-safe.
+
+    Attributes:
+        uncounted: Functions that record a link's new traffic. They run when the counts are read, instead of for every transfer.
+    """
 
     def __init__(self, ports: Iterable[Port]) -> None:
+        self.uncounted: set[Callable[[], None]] = set()
         self._lock = threading.Lock()
         self._uses = {port: _Use() for port in ports}
         self._traffic: dict[Route, tuple[int, float]] = {}  # Least recently used first.
@@ -56,9 +61,16 @@ class PortUses:
 
     def traffic(self) -> dict[Route, tuple[int, float]]:
         """Return each route's total bytes, and the seconds for which requests were in flight, summed over its rails."""
+        self._collect()
         with self._lock:
             return dict(self._traffic)
 
     def counts(self) -> tuple[RailUse, ...]:
+        self._collect()
         with self._lock:
             return tuple(RailUse(str(port), use.num_rails, use.num_broken, use.sent_bytes) for port, use in self._uses.items())
+
+    def _collect(self) -> None:
+        for count in list(self.uncounted):
+            self.uncounted.discard(count)
+            count()
