@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import math
 import threading
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future, wait
 from dataclasses import replace
 from functools import partial
@@ -39,6 +39,7 @@ from kvferry.layout import Layout
 from kvferry.transfer.integrity.checksummer import Checks, begin_checksums
 from kvferry.transfer.integrity.checksums import checked_blocks
 from kvferry.transfer.plan import Blocks, Offsets, Plans, shorten_prefix
+from kvferry.transfer.send.block_sends import BlockSend
 from kvferry.transfer.send.connect import OtherNodeError, unreached
 from kvferry.transfer.send.credit import Credit
 from kvferry.transfer.send.handoff import Handoff, OnEnd
@@ -47,7 +48,7 @@ from kvferry.transfer.send.peer_links import Chance, LinkState, PeerLinks
 from kvferry.transfer.send.rate_limit import RateLimiter
 from kvferry.transfer.setup_threads import OUTBOUND
 from kvferry.transfer.transport import TrafficClass, Transport, TransportLink
-from kvferry.types import NodeAddress, Path
+from kvferry.types import BlockId, NodeAddress, Path
 
 __all__ = ["Engine"]
 
@@ -175,6 +176,20 @@ class Engine:
             if link.ended:
                 return None
             raise
+
+    def try_send(
+        self, ticket: Ticket, source_blocks: Sequence[BlockId], timeout_seconds: float, namespace: Namespace, on_end: OnEnd
+    ) -> BlockSend | None:
+        """Send pages that are all ready, at less cost than :meth:`try_open`. Return None if the caller has to use that."""
+        link = self._links.get(ticket.target)
+        if link is None or link.carrier.ended or link in self._retries or timeout_seconds <= 0:
+            return None
+        if self._layout.block_tokens != ticket.layout.block_tokens:
+            return None
+        checksums = begin_checksums(self._checks, self._layout, source_blocks, ticket.layout, ticket.grant)
+        if checksums is None and checked_blocks(ticket.layout, ticket.grant):
+            return None
+        return link.send_blocks(ticket, source_blocks, timeout_seconds, namespace, checksums, on_end)
 
     def connect(self, ticket: Ticket) -> None:
         """Link to the ticket's target, however soon its hand-off is due. Raises the errors of :meth:`open`."""

@@ -31,6 +31,7 @@ __all__ = [
     "Plans",
     "cut_blocks",
     "extents",
+    "find_block_geometry",
     "find_overlap",
     "find_planes",
     "plan",
@@ -95,6 +96,12 @@ def find_overlap(*layouts: Layout) -> Overlap:
     shard = ours.shard & theirs.shard
     is_block_major = ours.order[0] is theirs.order[0] is Axis.BLOCK and not any(ours.windows)
     return Overlap(shard, ours.tensors * len(shard.heads) * ours.row_bytes, is_block_major)
+
+
+def find_block_geometry(src: Layout, dst: Layout) -> Pools | None:
+    """Return the geometry of two pools if every block takes the same copies. Raises LayoutMismatchError."""
+    shard = _common_to(src, dst)
+    return shard.pools if shard.block_tokens else None
 
 
 def shorten_prefix(blocks: Sequence[BlockId], num_cached: int) -> Sequence[BlockId]:

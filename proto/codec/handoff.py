@@ -66,7 +66,7 @@ def decode_ticket(call: Call) -> Ticket | None:
     known = _decode_pool(call.pool)
     try:
         numbers = array("I", (grant.epoch, grant.tokens, grant.cached_tokens, grant.checksum_every))
-        if to_array(grant.blocks, known.layout.blocks) is None:  # The transfer needs this array too.
+        if to_array(grant.blocks, known.layout.blocks) is None:  # The ranks of a request usually share this result.
             numbers.extend(grant.blocks)
         for piece in call.request.pieces:
             numbers.extend(_unpack_piece(piece))

@@ -12,10 +12,9 @@ import logging
 import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
-from contextlib import suppress
 from functools import lru_cache
 from queue import SimpleQueue
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 import numpy as np
 
@@ -84,6 +83,7 @@ class Checksummer:
         self._thread: threading.Thread | None = None
         self._workers: native.HashWorkers | None = None
         self._is_closed = False
+        self._geometry: _Geometry | None = None  # of the latest hand-off, because a lookup by layouts is slow
 
     def start(self, blocks: Blocks, target: Layout, grant: Grant, told: ChecksumCallback, pool: Layout | None = None) -> None:
         layout = pool or self._layout
@@ -95,10 +95,14 @@ class Checksummer:
 
     def _start_hashing(self, hasher: native.Hasher, num_steps: int = 1, total: int = 1) -> None:
         """Advance ``hasher`` in the background. If no thread can be started, the work is left to whoever finishes it."""
-        with self._lock, suppress(RuntimeError):
-            if not self._is_closed:
+        with self._lock:
+            if self._is_closed:
+                return
+            try:
                 self._workers = self._workers or native.HashWorkers(self.memory)
                 self._workers.start(hasher, num_steps, total)
+            except RuntimeError:
+                pass
 
     def submit(self, grant: Grant, work: Callable[[], object]) -> Future[None]:
         """Like :meth:`post`, but return a future that is done once ``work`` has run."""
@@ -148,11 +152,14 @@ class RunningChecksums:
 
     def __init__(self, checks: Checksummer, pool: Layout, blocks: Blocks, target: Layout, grant: Grant) -> None:
         self._checks = checks
-        self._pool, self._blocks, self._target = pool, blocks, target
+        geometry = checks._geometry
+        if geometry is None or geometry.pool is not pool or geometry.target is not target:
+            geometry = checks._geometry = _Geometry(pool, target, *_measure_overlap(pool, target))
+        self._pool, self._target, self._num_steps, self._num_layers, self._token_bytes, self._pattern = geometry
+        self._blocks = blocks
         self._grant = grant  # narrowed to the tokens that advance_tokens() has not taken
         self._parts: list[native.Hasher] = []  # for the tokens that it has taken
         self._hasher: native.Hasher | None = None  # Planning waits for the first step, so that it does not delay any page.
-        self._num_steps, self._num_layers, self._token_bytes = _measure_overlap(pool, target)
         self._step_bytes = self._count_bytes(grant) // self._num_steps
         self._num_started = 0
 
@@ -186,11 +193,21 @@ class RunningChecksums:
 
         ``is_awaited`` means that no transfer is left to overlap with, which makes more work worth doing on this thread.
         """
-        hashers = [*self._parts, self._hasher or self._plan(self._grant)]
-        if sum([hasher.num_remaining for hasher in hashers]) > (_MAX_AWAITED_BYTES if is_awaited else _MAX_INLINE_BYTES):
+        if (checksums := self.finish_inline(is_awaited=is_awaited)) is None:
+            hashers = self._list_hashers()
             self._checks.post(self._grant, lambda: on_done(self._hash(hashers)))
-            return None
-        return self._hash(hashers)
+        return checksums
+
+    def finish_inline(self, *, is_awaited: bool = True) -> Sequence[int] | None:
+        """Like :meth:`finish`, but start nothing if too much work remains."""
+        hashers, num_remaining = self._list_hashers(), 0
+        for hasher in hashers:
+            num_remaining += hasher.num_remaining
+        return None if num_remaining > (_MAX_AWAITED_BYTES if is_awaited else _MAX_INLINE_BYTES) else self._hash(hashers)
+
+    def _list_hashers(self) -> list[native.Hasher]:
+        self._hasher = self._hasher or self._plan(self._grant)
+        return [*self._parts, self._hasher]
 
     def _start(self, num_steps: int, min_bytes: int) -> None:
         """Start the leading ``num_steps`` if more than ``min_bytes`` have not been started."""
@@ -204,24 +221,41 @@ class RunningChecksums:
         return min(num_tokens, grant.tokens - grant.cached_tokens) * self._token_bytes
 
     def _plan(self, grant: Grant) -> native.Hasher:
-        if blocks := find_whole_blocks(self._pool, self._blocks, self._target, grant):
-            return _build_pattern(self._pool, self._target).plan(blocks)
+        if self._pattern and (blocks := find_whole_blocks(self._pool, self._blocks, self._target, grant)):
+            return self._pattern.plan(blocks)
         offsets, lengths, ends = checksummed(self._pool, self._blocks, self._target, grant)
         return native.Hasher(offsets.view(np.uint64), lengths.view(np.uint64), ends.view(np.uint64))
 
     def _hash(self, hashers: Sequence[native.Hasher]) -> list[int]:
-        memory = self._checks.memory
-        return [value for hasher in hashers for value in hasher.advance(memory, 1, 1)]
+        memory, checksums = self._checks.memory, []
+        for hasher in hashers:
+            checksums += hasher.advance(memory, 1, 1)
+        return checksums
+
+
+class _Geometry(NamedTuple):
+    """What the checksums between two pools cover. Unordered layers are hashed in one step.
+
+    ``pattern`` has the ranges of a whole block, if all blocks have the same.
+    """
+
+    pool: Layout
+    target: Layout
+    num_steps: int
+    num_layers: int
+    token_bytes: int
+    pattern: native.BlockPattern | None
 
 
 @lru_cache
-def _measure_overlap(pool: Layout, target: Layout) -> tuple[int, int, int]:
-    """Return the number of steps, the number of layers and the bytes per token. Unordered layers are hashed in one step."""
-    (layers, _), cell_bytes, _ = find_overlap(pool, target)
-    return count_ordered_layers(pool, target) or 1, len(layers), len(layers) * cell_bytes
+def _measure_overlap(pool: Layout, target: Layout) -> tuple[int, int, int, native.BlockPattern | None]:
+    """Return the other fields of a :class:`_Geometry`."""
+    (layers, heads), cell_bytes, _ = find_overlap(pool, target)
+    is_regular = layers and heads and pool.block_tokens == target.block_tokens and not (pool.windows or pool.layer_dims)
+    pattern = _build_pattern(pool, target) if is_regular else None
+    return count_ordered_layers(pool, target) or 1, len(layers), len(layers) * cell_bytes, pattern
 
 
-@lru_cache
 def _build_pattern(pool: Layout, target: Layout) -> native.BlockPattern:
     (offsets, lengths, _), stride = plan_first_block(pool, target)
     return native.BlockPattern(offsets.view(np.uint64), lengths.view(np.uint64), stride)

@@ -22,6 +22,7 @@ from kvferry.transfer.native.status import Event, EventKind, Status, TrafficNumb
 __all__ = [
     "DETAIL",
     "BlockPattern",
+    "BlockRuns",
     "Doorbell",
     "Endpoint",
     "Event",
@@ -41,6 +42,7 @@ __all__ = [
     "create_doorbell",
     "create_ring",
     "describe_implementation",
+    "open_block_window",
     "open_strided_window",
     "prompts",
     "receive_now",
@@ -82,12 +84,14 @@ def _select_implementation() -> tuple[Any, str]:
 if TYPE_CHECKING:
     from kvferry.transfer.native._core import (
         BlockPattern,
+        BlockRuns,
         Hasher,
         HashWorkers,
         Polled,
         Relay,
         call_batched,
         copy_and_hash,
+        open_block_window,
         open_strided_window,
         prompts,
         receive_now,
@@ -106,11 +110,13 @@ else:
     call_batched = getattr(_chosen, "call_batched", operator.call)
     # Optimizations that the fallback lacks are None.
     BlockPattern = getattr(_chosen, "BlockPattern", None)
+    BlockRuns = getattr(_chosen, "BlockRuns", None)
     Hasher = getattr(_chosen, "Hasher", None)
     HashWorkers = getattr(_chosen, "HashWorkers", None)
     Polled = getattr(_chosen, "Polled", None)
     Relay = getattr(_chosen, "Relay", None)
     copy_and_hash = getattr(_chosen, "copy_and_hash", None)
+    open_block_window = getattr(_chosen, "open_block_window", None)
     open_strided_window = getattr(_chosen, "open_strided_window", None)
     prompts = getattr(_chosen, "prompts", None)
     receive_now = getattr(_chosen, "receive_now", None)

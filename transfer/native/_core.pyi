@@ -37,6 +37,30 @@ def open_strided_window(
     endpoint: Endpoint, window: int, epoch: int, region: int, offsets: _Words, lengths: _Words, stride: int, num_copies: int, /
 ) -> None: ...
 
+# Opens a window on the entries of `table` from `first` on, in a pool of `num_planes` planes in which a block is one run. Returns
+# False, and opens nothing, if an argument is invalid.
+def open_block_window(
+    endpoint: Endpoint,
+    window: int,
+    epoch: int,
+    region: int,
+    table: Sequence[int],
+    first: int,
+    num_blocks: int,
+    run_bytes: int,
+    num_planes: int,
+    /,
+) -> bool: ...
+
+# The runs of `length` bytes that copy a block. A pool is its number of blocks, their stride, and the runs' offsets in block 0.
+class BlockRuns:
+    def __init__(self, source: tuple[int, int, list[int]], target: tuple[int, int, list[int]], length: int, /) -> None: ...
+    # Returns the source offsets, target offsets and lengths for the entries [first, end) of two tables, as int64. Returns None
+    # unless both are lists or tuples that have such entries, and those are ints within their pools.
+    def place(
+        self, source: Sequence[int], target: Sequence[int], first: int, end: int, /
+    ) -> tuple[bytes, bytes, bytes] | None: ...
+
 # Like socket.send and socket.recv of up to 64 KiB on a non-blocking socket, but they keep the GIL.
 def send_now(fd: int, data: bytes, flags: int) -> int: ...
 def receive_now(fd: int) -> bytes: ...

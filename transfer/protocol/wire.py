@@ -29,7 +29,7 @@ from __future__ import annotations
 import json
 import re
 import struct
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import asdict, dataclass
 from enum import IntEnum
 from typing import Any, TypeVar
@@ -59,6 +59,7 @@ __all__ = [
     "decode",
     "decode_head",
     "encode",
+    "encode_checksums",
     "error_fields",
     "make_device_address",
     "name_target",
@@ -260,7 +261,22 @@ _FRAME_TYPES = {kind.value: kind for kind in _FrameType}  # Calling the enum wou
 
 def encode(frame: Frame) -> bytes:
     """Serialize a frame's header and body. Raises ProtocolError if the body exceeds the limit for its type."""
-    kind, body = _encode_body(frame)
+    return _add_header(*_encode_body(frame))
+
+
+def encode_checksums(grant: GrantId, epoch: Epoch, values: Sequence[int], first_block: int | None) -> bytes:
+    """Like :func:`encode` for :class:`Checksums`, which are placed if they have a ``first_block``."""
+    return _add_header(*_encode_checksums(grant, epoch, values, first_block))
+
+
+def _encode_checksums(grant: GrantId, epoch: Epoch, values: Sequence[int], first_block: int | None) -> tuple[_FrameType, bytes]:
+    scope, packed = _SCOPE.pack(grant, epoch), struct.pack(f"<{len(values)}Q", *values)
+    if first_block is None:
+        return _FrameType.CHECKSUMS, scope + packed
+    return _FrameType.CHECKSUMS_AT, scope + _BLOCK.pack(first_block) + packed
+
+
+def _add_header(kind: _FrameType, body: bytes) -> bytes:
     if len(body) > _MAX_BODY[kind]:
         raise ProtocolError(f"{kind.name} frame of {len(body)} bytes is too large", why=f"the limit is {_MAX_BODY[kind]} bytes")
     return _HEADER.pack(_MAGIC, kind, len(body)) + body
@@ -302,10 +318,7 @@ def decode(number: int, body: bytes | bytearray | memoryview) -> Frame:
 def _encode_body(frame: Frame) -> tuple[_FrameType, bytes]:
     match frame:
         case Checksums(grant, epoch, values):
-            scope, packed = _SCOPE.pack(grant, epoch), struct.pack(f"<{len(values)}Q", *values)
-            if isinstance(values, PlacedChecksums):
-                return _FrameType.CHECKSUMS_AT, scope + _BLOCK.pack(values.first_block) + packed
-            return _FrameType.CHECKSUMS, scope + packed
+            return _encode_checksums(grant, epoch, values, values.first_block if isinstance(values, PlacedChecksums) else None)
         case Hello(identity, path, link, stream, regions, queue, checksums, target):
             request: dict[str, Any] = {"path": path.value, "link": link, "stream": stream, "regions": _region_fields(regions)}
             request["checksums"] = checksums

@@ -6,7 +6,6 @@ from typing import Protocol
 
 import numpy as np
 
-from kvferry.common.protocol.block_tables import to_array
 from kvferry.handoff import Grant
 from kvferry.layout import Axis, Layout
 from kvferry.transfer import native
@@ -34,21 +33,19 @@ class WindowOpener:
         self._region = region
         # In every axis order, a pool is a series of planes, in each of which a whole block is one run.
         run_bytes = layout.strides[Axis.BLOCK]
-        self._plane_bytes, self._num_planes = layout.blocks * run_bytes, layout.block_bytes // run_bytes
-        self._offsets = np.arange(layout.blocks, dtype=np.uint64) * np.uint64(run_bytes)
-        self._lengths = np.full(layout.blocks, run_bytes, np.uint64)
+        self._planes = layout.blocks, run_bytes, layout.block_bytes // run_bytes
 
     def open(self, windows: Windows, grant: Grant) -> None:
         """Allow writes to the pages of a grant that the grant table has accepted."""
         layout = self._layout
         first, within = divmod(grant.cached_tokens, layout.block_tokens)
         is_regular = not (within or grant.tokens % layout.block_tokens or layout.layer_dims)
-        table = to_array(grant.blocks[first:], layout.blocks) if is_regular else None
-        if table is not None and native.open_strided_window is not None and isinstance(windows, native.Endpoint):
-            offsets = self._offsets.take(table)
-            runs = offsets, self._lengths[: len(offsets)], self._plane_bytes, self._num_planes
-            native.open_strided_window(windows, grant.grant, grant.epoch, self._region, *runs)
-        else:
+        if not (
+            is_regular
+            and native.open_block_window is not None
+            and isinstance(windows, native.Endpoint)
+            and native.open_block_window(windows, grant.grant, grant.epoch, self._region, grant.blocks, first, *self._planes)
+        ):
             open_window(windows, self._region, layout, grant)
 
 

@@ -15,6 +15,7 @@ import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
+from itertools import filterfalse
 from types import MappingProxyType
 
 from kvferry.clock import Clock
@@ -24,11 +25,12 @@ from kvferry.handoff import HandoffReport, PagesReady, Ticket
 from kvferry.keys import NO_NAMESPACE, Namespace
 from kvferry.layout import Layout
 from kvferry.transfer.integrity.checksummer import RunningChecksums
-from kvferry.transfer.integrity.checksums import MAX_CHECKSUMS, PlacedChecksums, checked_blocks
+from kvferry.transfer.integrity.checksums import MAX_CHECKSUMS, checked_blocks
 from kvferry.transfer.native.status import Status
 from kvferry.transfer.plan import Plans
 from kvferry.transfer.polling import start_polling
-from kvferry.transfer.protocol.wire import Checksums, Fail, encode
+from kvferry.transfer.protocol.wire import Fail, encode, encode_checksums
+from kvferry.transfer.send.block_sends import BlockPlanner, BlockSend
 from kvferry.transfer.send.connect import placed
 from kvferry.transfer.send.credit import Credit
 from kvferry.transfer.send.handoff import Handoff, OnEnd, StartChecksums
@@ -36,7 +38,7 @@ from kvferry.transfer.send.rate_limit import RateLimiter
 from kvferry.transfer.send.session import Session, SessionState
 from kvferry.transfer.send.transmitter import Transmitter
 from kvferry.transfer.transport import Completion, TrafficClass, TransportLink, error_of
-from kvferry.types import NodeAddress, Path
+from kvferry.types import BlockId, NodeAddress, Path
 
 __all__ = ["IDLE_SECONDS", "Handoff", "Link", "OnEnd"]
 
@@ -93,6 +95,8 @@ class Link:
         self._out = Transmitter(
             carrier, clock, credit, weights, None if path is Path.SHM else limiter, self._handoffs, self._changed
         )
+        self._sends: dict[int, BlockSend] = {}  # by batch; a link has either these or hand-offs
+        self._planner: BlockPlanner | None = None
         self._last_deadline = -math.inf
         self._used_at = clock.now()
         self._error: KvferryError | None = None
@@ -115,7 +119,7 @@ class Link:
     @property
     def idle_since(self) -> float | None:
         """The time at which the link became idle, or None while it has hand-offs."""
-        return None if self._handoffs else self._used_at
+        return None if self._handoffs or self._sends else self._used_at
 
     @property
     def is_alive(self) -> bool:
@@ -158,12 +162,71 @@ class Link:
         with self._lock:
             if self._error is not None:
                 raise copy.copy(self._error) from self._error.__cause__
+            self.promote_sends()
             self._handoffs[handoff] = None
             self._last_deadline = deadline
             needs_wakeup = deadline < self._out.sleeps_until
         if needs_wakeup:
             self.carrier.wake()
         return handoff
+
+    def send_blocks(
+        self,
+        ticket: Ticket,
+        blocks: Sequence[BlockId],
+        seconds: float,
+        namespace: Namespace,
+        checksums: RunningChecksums | None,
+        on_end: OnEnd,
+    ) -> BlockSend | None:
+        """Submit all of a ticket's pages as one frame, or return None if they need a session."""
+        planner, grant, sends = self._planner, ticket.grant, self._sends
+        if planner is None or (planner.target is not ticket.layout and planner.target != ticket.layout):
+            planner = self._planner = BlockPlanner(self._layout, ticket.layout)
+        num_blocks = (grant.tokens - grant.cached_tokens) // ticket.layout.block_tokens
+        num_bytes, num_pages, now = num_blocks * planner.block_bytes, num_blocks * planner.block_pages, self._clock.now()
+        with self._lock:
+            if self._error is not None or (sends and next(iter(sends.values())).namespace != namespace):
+                return None
+            number = self._out.reserve_unqueued(len(sends))
+            batch = planner.plan(number, blocks, grant) if number else None
+            if batch is not None and checksums is not None:
+                checksums.advance_all()  # Nothing may raise once the frame is in flight.
+            if batch is None or not self._out.submit_unqueued(batch, num_bytes, now, is_first=not sends):
+                return None
+            self._last_deadline = deadline = now + seconds
+            send = sends[number] = BlockSend(
+                self, ticket, blocks, namespace, checksums, on_end, now, deadline, num_bytes, num_pages
+            )
+            if deadline < self._out.sleeps_until:
+                self.carrier.wake()
+        return send
+
+    def promote_sends(self) -> None:
+        """Turn the transfers of :meth:`send_blocks` that are in flight into hand-offs."""
+        with self._lock:
+            for batch, send in self._sends.items():
+                ticket, started_at = send.ticket, send.started_at
+                session = Session(self._layout, ticket, self._source, self.path, self.detail, send.num_bytes)
+                session.ready_all(started_at)
+                session.take(batch, started_at)
+                plans = Plans(self._layout, send.blocks, ticket.layout, ticket.grant.blocks)
+                handoff = Handoff(
+                    self,
+                    session,
+                    ticket,
+                    plans,
+                    started_at,
+                    send.deadline,
+                    TrafficClass.HANDOFF,
+                    send.namespace,
+                    None,
+                    send.on_end,
+                )
+                handoff.running_checksums, send.handoff, send.on_end = send.checksums, handoff, None
+                self._handoffs[handoff] = None
+                self._out.adopt(batch, handoff, send.num_bytes)
+            self._sends.clear()
 
     def ready(self, handoff: Handoff, span: PagesReady) -> bool:
         with self._lock:
@@ -224,10 +287,14 @@ class Link:
         done = self.carrier.poll(seconds)
         if has_ended := self.carrier.ended:  # It may have ended since, and its last completions say why.
             done = [*done, *self.carrier.poll(0.0)]
+        elif done and not self._handoffs:
+            done = list(filterfalse(self._end_send, done))
         with self._lock:
             if self._error is not None:
                 return
             now = self._clock.now()
+            if self._sends and (done or any(now >= send.deadline for send in self._sends.values())):
+                self.promote_sends()
             touched, nbytes, latency = [], 0, 0.0
             for completion in done:
                 touched.append(self._handle_completion(completion, now))
@@ -258,6 +325,7 @@ class Link:
         Does nothing if the link is already closed, or if ``unless_used`` is set and the link has hand-offs.
         """
         with self._lock:
+            self.promote_sends()
             if self._error is not None or (unless_used and self._handoffs):
                 return
             self._error = error
@@ -282,6 +350,28 @@ class Link:
             return None
         cause = self.carrier.error if status in _FATAL_STATUSES else None
         return placed(cause, self.where) if cause is not None else error_of(status, self.where)
+
+    def _end_send(self, completion: Completion) -> bool:
+        """End the transfer of :meth:`send_blocks` that a completion belongs to. Return False if it needs a session to do so."""
+        batch, status, num_bytes, latency = completion
+        with self._lock:
+            send, now = self._sends.get(batch), self._clock.now()
+        if send is None or status is not _OK:
+            return False
+        checksums = send.checksums.finish_inline() if send.checksums else ()
+        with self._lock:
+            if (on_end := send.on_end) is None or checksums is None:  # Hashing held no lock, so it may have been promoted.
+                return False
+            self._queue_checksums(send.ticket, checksums)
+            self._out.send()
+            self._out.end_unqueued(send.num_bytes)
+            self._out.record_rate(num_bytes, latency, now)
+            del self._sends[batch]
+            self._used_at, send.on_end = now, None  # The callback usually refers to this transfer.
+        grant, seconds = send.ticket.grant, now - send.started_at
+        sizes = grant.tokens, send.num_bytes, send.num_pages
+        on_end(HandoffReport(grant.request, self._source, self.target, self.path, *sizes, seconds, seconds, self.detail), None)
+        return True
 
     def _handle_completion(self, completion: Completion, now: float) -> Handoff:
         """Account for a completed batch and return its hand-off. The caller must hold the lock."""
@@ -320,18 +410,22 @@ class Link:
         with self._lock:
             if not handoff.session.needs_checksums:
                 return
-            grant = handoff.ticket.grant
-            for first in range(0, len(checksums), MAX_CHECKSUMS):
-                values = tuple(checksums[first : first + MAX_CHECKSUMS])
-                if getattr(self.carrier, "needs_placed_checksums", False):  # Only links with several streams have it.
-                    values = PlacedChecksums(values, checked_blocks(handoff.ticket.layout, grant)[first])
-                self._out.control_messages.append(encode(Checksums(grant.grant, grant.epoch, values)))
+            self._queue_checksums(handoff.ticket, checksums)
             handoff.session.vouched()
             self._out.send()
             if self._out.control_messages:
                 self.carrier.wake()  # The polling thread retries the unsent messages.
         if handoff.session.state.ended:
             self._resolve_ended([handoff])
+
+    def _queue_checksums(self, ticket: Ticket, checksums: Sequence[int]) -> None:
+        grant = ticket.grant
+        for first in range(0, len(checksums), MAX_CHECKSUMS):
+            is_placed = getattr(self.carrier, "needs_placed_checksums", False)  # Only links with several streams have it.
+            block = checked_blocks(ticket.layout, grant)[first] if is_placed else None
+            self._out.control_messages.append(
+                encode_checksums(grant.grant, grant.epoch, checksums[first : first + MAX_CHECKSUMS], block)
+            )
 
     def _propagate_failure(self, handoff: Handoff) -> None:
         """If ``handoff`` has just failed, cancel its batches and notify the peer once. The caller must hold the lock."""
@@ -383,5 +477,7 @@ class Link:
             for handoff in self._handoffs:
                 if handoff.deadline < until and not handoff.failing:
                     until = handoff.deadline
+            for send in self._sends.values():
+                until = min(until, send.deadline)
             self._out.sleeps_until = max(now, until)
             return self._out.sleeps_until - now

@@ -18,14 +18,18 @@ from kvferry.transfer.send.frame_size import FrameSizer, choose_oversize
 from kvferry.transfer.send.handoff import Handoff
 from kvferry.transfer.send.rate_limit import Pacer, RateLimiter
 from kvferry.transfer.send.scheduler import TrafficScheduler, frame_bytes
+from kvferry.transfer.send.session import FRAME_BYTES
 from kvferry.transfer.transport import Batch, Op, Scope, TrafficClass, TransportLink
 
-__all__ = ["Transmitter"]
+__all__ = ["TAG", "Transmitter"]
 
-_TAG = struct.Struct("<4I")
+TAG = struct.Struct("<4I")
+"""Tells the receiver what a frame holds: the fields of its ``PagesReady``."""
+
 # Delay before resubmitting to a full transport queue, unless a completion arrives first.
 _RETRY_SECONDS = 0.02
 _MAX_OVERSIZED = 4
+_HANDOFF = TrafficClass.HANDOFF
 
 
 class Transmitter:
@@ -96,6 +100,37 @@ class Transmitter:
             if handoff.session.has_frames and not handoff.oversized:
                 self._scheduler.wait(handoff.traffic, handoff.namespace, handoff)
             self._scheduler.sent(handoff.traffic, handoff.namespace, nbytes)
+
+    def reserve_unqueued(self, num_others: int) -> int:
+        """Return the ID for a frame that skips the queue beside ``num_others`` of its kind, or 0 if it has to be scheduled."""
+        if self._handoffs or self._pacer or self.control_messages or num_others >= _MAX_OVERSIZED or self._has_weights:
+            return 0
+        self._last_batch_id += 1
+        return self._last_batch_id
+
+    def submit_unqueued(self, batch: Batch, nbytes: int, now: float, *, is_first: bool) -> bool:
+        """Submit such a frame if there is capacity. :meth:`end_unqueued` or :meth:`adopt` must follow."""
+        counted, credit = _measure_unqueued(nbytes)
+        if not (is_first or self._scheduler.is_clear(_HANDOFF)):
+            return False
+        if not self._credit.take(credit, self._carrier.wake, first=is_first):
+            return False
+        self._scheduler.count_frame(_HANDOFF, counted)
+        if not self._carrier.submit(batch):
+            self.end_unqueued(nbytes)
+            return False
+        if is_first:
+            self._sizer.start(now)
+        return True
+
+    def end_unqueued(self, nbytes: int) -> None:
+        counted, credit = _measure_unqueued(nbytes)
+        self._scheduler.landed(_HANDOFF, counted)
+        self._credit.give(credit)
+
+    def adopt(self, batch: int, handoff: Handoff, nbytes: int) -> None:
+        """Make a frame that skipped the queue the frame of ``handoff``."""
+        self._in_flight[batch] = handoff, *_measure_unqueued(nbytes)
 
     def complete(self, batch: int) -> Handoff:
         """Release the capacity that a batch took, and return its hand-off."""
@@ -196,5 +231,10 @@ class Transmitter:
         self._in_flight[batch_id] = (handoff, nbytes, credit)
         grant = handoff.ticket.grant
         ((src_offsets, dst_offsets), lengths), steps = handoff.plans.of(span)
-        scope, tag = Scope(grant.grant, grant.epoch), _TAG.pack(span.first_layer, span.layers, span.first_token, span.tokens)
+        scope, tag = Scope(grant.grant, grant.epoch), TAG.pack(span.first_layer, span.layers, span.first_token, span.tokens)
         return Batch(batch_id, Op.WRITE, src_offsets, dst_offsets, lengths, scope, tag, 0, 0, handoff.traffic, math.inf, *steps)
+
+
+def _measure_unqueued(nbytes: int) -> tuple[int, int]:
+    """Return the bytes in flight and the credit that a frame counts for. A large one counts as an oversized frame does."""
+    return (nbytes, nbytes) if nbytes <= FRAME_BYTES else (0, FRAME_BYTES)

@@ -18,6 +18,7 @@ from kvferry.transfer.exchange.driver import OnPushed, Run
 from kvferry.transfer.exchange.messages import Reply, Request
 from kvferry.transfer.exchange.reading import WHERE
 from kvferry.transfer.exchange.sends import Record, StartPush
+from kvferry.transfer.send.block_sends import BlockSend
 from kvferry.transfer.send.link import Handoff
 from kvferry.transfer.transport import TrafficClass
 
@@ -121,6 +122,10 @@ class PoolPlane:
                 if (device_engine := self._session.find_device(order.view)[0]) is None:
                     raise ProtocolError("the worker has not exported its device memory", where=WHERE)
                 ticket, engine = without_checksums(ticket), device_engine
+            if order.num_layers == self.num_layers:
+                push.send = engine.try_send(ticket, order.blocks, order.seconds, order.namespace, push.end)
+                if push.send is not None:
+                    return push
             push.handoff = engine.try_open(ticket, order.blocks, order.seconds, TrafficClass.HANDOFF, order.namespace, push.end)
             if push.handoff is None:
                 asyncio.run_coroutine_threadsafe(self._connect(engine, ticket, order, push, run), self.loop)
@@ -153,6 +158,7 @@ class _Push:
     """A transfer, which has no ``handoff`` while it connects. Its methods, except :meth:`end`, run as steps of the exchange."""
 
     handoff: Handoff | None = None
+    send: BlockSend | None = None  # replaces the hand-off
     _num_ready = _num_sent = 0
     _error: KvferryError | None = None
 
@@ -191,7 +197,8 @@ class _Push:
     def abort(self, error: KvferryError) -> None:
         if self._error is None:
             self._error = error
-            self.end(None, error) if self.handoff is None else self.handoff.abort(error)
+            transfer = self.send or self.handoff
+            self.end(None, error) if transfer is None else transfer.abort(error)
 
     def end(self, report: HandoffReport | None, error: KvferryError | None) -> None:
         self._plane.pushes.external.discard(self)

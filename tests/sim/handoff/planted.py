@@ -16,6 +16,7 @@ from kvferry.transfer.exchange.names import Names
 from kvferry.transfer.exchange.offers import OfferTable
 from kvferry.transfer.exchange.pages import PageTable
 from kvferry.transfer.grants.arrivals import Arrivals
+from kvferry.transfer.send.block_sends import BlockPlanner
 from kvferry.types import DevicePath
 from kvferry.workers.device.slots import SlotTable
 from kvferry.workers.handoff.credits import BlockCredits
@@ -102,6 +103,12 @@ def no_digest_check(*_):
 def load_ends_before_upload(original, receiver, segment, end):
     with mock.patch("kvferry.workers.handoff.receiver.when_copied", lambda _, on_end: on_end(None)):
         original(receiver, segment, end)
+
+
+@_replaces(BlockPlanner, "plan", "wrong KV")
+def a_frame_without_a_session_reverses_its_blocks(original, planner, batch, blocks, grant):
+    first = grant.cached_tokens // planner.target.block_tokens
+    return original(planner, batch, [*blocks[:first], *reversed(blocks[first:])], grant)
 
 
 @_replaces(Arrivals, "find_complete_end", "wrong KV")

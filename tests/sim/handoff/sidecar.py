@@ -53,15 +53,16 @@ class _Port(DataPort):
                 link.cut()
 
     def require_held(self, write):
-        self.rank.require_access(self.memory, self._find_blocks(write.batch.remote_offsets), is_write=True)
+        self.rank.require_access(self.memory, self._find_blocks(write.batch.remote_offsets, write), is_write=True)
 
     def require_held_to_read(self, write):
         if not self.is_closed:
-            self.rank.require_access(self.memory, self._find_blocks(write.batch.local_offsets), is_write=False)
+            self.rank.require_access(self.memory, self._find_blocks(write.batch.local_offsets, write), is_write=False)
 
-    def _find_blocks(self, offsets):
+    def _find_blocks(self, offsets, write):
         layout = self.identity.layout
-        return set((offsets.astype(np.int64) // layout.strides[Axis.BLOCK] % layout.blocks).tolist())
+        stride, runs = layout.strides[Axis.BLOCK], zip(offsets.tolist(), write.batch.lengths.tolist(), strict=True)
+        return {index % layout.blocks for start, size in runs for index in range(start // stride, -(-(start + size) // stride))}
 
 
 class Sidecar:

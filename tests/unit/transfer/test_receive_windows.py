@@ -19,10 +19,15 @@ from tests.unit.transfer.layouts import byte_offsets, sides
 def test_a_window_of_whole_blocks_has_exactly_their_bytes(made, data):
     layout, blocks = replace(made[0][0].layout, windows=()), made[0][0].blocks
     tokens, cached = len(blocks) * layout.block_tokens, data.draw(st.integers(0, len(blocks) - 1)) * layout.block_tokens
-    with mock.patch.object(native, "open_strided_window") as opened:
+    with mock.patch.object(native, "open_strided_window") as general, mock.patch.object(native, "open_block_window") as opened:
         WindowOpener(layout, 0).open(mock.Mock(spec=native.Endpoint), Grant(1, 1, "r", blocks, tokens, cached))
-    *_, offsets, lengths, stride, num_planes = opened.call_args.args
-    plane = [byte for start, size in zip(offsets.tolist(), lengths.tolist(), strict=True) for byte in range(start, start + size)]
+    if layout.layer_dims:
+        *_, offsets, lengths, stride, num_planes = general.call_args.args
+        runs = zip(offsets.tolist(), lengths.tolist(), strict=True)
+    else:
+        *_, table, first, num_blocks, size, num_planes = opened.call_args.args
+        runs, stride = [(block * size, size) for block in table[first:]], num_blocks * size
+    plane = [byte for start, size in runs for byte in range(start, start + size)]
     expected = byte_offsets(layout, blocks, PagesReady(layout.first_layer, layout.layers, cached, tokens - cached))
     assert sorted(byte + index * stride for index in range(num_planes) for byte in plane) == sorted(expected)
 

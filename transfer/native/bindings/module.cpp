@@ -25,6 +25,7 @@ NB_MODULE(_core, m) {
     bind_sockets(m);
     bind_link(m);
     bind_endpoint(m);
+    bind_blocks(m);
     bind_poller(m);
     bind_prompts(m);
 #if KVFERRY_VERBS

@@ -55,6 +55,7 @@ inline void require(bool condition, const char* message) {
 
 // Each is defined in the file of its name.
 void bind_benchmarks(nb::module_& m);
+void bind_blocks(nb::module_& m);
 void bind_buffers(nb::module_& m);
 void bind_doorbell(nb::module_& m);
 void bind_endpoint(nb::module_& m);
