@@ -49,7 +49,9 @@ def _tabulate_throughput(rows: Sequence[Row]) -> Table:
 
 def _tabulate_ceiling(rows: Sequence[Row]) -> Table:
     title = "Software ceiling, sender / receiver: no-op verbs provider, NO PAYLOAD MOVED"
-    table = _create_table(title, "contender", "GB/s per core", "GIL ms per GB", "layer-wise GB/s per core", "layer-wise GIL")
+    table = _create_table(
+        title, "contender", "GB/s per core", "GIL ms per GB", "layer-wise GB/s per core", "layer-wise GIL ms per GB"
+    )
     for row in rows:
         pairs = (row.gbps_per_core, row.gil_ms_per_gb, row.layerwise_gbps_per_core, row.layerwise_gil_ms_per_gb)
         table.add_row(*_describe(row), str(row.contender), *map(_format_values, pairs))
@@ -57,11 +59,11 @@ def _tabulate_ceiling(rows: Sequence[Row]) -> Table:
 
 
 def _tabulate_costs(costs: Sequence[Cost]) -> Table:
-    headers = ("contender", "elapsed ms", "CPU ms, all processes", "wake-ups", "sidecar CPU ms, sender / receiver")
+    headers = ("contender", "elapsed ms", "CPU ms, all processes", "wake-ups", "sidecar CPU ms, sender / receiver", "GIL ms")
     table = _create_table("Cost of one sequential hand-off", *headers)
     for cost in costs:
         cells = (f"{cost.elapsed_ms:.2f}", f"{cost.cpu_ms:.2f}", f"{cost.wakeups:.1f}", _format_values(cost.sidecar_cpu_ms))
-        table.add_row(*_describe(cost), str(cost.contender), *cells)
+        table.add_row(*_describe(cost), str(cost.contender), *cells, _format_values(cost.sidecar_gil_ms))
     return table
 
 

@@ -75,6 +75,7 @@ class Cost:
         cpu_ms: CPU time of all ranks and sidecars.
         wakeups: Voluntary context switches of all their threads.
         sidecar_cpu_ms: CPU time of the sending and of the receiving sidecar. Empty for NIXL, which has none.
+        sidecar_gil_ms: An upper bound on the part of that time for which they held the GIL.
     """
 
     model: str
@@ -88,6 +89,7 @@ class Cost:
     cpu_ms: float
     wakeups: float
     sidecar_cpu_ms: tuple[float, ...]
+    sidecar_gil_ms: tuple[float, ...] = ()
 
     @property
     def contender(self) -> Contender:
@@ -106,6 +108,7 @@ def list_costs(case: Case) -> list[Cost]:
             cpu_ms=1e3 * median(each.usage.cpu_seconds / len(each.seconds) for each in samples),
             wakeups=median(each.usage.num_wakeups / len(each.seconds) for each in samples),
             sidecar_cpu_ms=tuple(1e3 * seconds for seconds in _compute_per_sidecar(samples, "cpu_seconds")),
+            sidecar_gil_ms=tuple(1e3 * seconds for seconds in _compute_per_sidecar(samples, "gil_seconds")),
         )
         for (contender, dispatch), samples in case.handoffs.items()
         if dispatch is Dispatch.SEQUENTIAL and contender.impl not in case.errors
