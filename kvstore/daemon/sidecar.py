@@ -50,6 +50,7 @@ from kvferry.kvstore.daemon.threads import in_own_thread
 from kvferry.kvstore.daemon.tiers.drives import find_hung
 from kvferry.kvstore.daemon.tiers.opening import list_disk_dirs, open_tiers
 from kvferry.kvstore.directory import Directory, EmbeddedDirectory
+from kvferry.kvstore.machine_memory import available_memory, free_huge_pages
 from kvferry.kvstore.numa import NumaNode
 from kvferry.kvstore.pool.key_links import RankGroup
 from kvferry.kvstore.progress import Progress
@@ -129,6 +130,7 @@ class Sidecar:
             if config.metrics_listen:  # A probe must not kill a sidecar that is allocating a large pool.
                 await self._servers.enter_async_context(self._exporter.serving(config.metrics_listen))
             primary = await self._create_pool(CachePool, _PRIMARY, _without_tiers(config) if config.store_bytes else config)
+            _warn_if_store_cannot_fit(config)
             node, migration = cast("CachePool", primary.node), cast("Migration", primary.services.migration)
             self._drain = Drain(node, migration, SystemClock(), self._connector.count_requests)
             prober = Prober(config, node, self._data_port, self._fabric, self._links.list_ports)
@@ -233,6 +235,7 @@ class Sidecar:
             pool = await self._ensure_pool(CachePool, name, config, disk_dirs, find_nodes(pci_address, is_shared=num_ranks > 1))
         except MemoryUnavailableError as error:  # The engine raises this, where the setting may have either spelling.
             hint = error.hint.replace("--pool-bytes", "store_bytes (--store-bytes), which is per rank")
+            log.warning("the store cannot be created: %s: %s. %s", error.what, error.why, hint)
             raise MemoryUnavailableError(error.what, where=error.where, why=error.why, hint=hint) from error
         if pool.node.arena_bytes < config.pool_bytes:
             log.warning("%s was sized for fewer ranks; restart the sidecar to give it --store-bytes for each", pool.node.address)
@@ -380,6 +383,15 @@ class Sidecar:
 
 def _holds_weights(pool: str) -> bool:
     return pool.startswith(PoolPurpose.WEIGHTS.value)
+
+
+def _warn_if_store_cannot_fit(config: DaemonConfig) -> None:
+    """The store is allocated when an engine attaches, which can be minutes later."""
+    if config.store_bytes and config.arena_dir is None:
+        memory, huge = available_memory(), free_huge_pages()
+        if config.store_bytes > max(memory.size, huge.free * huge.page_bytes):
+            fields = logs.shown(store_bytes=config.store_bytes, available=memory.size, limit=memory.limit)
+            log.warning("the memory that is free now cannot hold the store of even one rank: %s", fields)
 
 
 def _without_tiers(config: DaemonConfig) -> DaemonConfig:

@@ -86,7 +86,9 @@ async def test_a_directory_that_is_the_routers_http_port_names_the_right_flag(tm
             await directory.announce(fleet.cluster.router.cluster.registry.nodes()[0], 1)
 
 
-async def test_a_store_that_does_not_fit_names_its_setting(tmp_path):
+async def test_a_store_that_does_not_fit_names_its_setting(tmp_path, caplog):
     async with serve(DaemonConfig(node="p", socket_dir=tmp_path, pool_bytes=64 << 10, store_bytes=100 << 40)):
+        assert "cannot hold the store" in caplog.text
         with pytest.raises(MemoryUnavailableError, match=r"Reduce store_bytes \(--store-bytes\), which is per rank"):
             await call(f"unix:{tmp_path}/control.sock", api.OPEN_RANK, OpenRank("vllm", 0, 0, 1, 1, True))
+        assert "the store cannot be created" in caplog.text
