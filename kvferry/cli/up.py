@@ -24,6 +24,9 @@ from kvferry.launch.vllm_cluster import vllm_processes
 
 __all__ = ["run"]
 
+# On a few CPU cores, one step with a full batch can outlast the router's default, and would be taken for a hang.
+_CPU_STALL_SECONDS = 120
+
 
 def run(config: UpCommandConfig) -> int:
     """Serve until SIGINT, SIGTERM or SIGHUP. Raises a UserError if the cluster cannot run as configured."""
@@ -33,7 +36,7 @@ def run(config: UpCommandConfig) -> int:
             "--store-bytes requires --engine vllm or sglang", hint="The reference engine caches prefixes in --pool-bytes."
         )
 
-    key, address = config.admin_key or secrets.token_urlsafe(24), _reserve(config.admin_listen)
+    key, address = config.admin_key or secrets.token_hex(24), _reserve(config.admin_listen)
     details: dict[str, str] = {}
     builders: dict[Engine, Callable[[UpConfig, Path, Path, int], list[ProcessSpec]]] = {
         Engine.REFERENCE: processes,
@@ -43,8 +46,12 @@ def run(config: UpCommandConfig) -> int:
 
     def build_specs(cluster: UpConfig, run_dir: Path, model_dir: Path, port: int) -> list[ProcessSpec]:
         router, *others = builders[config.engine](cluster, run_dir, model_dir, port)
-        others = others if config.engine is Engine.REFERENCE else place_on_gpus(others, cluster, list_gpus())
-        details.update(_list_engine_urls(others), logs=str(run_dir / "logs"))
+        if config.engine is not Engine.REFERENCE:
+            others = place_on_gpus(others, cluster, gpus := list_gpus())
+            if not gpus:
+                router = replace(router, arguments=(*router.arguments, f"--stall-timeout={_CPU_STALL_SECONDS}"))
+        lifetime = "" if config.run_dir else " (removed on exit; --run-dir keeps them)"
+        details.update(_list_engine_urls(others), logs=f"{run_dir / 'logs'}{lifetime}")
         environment = (*router.environment, ("KVFERRY_ADMIN_KEY", key))  # ps would show a flag.
         router = replace(router, arguments=(*router.arguments, f"--admin-listen={address}"), environment=environment)
         audit_key = KEY_VARIABLE, secrets.token_urlsafe(24)

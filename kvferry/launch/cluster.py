@@ -311,7 +311,7 @@ class Cluster:
                 self._fail(ConfigError(f"{spec.name} cannot run", why=error or "see its log"))
                 return
             cause = _describe_exit(status) + (f": {error}" if error else "")
-            self._events(f"{spec.name} ended ({cause}); restarting in {outcome.seconds:g} s")
+            self._events(f"{spec.name} ended ({cause}); restarting in {outcome.seconds:g} s; see {self.log_path(spec.name)}")
             await asyncio.sleep(outcome.seconds)
             self._events(f"{spec.name} starts again")
 
