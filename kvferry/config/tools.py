@@ -45,7 +45,7 @@ class DoctorConfig(RdmaOptions, MtlsOptions):
 
     host: str = option("127.0.0.1", "Address on which the HTTP API will listen.", values.parse_host, group="checks")
     port: int = option(8000, "Port that must be free for the HTTP API. 0 accepts any.", values.parse_port, group="checks")
-    pool_bytes: int = option(1 << 30, "Arena size that must fit in memory.", parse_size, group="checks")
+    pool_bytes: int = option(1 << 30, "Total size of the staging pools and stores of all ranks.", parse_size, group="checks")
     directory: str = option(
         "",
         "Cluster directory that must respond: a router's --directory-listen address (HOST:PORT or unix:PATH), or a Redis URL.",

@@ -56,7 +56,7 @@ def available(pool_bytes: int, root: Path = _ROOT) -> Row:
     """Check that an arena of ``pool_bytes`` fits within the host and container memory limits."""
     found = available_memory(root)
     enough = pool_bytes <= found.size
-    why = f"{shown_bytes(found.size)} available ({found.limit}); one arena needs {shown_bytes(pool_bytes)}"
+    why = f"{shown_bytes(found.size)} available ({found.limit}); the pools need {shown_bytes(pool_bytes)}"
     hint = "" if enough else "Lower --pool-bytes, or give the host or container more memory."
     return Row("memory", State.OK if enough else State.MISSING, why, hint, needed=True)
 
@@ -70,7 +70,7 @@ def huge_pages(pool_bytes: int, root: Path = _ROOT) -> Row:
         return Row(what, State.OK, f"{shown_bytes(free)} free in {shown_bytes(pages.page_bytes)} pages")
     why = f"{shown_bytes(free)} free, so a {shown_bytes(pool_bytes)} arena will use normal pages"
     num_pages = -(-pool_bytes // pages.page_bytes) if pages.page_bytes else 0
-    return Row(what, State.SLOW, why, f"Reserve enough for one arena: sysctl vm.nr_hugepages={num_pages}" if num_pages else "")
+    return Row(what, State.SLOW, why, f"Reserve enough for the pools: sysctl vm.nr_hugepages={num_pages}" if num_pages else "")
 
 
 def transparent_huge_pages(root: Path = _ROOT) -> Row:
@@ -98,7 +98,7 @@ def dev_shm(pool_bytes: int, needed: bool, root: Path = _ROOT) -> Row:
     if not needed:
         return Row(what, State.OK, f"{shown_bytes(free)} free; used only with --arena-dir {mount}")
     enough = pool_bytes <= free
-    why = f"{shown_bytes(free)} free; one arena needs {shown_bytes(pool_bytes)}"
+    why = f"{shown_bytes(free)} free; the pools need {shown_bytes(pool_bytes)}"
     hint = "" if enough else f"Enlarge it with `mount -o remount,size=SIZE {mount}` or `docker run --shm-size`."
     return Row(what, State.OK if enough else State.MISSING, why, hint, needed)
 

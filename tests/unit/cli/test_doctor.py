@@ -94,7 +94,7 @@ def test_invalid_option_is_a_usage_error(flag: str, capsys: pytest.CaptureFixtur
 def test_options_accept_ordinary_spellings(capsys: pytest.CaptureFixture[str]) -> None:
     flags = ("--pool-bytes", "2 mib", "--require", "TCP, RDMA", "--host", " 127.0.0.1 ")
     _, found = run_json(capsys, *flags, "--listen", "tcp://127.0.0.1:0", "--wait", "50ms")
-    assert "needs 2.0 MiB" in row_of(found, "memory")["why"]
+    assert "need 2.0 MiB" in row_of(found, "memory")["why"]
     assert row_of(found, "RDMA")["needed"]
     assert row_of(found, "port 0")["state"] == "ok"
     assert "after 0.05 s" in row_of(found, "other host")["why"]
