@@ -330,6 +330,7 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
     def on_new_request(self, request: Request) -> None:
         if tracing.is_enabled() and request.trace_headers:
             self._traces[request.request_id] = dict(request.trace_headers)
+            tracing.remember(request.request_id, self._traces[request.request_id])  # Store lookups run in this process.
         self._idle.note_change()
         num_outputs = self._outputs.add_request(request)
         self._audits.add_request(request)
