@@ -49,7 +49,7 @@ class _HostWorker(OffloadingWorker):  # type: ignore[misc]
         self._jobs[job_id] = [self._threads.submit(_copy, copies)]
         return True
 
-    def submit_load(self, job_id: int, src_spec: Any, dst_spec: Any) -> bool:
+    def submit_load(self, job_id: int, src_spec: Any, dst_spec: Any, expedited: bool = False) -> bool:
         copies, step = self._pair_pages(dst_spec, src_spec), self._num_threads
         self._jobs[job_id] = [self._threads.submit(_copy, copies[first::step]) for first in range(step)]
         self.wait({job_id})
@@ -65,10 +65,22 @@ class _HostWorker(OffloadingWorker):  # type: ignore[misc]
     def shutdown(self) -> None:
         self._threads.shutdown()
 
+    def _find_blocks(self, cached: Any) -> tuple[list[int], list[int]]:
+        """Return the block IDs of a transfer, and their number in each group. vLLM 0.35 passes the pages' addresses instead."""
+        if hasattr(cached, "block_ids"):
+            return cached.block_ids, cached.group_sizes
+        block_ids, start = [], 0
+        for layers, count in zip(self._groups, cached.group_block_counts, strict=True):
+            pages = self._cache[layers[0].tensor_idx]
+            block_ids += ((cached.ptrs[start : start + count] - pages.ctypes.data) // pages.strides[0]).tolist()
+            start += count * len(layers)
+        return block_ids, cached.group_block_counts
+
     def _pair_pages(self, cached: Any, stored: Any) -> list[_Copy]:
         """Return each page of the blocks in ``cached`` with its page in the store."""
-        blocks = list(zip(cached.block_ids, stored.block_ids, strict=True))
-        bounds = pairwise(accumulate(cached.group_sizes, initial=0))
+        block_ids, group_sizes = self._find_blocks(cached)
+        blocks = list(zip(block_ids, stored.block_ids, strict=True))
+        bounds = pairwise(accumulate(group_sizes, initial=0))
         return [
             (self._cache[layer.tensor_idx][block], self._store[layer.tensor_idx][chunk])
             for layers, (start, end) in zip(self._groups, bounds, strict=True)
