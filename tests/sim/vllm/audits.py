@@ -54,7 +54,7 @@ def _send_twice(send, clients, engine, name, job, params=None):
 
     def recompute(_):
         if not (response.is_aborted or params.get("do_remote_decode")):
-            again = replace(job, salt=_AGAIN + id_, num_tokens=2, stop="", has_logprobs=False)
+            again = replace(job, salt=_AGAIN + id_, num_tokens=len(job.earlier) + 2, stop="", has_logprobs=False)
             send(clients, engine, again.salt, again, {PARAM: Order(Action.RECOMPUTE, again.salt).encode(_KEY)})
             clients._world.inputs[again.salt] = hash_text(job.salt, job.adapter)  # Real KV does not depend on the salt.
 
