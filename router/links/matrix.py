@@ -44,11 +44,13 @@ class LinkMatrix:
 
     Attributes:
         unsettled: The links that are suspect or degraded, as an ordered set.
+        to_repeat: The links whose last probe should be repeated, as an ordered set.
         num_links: Links by data path.
     """
 
     def __init__(self) -> None:
         self.unsettled: dict[LinkSeries, None] = {}
+        self.to_repeat: dict[LinkSeries, None] = {}
         self.num_links: Counter[str] = Counter()
         self._from: dict[str, dict[tuple[str, str, str], LinkSeries]] = {}
         self._to: dict[str, dict[LinkSeries, None]] = {}
@@ -91,10 +93,11 @@ class LinkMatrix:
         elif probe.peer_rail:  # A probe that cannot connect does not learn the peer's port.
             link.receiver = receiver
         link.add(probe, now - probe.age_seconds, self._fleet_rates.get(probe.path, 0.0))
-        if link.is_unsettled:
-            self.unsettled[link] = None
-        else:
-            self.unsettled.pop(link, None)
+        for links, belongs in ((self.unsettled, link.is_unsettled), (self.to_repeat, link.needs_repeat)):
+            if belongs:
+                links[link] = None
+            else:
+                links.pop(link, None)
 
     def sweep(self, sidecars: Collection[str], max_age_seconds: float, now: float) -> None:
         """Forget links that are no longer probed, and update the fleet's median rates. This visits every link."""
@@ -115,4 +118,5 @@ class LinkMatrix:
         if not self._to[receiver]:
             del self._to[receiver]
         self.unsettled.pop(link, None)
+        self.to_repeat.pop(link, None)
         self.num_links[path] -= 1

@@ -19,6 +19,8 @@ _MAX_SLOW_RATIO, _MIN_SLOW_RATIO, _NUM_SIGMAS = 0.5, 0.25, 3
 _SIGMAS_PER_MAD = 1.4826
 _HYSTERESIS = 1.2
 _WINDOW, _NUM_SLOW_TO_DEGRADE, _NUM_GOOD_TO_CLEAR = 5, 3, 2
+# Bursts of other traffic can mask a fault in several probes. A port that stays busy for longer is left to the routine probes.
+_MAX_REPEATS = 3
 # Nothing predicts a probe's share of a port once other traffic takes this much of it.
 _BUSY_FRACTION = 0.5
 # A probe that fails after waiting this much for a CPU says nothing about the link.
@@ -72,6 +74,7 @@ class LinkSeries:
     last_slow: Probe | None = None
     is_degraded: bool = False
     is_busy: bool = False
+    _num_excused: int = 0
     _rates: list[float] = field(default_factory=list)
     _losses: list[float] = field(default_factory=list)
     _verdicts: list[_Verdict] = field(default_factory=list)
@@ -88,6 +91,11 @@ class LinkSeries:
     def is_unsettled(self) -> bool:
         """Whether the link is degraded, or was slow too recently to call it healthy."""
         return self.slow_since < math.inf
+
+    @property
+    def needs_repeat(self) -> bool:
+        """Whether to probe again soon, because other traffic or a lack of CPU has only just begun to excuse a low rate."""
+        return 0 < self._num_excused <= _MAX_REPEATS
 
     @property
     def is_still_slow(self) -> bool:
@@ -122,10 +130,12 @@ class LinkSeries:
             self._rates.append(rate)
         self.expected = self.usual_rate if self.has_baseline else fleet_rate or self.usual_rate
         ratio = 1.0 if probe.path == "shm" else self._compare(probe)  # Shared memory measures the CPU, not a network.
-        self.is_busy = ratio is None
+        threshold = self._compute_threshold()
+        self.is_busy, is_slow = ratio is None, ratio is not None and ratio < threshold
+        is_excused = not is_slow and probe.path != "shm" and rate < threshold * self.expected
+        self._num_excused = self._num_excused + 1 if is_excused else 0
         if ratio is None:
             return
-        is_slow = ratio < self._compute_threshold()
         self._verdicts = [*self._verdicts[1 - _WINDOW :], _Verdict(at, max(ratio, _MIN_RATIO), is_slow)]
         if is_slow:
             self.last_slow, self.slow_since = probe, min(self.slow_since, at)

@@ -175,7 +175,7 @@ class LinkTracker:
                 sidecar.requested.add(receiver)
 
     def _plan_follow_ups(self, now: float) -> dict[str, set[tuple[float, str, str]]]:
-        """Return each sender's (interval, peer, rail) that confirm, attribute or readmit a slow link."""
+        """Return each sender's (interval, peer, rail) that confirm, attribute or readmit a slow link, or repeat a probe."""
         plans: dict[str, set[tuple[float, str, str]]] = defaultdict(set)
         for link in heapq.nsmallest(
             _MAX_FOLLOWED_LINKS, self.matrix.unsettled if self._interval else (), attrgetter("probed_at")
@@ -188,6 +188,10 @@ class LinkTracker:
                 for other in self.matrix.list_adjacent(link):
                     if not other.is_witness(link.slow_since):
                         plans[other.sender.sidecar].add((_WITNESS_INTERVAL, other.receiver.sidecar, other.sender.rail))
+        # Repeats take only the polls that slow links leave, and end when the routine probe is due.
+        repeats = (link for link in self.matrix.to_repeat if not link.is_unsettled and now - link.probed_at < self._interval)
+        for link in islice(repeats, max(0, _MAX_URGENT_POLLS - len(plans))):
+            plans[link.sender.sidecar].add((_SUSPECT_INTERVAL, link.receiver.sidecar, link.sender.rail))
         return plans
 
     def _start_poll(self, sidecar: PolledSidecar, follow_ups: Iterable[tuple[float, str, str]], now: float) -> ReportLinks:

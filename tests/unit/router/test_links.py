@@ -31,6 +31,10 @@ def list_open(tracker):
     ]
 
 
+def count_probes(fabric, sender, receiver):
+    return sum(each.peer == receiver for each in fabric.probes[sender])
+
+
 @pytest.mark.parametrize("seed", range(1000, 1005))
 @pytest.mark.parametrize("culprit", [("sender", "a", None), ("receiver", None, "b"), ("path", "a", "b")])
 def test_a_fault_is_attributed_avoided_and_readmitted(culprit, seed):
@@ -69,6 +73,36 @@ def test_a_sidecar_that_lacks_cpu_is_not_a_slow_link():
 def test_a_slow_path_is_found_beside_other_traffic():
     slow = {"bytes_per_second": 0.2 * RATE, "cross_bytes_per_second": 0.4 * RATE}
     assert list_open(plant({("a", "b", None): slow}).tracker) == [("path", "a", "b")]
+
+
+@pytest.mark.parametrize("num_masked", [1, 2, 3])
+@pytest.mark.parametrize(
+    "burst", [{"cross_bytes_per_second": 0.8 * RATE}, {"cross_bytes_per_second": 0.49 * RATE}, {"cpu_wait_fraction": 0.6}]
+)
+def test_a_fault_that_a_burst_masks_is_found_before_the_next_routine_probe(burst, num_masked):
+    fabric = plant({("a", "b", None): {"bytes_per_second": 0.3 * RATE, **burst}}, seconds=0)
+    num_before = count_probes(fabric, "a", "b")
+    while count_probes(fabric, "a", "b") < num_before + num_masked:
+        fabric.run(1)
+    fabric.effects = {("a", "b", None): 0.3}
+    assert list_open(fabric.run(13).tracker) == [("path", "a", "b")]
+
+
+def test_a_port_that_stays_busy_returns_to_routine_probes():
+    busy = {"bytes_per_second": 0.1 * RATE, "cross_bytes_per_second": 0.9 * RATE}
+    fabric = plant({("a", None, None): busy}, seconds=30)
+    num_before = count_probes(fabric, "a", "b")
+    assert count_probes(fabric.run(300), "a", "b") - num_before == 300 / 15
+
+
+def test_repeats_on_a_busy_fleet_do_not_delay_an_incident():
+    def measure_delay(effects):
+        fabric = plant(effects | {("n7", None, None): {"bytes_per_second": RATE / 5, "cross_bytes_per_second": 0}}, names, 0)
+        return next(seconds for seconds in range(120) if ("sender", "n7", None) in list_open(fabric.run(1).tracker))
+
+    names = [f"n{index}" for index in range(150)]
+    busy = {"bytes_per_second": 0.1 * RATE, "cross_bytes_per_second": 0.9 * RATE}
+    assert measure_delay({(name, None, None): busy for name in names[50:]}) <= measure_delay({}) + 3
 
 
 @pytest.mark.parametrize("names", ["ab", "abc"])
