@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import re
+from functools import partial
 
 import httpx
 import pytest
@@ -36,8 +37,9 @@ async def test_one_trace_covers_the_router_both_vllms_and_both_sidecars(tmp_path
         pair = await enter(processes(tmp_path, "--store-bytes=16MiB", "--metrics-listen=127.0.0.1:0", pool_bytes=64 << 20))
         flag = f"--otlp-traces-endpoint={receiver.environment['OTEL_EXPORTER_OTLP_ENDPOINT']}"
         as_prefill, as_decode = (("env", f"OTEL_SERVICE_NAME={name}-vllm") for name in "pd")
-        prefill = await enter(serving(model, tmp_path / "prefill.log", kvferry_of(pair.source), flag, within=as_prefill))
-        decode = await enter(serving(model, tmp_path / "decode.log", kvferry_of(pair.target), flag, within=as_decode))
+        serve = partial(serving, model, forks=False)  # A child can abort in gRPC if it forks while vLLM exports spans.
+        prefill = await enter(serve(tmp_path / "prefill.log", kvferry_of(pair.source), flag, within=as_prefill))
+        decode = await enter(serve(tmp_path / "decode.log", kvferry_of(pair.target), flag, within=as_decode))
         await ready([prefill, decode])
         flags = f"--port={port}", f"--prefill={prefill}", f"--decode={decode}"
         router = await asyncio.create_subprocess_exec(PYTHON, "-m", "kvferry.cli", "router", *flags)
