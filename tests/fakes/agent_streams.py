@@ -113,6 +113,8 @@ def summarize(path, events):
     if path == RESPONSES:
         assert [event.pop("sequence_number") for event in events] == [*range(len(events))]
     events = [number_ids(event, ids) for ids in [{}] for event in events]
+    if "\ufffd" in str(events):
+        events = _blur_reasoning_count(events)
     if path in (MESSAGES, RESPONSES):
         runs = itertools.groupby(events, _identify)
         return [each for (kind, *_), run in runs for each in ([functools.reduce(_join, run)] if "delta" in kind else run)]
@@ -137,6 +139,18 @@ def number_ids(value, ids):
         for name, each in value.items()
         if name != "kvferry"
     }
+
+
+def _blur_reasoning_count(value):
+    """Keep only whether there were reasoning tokens.
+
+    vLLM counts a token that ends inside a character only if its API server, having fallen behind, merges it with the next.
+    """
+    if isinstance(value, list):
+        return [_blur_reasoning_count(each) for each in value]
+    if not isinstance(value, dict):
+        return value
+    return {name: bool(each) if name == "reasoning_tokens" else _blur_reasoning_count(each) for name, each in value.items()}
 
 
 def _format(summary):
