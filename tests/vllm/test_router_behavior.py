@@ -320,15 +320,18 @@ async def test_hung_engine_is_ejected_and_readmitted(fleet, side):
             await engine.reset_prefix_cache()  # Fails if the abandoned attempt still holds blocks.
 
 
-@pytest.mark.parametrize(("count", "length", "step_seconds"), [(1, 1000, 4), (24, 250, 0.5)], ids=["long prompt", "long queue"])
-async def test_slow_prefill_is_not_a_hang(fleet, count, length, step_seconds):
+@pytest.mark.parametrize(
+    ("count", "length", "step_seconds", "stall_seconds"), [(1, 1000, 4, 12), (24, 250, 0.5, 6)], ids=["long prompt", "long queue"]
+)
+async def test_slow_prefill_is_not_a_hang(fleet, count, length, step_seconds, stall_seconds):
+    """With asynchronous scheduling, vLLM reports its first step only after it has launched the second, which blocks here."""
     prompts = make_prompts(length, count, length)
-    async with start_router([fleet.p1], [fleet.d], SHORT_STALL) as router:
+    async with start_router([fleet.p1], [fleet.d], f"--stall-timeout={stall_seconds}") as router:
         await router.warm_up(11)
         async with fleet.p1.slowed(step_seconds), fleet.d.counts(received=count, lost=0):
             started = time.monotonic()
             responses = await router.stays_whole_during(asyncio.gather(*map(router.complete, prompts)))
-            assert time.monotonic() - started > 2 * STALL_SECONDS
+            assert time.monotonic() - started > stall_seconds + 3, "a health check must follow the timeout"
     assert list(map(tokens_in, responses)) == expected_tokens(fleet.model, prompts)
 
 
@@ -346,7 +349,7 @@ async def test_requests_avoid_a_paused_engine(fleet, mode):
     async with start_router([fleet.p1, fleet.p2], [fleet.d]) as router, fleet.d.counts(received=6):
         async with fleet.p1.paused(mode), asyncio.timeout(15):  # Well within the stall timeout.
             assert {await router.route(prompt) for prompt in prompts[:4]} == {fleet.p2.url}
-            assert "paused" in (await router.get())["why"]
+            await router.until(lambda state: "paused" in (state["why"] or ""))  # The next health check finds the cause.
         await router.until(lambda state: state["whole"])
         assert {await router.route(prompt) for prompt in prompts[4:]} == {fleet.p1.url, fleet.p2.url}
 
