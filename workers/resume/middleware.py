@@ -13,7 +13,20 @@ from typing import Any, Protocol
 
 import msgspec
 
-from kvferry.common.protocol.trails import ACTION_HEADER, FEATURES_HEADER, FIELD, PATHS, Action, Feature, Offer, Record
+from kvferry.common.protocol.trails import (
+    ACTION_HEADER,
+    FEATURES_HEADER,
+    FIELD,
+    PATHS,
+    PROMPT_FIELD,
+    REFUSAL_KEY,
+    REFUSAL_STATUS,
+    Action,
+    Feature,
+    Offer,
+    Record,
+)
+from kvferry.workers.resume.computation import describe_difference
 from kvferry.workers.resume.stream import Stream
 
 __all__ = ["CURRENT", "Adapter", "ResumeMiddleware"]
@@ -34,6 +47,7 @@ _MAX_LEAVING_SECONDS = 20.0
 # A moved request is followed by the prefill that hands its KV off, and then by the transfer.
 _SETTLED_SECONDS = 1.5
 _POLL_SECONDS = 0.05
+_QUERIES = (Action.SNAPSHOT, Action.OFFER, Action.WITHDRAW, Action.PROMPT)
 
 _decode_records = msgspec.json.Decoder(Record).decode_lines
 
@@ -81,12 +95,9 @@ class ResumeMiddleware:
             await self._app(scope, receive, _add_header(send, FEATURES_HEADER, ", ".join(sorted(features))))
         elif action not in tuple(Action) or not self._is_recordable(scope["path"]):
             await self._app(scope, receive, send)
-        elif action == Action.SNAPSHOT:
-            record = self._adapter.take_snapshot(self._streams[trail_id]) if trail_id in self._streams else None
-            await _respond(send, 404 if record is None else 200, msgspec.json.encode(record))
-        elif action == Action.OFFER:
-            made = await self._adapter.make_offer(self._streams[trail_id]) if trail_id in self._streams else None
-            await _respond(send, 404 if made is None else 200, msgspec.json.encode(made))
+        elif action in _QUERIES:
+            answer = await self._answer(Action(action), trail_id)
+            await _respond(send, 404 if answer is None else 200, msgspec.json.encode(answer))
         else:
             await self._serve(Action(action), trail_id, offer, scope, receive, send)
 
@@ -104,18 +115,36 @@ class ResumeMiddleware:
     def _is_recordable(self, path: str) -> bool:
         return Feature.RESUME in (self._features or ()) and path.endswith(PATHS) and self._adapter.can_record(path)
 
+    async def _answer(self, action: Action, trail_id: str) -> object:
+        """Return the answer to a query about a running request, or None if there is none."""
+        stream = self._streams.get(trail_id)
+        if stream is None:
+            return None
+        if action is Action.SNAPSHOT:
+            return self._adapter.take_snapshot(stream)
+        if action is Action.OFFER:
+            return await self._adapter.make_offer(stream)
+        if action is Action.WITHDRAW:
+            stream.withdraw_offer()
+            return True
+        return None if stream.prompt_tokens is None else list(stream.prompt_tokens)
+
     async def _serve(self, action: Action, trail_id: str, offer: str, scope: Message, receive: Receive, send: Send) -> None:
         stream = Stream(action)
         if action is not Action.RECORD:
             body, receive = await _read_body(receive)
             try:
-                earlier = _decode_records(json.loads(body)[FIELD])
+                fields = json.loads(body)
+                earlier = _decode_records(fields[FIELD])
                 stream = Stream(action, earlier, msgspec.json.decode(offer, type=Offer) if offer else None)
+                if fields.get(PROMPT_FIELD):
+                    stream.earlier_prompt = msgspec.json.decode(fields[PROMPT_FIELD], type=list[int])
             except (ValueError, LookupError, TypeError, RecursionError, msgspec.DecodeError):
                 error = {"message": f"{FIELD}: is not the trail of a stream", "type": "BadRequestError", "code": 400}
                 await _respond(send, 400, json.dumps({"error": error}).encode())
                 return
-        self._streams[trail_id] = stream
+        if action is not Action.PREFILL:  # The request whose KV it hands off may still run here.
+            self._streams[trail_id] = stream
         token = CURRENT.set(stream)
         self._num_running += 1
         try:
@@ -129,6 +158,7 @@ class ResumeMiddleware:
     async def _run(self, stream: Stream, scope: Message, receive: Receive, send: Send) -> None:
         """Run the application, and pass the events of its response through ``stream``."""
         is_streaming = False
+        has_started = False
         in_order = asyncio.Lock()  # With several prompts, other tasks than the response's send the silent events.
 
         async def send_silent() -> None:
@@ -138,8 +168,11 @@ class ResumeMiddleware:
                         await send({"type": "http.response.body", "body": event, "more_body": True})
 
         async def send_rewritten(message: Message) -> None:
-            nonlocal is_streaming
+            nonlocal is_streaming, has_started
+            if stream.difference and not has_started:
+                return
             if message["type"] == "http.response.start":
+                has_started = True
                 is_streaming = dict(message["headers"]).get(b"content-type", b"").startswith(b"text/event-stream")
             elif is_streaming and message["type"] == "http.response.body":
                 body, is_streaming = stream.rewrite(message.get("body", b"")), message.get("more_body", False)
@@ -159,9 +192,13 @@ class ResumeMiddleware:
         except Exception:  # Some routes let an engine's failure break the connection, which would not tell its cause.
             if is_streaming and (ending := stream.close()):
                 await send({"type": "http.response.body", "body": ending, "more_body": True})
-            raise
+            if has_started or not stream.difference:
+                raise
         finally:
             stream.send_silent = None  # Breaks the reference cycle.
+        if stream.difference and not has_started:
+            error = {"message": describe_difference(stream.difference), "code": REFUSAL_STATUS, REFUSAL_KEY: stream.difference}
+            await _respond(send, REFUSAL_STATUS, json.dumps({"error": error}).encode())
 
 
 def _get_header(scope: Message, name: bytes) -> str:

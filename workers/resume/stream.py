@@ -6,14 +6,25 @@ from collections.abc import Awaitable, Callable, Sequence
 
 import msgspec
 
-from kvferry.common.protocol.trails import RECORD_KEY, SILENT_HEAD, WITHHELD_PREFIX, Action, Offer, Output, Record, Withheld
+from kvferry.common.protocol.trails import (
+    RECORD_KEY,
+    REFUSAL_STATUS,
+    SILENT_HEAD,
+    WITHHELD_PREFIX,
+    Action,
+    Computation,
+    Difference,
+    Offer,
+    Output,
+    Record,
+    Withheld,
+)
+from kvferry.workers.resume.computation import describe_difference
 from kvferry.workers.resume.events import EventLog
 
 __all__ = ["Stream"]
 
 _EVENT_END = b"}\n\n"
-_DIVERGED = "the instance did not repeat the stream's earlier events, so its parsers or settings differ"
-_BAD_GATEWAY = 502
 # A silent event is sent when the KV fills another block of this size, because a move computes a partial block again anyway.
 _BLOCK_TOKENS = 16
 
@@ -27,6 +38,10 @@ class Stream:
         earlier_outputs: What the engine must take as already generated, in the order in which its parsers must get it.
         offer: Where to get their KV and the prompt's, instead of from a prefill instance.
         send_silent: Sends the result of :meth:`take_silent_event`. It is None unless the router accepts such events.
+        earlier_prompt: The prompt's tokens on the previous instance, if the router has sent them. They replace the engine's own.
+        prompt_tokens: The engine's prompt, if another instance can adopt it. The adapter sets this, and need not copy the tokens.
+        difference: Why the engine has refused the trail, if it has.
+        withdraw_offer: Ends the offer of this request's KV. The adapter sets it when it makes one.
     """
 
     def __init__(self, action: Action, earlier: Sequence[Record] = (), offer: Offer | None = None) -> None:
@@ -35,6 +50,12 @@ class Stream:
         self.earlier_outputs = [output for record in earlier for output in record.outputs]
         self.events = EventLog(earlier)
         self.send_silent: Callable[[], Awaitable[None]] | None = None
+        self.earlier_prompt: list[int] | None = None
+        self.prompt_tokens: Sequence[int] | None = None
+        self.difference = ""
+        self.withdraw_offer: Callable[[], None] = lambda: None
+        self._earlier_computations = {each.prompt: each.computation for each in self.earlier_outputs if each.computation}
+        self._computations = dict(self._earlier_computations)
         self._num_recorded = last.num_prompt_tokens + last.num_output_tokens if earlier else None  # None before the first event
         self._num_prompt_tokens, self._num_output_tokens = last.num_prompt_tokens, last.num_output_tokens
         self._has_finished = last.has_finished
@@ -49,8 +70,19 @@ class Stream:
         """Return the earlier output of one sequence."""
         return [token for each in self.earlier_outputs if (each.prompt, each.sample) == (prompt, sample) for token in each.tokens]
 
+    def get_earlier_computation(self, prompt: int) -> Computation | None:
+        """Return what produced a prompt's latest earlier output. There is none without output, or from an earlier release."""
+        return self._earlier_computations.get(prompt)
+
     def add_output(self, output: Output, num_prompt_tokens: int = 0) -> None:
-        """Record a new output, before the parsers get it. Give a prompt's length with its first output."""
+        """Record a new output, before the parsers get it. Give a prompt's length with its first output.
+
+        The output's computation is recorded only if it has changed.
+        """
+        if output.computation == self._computations.get(output.prompt):
+            output.computation = None
+        elif output.computation is not None:
+            self._computations[output.prompt] = output.computation
         self._pending.append(output)
         self._num_prompt_tokens += num_prompt_tokens
         self._num_output_tokens += len(output.tokens)
@@ -82,6 +114,12 @@ class Stream:
         """Withhold all further events. ``status`` is 0 for an abort. The first failure counts."""
         self._failure = self._failure or (status, message)
 
+    def refuse(self, difference: str) -> None:
+        """Refuse the trail. Whatever the engine responds from now on, the router gets only the name of the difference."""
+        if self._failure is None:
+            self.difference = difference
+            self.fail(REFUSAL_STATUS, describe_difference(difference))
+
     def rewrite(self, body: bytes) -> bytes:
         """Take the next part of the engine's response, and return what the router gets now."""
         *blocks, self._rest = (self._rest + body).split(b"\n\n")
@@ -90,11 +128,11 @@ class Stream:
     def close(self) -> bytes:
         """Return the end of the response. Nothing follows it."""
         if self.events.num_repeats:
-            self.fail(_BAD_GATEWAY, _DIVERGED)
+            self.refuse(Difference.EVENTS)
         if self._is_closed or self._failure is None:
             return b""
         self._is_closed = True
-        withheld = Withheld(*self._failure, b"".join(self._withheld).decode(errors="replace"))
+        withheld = Withheld(*self._failure, b"".join(self._withheld).decode(errors="replace"), self.difference)
         return b"%b%b}}\n\n" % (WITHHELD_PREFIX, _encode(withheld))
 
     def _rewrite_event(self, event: bytes) -> bytes:
@@ -108,7 +146,7 @@ class Stream:
         event, ids = self.events.add(event) if is_json else (event, [])
         if is_repeat:
             if not self.events.num_repeats and self.events.has_diverged:
-                self.fail(_BAD_GATEWAY, _DIVERGED)
+                self.refuse(Difference.EVENTS)
                 return self.close()
             return b""
         if self._failure:

@@ -4,11 +4,14 @@ The engine appends a :class:`Record` to each event. The router removes the recor
 passed on. To resume, it sends them with the original request. The new engine takes their tokens as output that it has generated,
 builds the same events again, and sends only those that follow. Tokens that produce no event, such as hidden reasoning, reach the
 router in *silent* events, which have only a record.
+
+A trail also names the :class:`Computation` behind its latest tokens. The new engine refuses the request unless it can run the same.
 """
 
 from __future__ import annotations
 
 from enum import StrEnum
+from typing import Any
 
 from msgspec import Struct
 
@@ -46,6 +49,11 @@ A request that resumes with an :class:`Offer` has another space and that as JSON
 """
 FIELD = "kvferry_trail"
 """The field of a request that has the earlier records, as a string of JSON lines. It is also the last field of each event."""
+PROMPT_FIELD = "kvferry_prompt"
+"""The field of a request that has the answer to ``Action.PROMPT`` as a string, for an engine that would render other tokens."""
+REFUSAL_STATUS = 409
+REFUSAL_KEY = "kvferry_difference"
+"""An engine that refuses a trail before its response has started sends that status, and this key in the body's ``error``."""
 RECORD_KEY = b',"kvferry_trail":'
 SILENT_HEAD = b'data: {"kvferry_silent":true'
 """All that precedes ``RECORD_KEY`` in a silent event. ``relay/events.cpp`` in the native core has a copy."""
@@ -78,6 +86,8 @@ class Feature(StrEnum):
     """The engine serves :mod:`kvferry.common.protocol.cache_changes`."""
     SILENT = "silent"
     """The router keeps silent events from the client."""
+    PROOF = "proof"
+    """The engine records each :class:`Computation` and checks that of a trail. It also knows ``PROMPT`` and ``WITHDRAW``."""
 
 
 class Action(StrEnum):
@@ -90,6 +100,45 @@ class Action(StrEnum):
     """Return one record with all output so far of the running request with this ID, which does not stream."""
     OFFER = "offer"
     """Return an :class:`Offer` for the running request with this ID."""
+    WITHDRAW = "withdraw"
+    """End that offer, because the request stays."""
+    PROMPT = "prompt"
+    """Return the prompt's tokens of the running request with this ID, as a JSON array."""
+
+
+class Difference(StrEnum):
+    """Why an engine cannot continue a trail. A key of ``Computation.settings`` is also a valid name."""
+
+    WEIGHTS = "weights"
+    ADAPTER = "adapter"
+    PROMPT = "prompt"
+    CONTEXT_LENGTH = "context length"
+    SAMPLING = "sampling settings"
+    EVENTS = "events"
+
+
+class Computation(Struct, frozen=True, omit_defaults=True):
+    """What determines a prompt's next tokens and their events, besides the client's request and the output so far.
+
+    An engine gives what it cannot identify a name that no other instance has, so that it matches only itself.
+
+    Attributes:
+        weights: Identifies the weights at one step, with the model settings that change their results, such as quantization.
+        adapter: Identifies the content of the request's adapter. It is empty without one.
+        prompt: A digest of the prompt's tokens and media.
+        max_tokens: The limit of each sample's output, after the instance's defaults and its context length.
+        sampling: The values of the sampling settings for which an instance can have its own defaults.
+        settings: The instance's other settings that affect this request, such as ``tool parser``. These cannot be adopted.
+        has_stale_kv: Earlier weights computed a part of the request's KV, so computing it again would change the output.
+    """
+
+    weights: str = ""
+    adapter: str = ""
+    prompt: str = ""
+    max_tokens: int = 0
+    sampling: dict[str, Any] = {}
+    settings: dict[str, str] = {}
+    has_stale_kv: bool = False
 
 
 class Output(Struct, array_like=True, omit_defaults=True):
@@ -100,6 +149,7 @@ class Output(Struct, array_like=True, omit_defaults=True):
         prompt: The prompt's index in the request.
         sample: The sequence's index among the samples of that prompt.
         cached: The prompt tokens that were read from and written to a cache. Only a prompt's first output has them.
+        computation: What produced the last token. A prompt's first output has it, and so does each at which it has changed.
     """
 
     tokens: list[int]
@@ -111,6 +161,7 @@ class Output(Struct, array_like=True, omit_defaults=True):
     stop_reason: int | str | None = None
     cached: tuple[int | None, int | None] | None = None
     prompt_logprobs: list[Logprobs] | None = None
+    computation: Computation | None = None
 
 
 class Record(Struct, array_like=True, omit_defaults=True):
@@ -152,9 +203,10 @@ class Offer(Struct):
 class Withheld(Struct):
     """The ``events`` that end a failed or aborted stream. They would close its open items, so the router decides on them.
 
-    ``status`` is the failure's HTTP status, or 0 after an abort.
+    ``status`` is the failure's HTTP status, or 0 after an abort. ``difference`` is set if the engine has refused the trail.
     """
 
     status: int
     message: str
     events: str = ""
+    difference: str = ""
