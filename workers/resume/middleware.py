@@ -82,6 +82,7 @@ class ResumeMiddleware:
         self._features: set[Feature] | None = None
         self._streams: dict[str, Stream] = {}
         self._num_running = 0
+        self.is_leaving = False
 
     async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
         if scope["type"] != "http":
@@ -92,6 +93,8 @@ class ResumeMiddleware:
         action, trail_id, offer, *_ = *_get_header(scope, _ACTION_HEADER).split(" ", 2), "", ""
         if scope["path"].endswith(("/health", "/ready")):
             features = [*self._features, *self._adapter.list_conditions()]
+            if self.is_leaving:
+                features.append(Feature.LEAVING)
             await self._app(scope, receive, _add_header(send, FEATURES_HEADER, ", ".join(sorted(features))))
         elif action not in tuple(Action) or not self._is_recordable(scope["path"]):
             await self._app(scope, receive, send)

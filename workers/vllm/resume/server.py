@@ -5,9 +5,8 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
-import threading
 from collections.abc import AsyncGenerator, Awaitable, Callable
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from dataclasses import dataclass, field
 from functools import partial
 from operator import itemgetter
@@ -22,6 +21,7 @@ from kvferry.workers.vllm.compat import resume as compat
 from kvferry.workers.vllm.compat.cache_feed import has_feed
 from kvferry.workers.vllm.compat.runtime import fail_calls_on_exit, find_handoff_sibling
 from kvferry.workers.vllm.resume.scheduler import PARAM, can_continue
+from kvferry.workers.vllm.shutdown import delay_shutdown
 
 __all__ = ["ServerAdapter"]
 
@@ -61,13 +61,12 @@ class ServerAdapter:
 
     def __init__(self, state: Any) -> None:
         self._state = state
-        self._is_leaving = False
         self._generations = WeakKeyDictionary[Stream, _Generation]()
 
     def start(self, middleware: ResumeMiddleware) -> set[Feature]:
         if (client := getattr(self._state, "engine_client", None)) is None:
             return set()
-        engine, loop, loop_thread = client.vllm_config, asyncio.get_running_loop(), threading.current_thread()
+        engine = client.vllm_config
         if not any(getattr(each, "restores_outputs", False) for each in compat.list_connectors(engine)):
             return set()
         fail_calls_on_exit(getattr(client, "engine_core", None))
@@ -77,25 +76,14 @@ class ServerAdapter:
         if why := compat.find_server_obstacle(engine):
             log.warning("only streams of plain text can continue on another instance, because %s", why)
             return features
-
-        def shut_down(original: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
-            if threading.current_thread() is loop_thread or client.errored or self._is_leaving:  # SIGTERM uses another thread.
-                original(*args, **kwargs)
-                return
-            self._is_leaving = True
-            middleware.wait_for_moves()
-            original(*args, **kwargs)
-            with suppress(RuntimeError):  # The loop has ended.
-                loop.call_soon_threadsafe(compat.abort_all, self._processor)
-
         self._engine, self._processor = engine, client.output_processor
         intercept(client, "generate", self._generate)
-        intercept(client, "shutdown", shut_down)
+        delay_shutdown(client, middleware)
         intercept(client.engine_core, "add_request_async", self._submit)
         return features | {Feature.RESUME}
 
     def list_conditions(self) -> list[Feature]:
-        return [Feature.LEAVING] if self._is_leaving else []
+        return []
 
     def can_record(self, path: str) -> bool:
         """A response that calls the server's own tools would call them again."""
