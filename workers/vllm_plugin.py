@@ -15,6 +15,9 @@ def register() -> None:
     """Let ``--kv-transfer-config`` name KvferryConnector without a module path. vLLM imports the class only if it is used."""
     from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
 
+    from kvferry.workers.features.journal import open_journal
+
+    open_journal()
     with suppress(ValueError):  # It is already registered; vLLM may load a plugin more than once.
         KVConnectorFactory.register_connector("KvferryConnector", "kvferry.workers.vllm.connector", "KvferryConnector")
     # A Dynamo worker imports this module before it creates the engine's arguments, which is when vLLM loads plugins.
@@ -32,6 +35,7 @@ def register() -> None:
 def _add_middleware(original: Callable[..., None], /, args: Any, app: Any, *rest: Any, **options: Any) -> None:
     """Put the middleware that resumes streams, and the cache's route, behind vLLM's authentication."""
     if getattr(args, "kv_transfer_config", None) is not None and not hasattr(app.state, "kvferry"):
+        from kvferry.workers.features.route import add_report_route
         from kvferry.workers.resume.middleware import ResumeMiddleware
         from kvferry.workers.vllm.compat.cache_feed import add_route
         from kvferry.workers.vllm.resume.server import ServerAdapter
@@ -39,4 +43,5 @@ def _add_middleware(original: Callable[..., None], /, args: Any, app: Any, *rest
         app.state.kvferry = ServerAdapter(app.state)
         app.add_middleware(ResumeMiddleware, adapter=app.state.kvferry)
         add_route(app)
+        add_report_route(app)
     original(args, app, *rest, **options)

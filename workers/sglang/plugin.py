@@ -6,11 +6,13 @@ Every SGLang process loads it, and SGLang only logs its errors. So each feature 
 from __future__ import annotations
 
 import logging
+import sys
 from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any
 
 from kvferry.workers.engine_check import find_missing
+from kvferry.workers.features.journal import open_journal
 from kvferry.workers.sglang.compat import needs
 from kvferry.workers.sglang.constants import BACKEND
 from kvferry.workers.sglang.weight_status import WeightStatus
@@ -28,12 +30,14 @@ def register() -> None:
         needs.require(needs.PLUGIN)
     from kvferry.workers.sglang.compat import hooks
 
+    open_journal()
     hooks.add_transfer_backend(BACKEND, _get_backend_class)
     hooks.observe_other_backends(BACKEND, _audit_other_backend)
     hooks.add_weight_handler(BACKEND, _fetch_weights)
     hooks.validate_token_ids(BACKEND, _check_token_ids)
     hooks.set_disconnect_interval(BACKEND, _DISCONNECT_SECONDS)
     hooks.add_model_info(BACKEND, _describe_weights)
+    hooks.run_in_api_server(BACKEND, _add_report_route)
     hooks.run_in_api_server(BACKEND, _add_chat_ids)
     hooks.observe_tokenizer_manager(BACKEND, _add_resume)
 
@@ -92,6 +96,13 @@ def _fetch_weights(context: Any, payload: Mapping[str, Any]) -> Any:
     from kvferry.workers.sglang.weight_fetcher import fetch_weights
 
     return fetch_weights(context, payload)
+
+
+def _add_report_route() -> None:
+    from kvferry.workers.features.route import add_report_route
+
+    if server := sys.modules.get("sglang.srt.entrypoints.http_server"):  # An offline engine has none.
+        add_report_route(server.app)
 
 
 def _add_resume(manager: Any) -> None:

@@ -1,0 +1,57 @@
+"""An instance's report of the features that are off. A router gets it as JSON from one of ``PATHS`` on the API server. Pure."""
+
+from __future__ import annotations
+
+from enum import StrEnum
+
+from msgspec import Struct
+
+PATHS = ("/v1/kvferry/features", "/kvferry/features")
+"""A proxy may expose only ``/v1``, and a router may lack the key that vLLM requires there."""
+MAX_REASON_LENGTH = 500
+
+
+class OptionalFeature(StrEnum):
+    """Something without which an engine still serves requests. The values are JSON values and metric labels."""
+
+    FAILOVER = "failover"
+    """Trails, by which any request fails over or moves."""
+    TEXT_FAILOVER = "text_failover"
+    """The token IDs in SGLang's chat streams, by which plain text fails over without a trail."""
+    MOVES_WITH_KV = "moves_with_kv"
+    MOVES_AT_SHUTDOWN = "moves_at_shutdown"
+    """After SIGTERM, the engine waits until its requests have moved."""
+    CACHE_FEED = "cache_feed"
+    AUDITS = "audits"
+    HANDOFFS = "handoffs"
+    DIRECT_PATH = "direct_path"
+    """Hand-offs that are not staged in host memory."""
+    STORE = "store"
+    STORE_EVENTS = "store_events"
+    """The store's blocks in the engine's KV events."""
+
+
+class FeatureOff(Struct, frozen=True, order=True):
+    """A feature that an instance runs without.
+
+    Attributes:
+        feature: The value of an :class:`OptionalFeature`, possibly of a later release.
+        reason: A clause that can follow "because".
+        expected: It follows from the model or from a documented setting, so no alert fires.
+    """
+
+    feature: str
+    reason: str
+    expected: bool = False
+
+
+class FeatureReport(Struct):
+    """What is off in any process of an instance.
+
+    Attributes:
+        headers: The names of kvferry's headers that the request had. The response repeats those headers, so that the router
+            notices a proxy that drops them in either direction.
+    """
+
+    off: list[FeatureOff]
+    headers: list[str] = []

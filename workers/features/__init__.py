@@ -1,0 +1,39 @@
+"""Tells the routers which of an engine's optional features are off, and why. Any thread of any of its processes may report."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterable
+
+from kvferry.common.protocol.features import MAX_REASON_LENGTH, FeatureOff, OptionalFeature
+from kvferry.common.redact import redact
+from kvferry.workers.engine_check import Need, find_missing
+from kvferry.workers.features.journal import open_journal
+
+log = logging.getLogger(__name__)
+
+
+def report_off(feature: OptionalFeature, reason: str, *, is_expected: bool = False) -> None:
+    """Report and log that this process runs without ``feature``. This replaces its earlier report, and a repeat does nothing.
+
+    Args:
+        reason: A clause that can follow "because". It must not quote a request.
+        is_expected: It follows from the model or from a documented setting. Routers show it, but no alert fires.
+    """
+    off = FeatureOff(feature.value, redact(reason)[:MAX_REASON_LENGTH], is_expected)
+    if open_journal().record(feature.value, off):
+        log.log(logging.INFO if is_expected else logging.WARNING, "the feature %s is off, because %s", feature.value, off.reason)
+
+
+def report_on(feature: OptionalFeature) -> None:
+    """Withdraw this process's report that ``feature`` is off, if there is one."""
+    if open_journal().record(feature.value, None):
+        log.info("the feature %s is on again", feature.value)
+
+
+def check_needs(feature: OptionalFeature, needs: Iterable[Need]) -> bool:
+    """Return whether the engine has all ``needs``. If it does not, report that ``feature`` is off."""
+    missing = find_missing(needs)
+    if missing:
+        report_off(feature, f"this release of the engine lacks {missing[0].name}")
+    return not missing
