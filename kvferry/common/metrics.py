@@ -78,7 +78,8 @@ TABLE: tuple[Metric, ...] = (
         Kind.COUNTER,
         ("outcome",),
         "Mid-stream failures, by outcome: resumed (on another instance), completed (by the router, after the last token), "
-        "unsupported or failed. Also the requests of a leaving instance that have moved, or have stayed because that failed.",
+        "unsupported or failed. Also the requests of a leaving instance that have moved, or have stayed because that failed or "
+        "they finished first. Either is cancelled if the client leaves meanwhile.",
     ),
     Metric("inflight_bytes", Kind.GAUGE, (), "Size of the bodies that the router holds for the requests in flight."),
     Metric(

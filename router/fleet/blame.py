@@ -85,6 +85,10 @@ class RolloutError(PeerUnavailableError):
     """An instance lacks the request's adapter, or the two instances have different versions of its adapter or weights."""
 
 
+class RefusedError(PeerUnavailableError):
+    """A healthy instance will not continue a request, because it differs from the one that has served it so far."""
+
+
 class StoppingError(PeerUnavailableError):
     """An engine is shutting down, although its health check may still pass."""
 
@@ -108,7 +112,7 @@ def may_be_lag(error: KvferryError) -> bool:
 
 def find_scope(error: KvferryError) -> Scope:
     """Return the narrowest scope that explains a failed attempt."""
-    if isinstance(error, RouterError | LagError):
+    if isinstance(error, RouterError | LagError | RefusedError):
         return Scope.REQUEST
     if isinstance(error, UnexplainedError):
         return Scope.UNDECIDED

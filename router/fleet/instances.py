@@ -58,6 +58,7 @@ class Instance:
         node: Its daemon's announcement, if it was discovered through the directory.
         rack: Its topology label, if any. Transfers between racks share the uplinks of both.
         can_resume: It has the plug-in with which it records streams and resumes those of others.
+        can_prove: Its trails name their computation, and it refuses a trail whose computation it cannot continue.
     """
 
     name: str
@@ -69,6 +70,7 @@ class Instance:
     node: NodeInfo | None = None
     rack: str = ""
     can_resume: bool = False
+    can_prove: bool = False
 
     @staticmethod
     def from_announcement(node: NodeInfo) -> Instance:

@@ -8,7 +8,6 @@ import logging
 import math
 from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Sequence
-from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Generic, TypeVar, assert_never
 
@@ -29,11 +28,12 @@ from kvferry.router.request import steps
 from kvferry.router.request.failover import explain_failure
 from kvferry.router.request.feedback import Feedback
 from kvferry.router.request.lifecycle import Attempts, Rules, State
+from kvferry.router.request.move import Move, place_move
 from kvferry.router.request.request_failures import RequestFailures, locate_error
 from kvferry.router.request.step_tasks import Step, StepTasks
 from kvferry.router.request.steps import Part
 from kvferry.router.request.timeline import Timeline
-from kvferry.router.scheduling.policy import Demand, Failures, Progress
+from kvferry.router.scheduling.policy import Demand, Progress
 
 __all__ = ["Run"]
 
@@ -54,18 +54,6 @@ _HAND_OVERS = frozenset({steps.Chosen, steps.DecodeReady})
 _SPANS = {Part.PREFILL: "prefill", Part.DECODE: "decode"}
 
 
-@dataclass(slots=True)
-class _Move:
-    """A move from the pair ``home`` that has not produced output yet. ``target`` is cleared once it cannot take the request.
-
-    ``offer`` is cleared once the target has failed to receive it.
-    """
-
-    home: Pair
-    target: str | None
-    offer: Offer | None
-
-
 class Run(Generic[T]):
     """A request in flight, with output of type ``T``. Iterate :meth:`pieces` once. The backend fills in the token counts.
 
@@ -77,6 +65,7 @@ class Run(Generic[T]):
     Attributes:
         recall: Stops output that bypasses the run on another thread, and reports it. It precedes every decision.
         client_read_at: Returns when the client last made progress. That postpones the idle timeout while the client is behind.
+        current_move: The move that has started, until its target has taken over or the request has stayed.
     """
 
     _attempt: Attempt  # Set together with `pair`.
@@ -121,7 +110,7 @@ class Run(Generic[T]):
         self.feedback = Feedback(None, self._now)
         self._failures = RequestFailures(cluster)
         self._has_left_stalled = self._may_bypass = self._has_decoded = False
-        self._move: _Move | None = None
+        self.current_move: Move | None = None
         self._end: steps.End | None = None
 
     @property
@@ -135,22 +124,22 @@ class Run(Generic[T]):
     @property
     def origin(self) -> str | None:
         """The instance from which the current attempt is to fetch the request's KV, if it is moving."""
-        return self._move.home.decode.name if self._move and self._move.target else None
+        move = self.current_move
+        return move.pair.decode.name if move and move.target else None
 
     @property
     def offer(self) -> Offer | None:
         """The KV that :attr:`origin` has offered, if its engine needs that."""
-        return self._move.offer if self._move and self._move.target else None
+        return self.current_move.offer if self.current_move else None
 
     @property
     def may_move(self) -> bool:
         """Whether the request is decoding, on an instance that the router has chosen and at which it has arrived."""
-        is_arriving = self.origin is not None and self._demand.streams  # Other requests have no output to show the opposite.
-        return self._machine.state is State.DECODING and not (self._only or is_arriving)
+        return self._machine.state is State.DECODING and not (self._only or self.current_move)
 
     @property
     def is_moving(self) -> bool:
-        return self._move is not None
+        return self.current_move is not None
 
     @property
     def may_bypass(self) -> bool:
@@ -213,6 +202,8 @@ class Run(Generic[T]):
 
         Raises CancelledError if the state machine has cancelled the calling task, possibly in response to this event.
         """
+        if self.current_move:
+            await self._wait_while_held()
         if self._steps.is_in_step():
             self._report(event, output)
         if not self._steps.is_in_step():
@@ -242,16 +233,41 @@ class Run(Generic[T]):
         self.last_token_at = self._now() - seconds_ago
         self.feedback.num_outputs += num_outputs
 
-    def move(self, target: str, offer: Offer | None = None) -> bool:
-        """Continue on the decode instance ``target``, or where it runs now if that fails. Return False unless it may move."""
+    def move(self, target: str, offer: Offer | None = None, seconds: float = math.inf) -> bool:
+        """Start a move to the decode instance ``target``, which has ``seconds`` to take over. Return False unless it may move.
+
+        The caller keeps that time, and calls :meth:`stay` when it is up.
+        """
         if not self.may_move or self.pair is None:
             return False
         leaving = StoppingError("the instance is leaving", where=Where(Stage.DECODE, self.pair.decode.name))
-        self._close_interruption()
+        self._failures.close_interruption("resumed")
         self._failures.interrupt(self.pair, leaving, self.timeline.begin("failover", self._now()))
-        self._move = _Move(self.pair if self._demand.needs_handoff else Pair(self.pair.decode, self.pair.decode), target, offer)
+        seconds = min(seconds, self.seconds_left() / 2)  # The pause must not make the request time out.
+        self.current_move = Move(self.pair, self._attempt, self.feedback, target, offer, seconds)
         self._handle(steps.Moved())
         return True
+
+    def take_over(self) -> None:
+        """Complete the move, if there is one, because its target has produced a token. Output implies this."""
+        move = self.current_move
+        if move and self._machine.state is State.DECODING:
+            self.last_token_at = self._now()
+            self._failures.close_interruption("moved" if move.target else "resumed")
+            self._handle(steps.TookOver())
+
+    def stay(self, error: KvferryError | None = None) -> None:
+        """Call off the move, if there is one."""
+        if self.current_move:
+            self._handle(steps.Stayed(error))
+
+    def find_hold(self) -> Move | None:
+        """Return the move if the calling step is its source. That step must then neither record nor emit output."""
+        return self.current_move if self.current_move and self._steps.is_in_held_step() else None
+
+    async def _wait_while_held(self) -> None:
+        while move := self.find_hold():
+            await asyncio.wait((move.ended,))
 
     def _report(self, event: steps.Event, output: T | None = None) -> None:
         if type(event) in _HAND_OVERS:
@@ -266,38 +282,46 @@ class Run(Generic[T]):
             self._may_bypass = True
             if not self._has_decoded and isinstance(event, steps.Decoded):
                 self._report_success()
-            self._close_interruption()
+            self.take_over()
+            self._failures.close_interruption("resumed")
         else:
             self._account(event)
         self._handle(event, output)
 
     def _handle(self, event: steps.Event, output: T | None = None) -> None:
         self.recall()
-        if isinstance(event, steps.Failed) and self._move is not None:
-            event = self._fail_move(self._move, event)
         if isinstance(event, steps.Failed) and self._machine.is_mid_stream and self._rules.max_failovers:
             self._fail_over(event)
         else:
             self._execute(self._machine.handle(event, self._now()), output)
 
-    def _close_interruption(self) -> None:
-        move, self._move = self._move, None
-        self._failures.close_interruption("resumed" if move is None else "moved" if move.target else "stayed")
+    def _end_move(self) -> Move:
+        move = self.current_move
+        assert move is not None  # noqa: S101 - the state machine holds its source
+        self.current_move = None
+        move.ended.set_result(None)
+        return move
 
-    def _fail_move(self, move: _Move, event: steps.Failed) -> steps.Event:
-        """Return the event for a failure during a move. The request first goes back, and is otherwise retried as usual."""
-        if move.target is None or self._machine.state is not State.DECODING:
-            self._move = None
-            return event
-        if move.offer and event.error.where.stage is Stage.HANDOFF:  # The pair's prefill instance had no part in it.
-            log.warning("a request moves without its KV: %s", shown(request=self.id, target=move.target, error=event.error))
-            move.offer = None
-            return steps.Moved()
-        log.warning("could not move a request: %s", shown(request=self.id, target=move.target, error=event.error))
-        if find_scope(event.error) is not Scope.REQUEST:
-            self._blame(event.part, event.error)
-        move.target = None
-        return steps.Moved()
+    def _release_source(self) -> None:
+        self._steps.cancel_held()
+        move = self._end_move()
+        move.feedback.finish(is_complete=False)
+        move.attempt.abort("the attempt ended")
+
+    def _restore_source(self, error: KvferryError | None) -> None:
+        self._end_attempt()
+        self._steps.restore_held()
+        move = self._end_move()
+        move.has_stayed = True
+        move.error = error
+        self.pair = move.pair
+        self._attempt = move.attempt
+        self.feedback = move.feedback
+        self._failures.note_stay(error)
+        if move.target is None and (error is None or self._failures.was_refused):
+            self._has_left_stalled = False
+        if error:
+            log.warning("could not move a request: %s", shown(request=self.id, target=move.target, error=error))
 
     def _fail_over(self, event: steps.Failed) -> None:
         """Handle a failure after output: complete the stream, continue it elsewhere, or end it with the reason."""
@@ -351,8 +375,14 @@ class Run(Generic[T]):
                 case steps.Retry(part, error, resumes):
                     self._prepare_retry(part, error, resumes=resumes)
                 case steps.Resume():
+                    self._steps.hold()
+                    self.feedback = Feedback(None, self._now)
                     self._end_attempt()
                     self._request.resume()
+                case steps.ReleaseSource():
+                    self._release_source()
+                case steps.RestoreSource(cause):
+                    self._restore_source(cause)
                 case _:
                     assert_never(command)
 
@@ -368,6 +398,7 @@ class Run(Generic[T]):
                 try:
                     ending = await work()
                 except KvferryError as error:
+                    await self._wait_while_held()  # The failure of a source matters only if the request stays.
                     raise error if part is Part.CHOICE or self._end else await self._diagnose(part, error, started) from None
         except KvferryError as error:
             ending, done = None, steps.Failed(part, locate_error(error, part, self.pair))
@@ -378,6 +409,10 @@ class Run(Generic[T]):
         finally:
             if span is not None:
                 span.end = self._now()
+        if self.find_hold():
+            if ending:
+                self.stay()  # The source has finished first.
+            await self._wait_while_held()
         endings = [ending] if ending else []
         return [*endings, (done, None)] if done else endings
 
@@ -399,12 +434,16 @@ class Run(Generic[T]):
         return LagError(f"the router stalled during {part.value}", where=error.where, why=error.why or error.what, hint=hint)
 
     async def _choose(self) -> Ending:
-        pair = self._place_move(self._move) if self._move else self._only
-        if pair is None:
+        pair = self._only
+        if self.current_move and self.current_move.target:
+            flight = place_move(self._cluster, self._demand, self.current_move, self._failures.find_avoided().excluded)
+            self.feedback = Feedback(flight, self._now)
+            pair = flight.pair
+        elif pair is None:
             lookup = self.timeline.begin("lookup", self._now())
             self._demand = await self._request.prepare()
             lookup.end = self._now()
-            avoided = self._failures.find_avoided()
+            avoided = self._failures.find_avoided(self._demand)
             self._demand = await self.permit.acquire(self._demand, self.seconds_left())
             flight = await self._cluster.acquire(self._demand, avoided, self._expires_at() + _TIMER_SLACK_SECONDS)
             self.feedback, pair = Feedback(flight, self._now), flight.pair
@@ -413,22 +452,12 @@ class Run(Generic[T]):
         self._attempt, self.pair = self._request.start(pair), pair
         return steps.Chosen(pair.is_aggregated), None
 
-    def _place_move(self, move: _Move) -> Pair:
-        """Return the move's target, or its home, which is not in the registry any more."""
-        demand, cluster, avoided = replace(self._demand, only=move.target, aggregated=True), self._cluster, Failures()
-        if demand.needs_handoff:  # Such a decode instance can only receive KV from a prefill instance.
-            others = {name for name, each in cluster.registry.records.items() if each.instance.role.decodes} - {move.target}
-            demand, avoided.excluded = self._demand, others | self._failures.find_avoided().excluded
-        flight = cluster.scheduler.place(demand, avoided, self._now(), cluster.rng) if move.target else None
-        self.feedback = Feedback(flight, self._now)
-        if flight is None:
-            move.target = None
-        return flight.pair if flight else move.home
-
     def _expires_at(self) -> float:
         if self.pair is None:
             return min(self._rules.deadline, self._arrived + self._idle_seconds + self._cluster.running.count_lost(self._arrived))
         progressed_at = self.last_token_at if self._end else max(self.last_token_at, self._attempt.progressed_at())
+        if self.current_move:
+            progressed_at = max(progressed_at, self.current_move.attempt.progressed_at())
         progressed_at = max(progressed_at, self._consumed_at, -math.inf if self._drained.is_set() else self.client_read_at())
         return min(self._rules.deadline, progressed_at + self._idle_seconds + self._cluster.running.count_lost(progressed_at))
 
@@ -446,6 +475,9 @@ class Run(Generic[T]):
     def _leave_stalled(self, name: str, error: KvferryError) -> None:
         """Retry elsewhere if possible. A hung instance is left only once, because the request may be what hangs engines."""
         part, is_down = self.feedback.find_part(name), isinstance(error, StoppingError)
+        if part is not None and self.origin:  # The source of the move is the better place.
+            self.stay(error)
+            return
         if part is None or (self._has_left_stalled and not is_down) or self._demand.only:
             return
         self.recall()
@@ -459,9 +491,17 @@ class Run(Generic[T]):
             if not may_fail_over or self._request.find_failover_obstacle():
                 return
             streaming_from = self.pair.decode
-        if self._failures.has_alternative(self._demand, name, streaming_from):
-            self._has_left_stalled |= not is_down
-            self._handle(steps.Failed(part, locate_error(error, part, self.pair)))
+        if not self._failures.has_alternative(self._demand, name, streaming_from):
+            return
+        self._has_left_stalled |= not is_down
+        error = locate_error(error, part, self.pair)
+        if self.pair and streaming_from and streaming_from.can_prove:  # The others may refuse it, and this one may recover.
+            self._blame(part, error)
+            self._failures.interrupt(self.pair, error, self.timeline.begin("failover", self.last_token_at))
+            self.current_move = Move(self.pair, self._attempt, self.feedback, target=None, offer=None, seconds=math.inf)
+            self._handle(steps.Moved(is_failover=True))
+        else:
+            self._handle(steps.Failed(part, error))
 
     def _account(self, event: steps.Event) -> None:
         if isinstance(event, steps.Reported) and self.report:
@@ -470,6 +510,8 @@ class Run(Generic[T]):
             self._cluster.count_handoff(event.error)
 
     def _blame(self, part: Part, error: KvferryError) -> None:
+        if self.offer and error.where.stage is Stage.HANDOFF:  # The pair's prefill instance had no part in it.
+            return
         if self.pair is not None and self._only is None:
             self._failures.blame(self.pair, part, error, self._demand.model)
 
@@ -500,6 +542,7 @@ class Run(Generic[T]):
         self.report = None
         if resumes and self.pair is not None:
             self._request.resume()
+            self._failures.forget_refusals()  # This is the stream's last chance, so every instance is asked again.
             self._failures.interrupt(self.pair, error, self.timeline.begin("failover", self.last_token_at))
         if not self.num_failovers:
             self.cached_tokens, self.completion_tokens = None, 0
@@ -511,5 +554,6 @@ class Run(Generic[T]):
         self._may_bypass = self._has_decoded = False
         self._steps.cancel_all()
         self.feedback.finish(is_complete=self._end is not None and self._end.error is None)
-        if self.pair is not None:
+        is_held = self.current_move is not None and self._attempt is self.current_move.attempt
+        if self.pair is not None and not is_held:
             self._attempt.abort("the attempt ended")

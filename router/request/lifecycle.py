@@ -8,6 +8,8 @@ Events come from the current attempt, the clock and the client. :mod:`kvferry.ro
 
 A one-token request to the reference engine only prefills. An aggregated request goes from CHOOSING straight to DECODING, and
 one to vLLM or SGLang skips GRANTING unless it continues a stream.
+
+During a move, the previous attempt is held. Until the new one has taken over, a failure returns to DECODING with that one.
 """
 
 from __future__ import annotations
@@ -27,7 +29,7 @@ from kvferry.errors import (
     Stage,
     Where,
 )
-from kvferry.router.fleet.blame import EngineError, Scope, find_scope
+from kvferry.router.fleet.blame import EngineError, RefusedError, Scope, find_scope
 from kvferry.router.request.steps import (
     Blame,
     CallerLeft,
@@ -48,14 +50,18 @@ from kvferry.router.request.steps import (
     Moved,
     OpenGrant,
     Part,
+    ReleaseSource,
     Reported,
+    RestoreSource,
     Resume,
     Retry,
     Revoke,
     StartDecode,
     StartPrefill,
     StartTimer,
+    Stayed,
     TimerFired,
+    TookOver,
 )
 
 __all__ = ["FULL_SECONDS", "MAX_ATTEMPTS", "Attempts", "Rules", "State"]
@@ -126,6 +132,14 @@ class Rules:
     needs_grant: bool = True
 
 
+@dataclass(frozen=True, slots=True)
+class _Source:
+    """The held attempt of a move. ``has_output`` is False if its response is not a stream."""
+
+    has_output: bool
+    is_failover: bool
+
+
 class Attempts:
     """The state machine of one request. ``attempt`` counts from 1; the caller must drop events of earlier attempts."""
 
@@ -146,6 +160,7 @@ class Attempts:
         self._had_internal_error = self._had_engine_error = self._had_crash = False
         self._rollout_since: float | None = None
         self._num_rollout_retries = 0  # These do not count toward max_attempts.
+        self._source: _Source | None = None
 
     @property
     def is_mid_stream(self) -> bool:
@@ -173,6 +188,8 @@ class Attempts:
             raise AssertionError("a non-streaming client has received a token")
         if self.state is State.CLOSING and self._grant_open:
             raise AssertionError("the response is complete but the grant is still open")
+        if self._source and (self._has_decoded or self.state is State.ENDED):
+            raise AssertionError("the source of a move is still held")
 
     def _chosen(self, event: Event, now: float) -> Sequence[Command]:
         if isinstance(event, Chosen) and event.aggregated:
@@ -256,18 +273,21 @@ class Attempts:
             commands.append(Blame(event.part, event.error))
         commands += self._stop(str(event.error))
         wait = min(_MAX_WAIT_SECONDS, _FIRST_WAIT_SECONDS * 2.0**self._num_retries)
-        if self._has_followed(event):
-            return [*commands, *self._end(event.error)]
-        if self._may_retry(event, now):
+        is_optional = self._source is not None and not self._source.is_failover
+        if is_optional or self._has_followed(event):
+            return [*commands, *self._stay_or_end(event.error)]
+        if isinstance(event.error, RefusedError) and not self._has_token:  # Each instance refuses only once, which bounds these.
+            commands.append(Retry(event.part, event.error))
+            wait = 0.0
+        elif self._may_retry(event, now):
             commands.append(Retry(event.part, event.error))
             self._num_retries += 1
         elif self._may_fail_over(event, now):
             commands.append(Retry(event.part, event.error, resumes=True))
-            self.num_failovers += 1
-            self._num_retries = self._num_rollout_retries = 0
-            self._seen, self._full_since, self._rollout_since, wait = None, None, None, 0.0
+            self._count_failover()
+            wait = 0.0
         else:
-            return [*commands, *self._end(event.error)]
+            return [*commands, *self._stay_or_end(event.error)]
         self.attempt += 1
         self._has_token = self._has_decoded = False
         self._had_engine_error |= isinstance(event.error, EngineError)
@@ -276,13 +296,57 @@ class Attempts:
         self.state = State.WAITING
         return [*commands, StartTimer(wait)]
 
-    def _move(self, _: Event, __: float) -> Sequence[Command]:
-        """Start another attempt at once. It counts neither as a retry nor as a failover."""
+    def _count_failover(self) -> None:
+        self.num_failovers += 1
+        self._num_retries = 0
+        self._num_rollout_retries = 0
+        self._seen = None
+        self._full_since = None
+        self._rollout_since = None
+
+    def _move(self, event: Event, _: float) -> Sequence[Command]:
+        """Hold the decode step, and start another attempt at once."""
+        assert isinstance(event, Moved)  # noqa: S101 - guaranteed by the transition table
+        if self._source is not None:
+            raise InternalError("the request is already moving")
+        self._source = _Source(self._has_decoded, event.is_failover)
+        if event.is_failover:
+            self._count_failover()
+        self._running.discard(Part.DECODE)
         commands = [*self._stop("the request is moving"), Resume(), StartTimer(0.0)]
         self.attempt += 1
         self._has_token = self._has_decoded = False
         self.state = State.WAITING
         return commands
+
+    def _take_over(self, _: Event, __: float) -> Sequence[Command]:
+        return self._release_source()
+
+    def _release_source(self) -> list[Command]:
+        if self._source is None:
+            return []
+        self._source = None
+        return [ReleaseSource()]
+
+    def _call_off_move(self, event: Event, _: float) -> Sequence[Command]:
+        assert isinstance(event, Stayed)  # noqa: S101 - guaranteed by the transition table
+        if self._source is None:
+            raise InternalError("the request is not moving")
+        return [*self._stop("the request stays"), *self._stay_or_end(event.error)]
+
+    def _stay_or_end(self, error: KvferryError | None) -> list[Command]:
+        """Go on with the held attempt if there is one, and otherwise end the request."""
+        source = self._source
+        if source is None:
+            return self._end(error)
+        self._source = None
+        if source.is_failover:
+            self.num_failovers -= 1
+        self._has_token = source.has_output
+        self._has_decoded = source.has_output
+        self._running.add(Part.DECODE)
+        self.state = State.DECODING
+        return [RestoreSource(error)]
 
     def _has_followed(self, event: Failed) -> bool:
         """Return whether an engine error or a crash has followed the request to a second instance, which makes it the cause."""
@@ -355,7 +419,7 @@ class Attempts:
 
     def _end(self, error: KvferryError | None) -> list[Command]:
         self.state = State.ENDED
-        return [End(error)]
+        return [*self._release_source(), End(error)]
 
 
 def _in_handoff(error: KvferryError) -> bool:
@@ -415,6 +479,8 @@ _TRANSITIONS: dict[tuple[State, type[Event]], _Act] = {
     (State.DECODING, Closed): Attempts._stream_ended,
     (State.DECODING, Failed): Attempts._failed,
     (State.DECODING, Moved): Attempts._move,
+    (State.DECODING, TookOver): Attempts._take_over,
+    **{(state, Stayed): Attempts._call_off_move for state in _STAGE_OF_STATE if state is not State.CLOSING},
     (State.CLOSING, Decoded): Attempts._close,
     (State.CLOSING, Reported): Attempts._close,
     (State.CLOSING, Closed): Attempts._close,

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-from kvferry.errors import FingerprintMismatchError, KvferryError, Reason, Stage
-from kvferry.router.fleet.blame import EngineError, Scope, find_scope
+from kvferry.errors import CancelledByCallerError, FingerprintMismatchError, InvalidRequestError, KvferryError, Reason, Stage
+from kvferry.router.fleet.blame import EngineError, RefusedError, Scope, find_scope
 from kvferry.router.fleet.cluster import Cluster
 from kvferry.router.fleet.instances import Instance, Pair
-from kvferry.router.request.failover import cannot_continue, explain_failure
+from kvferry.router.request.failover import cannot_continue, explain_failure, has_other_weights
 from kvferry.router.request.steps import Part
 from kvferry.router.request.timeline import Span
 from kvferry.router.scheduling.candidates import has_alternative
@@ -17,6 +17,8 @@ from kvferry.router.scheduling.policy import Demand, Failures
 __all__ = ["RequestFailures", "locate_error"]
 
 _PARTS: dict[Stage | None, Part] = {**{part.stage: part for part in Part}, Stage.HANDOFF: Part.DECODE}
+# After this time, an instance that has refused a request may have got the weights or the adapter that it lacked.
+_REFUSAL_SECONDS = 30.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,23 +39,36 @@ class RequestFailures:
         self._failures = Failures()
         self._suspects: dict[str, KvferryError] = {}  # Healthy instances on which the request has failed.
         self._last_error: KvferryError | None = None
+        self._refusals: dict[str, tuple[float, KvferryError]] = {}  # When and why each instance has refused to continue it.
+        self._resumed_after: KvferryError | None = None  # Why it has left the instance that served it before, if it has.
 
-    def find_avoided(self) -> Failures:
-        """Return what the next attempt must or should avoid."""
+    def find_avoided(self, demand: Demand | None = None) -> Failures:
+        """Return what the next attempt must or should avoid.
+
+        Announcements are always a little old. So an instance that can check a trail itself is avoided because of them only while
+        a more promising one can serve ``demand``.
+        """
+        failures = self._failures
+        failures.excluded = set()
         if self._interruption:
-            self._failures.excluded = self._find_unfit(self._interruption.instance)
-        return self._failures
+            origin = self._interruption.instance
+            failures.excluded = self._find_unfit(origin) | self._refusals.keys()
+            doubtful = failures.excluded | self._find_doubtful(origin)
+            if demand and has_alternative(self._cluster.registry, demand, {*doubtful, *failures.prefills, *failures.decodes}):
+                failures.excluded = doubtful
+        return failures
 
     def check_weights(self, decode: Instance) -> None:
         """Raise FingerprintMismatchError if an instance, which may have just joined, cannot resume the stream."""
-        if self._interruption and cannot_continue(self._interruption.instance, decode):
+        if self._interruption and self._is_unfit(self._interruption.instance, decode):
             raise FingerprintMismatchError(f"{decode.name} has different weights, or cannot resume streams")
 
     def has_alternative(self, demand: Demand, name: str, streaming_from: Instance | None) -> bool:
         """Return whether the request could run without the instance ``name``, and without those that have failed it."""
-        excluded = {name, *self._failures.prefills, *self._failures.decodes, *self._failures.excluded}
-        if streaming_from:
-            excluded |= self._find_unfit(streaming_from)
+        excluded = {name, *self._failures.prefills, *self._failures.decodes}
+        origin = self._interruption.instance if self._interruption else streaming_from
+        if origin:
+            excluded |= self._find_unfit(origin) | self._list_recent_refusals().keys()
         return has_alternative(self._cluster.registry, demand, excluded)
 
     def blame(self, pair: Pair, part: Part, error: KvferryError, model: str) -> None:
@@ -72,17 +87,35 @@ class RequestFailures:
 
     def note_retry(self, pair: Pair | None, error: KvferryError) -> None:
         self._last_error = error
+        self._note_refusal(error)
         if pair is not None:
             self._failures.pairs.add(pair.key)
+
+    def note_stay(self, error: KvferryError | None) -> None:
+        """End a move that has left the request where it was. Only its refusals are remembered, for the next one."""
+        self._note_refusal(error)
+        self._failures = Failures()
+        self._suspects.clear()
+        self.close_interruption("stayed")
+
+    def forget_refusals(self) -> None:
+        self._refusals.clear()
+
+    @property
+    def was_refused(self) -> bool:
+        return bool(self._refusals)
 
     def interrupt(self, pair: Pair, error: KvferryError, span: Span) -> None:
         """Begin a failover. Instances that failed earlier in a long stream may have recovered, so they are forgotten."""
         self._interruption = _Interruption(pair.decode, error, span)
         latest = {name: each for name, each in self._failures.decodes.items() if name == pair.decode.name}
         self._failures = Failures({pair.key}, decodes=latest)
+        self._refusals = self._list_recent_refusals()
 
     def close_interruption(self, outcome: str) -> None:
         if self._interruption:
+            if outcome != "stayed":
+                self._resumed_after = self._interruption.error
             self._interruption.span.end, self._interruption = self._cluster.clock.now(), None
             self.count_failover(outcome)
 
@@ -92,17 +125,56 @@ class RequestFailures:
     def explain_end(self, error: KvferryError, pair: Pair | None) -> KvferryError:
         """Return the client's error. One that ended a failover becomes a detail of the failure that interrupted the stream."""
         if interruption := self._interruption:
-            self.close_interruption("failed")
+            self.close_interruption("cancelled" if isinstance(error, CancelledByCallerError) else "failed")
             if error.reason not in (Reason.CANCELLED, Reason.DEADLINE_EXCEEDED):
-                needs = " with the same weights" + " and kvferry's plug-in" * interruption.instance.can_resume
-                is_excluded = error.reason is Reason.NO_WORKERS and self._failures.excluded
-                error = explain_failure(interruption.error, error.what + needs * bool(is_excluded))
+                error = explain_failure(interruption.error, self._describe_obstacle(error, interruption.instance))
+        elif self._resumed_after and isinstance(error, InvalidRequestError):  # Its first instance had accepted the request.
+            error = explain_failure(self._resumed_after, error.what)
         elif error.reason is Reason.NO_WORKERS and isinstance(self._last_error, EngineError):  # It got no second opinion.
             error = self._last_error
         return locate_error(error, _PARTS.get(error.where.stage, Part.CHOICE), pair)
 
-    def _find_unfit(self, instance: Instance) -> set[str]:
-        return {name for name, each in self._cluster.registry.records.items() if cannot_continue(instance, each.instance)}
+    def _describe_obstacle(self, error: KvferryError, origin: Instance) -> str:
+        """Return why a failover that has ended with ``error`` was not possible."""
+        if error.reason is not Reason.NO_WORKERS or not self._failures.excluded:
+            return error.what
+        if self._refusals:
+            reasons = {refusal.why: f"{name} refused it: {refusal.why}" for name, (_, refusal) in self._refusals.items()}
+            return "; ".join(reasons.values())
+        plugin = " and kvferry's plug-in" if origin.can_resume else ""
+        return f"{error.what} with the same weights{plugin}"
+
+    def _note_refusal(self, error: KvferryError | None) -> None:
+        if isinstance(error, RefusedError) and error.where.peer:
+            self._refusals[error.where.peer] = (self._cluster.clock.now(), error)
+
+    def _list_recent_refusals(self) -> dict[str, tuple[float, KvferryError]]:
+        oldest = self._cluster.clock.now() - _REFUSAL_SECONDS
+        return {name: refusal for name, refusal in self._refusals.items() if refusal[0] > oldest}
+
+    def _find_unfit(self, origin: Instance) -> set[str]:
+        return {name for name, each in self._cluster.registry.records.items() if self._is_unfit(origin, each.instance)}
+
+    def _is_unfit(self, origin: Instance, other: Instance) -> bool:
+        """Return whether announcements rule out an instance that will not check the trail itself."""
+        record = self._cluster.registry.records.get(other.name)
+        is_ready = record is not None and record.is_ready  # Otherwise it may be restarting with an earlier release.
+        if origin.can_prove and other.can_prove and is_ready:
+            return False
+        return cannot_continue(origin, other) or (origin.can_prove and has_other_weights(self._get_latest(origin), other))
+
+    def _find_doubtful(self, origin: Instance) -> set[str]:
+        """Return the instances that are likely to refuse the trail, or that would accept it unchecked."""
+        if not origin.can_prove:
+            return set()
+        latest = self._get_latest(origin)
+        instances = (record.instance for record in self._cluster.registry.records.values())
+        return {each.name for each in instances if has_other_weights(latest, each) or not each.can_prove}
+
+    def _get_latest(self, origin: Instance) -> Instance:
+        """Return the latest description of an instance, whose weights may have changed since the request arrived there."""
+        record = self._cluster.registry.records.get(origin.name)
+        return record.instance if record else origin
 
 
 def locate_error(error: KvferryError, part: Part, pair: Pair | None) -> KvferryError:

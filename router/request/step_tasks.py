@@ -31,6 +31,7 @@ class StepTasks:
         self._tasks: dict[Part, asyncio.Task[None]] = {}
         self._free: asyncio.Task[None] | None = None  # The task of the step that is reporting its last events.
         self._next: Step | None = None  # The step that it will run.
+        self._held: asyncio.Task[None] | None = None  # A decode step that runs on, but is not live.
 
     def is_in_step(self) -> bool:
         """Return whether the calling task is a live step. Kept in a variable, a cancelled task would be a reference cycle."""
@@ -51,6 +52,23 @@ class StepTasks:
     def cancel_all(self) -> None:
         for part in [*self._tasks]:
             self.cancel(part)
+
+    def is_in_held_step(self) -> bool:
+        return self._held is not None and self._held is asyncio.current_task()
+
+    def hold(self) -> None:
+        """Set the decode step aside, so that another can start. It must not finish until it is restored."""
+        self._held = self._tasks.pop(Part.DECODE)
+
+    def restore_held(self) -> None:
+        if self._held:
+            self._tasks[Part.DECODE] = self._held
+        self._held = None
+
+    def cancel_held(self) -> None:
+        if self._held:
+            self._held.cancel()
+        self._held = None
 
     async def _run(self, step: Step | None) -> None:
         while step:

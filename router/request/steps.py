@@ -111,7 +111,22 @@ class Failed(msgspec.Struct, frozen=True):
 
 
 class Moved(msgspec.Struct, frozen=True):
-    """The request is to continue on another decode instance, although nothing has failed."""
+    """The request is to continue on another decode instance, although its attempt has not failed.
+
+    ``is_failover`` means that its instance seems hung. The move then counts as a failover, and is retried like one.
+    """
+
+    is_failover: bool = False
+
+
+class TookOver(msgspec.Struct, frozen=True):
+    """The target of the move has produced its next token."""
+
+
+class Stayed(msgspec.Struct, frozen=True):
+    """The move is called off, because of ``error`` or because its source has finished or recovered."""
+
+    error: KvferryError | None = None
 
 
 class TimerFired(msgspec.Struct, frozen=True):
@@ -136,6 +151,8 @@ Event = (
     | Closed
     | Failed
     | Moved
+    | TookOver
+    | Stayed
     | TimerFired
     | DeadlinePassed
     | CallerLeft
@@ -188,7 +205,17 @@ class Retry(msgspec.Struct, frozen=True):
 
 
 class Resume(msgspec.Struct, frozen=True):
-    """End this attempt, which has not failed. The next one continues its output."""
+    """Hold this attempt, which has not failed. The next one continues its output."""
+
+
+class ReleaseSource(msgspec.Struct, frozen=True):
+    """End the held attempt."""
+
+
+class RestoreSource(msgspec.Struct, frozen=True):
+    """End this attempt, which has failed with ``error`` if that is set. The held one goes on."""
+
+    error: KvferryError | None
 
 
 class StartTimer(msgspec.Struct, frozen=True):
@@ -201,4 +228,19 @@ class End(msgspec.Struct, frozen=True):
     error: KvferryError | None
 
 
-Command = Choose | OpenGrant | StartPrefill | StartDecode | Emit | Cancel | Revoke | Blame | Retry | Resume | StartTimer | End
+Command = (
+    Choose
+    | OpenGrant
+    | StartPrefill
+    | StartDecode
+    | Emit
+    | Cancel
+    | Revoke
+    | Blame
+    | Retry
+    | Resume
+    | ReleaseSource
+    | RestoreSource
+    | StartTimer
+    | End
+)

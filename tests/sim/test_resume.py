@@ -215,7 +215,7 @@ def test_request_moves_back_and_forth_in_repeated_rollouts(simulate, stream):
 
 
 @pytest.mark.parametrize("stream", [True, False])
-@pytest.mark.parametrize(("refusing_seconds", "max_leaving_seconds", "max_attempts"), [(3, 10, 4), (200, 120, 12)])
+@pytest.mark.parametrize(("refusing_seconds", "max_leaving_seconds", "max_attempts"), [(3, 10, 3), (200, 120, 7)])
 def test_failed_move_is_repeated_with_backoff(simulate, stream, refusing_seconds, max_leaving_seconds, max_attempts):
     async def scenario(world):
         running = asyncio.create_task(world.complete("r", 400, stream))
@@ -224,7 +224,7 @@ def test_failed_move_is_repeated_with_backoff(simulate, stream, refusing_seconds
         new.refuses_trails = True
         asyncio.get_running_loop().call_later(refusing_seconds, setattr, new, "refuses_trails", False)
         assert await old.leave() < max_leaving_seconds
-        assert 4 <= (await running).attempts <= max_attempts
+        assert 3 <= (await running).attempts <= max_attempts
 
     simulate(scenario)
 

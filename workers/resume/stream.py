@@ -61,6 +61,7 @@ class Stream:
         self._has_finished = last.has_finished
         self._pending: list[Output] = []
         self._num_parsed = self._num_awaited = -1  # The output tokens at the last `flush`, and those of `flush_at`.
+        self._is_taking_over = bool(earlier)  # The router waits for the first new record before it ends a move.
         self._rest = b""
         self._failure: tuple[int, str] | None = None
         self._withheld: list[bytes] = []
@@ -106,7 +107,8 @@ class Stream:
             return b""
         num_tokens = self._num_prompt_tokens + self._num_output_tokens
         fills_block = (num_tokens - 1) // _BLOCK_TOKENS > max(0, self._num_recorded - 1) // _BLOCK_TOKENS  # The last has no KV.
-        if not fills_block and not (self._pending and self._num_output_tokens == self._num_awaited):
+        is_awaited = self._is_taking_over or self._num_output_tokens == self._num_awaited
+        if not fills_block and not (self._pending and is_awaited):
             return b""
         return self._append_record(SILENT_HEAD, (), is_visible=False)
 
@@ -159,4 +161,5 @@ class Stream:
         counts = self._num_prompt_tokens, self._num_output_tokens
         record = Record(self.events.checksum, *counts, outputs, tuple(ids), self._has_finished, is_visible)
         self._num_recorded = sum(counts)
+        self._is_taking_over = False
         return b"".join((head, RECORD_KEY, _encode(record), _EVENT_END))

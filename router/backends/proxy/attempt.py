@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any, Generic, TypeVar
 
 from kvferry.common import tracing
-from kvferry.common.protocol.trails import ACTION_HEADER, Action, Withheld
+from kvferry.common.protocol.trails import ACTION_HEADER, REFUSAL_STATUS, Action, Withheld
 from kvferry.errors import InvalidRequestError, KvferryError, PeerUnavailableError, Stage, Where
 from kvferry.handoff import HandoffReport
 from kvferry.router.api import sse
@@ -20,7 +20,7 @@ from kvferry.router.api.bulk import MAX_INLINE_BYTES, Outgoing
 from kvferry.router.api.headers import filter_headers
 from kvferry.router.backends.base import Ending
 from kvferry.router.backends.proxy.backend import ProxyBackend
-from kvferry.router.backends.proxy.bodies import find_stream_error, has_final_event, is_json, is_set
+from kvferry.router.backends.proxy.bodies import find_message, find_stream_error, has_final_event, is_json, is_set
 from kvferry.router.backends.proxy.client import quote_response
 from kvferry.router.backends.proxy.endings import EndDetector
 from kvferry.router.backends.proxy.failover.continuation import Continuation
@@ -29,10 +29,11 @@ from kvferry.router.backends.proxy.http.response import Response, Source
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
 from kvferry.router.backends.proxy.request import ProxyRequest
 from kvferry.router.backends.proxy.resume import trail as trails
+from kvferry.router.backends.proxy.resume.backlog import Backlog
 from kvferry.router.backends.proxy.resume.moves import Movable
 from kvferry.router.backends.proxy.resume.trail import Trail
 from kvferry.router.backends.proxy.stream import read_events
-from kvferry.router.fleet.blame import EngineError, RolloutError
+from kvferry.router.fleet.blame import EngineError, RefusedError, RolloutError
 from kvferry.router.fleet.instances import Pair
 from kvferry.router.request import steps
 
@@ -60,6 +61,8 @@ class ProxyAttempt(ABC, Generic[M]):
         self._is_resumed = request.is_resumed
         self._prefills_output = self._is_resumed and pair.prefill.can_resume  # Otherwise the decode instance computes its KV.
         self._offer = self._run.offer
+        self._backlog = Backlog(self._run, self._call.path)
+        self._decoding = backend.decoding
         self._continuation: Continuation | None = None
         has_finished = self._is_resumed and self._trail is not None and self._trail.read_last().has_finished
         self._end = EndDetector(self._call.path, has_finished=has_finished)
@@ -86,11 +89,16 @@ class ProxyAttempt(ABC, Generic[M]):
         monitor, refusal = self._monitors[instance.name], self._refusals.get(instance.name)
         if error.where.stage is Stage.HANDOFF:
             return await monitor.diagnose_handoff(error, self._pair, [*self._monitors.values()])
+        if isinstance(error, RefusedError):
+            return error
         if isinstance(error, PeerUnavailableError):
             error = await monitor.diagnose(error)
         elif refusal and request.model in instance.models[1:] and await monitor.has_dropped(request.model, self._call.headers):
             return RolloutError("the instance has unloaded the adapter", where=Where(peer=instance.name))
-        if refusal and isinstance(error, InvalidRequestError | EngineError) and self._run.first_token_at is None:
+        if self._is_resumed:
+            if refusal and isinstance(error, InvalidRequestError):  # The request is valid, because another instance has run it.
+                return _build_refusal(instance.name, _explain_refusal(*refusal[:2]))
+        elif refusal and isinstance(error, InvalidRequestError | EngineError) and self._run.first_token_at is None:
             request.refusal, request.status, request.headers = refusal
         return error
 
@@ -108,20 +116,24 @@ class ProxyAttempt(ABC, Generic[M]):
         """Send the decode request, emit its response as it arrives, and return the end of it."""
         request, self._is_decoding = self._request, True
         movable = self._allow_moves()
+        self._decoding[self] = self._decode
         try:
             with await self._open(self._decode, body) as response:
                 if self._trail and ACTION_HEADER not in response.headers:
-                    self._drop_trail(response)
+                    self._drop_trail()
                 if not (self._is_resumed and request.is_stream):
                     request.status, request.headers = response.status, filter_headers(response.headers)
                     request.is_stream = request.headers.get("content-type", "").lower().startswith("text/event-stream")
                     request.is_chunked = "transfer-encoding" in response.headers
                 output = await (self._relay_events(response) if request.is_stream else self._read_body(response))
         finally:
+            del self._decoding[self]
             if movable:
                 self._mover.remove(movable)
         if not request.is_stream and (failure := (await self._cut_at_failure(output))[1]):
             raise failure
+        if not request.is_stream and self._is_arriving() and self._is_cut_short(output):
+            raise self._build_abort_error()
         return steps.Decoded(last=True), await self._inspect(output, last=True)
 
     def _allow_moves(self) -> Movable | None:
@@ -132,10 +144,21 @@ class ProxyAttempt(ABC, Generic[M]):
         self._mover.add(movable := Movable(*known, call.body, call.path, call.headers, request.num_samples))
         return movable
 
-    def _drop_trail(self, response: Response) -> None:
-        """Go on without a trail, which the instance has ignored. If it was to resume a stream, it has started over."""
-        if self._is_resumed and self._request.is_stream:
-            raise response.create_error("it cannot resume streams")
+    def _is_arriving(self) -> bool:
+        """Return whether this attempt is the target of a move, and has not taken over yet."""
+        return self._run.is_moving and self._run.find_hold() is None
+
+    def _is_cut_short(self, body: bytes) -> bool:
+        """Return whether a successful response that is not a stream may be the result of an abort."""
+        return False
+
+    def _build_abort_error(self) -> PeerUnavailableError:
+        return PeerUnavailableError("the instance aborted the request", where=Where(peer=self._decode))
+
+    def _drop_trail(self) -> None:
+        """Go on without a trail, which the instance has ignored. If it was to resume a request, it has started over."""
+        if self._is_resumed:
+            raise _build_refusal(self._decode, "it cannot resume streams, or a proxy before it drops x-kvferry-* headers")
         self._trail = None
 
     async def _read_body(self, response: Response) -> bytes:
@@ -153,17 +176,19 @@ class ProxyAttempt(ABC, Generic[M]):
         batches = read_events(response, self._forward, None if self._continuation else self._lend)
         has_sent_all = False
         try:
-            async with contextlib.aclosing(batches):
-                async for events, is_keep_alive in batches:
+            async with contextlib.aclosing(batches), contextlib.aclosing(self._backlog):
+                while batch := await self._backlog.read(batches):
+                    events, is_keep_alive = batch
+                    del batch  # It would keep the prompt's IDs for as long as tokens bypass this loop.
                     if is_keep_alive:
                         self._run.keep_alive(events)
                         continue
                     if self._trail:
-                        events = await self._settle_withheld(response, events)  # noqa: PLW2901
+                        events = await self._settle_withheld(response, events)
                     elif self._journal:
-                        events = self._journal.take_prompt(events)  # noqa: PLW2901
+                        events = self._journal.take_prompt(events)
                     elif self._call.folds and not self._continuation:
-                        events = await self._call.folds.fold_events(events)  # noqa: PLW2901
+                        events = await self._call.folds.fold_events(events)
                     if accepted := self._end.check(events):
                         await self._emit_events(response, accepted)
                     if self._continuation and self._continuation.has_stopped:
@@ -194,11 +219,11 @@ class ProxyAttempt(ABC, Generic[M]):
     async def _judge(self, withheld: Withheld) -> Exception | None:
         """Return the failure behind a withheld ending, or None if the client is to get it, as after an operator's abort."""
         if not withheld.status:
-            if withheld.events:
+            if withheld.events and not self._is_arriving():  # An abort that is meant for this request also reaches its source.
                 return (await self._cut_at_failure(withheld.events.encode()))[1]
-            return PeerUnavailableError("the instance aborted the request", where=Where(peer=self._decode))
+            return self._build_abort_error()
         if withheld.status < 500:
-            return InvalidRequestError("the instance refused to resume it", why=withheld.message) if self._is_resumed else None
+            return _build_refusal(self._decode, withheld.message) if self._is_resumed else None
         if not (self._has_output or self._is_resumed) and self._find_failure(withheld.events.encode()):
             return None  # It is kept as the engine's response, in case this attempt is the last.
         return self._monitors[self._decode].client.classify_failure(withheld.message, is_internal=withheld.status == 500)
@@ -230,6 +255,8 @@ class ProxyAttempt(ABC, Generic[M]):
 
         A resumed stream may start with silent events. They are emitted as empty output, which completes its move or failover.
         """
+        if self._run.find_hold():  # A move has started since these were read. Only the end of a response waits in between.
+            self._run.stay()
         output, failure = [], None
         for event in sse.split_events(events):
             if journal.is_started and (failure := self._find_failure(event)):
@@ -262,11 +289,15 @@ class ProxyAttempt(ABC, Generic[M]):
         """Send a framed chunk straight to the client, unless its events need rewriting or end the response."""
         if (journal := self._journal) and (journal.prompt_ids or b'token_ids":[' in chunk):
             return journal.forward(self._send, chunk)
+        if not self._backlog.is_empty:
+            return False
         is_ordinary = self._has_output and not (self._continuation or self._end.must_see(chunk) or has_final_event(chunk))
         return is_ordinary and (self._trail.forward(self._send, chunk) if self._trail else self._send(chunk))
 
     def _lend(self, connection: Source) -> bool:
-        return self._request.native is None or self._request.native.lend(connection, self._trail or self._journal)
+        if self._request.native is None or not self._backlog.is_empty:
+            return True
+        return self._request.native.lend(connection, self._trail or self._journal)
 
     def _send(self, chunk: bytes) -> bool:
         return self._run.bypass(self._request.forward, chunk)
@@ -297,3 +328,13 @@ class ProxyAttempt(ABC, Generic[M]):
         if response.status == 500:
             raise client.classify_failure(quote_response(self._call.path, 500, refusal), is_internal=True)
         raise InvalidRequestError(f"the engine refused the request with HTTP {response.status}")
+
+
+def _build_refusal(name: str, why: str) -> RefusedError:
+    return RefusedError("the instance refused to continue the request", where=Where(peer=name), why=why)
+
+
+def _explain_refusal(body: bytes, status: int) -> str:
+    """Return the plug-in's reason. The engine's own is left out, because it may quote the request and the result is logged."""
+    message = find_message(body) if status == REFUSAL_STATUS else None
+    return message or f"the engine responded with HTTP {status}, so its context length, models or flags differ"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import copy
 import math
 from abc import ABC, abstractmethod
@@ -40,6 +41,7 @@ _TOKENIZE_SECONDS = 30.0
 # Pause in requests for hand-off reports to a sidecar that is unreachable or too old to provide them.
 _REPORT_PAUSE_SECONDS = 10.0
 _RETENTION_SECONDS = 120.0
+_ABSENT_CHECK_SECONDS = 1.0
 # Minimum time between model listings that a request triggers, if its model is unknown and if it is known.
 _UNKNOWN_REFRESH_SECONDS, _KNOWN_REFRESH_SECONDS = 1.0, 10.0
 
@@ -57,6 +59,8 @@ class ProxyBackend(ABC, Generic[M]):
         self.monitors: dict[str, M] = {}
         self.sampler: Sampler | None = None
         self.mover = Mover(cluster, self.monitors)
+        self.decoding: dict[object, str] = {}  # The name of the instance that each attempt is decoding on.
+        self._watches: dict[str, asyncio.Future[None]] = {}  # Those of instances that have left but still decode.
         self._suspended: dict[tuple[str, str], tuple[float, KvferryError]] = {}  # The end and the cause, by pair.
         self._names: dict[str, str] = {}  # By URL.
         self._static: dict[str, Role] = {}
@@ -98,6 +102,10 @@ class ProxyBackend(ABC, Generic[M]):
             if name not in self._drained and (name in self._static or (sidecar and (not sidecar.engine or sidecar == known))):
                 self._absent_since.pop(name, None)
                 instances.append(monitor.instance)
+            elif name in self._watches:
+                continue
+            elif name in self.decoding.values():
+                self._watches[name] = self.cluster.spawn(self._watch_absent(monitor))
             elif name not in self._static and now - self._absent_since.setdefault(name, now) > _RETENTION_SECONDS:
                 self._forget(name)
         self.mover.sweep(self._drained | self._stopping)
@@ -170,6 +178,8 @@ class ProxyBackend(ABC, Generic[M]):
         return self.cluster.spawn(self._get_report(prefill, name, address))
 
     async def close(self) -> None:
+        for watch in self._watches.values():
+            watch.cancel()
         for monitor in self.monitors.values():
             monitor.close()
         await self._session.close()
@@ -187,6 +197,20 @@ class ProxyBackend(ABC, Generic[M]):
             return None
         self.cluster.count_handoff(report)
         return report
+
+    async def _watch_absent(self, monitor: M) -> None:
+        """Go on checking an instance that has left the registry while requests finish on it.
+
+        Otherwise those that do not stream would time out for lack of progress, and none would notice if it hangs.
+        """
+        name = monitor.client.name
+        try:
+            while name in self.decoding.values() and name not in self.cluster.registry.records:
+                with contextlib.suppress(KvferryError):
+                    await self.probe(Pair(monitor.instance, monitor.instance))
+                await asyncio.sleep(_ABSENT_CHECK_SECONDS)
+        finally:
+            del self._watches[name]
 
     def _move_requests(self, checked: M) -> None:
         """Go on emptying the instances that are leaving, after a health check has shown whether one is, or has room."""

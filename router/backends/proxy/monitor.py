@@ -128,7 +128,7 @@ class ProxyMonitor:
         features = frozenset(headers.get(FEATURES_HEADER, "").replace(",", " ").split())
         if features != self.features:
             self.features = features
-            self._update(can_resume=Feature.RESUME in features)
+            self._update(can_resume=Feature.RESUME in features, can_prove=Feature.PROOF in features)
 
     def _rename_models(self, cards: list[dict[str, Any]]) -> None:
         """Change the names in the instance's model list to those that clients use."""

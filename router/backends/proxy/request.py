@@ -86,7 +86,7 @@ class ProxyRequest(ABC, Generic[B]):
         trail: The record of the request, if its engine has kvferry's plug-in.
         journal: Otherwise, the record of the stream until its first failover, if it is eligible for one.
         transcript: The record of the stream from then on.
-        is_movable: Whether it may be moved off a leaving instance, if it has a trail. It has been moved to ``move_targets``.
+        is_movable: Whether it may be moved off a leaving instance, if it has a trail. ``move_targets`` counts its failed moves.
         num_samples: The sequences that its engine generates for the prompt, if it is movable.
         sampler: The continuous audit, if it is on.
         misses: Explains its cache misses, if it is a client's request with one prompt.
@@ -135,8 +135,9 @@ class ProxyRequest(ABC, Generic[B]):
 
     @property
     def is_resumed(self) -> bool:
-        """Whether attempts continue the output of earlier ones."""
-        return self.transcript is not None or (self.trail is not None and self.trail.is_resumed)
+        """Whether attempts continue the output of earlier ones. After a failure, a request that does not stream starts over."""
+        has_trail = self.trail is not None and self.trail.is_resumed
+        return self.transcript is not None or (has_trail and (self.is_stream or self.run.is_moving))
 
     @abstractmethod
     async def prepare(self) -> Demand: ...

@@ -47,8 +47,8 @@ _USAGE_WAIT_SECONDS = 0.5
 _LINGER_SECONDS = 1.0
 # If the router loses more time during an attempt, the KV may have expired before the decode instance was told about it.
 _MAX_LOST_SECONDS = 5.0
-# How long a moving request waits for its old instance, which computes at most a block unless it lacks a prefix cache.
-_MOVE_SECONDS = 30.0
+# The share of a move's time for which it waits for the source, which computes at most a block unless it lacks a prefix cache.
+_FETCH_SHARE = 0.5
 # Each takes a request with the whole prompt to the old instance.
 _MAX_MOVING_SAMPLES = 128
 
@@ -68,7 +68,14 @@ class VllmRequest(ProxyRequest[VllmBackend]):
         if self._has_samples and call.path in COMPLETION_PATHS and type(n := call.body.get("n")) is int:
             self.num_samples = n
         self.response_id = ""  # On the Responses API, that of the response which the client is receiving.
-        self.origin_headers: dict[str, str] = {}  # They select the rank on which the latest decode request ran.
+
+    @property
+    def origin_headers(self) -> dict[str, str]:
+        """The headers that select the rank on which a moving request runs."""
+        move = self.run.current_move
+        if move is None or not isinstance(move.attempt, _Attempt):
+            return {}
+        return move.attempt.ranks.get_headers(move.pair.decode.name)
 
     async def prepare(self) -> Demand:
         if self._backend.history is not None and self.call.path in SPLIT_PATHS and self._prompt_size is None:
@@ -154,11 +161,11 @@ class _Attempt(ProxyAttempt[Monitor]):
 
     async def decode(self) -> Ending:
         await self.reserve()  # An aggregated attempt starts here.
-        if (origin := self._run.origin) and origin in self._backend.monitors:
-            await self._fetch_from(self._backend.monitors[origin])
+        origin = self._backend.monitors.get(self._run.origin or "")
+        if origin and self._run.current_move:
+            await self._fetch_from(origin, _FETCH_SHARE * self._run.current_move.seconds)
         if not self._is_prefilling:
             self._start_decode_clock()
-        self._vllm_request.origin_headers = self._get_headers(self._decode)
         try:
             return await self._relay_decode(self._build_decode_body())
         except EngineCrashedError as crash:
@@ -185,10 +192,10 @@ class _Attempt(ProxyAttempt[Monitor]):
     def _get_headers(self, name: str) -> dict[str, str]:
         return self.ranks.get_headers(name)
 
-    async def _fetch_from(self, origin: Monitor) -> None:
-        """Have the instance that ran a moving request hand its KV off, which it finds in its prefix cache.
+    async def _fetch_from(self, origin: Monitor, seconds: float) -> None:
+        """Have the instance that runs a moving request hand its KV off, which it finds in its prefix cache.
 
-        If that fails, the instance cannot finish the request either, so the KV is computed again.
+        If that fails or takes more than ``seconds``, the target computes the KV again.
         """
         assert self._trail is not None  # noqa: S101 - only a request with a trail moves
         headers = {**self._call.headers, **self._vllm_request.origin_headers, **self._trail.get_headers(Action.PREFILL)}
@@ -201,7 +208,7 @@ class _Attempt(ProxyAttempt[Monitor]):
         }
         try:
             with contextlib.suppress(TimeoutError):
-                async with running_timeout(_MOVE_SECONDS):
+                async with running_timeout(seconds):
                     fetched = {sample: await asyncio.shield(sending) for sample, sending in tasks.items()}
                 first = min(fetched, default=0)
                 self._source, self._params = origin, fetched.pop(first, None)
@@ -216,7 +223,10 @@ class _Attempt(ProxyAttempt[Monitor]):
         self, origin: Monitor, sample: int, headers: Mapping[str, str], fields: Mapping[str, str], claim: Mapping[str, Any] | None
     ) -> dict[str, Any]:
         """Return the transfer parameters of a moving sample, which are empty if its old instance kept no KV."""
-        body = bodies.for_prefill({**self._body, **fields}, claim, skip_peer_fetch=True)
+        own_id = f"move-{self._backend.cluster.ids.draw(12)}"  # The request still runs there under the client's.
+        headers = {**headers, "x-request-id": own_id}
+        own_fields = {"request_id": own_id} if "request_id" in self._body else {}
+        body = bodies.for_prefill({**self._body, **fields, **own_fields}, claim, skip_peer_fetch=True)
         try:
             _, answer = await origin.client.fetch(self._call.path, headers, body)
         except KvferryError:
@@ -337,6 +347,12 @@ class _Attempt(ProxyAttempt[Monitor]):
         if not await monitor.is_stopping(self._call.headers):
             return output, None
         return output[:offset], StoppingError("the vLLM engine is shutting down", where=Where(peer=self._decode))
+
+    def _is_cut_short(self, body: bytes) -> bool:
+        path = self._call.path
+        if path == HIDES_ABORTS and self._monitors[self._decode].num_aborted <= self._num_aborted:
+            return False
+        return find_abort(path, body, is_stream=False) is not None
 
     def _has_run(self) -> bool:
         """Return whether a decode request has got through an engine step, so that it is unlikely to have caused a crash.

@@ -56,7 +56,7 @@ def test_client_gets_each_event_once_with_the_first_ids(texts, cuts):
 def test_instance_that_repeats_other_events_sends_none(texts):
     serve(trail := Trail("a"), build_events(0, "abcd"), 2)
     events, withheld = serve(trail, build_events(1, texts), 4)
-    assert (events, withheld.status) == ([], 502)
+    assert (events, withheld.status, withheld.difference) == ([], 409, "events")
 
 
 class Adapter:

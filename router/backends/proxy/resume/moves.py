@@ -12,8 +12,8 @@ from typing import Any
 import msgspec
 
 from kvferry.common.backoff import compute_delay
-from kvferry.common.protocol.trails import Action, Feature, Offer
-from kvferry.errors import KvferryError
+from kvferry.common.protocol.trails import Action, Feature, Offer, Record
+from kvferry.errors import DeadlineExceededError, KvferryError, Stage
 from kvferry.router.backends.proxy.bodies import is_set, write
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
 from kvferry.router.backends.proxy.raw import Raw
@@ -22,16 +22,24 @@ from kvferry.router.fleet.cluster import Cluster
 from kvferry.router.fleet.lag import running_timeout
 from kvferry.router.request.dispatch import Run
 from kvferry.router.request.failover import cannot_continue
+from kvferry.router.request.move import Move
 
 __all__ = ["Movable", "Mover", "has_media_url"]
 
-_SNAPSHOT_SECONDS = 2.0
+_QUERY_SECONDS = 2.0
+# How long a target has to take over, during which a stream pauses. It doubles with each try, in case the KV must be recomputed.
+_FIRST_MOVE_SECONDS = 15.0
+_MAX_MOVE_SECONDS = 60.0
+_FIRST_TAKEOVER_POLL_SECONDS = 0.05
+_MAX_TAKEOVER_POLL_SECONDS = 0.5
 _OFFER_SECONDS = 5.0  # The engine's scheduler answers between two steps.
 _CATCH_UP_SECONDS, _POLL_SECONDS = 2.0, 0.01
 # The moved requests go on growing, and the instance has its own.
 _HEADROOM = 1.25
 # How long a request runs before it tries an instance again that has not taken it. This doubles, because each try pauses it.
 _FIRST_BACKOFF_SECONDS = 4.0
+# The delay applies to all instances after this many tries, and doubles after as many more, because a whole fleet may differ.
+_TRIES_PER_BACKOFF = 3
 # Quotes inside JSON strings are escaped, so the text of a message cannot match.
 _MEDIA_URL = re.compile(
     rb'"(?:(?:image|video|audio|file)_url":|(?:(?:image|video|audio)_url|source)":\{[^{}]{0,200}?"url":)"(?!data:)'
@@ -52,7 +60,8 @@ class Movable(msgspec.Struct, eq=False):
 
     Attributes:
         path: With ``headers``, how to ask that instance for a snapshot or an offer.
-        tried: How often its request has been sent to each instance since it last left that one.
+        tried: How often its request has failed to move to each instance since it last moved.
+        is_asking: Whether a move is being prepared or has started.
         must_stay: Whether a move could lose the request. It is None until the instance leaves, because finding out takes time.
     """
 
@@ -80,7 +89,8 @@ class Mover:
     def __init__(self, cluster: Cluster, monitors: Mapping[str, ProxyMonitor]) -> None:
         self._cluster = cluster
         self._monitors = monitors
-        self._attempts: dict[Movable, float] = {}  # When each started.
+        self._leaving: Collection[str] = ()
+        self._attempts: dict[Movable, float] = {}  # When each started, or last failed to move.
 
     def add(self, attempt: Movable) -> None:
         self._attempts[attempt] = self._cluster.clock.now()
@@ -90,31 +100,93 @@ class Mover:
 
     def sweep(self, leaving: Collection[str]) -> None:
         """Start moving whatever can be moved now. Call this again for requests that had no output or no place to go."""
+        self._leaving = leaving
         for attempt in [each for each in self._attempts if each.name in leaving] if leaving else ():
             if attempt.must_stay is None:
                 attempt.must_stay = has_media_url(attempt.body)
-            if attempt.must_stay:
+            if attempt.must_stay or attempt.is_asking:
                 continue
-            if attempt.is_stream and not self._makes_offers(attempt.name):
-                self._move(attempt, leaving)
-            elif not attempt.is_asking and self._find_target(attempt, leaving, needs_output=attempt.is_stream):
+            if target := self._find_target(attempt):
                 attempt.is_asking = True
-                _ = self._cluster.spawn(self._ask_and_move(attempt, leaving))
+                _ = self._cluster.spawn(self._move(attempt, target, self._reserve(attempt, target)))
 
-    async def _ask_and_move(self, attempt: Movable, leaving: Collection[str]) -> None:
-        """Get an offer of the KV while the request still runs, and then the output of one that does not stream."""
-        offer = None
-        if self._makes_offers(attempt.name):
+    def _reserve(self, attempt: Movable, target: str) -> float:
+        """Take room on the target until its next report, and return how much."""
+        num_tokens = _count_room(attempt.trail)
+        self._monitors[target].free_tokens -= num_tokens
+        return num_tokens
+
+    async def _move(self, attempt: Movable, target: str, num_reserved: float) -> None:
+        """Try to move an attempt with its KV, and then without if only the hand-off has failed."""
+        try:
+            if not attempt.trail.prompt and self._has(attempt.name, Feature.PROOF):
+                prompt = await self._ask(attempt, attempt.name, Action.PROMPT)
+                attempt.trail.prompt = prompt.decode(errors="replace") if prompt.startswith(b"[") else ""
+            offer = await self._request_offer(attempt) if self._has(target, Feature.OFFERS) else None
+            await self._update_trail(attempt, offer)
+            if target in self._monitors:  # The target is chosen again, because the loads have changed meanwhile.
+                self._monitors[target].free_tokens += num_reserved
+            move = await self._hand_over(attempt, offer)
+            if offer and (move is None or move.has_stayed) and self._has(attempt.name, Feature.PROOF):
+                await self._ask(attempt, attempt.name, Action.WITHDRAW)
+            if move and move.offer and move.error and move.error.where.stage is Stage.HANDOFF:
+                await self._update_trail(attempt, None)
+                move = await self._hand_over(attempt, None) or move
+            if move and not move.has_stayed:
+                attempt.tried.clear()
+            elif (move or offer) and attempt in self._attempts:
+                name = move.target if move and move.target else target
+                attempt.tried[name] = attempt.tried.get(name, 0) + 1
+                self._attempts[attempt] = self._cluster.clock.now()
+        finally:
+            attempt.is_asking = False
+
+    async def _request_offer(self, attempt: Movable) -> Offer | None:
+        if self._has(attempt.name, Feature.OFFERS):
             with contextlib.suppress(msgspec.DecodeError):
-                offer = msgspec.json.decode(await self._ask(attempt, Action.OFFER, _OFFER_SECONDS), type=Offer)
-        if offer and offer.is_suspended and attempt.is_stream:
+                return msgspec.json.decode(await self._ask(attempt, attempt.name, Action.OFFER, _OFFER_SECONDS), type=Offer)
+        return None
+
+    async def _update_trail(self, attempt: Movable, offer: Offer | None) -> None:
+        """Bring the trail up to the source's output. A request that does not stream has none if there is no snapshot."""
+        if not attempt.is_stream:
+            snapshot = await self._ask(attempt, attempt.name, Action.SNAPSHOT)
+            attempt.trail.adopt(snapshot if snapshot.startswith(b"[") else b"[]")
+        elif offer and offer.is_suspended:
             await self._catch_up(attempt, offer.num_output_tokens)
-        snapshot = b"" if attempt.is_stream else await self._ask(attempt, Action.SNAPSHOT, _SNAPSHOT_SECONDS)
-        attempt.is_asking = False
-        if attempt in self._attempts and (attempt.is_stream or snapshot.startswith(b"[")):
-            if snapshot:
-                attempt.trail.adopt(snapshot)
-            self._move(attempt, leaving, offer)
+
+    async def _hand_over(self, attempt: Movable, offer: Offer | None) -> Move | None:
+        """Start a move, and return it once it has ended. Return None if the attempt cannot move now."""
+        run = attempt.run
+        target = self._find_target(attempt, needs_output=True) if attempt in self._attempts else None
+        if target is None:
+            return None
+        seconds = compute_delay(attempt.tried.get(target, 0) + 1, _FIRST_MOVE_SECONDS, _MAX_MOVE_SECONDS)
+        run.move(target, offer if self._has(target, Feature.OFFERS) else None, seconds)
+        if (move := run.current_move) is None:
+            return None
+        self._reserve(attempt, target)
+        with contextlib.suppress(TimeoutError):
+            async with running_timeout(move.seconds):
+                if not attempt.is_stream:
+                    await self._poll_target(attempt, target, move)
+                await asyncio.wait((move.ended,))
+        if not move.ended.done():
+            run.stay(DeadlineExceededError(f"the target produced no token in {move.seconds:.3g} s"))
+        return move
+
+    async def _poll_target(self, attempt: Movable, target: str, move: Move) -> None:
+        """Complete the move of a request that does not stream, once a snapshot shows that its target has produced a token."""
+        num_earlier = attempt.trail.read_last().num_output_tokens
+        delay = _FIRST_TAKEOVER_POLL_SECONDS
+        await asyncio.wait((move.ended,), timeout=delay)
+        while not move.ended.done():
+            with contextlib.suppress(msgspec.DecodeError):
+                snapshot = msgspec.json.decode(await self._ask(attempt, target, Action.SNAPSHOT), type=Record)
+                if snapshot.num_output_tokens > num_earlier and not move.ended.done():
+                    attempt.run.take_over()
+            delay = min(2 * delay, _MAX_TAKEOVER_POLL_SECONDS)
+            await asyncio.wait((move.ended,), timeout=delay)
 
     async def _catch_up(self, attempt: Movable, num_tokens: int) -> None:
         """Wait briefly until a stream's trail has ``num_tokens``. If it does not, the hand-off is refused."""
@@ -126,52 +198,57 @@ class Mover:
                         return
                     await asyncio.sleep(_POLL_SECONDS)
 
-    async def _ask(self, attempt: Movable, action: Action, seconds: float) -> bytes:
-        """Return the answer of an attempt's instance, or nothing if it has none."""
+    async def _ask(self, attempt: Movable, name: str, action: Action, seconds: float = _QUERY_SECONDS) -> bytes:
+        """Return the answer of the instance ``name`` to a query about an attempt's request, or nothing if it has none."""
         headers = {**attempt.headers, **attempt.trail.get_headers(action)}
         body = write({"model": attempt.model})  # A gateway in front of the instance may route by it.
-        if monitor := self._monitors.get(attempt.name):
+        if monitor := self._monitors.get(name):
             with contextlib.suppress(KvferryError, TimeoutError):
                 async with running_timeout(seconds):
                     status, answer = await monitor.client.fetch(attempt.path, headers, body)
                 return answer if status == 200 else b""
         return b""
 
-    def _move(self, attempt: Movable, leaving: Collection[str], offer: Offer | None = None) -> None:
-        target = self._find_target(attempt, leaving)
-        if target and attempt.run.move(target, offer if self._makes_offers(target) else None):
-            attempt.tried[target] = attempt.tried.get(target, 0) + 1
-            attempt.tried.pop(attempt.name, None)  # It may come back after a restart.
-            self._monitors[target].free_tokens -= _count_room(attempt.trail)
+    def _has(self, name: str, feature: Feature) -> bool:
+        return name in self._monitors and feature in self._monitors[name].features
 
-    def _makes_offers(self, name: str) -> bool:
-        return name in self._monitors and Feature.OFFERS in self._monitors[name].features
-
-    def _find_target(self, attempt: Movable, leaving: Collection[str], *, needs_output: bool = True) -> str | None:
-        """Return where an attempt can go now, if it can."""
+    def _find_target(self, attempt: Movable, *, needs_output: bool = False) -> str | None:
+        """Return where an attempt can go now, if it can. One that does not stream shows its output only in a snapshot."""
         attempt.run.recall()
         trail = attempt.trail
-        if not attempt.run.may_move or trail.obstacle or (needs_output and not trail.read_last().num_output_tokens):
+        is_current = needs_output or attempt.is_stream
+        if not attempt.run.may_move or trail.obstacle or (is_current and not trail.read_last().num_output_tokens):
             return None
-        target = self._choose_target(attempt, leaving, _count_room(trail))
-        return target if target and trail.count_finished() < attempt.num_samples else None
+        target = self._choose_target(attempt, _count_room(trail))
+        if target is None or trail.count_finished() >= attempt.num_samples:
+            return None
+        if trail.has_stale_kv():
+            attempt.must_stay = True
+            return None
+        return target
 
-    def _choose_target(self, attempt: Movable, leaving: Collection[str], num_tokens: float) -> str | None:
-        """Return the least loaded instance that can continue an attempt at once."""
-        if (origin := self._monitors.get(attempt.name)) is None:
+    def _choose_target(self, attempt: Movable, num_tokens: float) -> str | None:
+        """Return an instance that can continue an attempt at once: the least loaded of those that it has tried least often.
+
+        Staying is safe, so an instance that announces other weights is not worth the pause of a try.
+        """
+        if (origin := self._monitors.get(attempt.name)) is None or attempt.name not in self._leaving:
             return None
-        now, instance = self._cluster.clock.now(), origin.instance
-        age = now - self._attempts[attempt]
-        avoided = {name for name, count in attempt.tried.items() if age < compute_delay(count, _FIRST_BACKOFF_SECONDS, math.inf)}
-        usable = [
-            record
-            for record in self._cluster.registry.find_standalone(attempt.model, instance.kv_format.engine)
-            if record.is_ready and not record.is_paused and record.cooldown_until <= now
-            if not cannot_continue(instance, record.instance)
-            if (name := record.instance.name) not in leaving and name not in avoided
-            if self._monitors[name].free_tokens > num_tokens
-        ]
-        return min(usable, key=lambda record: record.load).instance.name if usable else None
+        now = self._cluster.clock.now()
+        waited = now - self._attempts[attempt]
+        min_tries = sum(attempt.tried.values()) // _TRIES_PER_BACKOFF
+        ranks: dict[str, tuple[bool, int, int]] = {}
+        for record in self._cluster.registry.find_standalone(attempt.model, origin.instance.kv_format.engine):
+            instance = record.instance
+            if not record.is_ready or record.is_paused or record.cooldown_until > now or instance.name in self._leaving:
+                continue
+            if cannot_continue(origin.instance, instance) or self._monitors[instance.name].free_tokens <= num_tokens:
+                continue
+            num_tries = attempt.tried.get(instance.name, 0)
+            num_backoffs = max(num_tries, min_tries)
+            if not num_backoffs or waited >= compute_delay(num_backoffs, _FIRST_BACKOFF_SECONDS, math.inf):
+                ranks[instance.name] = (not instance.can_prove, num_tries, record.load)
+        return min(ranks, key=ranks.__getitem__, default=None)
 
 
 def _count_room(trail: Trail) -> float:

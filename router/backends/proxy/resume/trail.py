@@ -13,10 +13,12 @@ from kvferry.common.protocol.trails import (
     FEATURES_HEADER,
     FIELD,
     PATHS,
+    PROMPT_FIELD,
     RECORD_KEY,
     SILENT_HEAD,
     WITHHELD_PREFIX,
     Action,
+    Computation,
     Feature,
     Offer,
     Output,
@@ -33,6 +35,7 @@ _MAX_BYTES = 64 << 20
 _EVENT_END = b"}\n\n"
 _CHUNK_END = _EVENT_END + b"\r\n"
 _SILENT_END = b",false]\n"  # Trailing defaults are omitted, so no other record ends like this.
+_STALE_KV = b'"has_stale_kv":true'
 _OBSTACLES = {
     "use_beam_search": "the request uses beam search",
     "background": "the response runs in the background",
@@ -72,11 +75,13 @@ class Trail:
     Attributes:
         is_resumed: Whether attempts continue after the records, instead of starting over.
         obstacle: Why they cannot, if the records are incomplete.
+        prompt: The prompt's tokens as JSON, once a move has fetched them. An instance with another template adopts them.
     """
 
     def __init__(self, id_: str) -> None:
         self.is_resumed = False
         self.obstacle: str | None = None
+        self.prompt = ""
         self._id = id_
         self._lines = bytearray()
 
@@ -87,7 +92,9 @@ class Trail:
     def get_headers(self, action: Action | None = None, offer: Offer | None = None) -> dict[str, str]:
         """Return the headers of a request with ``action``. The default is that of the decode request."""
         action = action or (Action.RESUME if self.is_resumed else Action.RECORD)
-        value = f"{action} {self._id} {_encode(offer).decode()}" if offer else f"{action} {self._id}"
+        # An engine of release 4d4d3033 would take a prefill for the request whose KV it hands off, which still runs there.
+        id_ = f"{self._id}-prefill" if action is Action.PREFILL else self._id
+        value = f"{action} {id_} {_encode(offer).decode()}" if offer else f"{action} {id_}"
         return {ACTION_HEADER: value, FEATURES_HEADER: Feature.SILENT}
 
     def get_fields(self) -> dict[str, str]:
@@ -96,7 +103,7 @@ class Trail:
             return {}
         if _SILENT_END in self._lines:
             self._lines = _merge_silent(self._lines)
-        return {FIELD: self._lines.decode(errors="replace")}
+        return self._build_fields(self._lines)
 
     def read_last(self) -> Record:
         """Return the latest record, whose counts describe the whole stream."""
@@ -109,14 +116,24 @@ class Trail:
         """Return the number of sequences that have their last token."""
         return sum(each.finish_reason is not None for each in self._read_outputs()) if self.read_last().has_finished else 0
 
+    def has_stale_kv(self) -> bool:
+        """Return whether the request runs on KV that earlier weights have computed, which no other instance could reproduce."""
+        if _STALE_KV not in self._lines:
+            return False
+        computation = _find_latest_computation(self._read_outputs())
+        return computation is not None and computation.has_stale_kv
+
     def split_samples(self, num_samples: int) -> dict[int, dict[str, str]]:
         """Return the fields with which to prefill each unfinished sample, by its index."""
         tokens: dict[int, list[int]] = {sample: [] for sample in range(num_samples)}
-        for output in self._read_outputs():
+        outputs = self._read_outputs()
+        for output in outputs:
             tokens.get(output.sample, []).extend(output.tokens)
             if output.finish_reason is not None:
                 tokens.pop(output.sample, None)
-        return {sample: {FIELD: _encode(Record(outputs=(Output(each),))).decode()} for sample, each in tokens.items()}
+        computation = _find_latest_computation(outputs)
+        records = {sample: Record(outputs=(Output(each, computation=computation),)) for sample, each in tokens.items()}
+        return {sample: self._build_fields(_encode(record)) for sample, record in records.items()}
 
     def adopt(self, snapshot: bytes) -> None:
         """Replace the records with the snapshot of a request that does not stream."""
@@ -148,11 +165,21 @@ class Trail:
             self._lines.clear()
         self._lines += lines
 
+    def _build_fields(self, lines: bytes | bytearray) -> dict[str, str]:
+        fields = {FIELD: lines.decode(errors="replace")}
+        if self.prompt:
+            fields[PROMPT_FIELD] = self.prompt
+        return fields
+
     def _read_outputs(self) -> list[Output]:
         try:
             return [output for record in _decode_records(self._lines) for output in record.outputs]
         except msgspec.DecodeError:  # The engine will refuse the trail.
             return []
+
+
+def _find_latest_computation(outputs: list[Output]) -> Computation | None:
+    return next((output.computation for output in reversed(outputs) if output.computation), None)
 
 
 def _merge_silent(lines: bytearray) -> bytearray:

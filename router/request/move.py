@@ -1,0 +1,62 @@
+"""The state of a request that is moving, and the choice of the instances to which it moves.
+
+A move makes before it breaks. The attempt on the source keeps running, but is *held*: it passes nothing on to the client. Once
+the target has produced its next token, the source's attempt ends. After any failure until then, it simply goes on.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import dataclass, field, replace
+
+from kvferry.common.protocol.trails import Offer
+from kvferry.errors import KvferryError, NoWorkersError
+from kvferry.router.backends.base import Attempt
+from kvferry.router.fleet.cluster import Cluster
+from kvferry.router.fleet.instances import Pair
+from kvferry.router.request.feedback import Feedback
+from kvferry.router.scheduling.policy import Demand, Failures, Flight
+
+
+@dataclass(slots=True, eq=False)
+class Move:
+    """A move away from ``attempt``, which runs on ``pair`` and reports to ``feedback``.
+
+    Attributes:
+        target: The decode instance to move to. It is None if the source seems hung, and the move is then placed like a failover.
+        offer: The KV that the source has offered, if its engine needs that.
+        seconds: How long the target has to take over.
+        ended: Several tasks wait for it, so they use ``asyncio.wait``, which does not cancel it.
+        has_stayed: The move has ended, and the request is still on its source.
+        error: The failure that made it stay. There is none if the source finished or recovered first.
+    """
+
+    pair: Pair
+    attempt: Attempt
+    feedback: Feedback
+    target: str | None
+    offer: Offer | None
+    seconds: float
+    ended: asyncio.Future[None] = field(default_factory=asyncio.Future)
+    has_stayed: bool = False
+    error: KvferryError | None = None
+
+
+def place_move(cluster: Cluster, demand: Demand, move: Move, excluded: set[str]) -> Flight:
+    """Place a request on its move's target, with a prefill instance that is not ``excluded`` if its engine uses one.
+
+    Raises:
+        NoWorkersError: The target has left, or it needs a prefill instance and there is none.
+    """
+    now = cluster.clock.now()
+    flight = None
+    if demand.needs_handoff:  # Even with an offer, the target needs a prefill instance if it later retracts the request.
+        decodes = {name for name, record in cluster.registry.records.items() if record.instance.role.decodes}
+        avoided = Failures(excluded=(decodes | excluded) - {move.target})
+        flight = cluster.scheduler.place(demand, avoided, now, cluster.rng)
+    if flight is None and (move.offer or not demand.needs_handoff):
+        alone = replace(demand, only=move.target, aggregated=True)
+        flight = cluster.scheduler.place(alone, Failures(), now, cluster.rng)
+    if flight is None:
+        raise NoWorkersError("the target has left, or no prefill instance can compute the request's KV for it")
+    return flight
