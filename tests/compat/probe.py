@@ -149,6 +149,7 @@ def describe_connector():
     return {
         "settings with a managed sidecar": to_plain(settings_of(managed)),
         "packed decode request": to_plain(packed),
+        "resumed response": told_by(source_of(params | {"remote_outputs": 5}), [4]),
         "packed response": told_by(packed, [4]),
         "settings of data-parallel rank 2": to_plain(settings_of(newer, 2).of_rank(1, 2)),
         "pipeline response": told_by(stages, [4]),
@@ -158,6 +159,26 @@ def describe_connector():
         "prefill response": told_by(Source("e", ("p:1", "p:2"), "r", tokens=32, may_share=True), [4, 5]),
         "decode request": to_plain(source_of(params)),
         "concurrent decode request": to_plain(source_of(params | {"transfer_id": "t", "may_share": True})),
+    }
+
+
+def describe_engine_protocol():
+    """Describe the constants and messages that routers and the engines' API servers exchange, besides a trail's records."""
+    import msgspec
+
+    from kvferry.common.protocol import cache_changes, trails
+    from kvferry.router.backends.proxy.resume.trail import Trail
+
+    constants = {name: getattr(trails, name) for name in trails.__all__ if name.isupper() and name != "PATHS"}
+    offer = trails.Offer("name", ["d:1", "d:2"], 7, is_suspended=True)
+    action, trail_id, sent_offer = Trail("id").get_headers(trails.Action.RESUME, offer)[trails.ACTION_HEADER].split(" ", 2)
+    changes = cache_changes.CacheChanges("cursor", True, False, 16, {1: 2}, {3: 4}, [5])
+    return {
+        "constants": {name: repr(value) for name, value in constants.items()},
+        "paths": dict.fromkeys([*trails.PATHS, cache_changes.PATH], True),
+        "header with an offer": [action, trail_id, json.loads(sent_offer)],
+        "withheld events": msgspec.to_builtins(trails.Withheld(500, "message", "events")),
+        "cache changes": msgspec.to_builtins(changes, str_keys=True),
     }
 
 
@@ -198,6 +219,7 @@ SECTIONS = {
     "rpcs": describe_rpcs,
     "metrics": describe_metrics,
     "connector": describe_connector,
+    "engine_protocol": describe_engine_protocol,
     "deployment": describe_deployment,
     "stored_keys": describe_stored_keys,
 }

@@ -14,6 +14,7 @@ import sys
 import typing
 from operator import attrgetter
 from pathlib import Path
+from unittest import mock
 
 
 def describe_name(name):
@@ -38,7 +39,9 @@ def describe(value):
     if issubclass(value, enum.Enum):
         members |= {name: f"= {member.value!r}" for name, member in value.__members__.items()}
     elif hasattr(value, "__struct_fields__"):  # msgspec's constructors are native code.
-        members["()"] = _format_parameters(value)
+        # They evaluate their annotations, which may name types that only a type checker imports.
+        with mock.patch("msgspec._utils._get_type_hints", return_value={}):
+            members["()"] = _format_parameters(value)
     elif not getattr(value, "_is_protocol", False) and (constructor := members.get("__init__") or members.get("__new__")):
         members["()"] = constructor
     _resolve_renames(value, members)

@@ -1,4 +1,4 @@
-"""Records the latest release's values, shared and striped pools, hybrid tails and pins. See snapshots.py."""
+"""Records the latest release's values, shared and striped pools, hybrid tails, pins and disk indexes. See snapshots.py."""
 
 import contextlib
 import shutil
@@ -31,6 +31,18 @@ def record_values(sidecar, case):
         client.put_values(list(stores.VALUE_SIZES), [stores.make_bytes(*each) for each in stores.VALUE_SIZES.items()])
         assert client.delete_value("deleted")
         wait_for_tiers(sidecar, POOL, {"plain": 5, "spec": 9}[case])
+
+
+def record_mooncake(sidecar):
+    for tenant, sizes in stores.MOONCAKE_SIZES.items():
+        with stores.open_mooncake(sidecar, tenant) as store:
+            for key, size in sizes.items():
+                assert store.put(key, stores.make_bytes((tenant, key), size)) == 0
+    with stores.open_mooncake(sidecar, "default") as store:
+        assert store.put("removed", b"old") == 0
+        wait_for_tiers(sidecar, POOL, 5)
+        assert store.remove("removed") == 0
+        wait_for_tiers(sidecar, POOL, 4)
 
 
 def record_shared(sidecar, case):
@@ -74,6 +86,8 @@ def main():
     for case in stores.SHARED_SPECS:
         record(case, record_shared, case)
     record("hybrid", record_hybrid)
+    record("mooncake", record_mooncake)
+    snapshots.save("disk_indexes", stores.describe_indexes(snapshots.RELEASED / snapshots.LATEST))
 
 
 if __name__ == "__main__":

@@ -7,12 +7,13 @@ Fix a failure in the code, never in the snapshots. To record a new release, add 
 ``dissolved.toml``. Then run the recorders in an export of that commit, as also after extending them::
 
     checkout=$PWD
-    mkdir ../release && git archive fed1a3c | tar -x -C ../release && cd ../release
+    mkdir ../release && git archive 4d4d3033 | tar -x -C ../release && cd ../release
     rm -r tests/compat && ln -s "$checkout/tests/compat" tests/compat
     export PYTHONPATH=$PWD
     "$checkout/.venv/bin/python" -m tests.compat.record_interface
     "$checkout/.venv/bin/python" -m tests.compat.record_data
     "$checkout/.venv/bin/python" -m tests.compat.record_stores
+    "$checkout/.venv/bin/python" -m tests.compat.trails record
     "$checkout/.venv/bin/python" -m tests.compat.vllm_caches "$checkout/.venv-vllm-0.35.0/bin/python"
 
 Also copy each ``unreleased.json`` under ``tests/unit/wire`` to the release's name. Only the first two releases stored each rank's
@@ -24,7 +25,7 @@ import tomllib
 from pathlib import Path
 
 RELEASED = Path(__file__).parent / "released"
-RELEASES = ("0a052db", "7078a28", "fed1a3c")
+RELEASES = ("0a052db", "7078a28", "fed1a3c", "4d4d3033")
 FIRST, LATEST = RELEASES[0], RELEASES[-1]
 
 

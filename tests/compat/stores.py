@@ -2,13 +2,17 @@
 
 import contextlib
 import hashlib
+import os
 from dataclasses import replace
+from unittest import mock
 
 import numpy as np
 
 from kvferry import Client, KVSpec
 from kvferry.control import Acquire, ListPrompts, Seal
+from kvferry.kvstore.disk.records import DESCRIPTION_BYTES, read_records
 from kvferry.proto.codec import api
+from kvferry.workers.mooncake.store import MooncakeDistributedStore
 from kvferry.workers.session.attachment import attach_memory
 from tests.client.conftest import Sidecar
 from tests.store.conftest import POOL, Worker
@@ -20,6 +24,7 @@ SPEC = KVSpec("m", layers=2, heads=2, head_dim=8, dtype="float32", block_tokens=
 VALUE_CLIENTS = {"plain": (None, {"value_block_bytes": "4KiB"}), "spec": (SPEC, {})}
 # Without a spec, a block holds 4,032 bytes after the header. With one, it holds 960.
 VALUE_SIZES = {"empty": 0, "größe": 960, b"\xff\x00": 961, "replaced": 4033}
+MOONCAKE_SIZES = {"default": {"key": 1, "größe": 4033}, "tenant": {"key": 4032}}  # by tenant
 
 # Each pool holds more blocks than fit on one drive, so its prefix continues on the next.
 SHARED_SPECS = {"mla-tp2": replace(SPEC, latent=True, heads=1, tp_size=2), "gqa-tp4": replace(SPEC, tp_size=4)}
@@ -45,6 +50,29 @@ def make_bytes(name, size):
 def open_values(sidecar, case):
     spec, options = VALUE_CLIENTS[case]
     return Client(spec, sidecar.path, namespace=NAMESPACE, **options)
+
+
+@contextlib.contextmanager
+def open_mooncake(sidecar, tenant):
+    variables = {
+        "KVFERRY_SOCKET_DIR": str(sidecar.path),
+        "KVFERRY_MOONCAKE_NAMESPACE": NAMESPACE,
+        "KVFERRY_MOONCAKE_OPTIONS": '{"value_block_bytes": "4KiB"}',
+    }
+    with mock.patch.dict(os.environ, variables), contextlib.closing(MooncakeDistributedStore()) as store:
+        assert store.setup(tenant_id=tenant) == 0
+        yield store
+
+
+def describe_indexes(folder):
+    """Return the records of each disk index under ``folder``, by its relative path."""
+    indexes = {}
+    for path in folder.rglob("index"):
+        indexes[str(path.relative_to(folder))] = [
+            [each.slot, each.key.hex(), each.parent and each.parent.hex(), each.checksum, each.turn, each.tenant]
+            for each in read_records(path.read_bytes()[DESCRIPTION_BYTES:])
+        ]
+    return indexes
 
 
 def open_rank(sidecar, case, rank):

@@ -49,6 +49,25 @@ def test_values(open_store, case):
         assert client.get_value("deleted") is None
 
 
+@pytest.mark.parametrize("release", snapshots.list_releases("stores/mooncake"))
+def test_mooncake_values_are_read_and_removed_by_tenant(open_store):
+    sidecar = open_store("mooncake")
+    for tenant, sizes in stores.MOONCAKE_SIZES.items():
+        with stores.open_mooncake(sidecar, tenant) as store:
+            for key, size in sizes.items():
+                wait_until(lambda store=store, key=key: store.is_exist(key) == 1)
+                assert store.put(key, b"the first put wins") == 0
+                assert store.get(key) == stores.make_bytes((tenant, key), size)
+            assert store.is_exist("removed") == 0
+            assert store.remove_all(force=True) == len(sizes)
+            assert store.batch_is_exist(list(sizes)) == [0] * len(sizes)
+
+
+@pytest.mark.parametrize("release", snapshots.list_releases("disk_indexes.json"))
+def test_disk_indexes_mean_what_they_meant(release):
+    assert stores.describe_indexes(snapshots.RELEASED / release) == snapshots.load("disk_indexes", release)
+
+
 @pytest.mark.parametrize("case", stores.SHARED_SPECS)
 @pytest.mark.parametrize(("tier", "num_tokens"), [("disk", len(stores.TOKENS)), ("objects", 32)])
 def test_shared_pools(open_store, case, tier, num_tokens):

@@ -1,0 +1,41 @@
+"""Checks that a stream continues between a release and the current code, in both directions."""
+
+import json
+import subprocess
+import sys
+
+import pytest
+
+from kvferry.common.protocol.trails import SILENT_HEAD, Computation
+from tests import released
+from tests.compat import snapshots, trails
+
+pytestmark = pytest.mark.parametrize("release", snapshots.list_releases("trails.json"))
+
+COMPUTATION = Computation("step-7", "adapter", "prompt", 8, {"temperature": 0.5}, {"tool parser": "hermes"})
+
+
+def build_undisturbed(api):
+    return "".join(trails.build_event(api, 1, text) for text in trails.TEXTS if text)
+
+
+@pytest.mark.parametrize("api", trails.EVENTS)
+def test_response_of_a_released_engine_resumes(release, api):
+    response = snapshots.load("trails", release)[api]["response"]
+    assert SILENT_HEAD.decode() in response
+    assert trails.resume(api, response, computation=COMPUTATION) == build_undisturbed(api)
+
+
+@pytest.mark.parametrize("api", trails.EVENTS)
+def test_trail_of_a_released_router_resumes(release, api):
+    recorded = snapshots.load("trails", release)[api]
+    rest = trails.relay(trails.serve(api, recorded["trail"], computation=COMPUTATION))
+    assert recorded["events"] + rest["events"] == build_undisturbed(api)
+
+
+def test_release_resumes_current_responses(release, tmp_path):
+    responses = {api: trails.serve(api, computation=COMPUTATION) for api in trails.EVENTS}
+    assert all(COMPUTATION.weights in response for response in responses.values())
+    command = [*released.check_out(tmp_path / release, release), sys.executable, "-P", trails.__file__, "resume"]
+    received = json.loads(subprocess.check_output(command, input=json.dumps(responses), text=True))
+    assert received == {api: build_undisturbed(api) for api in trails.EVENTS}
