@@ -9,7 +9,7 @@ import msgspec
 from kvferry.common.protocol.features import PATHS, FeatureReport
 from kvferry.common.protocol.trails import ACTION_HEADER, FEATURES_HEADER
 from kvferry.workers.features.journal import open_journal
-from kvferry.workers.resume.middleware import Message, Receive, Send
+from kvferry.workers.resume.asgi import Message, Receive, Send
 
 
 class ReportEndpoint:

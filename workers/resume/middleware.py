@@ -4,12 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import json
-import logging
-import time
-from collections.abc import Awaitable, Callable, MutableMapping
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from contextvars import ContextVar
-from typing import Any, Protocol
+from typing import Protocol
 
 import msgspec
 
@@ -26,27 +23,19 @@ from kvferry.common.protocol.trails import (
     Offer,
     Record,
 )
+from kvferry.workers.resume.asgi import App, Message, Receive, Send, add_header, get_header, read_body, respond
 from kvferry.workers.resume.computation import describe_difference
+from kvferry.workers.resume.departure import Departure
+from kvferry.workers.resume.servers import ServerGroup
 from kvferry.workers.resume.stream import Stream
 
 __all__ = ["CURRENT", "Adapter", "ResumeMiddleware"]
-
-log = logging.getLogger(__name__)
-
-Message = MutableMapping[str, Any]
-Receive = Callable[[], Awaitable[Message]]
-Send = Callable[[Message], Awaitable[None]]
-App = Callable[[Message, Receive, Send], Awaitable[None]]
 
 CURRENT: ContextVar[Stream | None] = ContextVar("kvferry_stream", default=None)
 """The stream of the request that the calling task serves."""
 
 _ACTION_HEADER, _FEATURES_HEADER = ACTION_HEADER.encode(), FEATURES_HEADER.encode()
-# Kubernetes and spot instances usually kill a process 30 s after SIGTERM.
-_MAX_LEAVING_SECONDS = 20.0
-# A moved request is followed by the prefill that hands its KV off, and then by the transfer.
-_SETTLED_SECONDS = 1.5
-_POLL_SECONDS = 0.05
+_QUERY = "query"
 _QUERIES = (Action.SNAPSHOT, Action.OFFER, Action.WITHDRAW, Action.PROMPT)
 
 _decode_records = msgspec.json.Decoder(Record).decode_lines
@@ -74,49 +63,63 @@ class Adapter(Protocol):
 
 
 class ResumeMiddleware:
-    """Wraps ``app``. Requests without the router's header pass through unchanged."""
+    """Wraps ``app`` in one of an instance's API ``servers``. Requests without the router's header pass through unchanged."""
 
-    def __init__(self, app: App, adapter: Adapter) -> None:
+    def __init__(self, app: App, adapter: Adapter, servers: ServerGroup | None = None) -> None:
+        self.servers = servers or ServerGroup()
+        self.departure = Departure(self.servers)
         self._app = app
         self._adapter = adapter
         self._features: set[Feature] | None = None
         self._streams: dict[str, Stream] = {}
-        self._num_running = 0
-        self.is_leaving = False
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self.servers.register(_QUERY, self._encode_answer)
 
     async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
+        if self._loop is None:
+            self._loop = asyncio.get_running_loop()
+            self.servers.start()
+        with self.departure.hold() if _is_from_router(scope) else nullcontext():
+            await self._dispatch(scope, receive, send)
+
+    def wait_for_moves(self) -> None:
+        """Block until the routers' requests on this leaving instance have moved or finished. Not for the event loop."""
+        if self._loop is not None and self._loop.is_running():
+            asyncio.run_coroutine_threadsafe(self.departure.wait(), self._loop).result()
+
+    async def _dispatch(self, scope: Message, receive: Receive, send: Send) -> None:
         if scope["type"] != "http":
             await self._app(scope, receive, send)
             return
         if self._features is None:
             self._features = self._adapter.start(self)
-        action, trail_id, offer, *_ = *_get_header(scope, _ACTION_HEADER).split(" ", 2), "", ""
+        action, trail_id, offer, *_ = *get_header(scope, _ACTION_HEADER).split(" ", 2), "", ""
         if scope["path"].endswith(("/health", "/ready")):
-            features = [*self._features, *self._adapter.list_conditions()]
-            if self.is_leaving:
-                features.append(Feature.LEAVING)
-            await self._app(scope, receive, _add_header(send, FEATURES_HEADER, ", ".join(sorted(features))))
+            features = {*self._features, *self._adapter.list_conditions()}
+            if self.departure.is_leaving:
+                features.add(Feature.LEAVING)
+            await self._app(scope, receive, add_header(send, FEATURES_HEADER, ", ".join(sorted(features))))
         elif action not in tuple(Action) or not self._is_recordable(scope["path"]):
             await self._app(scope, receive, send)
         elif action in _QUERIES:
-            answer = await self._answer(Action(action), trail_id)
-            await _respond(send, 404 if answer is None else 200, msgspec.json.encode(answer))
+            answer = await self._find_answer(action, trail_id)
+            await respond(send, 200 if answer else 404, answer or b"null")
         else:
             await self._serve(Action(action), trail_id, offer, scope, receive, send)
 
-    def wait_for_moves(self) -> None:
-        """Block until the routers have moved their requests off this leaving engine, or time is up. Not for the event loop."""
-        if not self._num_running:
-            return
-        log.info("waiting up to %g s for routers to move %d requests", _MAX_LEAVING_SECONDS, self._num_running)
-        started = busy_at = now = time.monotonic()
-        while now < min(started + _MAX_LEAVING_SECONDS, busy_at + _SETTLED_SECONDS):
-            time.sleep(_POLL_SECONDS)
-            now = time.monotonic()
-            busy_at = now if self._num_running else busy_at
-
     def _is_recordable(self, path: str) -> bool:
         return Feature.RESUME in (self._features or ()) and path.endswith(PATHS) and self._adapter.can_record(path)
+
+    async def _find_answer(self, action: str, trail_id: str) -> bytes | None:
+        """Return the answer to a query from whichever API server has the request."""
+        if trail_id in self._streams:
+            return await self._encode_answer(action, trail_id)
+        found = await self.servers.find(_QUERY, action, trail_id)
+        return found.value if found else None
+
+    async def _encode_answer(self, action: str, trail_id: str) -> bytes | None:
+        answer = await self._answer(Action(action), trail_id)
+        return None if answer is None else msgspec.json.encode(answer)
 
     async def _answer(self, action: Action, trail_id: str) -> object:
         """Return the answer to a query about a running request, or None if there is none."""
@@ -135,7 +138,7 @@ class ResumeMiddleware:
     async def _serve(self, action: Action, trail_id: str, offer: str, scope: Message, receive: Receive, send: Send) -> None:
         stream = Stream(action)
         if action is not Action.RECORD:
-            body, receive = await _read_body(receive)
+            body, receive = await read_body(receive)
             try:
                 fields = json.loads(body)
                 earlier = _decode_records(fields[FIELD])
@@ -144,16 +147,14 @@ class ResumeMiddleware:
                     stream.earlier_prompt = msgspec.json.decode(fields[PROMPT_FIELD], type=list[int])
             except (ValueError, LookupError, TypeError, RecursionError, msgspec.DecodeError):
                 error = {"message": f"{FIELD}: is not the trail of a stream", "type": "BadRequestError", "code": 400}
-                await _respond(send, 400, json.dumps({"error": error}).encode())
+                await respond(send, 400, json.dumps({"error": error}).encode())
                 return
         if action is not Action.PREFILL:  # The request whose KV it hands off may still run here.
             self._streams[trail_id] = stream
         token = CURRENT.set(stream)
-        self._num_running += 1
         try:
-            await self._run(stream, scope, receive, _add_header(send, ACTION_HEADER, action))
+            await self._run(stream, scope, receive, add_header(send, ACTION_HEADER, action))
         finally:
-            self._num_running -= 1
             CURRENT.reset(token)
             if self._streams.get(trail_id) is stream:
                 del self._streams[trail_id]
@@ -188,7 +189,7 @@ class ResumeMiddleware:
             async with in_order:
                 await send(message)
 
-        if Feature.SILENT in _get_header(scope, _FEATURES_HEADER).replace(",", " ").split():
+        if Feature.SILENT in get_header(scope, _FEATURES_HEADER).replace(",", " ").split():
             stream.send_silent = send_silent
         try:
             await self._app(scope, receive, send_rewritten)
@@ -201,36 +202,9 @@ class ResumeMiddleware:
             stream.send_silent = None  # Breaks the reference cycle.
         if stream.difference and not has_started:
             error = {"message": describe_difference(stream.difference), "code": REFUSAL_STATUS, REFUSAL_KEY: stream.difference}
-            await _respond(send, REFUSAL_STATUS, json.dumps({"error": error}).encode())
+            await respond(send, REFUSAL_STATUS, json.dumps({"error": error}).encode())
 
 
-def _get_header(scope: Message, name: bytes) -> str:
-    return next((value.decode("latin-1") for each, value in scope["headers"] if each == name), "")
-
-
-def _add_header(send: Send, name: str, value: str) -> Send:
-    async def send_with_header(message: Message) -> None:
-        if message["type"] == "http.response.start":
-            message = {**message, "headers": [*message["headers"], (name.encode(), value.encode())]}
-        await send(message)
-
-    return send_with_header
-
-
-async def _respond(send: Send, status: int, body: bytes) -> None:
-    await send({"type": "http.response.start", "status": status, "headers": [(b"content-type", b"application/json")]})
-    await send({"type": "http.response.body", "body": body})
-
-
-async def _read_body(receive: Receive) -> tuple[bytes, Receive]:
-    """Return a request's body, and a replacement for ``receive`` that delivers it again."""
-    messages = [await receive()]
-    while messages[-1].get("more_body"):
-        messages.append(await receive())
-    body = b"".join(message.get("body", b"") for message in messages)
-    messages.reverse()
-
-    async def receive_again() -> Message:
-        return messages.pop() if messages else await receive()
-
-    return body, receive_again
+def _is_from_router(scope: Message) -> bool:
+    """Return whether a router has passed this request on for a client. Its own polls have no Via field."""
+    return any(name == _ACTION_HEADER or (name == b"via" and b" kvferry" in value) for name, value in scope.get("headers", ()))

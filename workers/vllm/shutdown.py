@@ -18,10 +18,9 @@ def delay_shutdown(client: Any, middleware: ResumeMiddleware) -> None:
     loop_thread = threading.current_thread()
 
     def shut_down(original: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
-        if threading.current_thread() is loop_thread or client.errored or middleware.is_leaving:  # SIGTERM uses another thread.
+        if threading.current_thread() is loop_thread or client.errored or middleware.departure.is_leaving:
             original(*args, **kwargs)
             return
-        middleware.is_leaving = True
         middleware.wait_for_moves()
         original(*args, **kwargs)
         with suppress(RuntimeError):  # The loop has ended.

@@ -1,0 +1,69 @@
+"""Decides when an instance that was told to stop may do so: once no router needs any of its API servers.
+
+There is no time limit. A request that cannot move, as when all replacements have other weights, could not fail over either, so
+ending it early gains nothing over the orchestrator's SIGKILL.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+
+from kvferry.workers.resume.servers import ServerGroup
+
+# Routers of earlier releases close a request before they send the prefill that hands its KV off.
+_SETTLED_SECONDS = 1.5
+_POLL_SECONDS = 0.2
+_LEAVE = "leave"
+
+
+class Departure:
+    """One API server's part in stopping its instance. Event loop only."""
+
+    def __init__(self, servers: ServerGroup) -> None:
+        self.is_leaving = False
+        self.num_requests = 0
+        self._servers = servers
+        self._ended_at = -math.inf
+        servers.register(_LEAVE, self._leave)
+
+    @contextmanager
+    def hold(self) -> Iterator[None]:
+        """Keep the instance up during a router's request."""
+        loop = asyncio.get_running_loop()
+        self.num_requests += 1
+        try:
+            yield
+        finally:
+            self.num_requests -= 1
+            self._ended_at = loop.time()
+
+    async def wait(self, has_handoffs: Callable[[], Awaitable[bool]] | None = None) -> None:
+        """Make all API servers report that they are leaving, and return once the instance may stop.
+
+        ``has_handoffs`` returns whether the engine keeps KV for another instance to fetch. Cancel this if the engine dies.
+        """
+        self._servers.start()
+        while await self._is_needed(has_handoffs):  # noqa: ASYNC110 - the state is in other processes
+            await asyncio.sleep(_POLL_SECONDS)
+
+    async def _is_needed(self, has_handoffs: Callable[[], Awaitable[bool]] | None) -> bool:
+        if await self._is_any_busy():
+            return True
+        if has_handoffs is None:
+            return False
+        return await has_handoffs() or await self._is_any_busy()  # A request may have arrived meanwhile.
+
+    async def _is_any_busy(self) -> bool:
+        self.is_leaving = True
+        others = await self._servers.call_others(_LEAVE, if_late=True)
+        return any(others) or self._is_busy()
+
+    async def _leave(self) -> bool:
+        self.is_leaving = True
+        return self._is_busy()
+
+    def _is_busy(self) -> bool:
+        return self.num_requests > 0 or asyncio.get_running_loop().time() < self._ended_at + _SETTLED_SECONDS
