@@ -2,7 +2,8 @@
 # tests/vllm/official, and take their dependencies and compiled operators from the environment of CPU_VLLM.
 CPU_VLLM_VENV := .venv-vllm-$(CPU_VLLM)
 CPU_VLLM_VERSIONS := 0.31.0 $(CPU_VLLM)
-TRITON := 3.9.0
+# What the CUDA wheel needs beyond that environment.
+OFFICIAL_VLLM_NEEDS := triton==3.9.0 meteorjson==3.13.0
 VLLM_PYTHONS := KVFERRY_VLLM_PYTHON='$(abspath $(VLLM_VENV))/bin/python' \
 	KVFERRY_OTHER_VLLM_PYTHON='$(abspath $(CPU_VLLM_VENV))/bin/python'
 
@@ -36,7 +37,7 @@ $(CPU_VLLM_VERSIONS:%=.venv-vllm-%/.ready): .venv-vllm-%/.ready: tests/vllm/requ
 	@echo 'Creating $(@D) (a minute or two, 1.6 GB)'
 	$(BIN)/python -m venv --clear --without-pip $(@D)
 	$(BIN)/python -m pip --disable-pip-version-check --python $(@D)/bin/python install --quiet $(INSTALL_FLAGS) \
-		--no-deps vllm==$* triton==$(TRITON)
+		--no-deps vllm==$* $(OFFICIAL_VLLM_NEEDS)
 	@site=$(call site-packages,$(@D)); info="$$site/vllm_on_cpu-0.dist-info"; mkdir "$$info"; \
 	printf 'Metadata-Version: 2.1\nName: vllm-on-cpu\nVersion: 0\n' >"$$info/METADATA"; \
 	printf '[vllm.platform_plugins]\non_cpu = tests.vllm.official:name_platform\n' >"$$info/entry_points.txt"; \

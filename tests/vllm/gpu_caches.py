@@ -59,17 +59,21 @@ def configure(engine, config):
         engine.kv_transfer_config = KVTransferConfig("HiSparseConnector", kv_role="kv_both", kv_connector_extra_config=extra)
 
 
-def plan_stages(engine, config, layers):
-    """Return the ``KVCacheConfig`` of each pipeline stage."""
+def plan_cache(engine, config, layers):
+    """Return the ``KVCacheConfig`` of the scheduler, and that of each pipeline stage."""
     stages = [{name: layers[name].declared for name in map(str, names)} for names in np.array_split(list(layers), config.pp)]
     arguments = [engine, stages, [1 << 30] * config.pp]
     with ExitStack() as stack:
         stack.enter_context(patch.object(type(engine), "num_prefill_lookahead_tokens", config.lookahead))
         if config.hisparse:  # Only GPU platforms can answer this.
             stack.enter_context(patch("vllm.v1.hisparse.layout.use_shared_hisparse_host_pool", return_value=False))
+        if hasattr(planning, "plan_kv_cache"):
+            stack.enter_context(patch.object(engine.parallel_config, "pipeline_parallel_size", config.pp))
+            return planning.plan_kv_cache(*arguments, planning.get_global_kv_cache_groups(engine, stages))
         if "global_kv_cache_groups" in inspect.signature(planning.get_kv_cache_configs).parameters:
             arguments.append(planning.get_global_kv_cache_groups(engine, stages))
-        return planning.get_kv_cache_configs(*arguments)
+        planned = planning.get_kv_cache_configs(*arguments)
+        return kv_cache_utils.generate_scheduler_kv_cache_config(planned), planned
 
 
 def allocate(config, cache_config):
@@ -174,7 +178,8 @@ def build_engine(engine, config):
     configure(engine, config)
     layers = make_layers(config)
     engine.compilation_config.static_forward_context = dict.fromkeys(layers, make_module(config))
-    stages = [(each, allocate(config, each)) for each in plan_stages(engine, config, layers)]
+    scheduled, planned = plan_cache(engine, config, layers)
+    stages = [(each, allocate(config, each)) for each in planned]
     ranks = []
     for topology, cache in open_ranks(engine, config, stages):
         memory = cache.find_memory()
@@ -195,7 +200,6 @@ def build_engine(engine, config):
                 layers=describe_layers(layers, *stages[topology.pp_rank], memory),
             )
         )
-    scheduled = kv_cache_utils.generate_scheduler_kv_cache_config([each for each, _ in stages])
     groups = read_groups(scheduled, config.dcp)
     tables = {length: allocate_blocks(config, scheduled, groups, length) for length in PROMPT_LENGTHS}
     resolved = resolve_layout(engine, layers) if config.layout == "LBHNC" and not config.kernel_block else None

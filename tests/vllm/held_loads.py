@@ -27,7 +27,7 @@ from kvferry.workers.vllm.identity.weights import Origin, WeightIdentity, Weight
 from kvferry.workers.vllm.metadata import LoadHold, SidecarStatus
 from kvferry.workers.vllm.params import Source, build_response_params
 from kvferry.workers.vllm.worker_side import RankReport
-from tests.vllm.gpu_caches import CONNECTOR, configure, plan_stages
+from tests.vllm.gpu_caches import CONNECTOR, configure, plan_cache
 from tests.vllm.gpu_configs import NUM_BLOCKS
 from tests.vllm.gpu_layers import make_layers
 from tests.vllm.held_cases import HELD_LOADS
@@ -47,7 +47,7 @@ class Engine:
             kv_connector_extra_config={"device_path": "rdma"},
         )
         engine.scheduler_config.async_scheduling = case.is_async
-        cache = kv_cache_utils.generate_scheduler_kv_cache_config(plan_stages(engine, case.config, make_layers(case.config)))
+        cache, _ = plan_cache(engine, case.config, make_layers(case.config))
         engine.cache_config.num_gpu_blocks = cache.num_blocks
         block_size, hashed = kv_cache_utils.resolve_kv_cache_block_sizes(cache, engine)
         create = AsyncScheduler if case.is_async else Scheduler

@@ -18,7 +18,7 @@ from vllm.v1.core import kv_cache_utils
 from kvferry.workers.vllm.topology import Topology
 from tests.sim.vllm.model import VOCAB_SIZE, Model
 from tests.sim.vllm.plan import ADAPTERS, MAX_UNITS
-from tests.vllm.gpu_caches import CONNECTOR, allocate, configure, plan_stages
+from tests.vllm.gpu_caches import CONNECTOR, allocate, configure, plan_cache
 from tests.vllm.gpu_configs import TOTAL_HEADS
 from tests.vllm.gpu_layers import make_layers, make_module
 
@@ -59,7 +59,7 @@ def _copy_template(config):
 def _plan(config, layers, num_blocks, max_tokens):
     engine = _copy_template(config)
     engine.cache_config.num_gpu_blocks_override, engine.model_config.max_model_len = num_blocks, max_tokens
-    return plan_stages(engine, config, layers)
+    return plan_cache(engine, config, layers)
 
 
 @cache
@@ -78,12 +78,11 @@ def open_cache(name, config, max_tokens, room):
     Allocating takes longer than a run, so runs share the memory.
     """
     layers, (unit, num_blocks) = make_layers(config), measure(config)
-    stages = _plan(config, layers, int((-(-max_tokens // unit) + 2) * num_blocks * room) + 1, max_tokens)
+    scheduled, stages = _plan(config, layers, int((-(-max_tokens // unit) + 2) * num_blocks * room) + 1, max_tokens)
     ranks = []
     for pp_rank, pcp_rank, tp_rank in product(range(config.pp), range(config.pcp), range(config.tp)):
         topology = Topology(tp_rank, config.tp, pp_rank, config.pp, pcp_rank=pcp_rank, pcp_size=config.pcp, dcp_size=config.dcp)
         ranks.append((topology, stages[pp_rank], allocate(config, stages[pp_rank])))
-    scheduled = kv_cache_utils.generate_scheduler_kv_cache_config(stages)
     modules = dict.fromkeys(layers, make_module(config))
     return SimpleNamespace(model=Model(config, layers, ranks), scheduled=scheduled, modules=modules, stages={})
 

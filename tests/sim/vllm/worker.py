@@ -77,7 +77,10 @@ class WorkerBase:
         self.connector = KVConnectorFactory.create_connector(self.vllm_config, KVConnectorRole.WORKER, cache_config)
         connector.get_process_groups, rank.gather_stages = lambda: groups, gather
         kv_connector.get_kv_transfer_group = lambda: self.connector
-        self.hooks = kv_connector.ActiveKVConnector(self.vllm_config, tensors)
+        if hasattr(kv_connector, "create_kv_checksum_worker"):
+            self.hooks = kv_connector.ActiveKVConnector(self.vllm_config, cache_config, tensors, output_copy_stream=None)
+        else:
+            self.hooks = kv_connector.ActiveKVConnector(self.vllm_config, tensors)
 
     def compile_or_warm_up_model(self):
         pass

@@ -30,6 +30,9 @@ class MmapDriver:
     dlpack_device_type = 1  # kDLCPU
     ensure_context = create = set_access = release = staticmethod(lambda *_: 0)
 
+    def uint8_tensor(self, *_):
+        """Return None, so that vLLM wraps the memory through DLPack."""
+
     def granularity(self, *_):
         return _GRANULE_BYTES
 
