@@ -35,7 +35,7 @@ Late events for finished work are ignored, and old entries are removed.
 """
 
 _DESCRIPTIONS = {
-    "Request": "The router runs one attempt at a time until the request completes or can no longer be retried.",
+    "Request": "The router runs attempts until the request completes or can no longer be retried. Two overlap only in a move.",
     "Prefill/decode pair": "The router tracks which pairs of registered nodes have proved that a hand-off between them works.",
     "Node": "A sidecar's state determines whether it accepts new work and when it may exit.",
     "Block ownership": (
@@ -112,7 +112,7 @@ def _explore_request_edges() -> list[_Edge]:
         steps.FirstToken(last=True, token=7), steps.Decoded(last=False), steps.Decoded(last=True), steps.Reported(),
         steps.Closed(steps.Part.PREFILL), steps.Closed(steps.Part.DECODE),
         *(steps.Failed(part, error) for part in steps.Part for error in errors),
-        steps.TimerFired(), steps.DeadlinePassed(), steps.CallerLeft(),
+        steps.TimerFired(), steps.DeadlinePassed(), steps.CallerLeft(), steps.Moved(), steps.TookOver(), steps.Stayed(),
     ]  # fmt: skip
     found: dict[_Edge, None] = {}
     for needs_decode in (True, False):
@@ -122,6 +122,8 @@ def _explore_request_edges() -> list[_Edge]:
         while todo:
             machine = todo.pop(0)
             for event in events:
+                if isinstance(event, steps.Moved) and machine.attempt > 1:  # Nothing else bounds the number of moves.
+                    continue
                 after = copy.deepcopy(machine)
                 try:
                     after.handle(event, 0.0)

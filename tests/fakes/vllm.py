@@ -81,6 +81,7 @@ class FakeVllm:
     responses: dict[str, str] = field(default_factory=dict)
     events_endpoint: str = ""
     cache_log: Any = None
+    can_resume: bool = False
     token_seconds: float = 0.0
     asked: list[Asked] = field(default_factory=list)
     fetched: int = 0
@@ -101,6 +102,8 @@ class FakeVllm:
             num_cut = f'vllm:request_success_total{{engine="0",finished_reason="abort"}} {self.num_cut}.0\n'
             metrics = format_metrics(self.steps, self.block_size, self.fetched, self.lost, self.num_blocks)
             return web.Response(text=metrics + num_cut)
+        if self.can_resume and request.path == "/health":
+            return web.Response(headers={FEATURES_HEADER: Feature.RESUME})
         if self.cache_log and request.path == "/health":
             return web.Response(headers={FEATURES_HEADER: Feature.CACHE})
         if self.cache_log and request.path == cache_changes.PATH:

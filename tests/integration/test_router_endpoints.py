@@ -49,6 +49,18 @@ async def test_any_router_finds_a_stored_response():
         assert (await other.http.post("/v1/responses", json=body)).status_code == 503
 
 
+@pytest.mark.parametrize("source_status", [200, 503], ids=["restarted", "down"])
+async def test_router_finds_a_response_that_another_router_has_moved(source_status):
+    async with vllm_cluster([{}], [{"can_resume": True}] * 3) as router:
+        response_id = (await router.http.post("/v1/responses", json={"input": "a"})).json()["id"]
+        _, target, source = sorted(router.decode, key=lambda each: len(each.responses))
+        target.responses[response_id] = source.responses.pop(response_id)
+        source.status = source_status
+        next_turn = await router.http.post("/v1/responses", json={"input": "more", "previous_response_id": response_id})
+        assert next_turn.json()["id"] in target.responses
+        assert (await router.http.get(f"/v1/responses/{response_id}")).json()["text"] == target.responses[response_id]
+
+
 async def test_a_trailing_slash_redirect_keeps_the_query():
     async with vllm_cluster([{}], [{}]) as router:
         assert (await router.http.post("/v1/completions/?a=b%20c")).headers["location"] == "../completions?a=b%20c"

@@ -75,6 +75,17 @@ async def test_stream_does_not_continue_if_a_parser_has_consumed_text():
         assert "reasoning or tool parser" in (await rig.stream(CHAT, 14))[-1]["error"]["message"]
 
 
+@pytest.mark.parametrize("num_events", [1, 2])
+async def test_reasoning_that_starts_after_a_failover_is_not_the_clients_fault(num_events):
+    async with start() as rig:
+        rig.engine.delta_field = "reasoning"
+        rig.engine.has_tool_parser = True
+        rig.engine.num_consumed = 2
+        error = (await rig.stream(CHAT, num_events))[-1]["error"]
+        assert error["type"] == "server_error"
+        assert "failover was not possible: the output went through a reasoning or tool parser" in error["message"]
+
+
 @pytest.mark.parametrize("body", [COMPLETION, CHAT | {"max_tokens": 16, "stream_options": {"continuous_usage_stats": True}}])
 async def test_undisturbed_stream_is_unchanged_and_its_tokens_are_counted(body):
     async with start() as rig:

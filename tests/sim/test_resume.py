@@ -20,6 +20,7 @@ from kvferry.common.protocol.trails import (
     Record,
 )
 from kvferry.errors import KvferryError, Reason
+from kvferry.router.api.exchange import get_idle_seconds
 from kvferry.workers.resume.stream import Stream
 from tests.sim import vllm_world
 from tests.sim.vllm_world import format_token
@@ -237,6 +238,92 @@ def test_request_with_an_expired_media_url_finishes_in_place(simulate, stream):
         await asyncio.sleep(5)
         world.engines["d0"].refuses_trails = world.engines["d1"].refuses_trails = True
         await next(each for each in world.engines.values() if each.running).leave()
+        assert (await running).attempts == 1
+
+    simulate(scenario)
+
+
+async def start_one_request(world, stream=True, tokens=400):
+    """Return a running request, its decode instance and the other one."""
+    running = asyncio.create_task(world.complete("r", tokens, stream))
+    await asyncio.sleep(5)
+    target, source = sorted((world.engines["d0"], world.engines["d1"]), key=lambda each: each.running)
+    return running, source, target
+
+
+@pytest.mark.parametrize("stream", [True, False])
+@pytest.mark.parametrize("dies", [True, False])
+def test_target_that_stalls_costs_the_request_no_time(simulate, stream, dies):
+    async def scenario(world):
+        started = world.clock.now()
+        running, source, target = await start_one_request(world, stream)
+        target.fault = "hung"
+        if dies:
+            asyncio.get_running_loop().call_later(8, setattr, target, "fault", "dead")
+        leaving = asyncio.create_task(source.leave())
+        assert (await running).pair.decode.name == source.name
+        assert world.clock.now() - started < 400 * vllm_world.STEP_SECONDS + 2
+        assert count(world, "stayed") > 0
+        await leaving
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("stream", [True, False])
+def test_client_that_leaves_during_its_move_is_not_a_failure(simulate, stream):
+    async def scenario(world):
+        running, source, target = await start_one_request(world, stream)
+        target.fault = "hung"
+        leaving = asyncio.create_task(source.leave())
+        await asyncio.sleep(4)
+        running.cancel()
+        await leaving
+        assert (count(world, "cancelled"), count(world, "failed")) == (1, 0)
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("is_refused", [True, False])
+def test_stream_leaves_a_stalled_instance_only_if_another_takes_it(simulate, is_refused):
+    async def scenario(world):
+        for engine in world.engines.values():
+            engine.features += ", proof"
+        await asyncio.sleep(5)
+        running, source, target = await start_one_request(world)
+        target.refuses_trails = is_refused
+        source.fault = "hung"
+        await asyncio.sleep(world.config.stall_timeout + 20)
+        source.fault = None
+        assert (await running).pair.decode.name == (source if is_refused else target).name
+        assert count(world, "stayed" if is_refused else "resumed") > 0
+        assert target.name not in world.list_blamed()
+
+    simulate(scenario)
+
+
+def test_failover_passes_over_the_instances_that_refuse_it(simulate):
+    async def scenario(world):
+        running = await start_long_requests(world, 1)
+        *refusing, matching, source = sorted((world.engines[name] for name in names), key=lambda each: each.running)
+        for engine in refusing:
+            engine.refuses_trails = True
+        source.fault = "dead"
+        [run] = await running
+        assert run.pair.decode.name == matching.name
+        assert world.list_blamed() == {source.name}
+
+    names = tuple(f"d{number}" for number in range(8))
+    simulate(scenario, decode=names)
+
+
+def test_request_that_does_not_stream_outlasts_the_idle_timeout_on_a_drained_instance(simulate):
+    async def scenario(world):
+        num_tokens = int(1.5 * get_idle_seconds(world.config) / vllm_world.STEP_SECONDS)
+        running, source, target = await start_one_request(world, stream=False, tokens=num_tokens)
+        target.features = ""
+        await asyncio.sleep(5)
+        world.backend._drained.add(source.name)
+        world.cluster.apply_listing((), world.backend)
         assert (await running).attempts == 1
 
     simulate(scenario)

@@ -14,7 +14,7 @@ from kvferry.router.api.exchange import Endpoint, Exchange
 from kvferry.router.backends.proxy import relay
 from kvferry.router.backends.proxy.bodies import MAX_PARSED_BYTES
 from kvferry.router.backends.proxy.raw import outline, release
-from kvferry.router.backends.vllm import bodies, forms, realtime, response_ids
+from kvferry.router.backends.vllm import bodies, forms, realtime, response_ids, stored_responses
 from kvferry.router.backends.vllm.backend import VllmBackend
 from kvferry.router.backends.vllm.request import SPLIT_PATHS, Call, VllmRequest
 from kvferry.router.backends.vllm.retention import read_retention
@@ -41,8 +41,6 @@ _UNSALTED_PATHS = (*_FORM_PATHS, "/v2/embed", "/cohere/v2/chat")
 _RETAINING_PATHS = (*SPLIT_PATHS, "/v1/chat/completions/batch", "/cohere/v2/chat")
 _STORED_RESPONSE_METHODS = {"/v1/responses/{id}": "GET", "/v1/responses/{id}/cancel": "POST"}
 
-_RESPONSE_ID = re.compile(r"\w[\w.:-]*", re.ASCII)  # It becomes part of a URL, where it must not select another route.
-
 
 def create(backend: VllmBackend) -> list[Endpoint]:
     methods = dict.fromkeys((*_SALTED_PATHS, *_TOKENIZER_PATHS, *_UNSALTED_PATHS), "POST")
@@ -54,13 +52,16 @@ def create(backend: VllmBackend) -> list[Endpoint]:
 async def _proxy(backend: VllmBackend, path: str, exchange: Exchange, raw: bytes) -> None:
     relay.adopt_request_id(exchange)
     if path in _STORED_RESPONSE_METHODS:
-        call = _parse_stored(backend, path, exchange)
+        call = _parse_stored(path, exchange)
     elif path in _INFO_PATHS:
         call = Call(path, relay.build_headers(exchange), {}, 0, method="GET")
     else:
         call = await offload(len(raw), _parse_form if path in _FORM_PATHS else _parse, path, exchange, raw)
-    response_id = call.body.get("previous_response_id") if path == "/v1/responses" else None
-    call.owner, call.folds = call.owner or backend.find_response_owner(response_id), exchange.folds
+    if path in _STORED_RESPONSE_METHODS:
+        call.owner = await stored_responses.find_owner(backend, exchange.request.match_info["id"], call.headers)
+    elif path == "/v1/responses":
+        call.owner = await stored_responses.find_owner(backend, call.body.get("previous_response_id"), call.headers)
+    call.folds = exchange.folds
     request = VllmRequest(exchange.id, call, backend, exchange.arrived, exchange.deadline, exchange.idle_seconds)
     try:
         await relay.serve(request, exchange)
@@ -72,15 +73,13 @@ async def _proxy(backend: VllmBackend, path: str, exchange: Exchange, raw: bytes
             backend.cluster.metrics.counter("undivided_requests").labels(request.aggregation_reason).inc()
 
 
-def _parse_stored(backend: VllmBackend, path: str, exchange: Exchange) -> Call:
+def _parse_stored(path: str, exchange: Exchange) -> Call:
     request = exchange.request
-    if not _RESPONSE_ID.fullmatch(response_id := request.match_info["id"]):
+    if not stored_responses.RESPONSE_ID.fullmatch(response_id := request.match_info["id"]):
         raise InvalidRequestError("response_id: is not a valid response ID", field="response_id")
     _check_owner(exchange.parse_tenant(None, None).name, response_id, "response_id")
     target = f"{path.format(id=response_id)}?{request.rel_url.raw_query_string}"
-    return Call(
-        target, relay.build_headers(exchange), {}, 0, owner=backend.find_response_owner(response_id), method=request.method
-    )
+    return Call(target, relay.build_headers(exchange), {}, 0, method=request.method)
 
 
 def _parse(path: str, exchange: Exchange, raw: bytes) -> Call:

@@ -269,9 +269,7 @@ class _Attempt(ProxyAttempt[Monitor]):
         if call.path == "/v1/responses":
             # vLLM uses this as the response's ID. The tag lets any router find the instance again, without keeping state.
             request = self._vllm_request
-            if self._is_resumed:
-                self._backend.note_response_owner(request.response_id, self._decode)
-            else:
+            if not self._is_resumed:
                 request.response_id = build_id(secrets.token_hex(16), call.tenant, self._monitors[self._decode].client.tag)
             body = {"request_id": request.response_id, **body}
         params = {**(self._params or {}), **self._get_prompt_params()}
@@ -369,6 +367,8 @@ class _Attempt(ProxyAttempt[Monitor]):
         if not self._has_output and self._request.is_stream and (refusal := self.ranks.find_refusal(self._decode, output)):
             raise refusal
         self._has_decoded = True
+        if self._is_resumed and not self._has_output and self._vllm_request.response_id:
+            self._backend.note_response_owner(self._vllm_request.response_id, self._decode)
         if not self._has_output and self._params:
             self._report = self._backend.fetch_report(self._source, self._params)
             self._feedback.expect_report(self._report)
