@@ -16,6 +16,7 @@ async def core(monkeypatch):
     monkeypatch.setattr(runtime, "_LIVENESS_SECONDS", 0.001)
     monkeypatch.setattr(server.compat, "list_connectors", lambda _: [SimpleNamespace(restores_outputs=True)])
     monkeypatch.setattr(server.compat, "find_server_obstacle", lambda _: "this is a stand-in")
+    monkeypatch.setattr(server.compat, "find_setting_obstacle", lambda _: "this is a stand-in")
     result = asyncio.Future()
     core = SimpleNamespace(result=result, _call_utility_async=lambda method, engine: result, ensure_alive=Mock())
     transfer = SimpleNamespace(kv_connector="KvferryConnector", kv_connector_extra_config={})

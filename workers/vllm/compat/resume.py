@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import copy
+import inspect
 from collections.abc import Callable, Sequence
+from traceback import walk_stack
 from typing import Any
 
-from kvferry.common.protocol.trails import MIN_LOGPROB, Logprobs, Output
+from kvferry.common.protocol.trails import MIN_LOGPROB, REFUSAL_KEY, Logprobs, Output
 from kvferry.workers.engine_check import Need, find_missing
 from kvferry.workers.vllm.compat.requests import rehash_blocks
 from kvferry.workers.vllm.compat.types import Request, VllmConfig
@@ -34,6 +36,9 @@ _CORE_NEEDS = (
     "vllm.v1.core.sched.output:NewRequestData.prefill_token_ids",
     "vllm.v1.request:Request.append_output_token_ids",
     "vllm.v1.request:Request.prefill_stats",
+    "vllm.v1.core.sched.interface:SchedulerInterface.update_from_output",
+    "vllm.v1.core.sched.interface:SchedulerInterface.finish_requests",
+    "vllm.v1.engine:EngineCoreOutput.kv_transfer_params",
     "vllm.v1.request:RequestStatus.WAITING_FOR_STRUCTURED_OUTPUT_GRAMMAR",
     "vllm.v1.structured_output:StructuredOutputManager.accept_tokens(request, new_token_ids)",
 )
@@ -41,6 +46,10 @@ _SERVER_NEEDS = (
     "vllm.v1.engine.async_llm:AsyncLLM.generate(prompt, sampling_params, request_id)",
     "vllm.v1.engine.core_client:AsyncMPClient.add_request_async(request)",
     "vllm.exceptions:VLLMClientError",
+    "vllm.exceptions:GenerationError",
+    "vllm.v1.engine:EngineCoreRequest.abort_immediately",
+    "vllm.sampling_params:SamplingParams._eos_token_id",
+    "vllm.sampling_params:SamplingParams._all_stop_token_ids",
     f"{_PROCESSOR}OutputProcessor.abort_requests(request_ids, internal)",
     "vllm.v1.engine.parallel_sampling:ParentRequest.output_aggregator",
     "vllm.outputs:STREAM_FINISHED",
@@ -50,7 +59,7 @@ _SERVER_NEEDS = (
         f"{_PROCESSOR}RequestState.{name}"
         for name in ("queue", "request_index", "external_req_id", "is_prefilling", "detokenizer", "logprobs_processor")
     ),
-    f"{_PROCESSOR}RequestState.parent_req",
+    *(f"{_PROCESSOR}RequestState.{name}" for name in ("parent_req", "stream_interval", "sent_tokens_offset")),
 )
 
 
@@ -121,6 +130,60 @@ def set_transfer_params(request: Any, edit: Callable[[dict[str, Any]], object], 
         params.prompt_logprobs = None
 
 
+def add_extra_args(request: Any, values: dict[str, Any]) -> None:
+    """Add to the ``extra_args`` of an ``EngineCoreRequest``, whose samples may share their ``SamplingParams``."""
+    params = request.sampling_params = copy.copy(request.sampling_params)
+    params.extra_args = (params.extra_args or {}) | values
+
+
+def find_api_request() -> Any:
+    """Return the parsed HTTP request for which the caller is being called, or None. vLLM's engine client never sees it."""
+    candidates = (frame.f_locals.get("request") for frame, _ in walk_stack(inspect.currentframe()))
+    return next((each for each in candidates if hasattr(each, "model_fields_set")), None)
+
+
+def build_discarded(request: Any, *, owns_handoff: bool) -> Any:
+    """Return what the engine must get in place of an ``EngineCoreRequest`` that will not run, or None if it needs nothing.
+
+    The API server sends each image only once, and has already noted these as sent. The engine caches them and aborts the returned
+    request, which also releases the KV that a prefill instance keeps for it.
+    """
+    from vllm import SamplingParams
+
+    params = (request.sampling_params.extra_args or {}).get("kv_transfer_params") if owns_handoff else None
+    has_handoff = isinstance(params, dict) and params.get("do_remote_prefill")
+    if not request.mm_features and not has_handoff:
+        return None
+    discarded = copy.copy(request)
+    discarded.request_id = f"discarded-{request.request_id}"
+    discarded.sampling_params = SamplingParams(max_tokens=1, extra_args={"kv_transfer_params": params} if has_handoff else None)
+    discarded.abort_immediately = True
+    return discarded
+
+
+def forget_media(client: Any, prompt: Any) -> None:
+    """Make an ``AsyncLLM`` send the media of a rendered ``prompt`` again, because the engine has not got them."""
+    if not isinstance(prompt, dict) or not prompt.get("mm_hashes"):
+        return
+    hashes = [each for of_modality in prompt["mm_hashes"].values() for each in of_modality]
+    if hasattr(client.renderer, "queue_mm_cache_invalidations"):
+        client.renderer.queue_mm_cache_invalidations(hashes)
+
+
+def build_refusal(difference: str) -> Exception:
+    """Return an error that ends a refused request. vLLM's routes log no traceback for its class."""
+    from vllm.exceptions import GenerationError
+
+    error: Exception = GenerationError(f"the response cannot continue on this instance, which differs in: {difference}")
+    vars(error)[REFUSAL_KEY] = difference
+    return error
+
+
+def find_refusal(error: Exception) -> str | None:
+    """Return the difference if an exception of ``generate`` is from :func:`build_refusal`. Older releases wrap that."""
+    return getattr(error, REFUSAL_KEY, None) or getattr(error.__cause__, REFUSAL_KEY, None)
+
+
 def replay(processor: Any, state: Any, output: Output) -> Any:
     """Give an earlier output to the ``RequestState`` as if the engine had produced it, and return the result, if any."""
     from vllm.v1.engine import EngineCoreOutput, FinishReason
@@ -136,10 +199,14 @@ def replay(processor: Any, state: Any, output: Output) -> Any:
     produced = EngineCoreOutput(state.request_id, [*output.tokens], finish_reason=finish_reason, stop_reason=output.stop_reason)
     queue, state.queue = state.queue, None  # A queue would merge the results.
     is_traced, processor.tracing_enabled = processor.tracing_enabled, False  # A span needs the engine's timestamps.
+    stream_interval = state.stream_interval
+    state.stream_interval = 1  # The output was one result on its instance, whose interval may differ.
     try:
         return next(iter(processor.process_outputs([produced]).request_outputs), None)
     finally:
         state.queue, state.is_prefilling, processor.tracing_enabled = queue, True, is_traced
+        state.stream_interval = stream_interval
+        state.sent_tokens_offset = state.detokenizer.num_output_tokens()
 
 
 def find_final_output(state: Any) -> Any:
@@ -185,6 +252,11 @@ def _build_logprobs(position: Logprobs) -> dict[int, Any] | None:
 
 
 def _find_core_obstacle(engine: VllmConfig) -> str | None:
+    return find_setting_obstacle(engine) or _name_missing(_CORE_NEEDS)
+
+
+def find_setting_obstacle(engine: VllmConfig) -> str | None:
+    """Return why no release could resume streams with this model and these settings, or None."""
     model = engine.model_config
     if not getattr(engine, "use_v2_model_runner", True):
         return "the V1 model runner takes no output with a new request"
@@ -193,7 +265,7 @@ def _find_core_obstacle(engine: VllmConfig) -> str | None:
     holders = (model, getattr(engine, "aux_output_config", None))
     if any(getattr(each, name, False) for each in holders for name in ("enable_return_routed_experts", "return_sampling_mask")):
         return "a trail has no routed experts or sampling masks"
-    return _name_missing(_CORE_NEEDS)
+    return None
 
 
 def _name_missing(names: Sequence[str]) -> str | None:

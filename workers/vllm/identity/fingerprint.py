@@ -64,6 +64,22 @@ def build_fingerprint(
     return replace(base, dtype=", ".join(traits), quantization=_quantization(base, model), rope=rope)
 
 
+def hash_model_settings(base: Fingerprint, engine: Any) -> str:
+    """Identify all that determines a model's output besides its tensors. ``base`` is the fingerprint of its config.json.
+
+    Unlike a fingerprint, this leaves out how the KV is arranged: the block size, the attention backend and the parallelism.
+    """
+    model = engine.model_config
+    traits = [base.revision, base.dtype, _quantization(base, model), *_setting_traits(base, engine, ())]
+    if "longrope" in rope_of(model.hf_text_config.to_dict()):
+        traits.append(f"{model.max_model_len} tokens at most")
+    for name in ("mamba_cache_dtype", "mamba_ssm_cache_dtype", "sliding_window_cache_dtype"):
+        dtype = getattr(engine.cache_config, name, None)
+        if dtype not in (None, "auto", base.dtype):
+            traits.append(f"{name} {dtype}")
+    return _digest(traits)
+
+
 def list_backends(layers: Sequence[Any]) -> list[str]:
     return [layer.get_attn_backend().get_name() for layer in layers]
 

@@ -100,9 +100,13 @@ class Adapters:
     Args:
         manager: vLLM's ``WorkerLoRAManager``.
         on_swap: Called when different weights replace an adapter, which makes its KV in vLLM's prefix cache stale.
+        on_load: Called with the ID and the digest of each adapter that has been read.
     """
 
-    def __init__(self, manager: Any, on_swap: Callable[[], None]) -> None:
+    def __init__(
+        self, manager: Any, on_swap: Callable[[], None], on_load: Callable[[int, str | None], None] = lambda *_: None
+    ) -> None:
+        self._on_load = on_load
         self._manager = manager
         self._on_swap = on_swap
         self._digests: dict[int | tuple[str, str], str | None] = {}  # as last loaded, by ID and by (name, path)
@@ -131,6 +135,7 @@ class Adapters:
         if any(self._digests.get(key, digest) != digest for key in keys):
             self._on_swap()
         self._digests.update(dict.fromkeys(keys, digest))
+        self._on_load(lora_request.lora_int_id, digest)
         return loaded
 
 

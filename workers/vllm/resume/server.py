@@ -2,58 +2,31 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
-import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable
-from contextlib import aclosing
-from dataclasses import dataclass, field
 from functools import partial
 from operator import itemgetter
 from typing import Any
-from weakref import WeakKeyDictionary
+from weakref import WeakKeyDictionary, WeakValueDictionary
 
-from kvferry.common.protocol.trails import OTHER_SAMPLES, Action, Feature, Output, Record
+from kvferry.common.protocol.features import OptionalFeature
+from kvferry.common.protocol.trails import OTHER_SAMPLES, Action, Difference, Feature, Output, Record
 from kvferry.workers.engine_check import intercept
+from kvferry.workers.features import report_off
 from kvferry.workers.resume.middleware import CURRENT, ResumeMiddleware
 from kvferry.workers.resume.stream import Stream
 from kvferry.workers.vllm.compat import resume as compat
 from kvferry.workers.vllm.compat.cache_feed import has_feed
 from kvferry.workers.vllm.compat.runtime import fail_calls_on_exit, find_handoff_sibling
+from kvferry.workers.vllm.resume.generation import FAILURES, Generation, Prompt, Sample, follow
+from kvferry.workers.vllm.resume.messages import Order, encode, take_report
+from kvferry.workers.vllm.resume.request_check import RequestCheck
 from kvferry.workers.vllm.resume.scheduler import PARAM, can_continue
-from kvferry.workers.vllm.shutdown import delay_shutdown
 
 __all__ = ["ServerAdapter"]
 
-log = logging.getLogger(__name__)
-
 _RESPONSES = "/v1/responses"
-_FAILURES = ("abort", "error")
 _LAST_RESPONSE_EVENTS = (b"event: response.completed\n", b"event: response.incomplete\n")
-
-
-@dataclass(slots=True)
-class _Prompt:
-    """One call of ``generate``.
-
-    Attributes:
-        cached: Its cache hits on the instance that first served it.
-        replayed: The result of each earlier output, or None if it has none, by the output's position in the stream.
-    """
-
-    index: int
-    cached: tuple[int | None, int | None] | None
-    replayed: dict[int, Any] = field(default_factory=dict)
-
-
-@dataclass(slots=True)
-class _Generation:
-    """The calls of one stream. Their results reach the parsers one at a time, so that a trail has the order of the events."""
-
-    prompts: dict[str, _Prompt] = field(default_factory=dict)  # by the ID that vLLM's caller has chosen
-    states: list[Any] = field(default_factory=list)  # vLLM's RequestState of each sequence
-    turn: asyncio.Condition = field(default_factory=asyncio.Condition)
-    num_replayed: int = 0
 
 
 class ServerAdapter:
@@ -61,7 +34,8 @@ class ServerAdapter:
 
     def __init__(self, state: Any) -> None:
         self._state = state
-        self._generations = WeakKeyDictionary[Stream, _Generation]()
+        self._generations = WeakKeyDictionary[Stream, Generation]()
+        self._samples = WeakValueDictionary[str, Sample]()  # by the engine's request ID
 
     def start(self, middleware: ResumeMiddleware) -> set[Feature]:
         if (client := getattr(self._state, "engine_client", None)) is None:
@@ -74,13 +48,16 @@ class ServerAdapter:
         has_sibling = transfer.kv_connector == "MultiConnector" and find_handoff_sibling(transfer)
         features = (set() if has_sibling else {Feature.SAMPLES}) | ({Feature.CACHE} if has_feed(engine) else set())
         if why := compat.find_server_obstacle(engine):
-            log.warning("only streams of plain text can continue on another instance, because %s", why)
+            report_off(OptionalFeature.FAILOVER, why, is_expected=compat.find_setting_obstacle(engine) is not None)
             return features
-        self._engine, self._processor = engine, client.output_processor
+        self._client = client
+        self._engine = engine
+        self._processor = client.output_processor
+        self._check = RequestCheck(engine, self._state.args, client.tokenizer)
         intercept(client, "generate", self._generate)
-        delay_shutdown(client, middleware)
         intercept(client.engine_core, "add_request_async", self._submit)
-        return features | {Feature.RESUME}
+        intercept(self._processor, "process_outputs", self._take_reports)
+        return features | {Feature.RESUME, Feature.PROOF}
 
     def list_conditions(self) -> list[Feature]:
         return []
@@ -90,16 +67,22 @@ class ServerAdapter:
         return not (path.endswith(_RESPONSES) and getattr(self._state.args, "tool_server", None))
 
     def take_snapshot(self, stream: Stream) -> Record | None:
-        if (generation := self._generations.get(stream)) is None or len(generation.prompts) != 1 or not generation.states:
+        if (generation := self._generations.get(stream)) is None or len(generation.prompts) != 1:
             return None
-        [prompt], states = generation.prompts.values(), generation.states
+        [prompt] = generation.prompts.values()
+        if prompt.resolved is None:
+            return None
+        states = [sample.state for sample in prompt.samples.values()]
         if len(states) != (states[0].parent_req.n if states[0].parent_req else 1):  # The others are still being submitted.
             return None
         outputs = tuple(map(_read_output, states))
         for state, output in zip(states, outputs, strict=True):
             is_running = state.request_id in self._processor.request_states
-            if not output.tokens or (output.finish_reason in (None, *_FAILURES) and not is_running):
+            if not output.tokens or (output.finish_reason in (None, *FAILURES) and not is_running):
                 return None
+        for output in sorted(outputs, key=lambda each: each.finish_reason is None):  # Running samples have the latest weights.
+            prompt.advance(prompt.samples[output.sample], len(output.tokens))
+        outputs[0].computation = prompt.computation or stream.get_earlier_computation(0) or prompt.resolved
         hits = ((state.num_cached_tokens, state.num_cache_creation_tokens) for state in states)
         outputs[0].cached = prompt.cached or min(hits, key=itemgetter(0))  # vLLM reports the sample with the fewest.
         num_tokens, has_finished = sum(len(each.tokens) for each in outputs), any(each.finish_reason for each in outputs)
@@ -123,52 +106,106 @@ class ServerAdapter:
     def _generate(
         self, original: Callable[..., Any], /, prompt: Any, sampling_params: Any, request_id: str, **options: Any
     ) -> AsyncGenerator[Any, None]:
-        results: AsyncGenerator[Any, None] = original(prompt, sampling_params, request_id, **options)
-        if (stream := CURRENT.get()) is None or stream.action is Action.PREFILL:
+        results: AsyncGenerator[Any, None]
+        if (stream := CURRENT.get()) is None:
+            results = original(prompt, sampling_params, request_id, **options)
             return results
-        generation = self._generations.setdefault(stream, _Generation())
+        generation = self._generations.setdefault(stream, Generation())
         index = len(generation.prompts)
-        cached = next((each.cached for each in stream.earlier_outputs if each.prompt == index), None)
-        call = generation.prompts[request_id] = _Prompt(index, cached)
-        return _follow(stream, generation, call, results, is_recorded=compat.is_streamed(sampling_params))
+        earlier = stream.get_earlier_computation(index)
+        if earlier and stream.earlier_prompt and not index:
+            prompt = self._check.adopt_prompt(prompt, stream.earlier_prompt)
+        cached = None
+        if stream.action is Action.PREFILL:
+            generation.num_replayed = len(stream.earlier_outputs)
+        else:
+            cached = next((each.cached for each in stream.earlier_outputs if each.prompt == index), None)
+            if earlier:  # The detokenizer reads these, and the Responses API repeats them to the client.
+                self._check.adopt_sampling(sampling_params, earlier)
+        parsers = self._check.list_parsers(compat.find_api_request())
+        call = Prompt(index, cached, parsers, partial(compat.forget_media, self._client, prompt))
+        generation.prompts[request_id] = call
+        results = original(prompt, sampling_params, request_id, **options)
+        return follow(stream, generation, call, results, is_recorded=compat.is_streamed(sampling_params))
 
     async def _submit(self, original: Callable[[Any], Awaitable[None]], /, request: Any) -> None:
-        """Send one sequence to the engine with its earlier output, after replaying that. A finished one is not sent."""
-        stream, state = CURRENT.get(), self._processor.request_states.get(request.request_id)
-        extra_args = getattr(request.sampling_params, "extra_args", None) or {}
-        if isinstance(given := extra_args.get("kv_transfer_params"), dict) and PARAM in given:  # from a client
+        """Send one sequence to the engine with its earlier output, unless it has finished or is refused."""
+        stream = CURRENT.get()
+        state = self._processor.request_states.get(request.request_id)
+        if PARAM in _get_transfer_params(request):  # from a client
             compat.set_transfer_params(request, lambda params: params.pop(PARAM))
         if stream is None or state is None:
             await original(request)
             return
-        if stream.action is Action.PREFILL:
-            tokens, has_prompt_logprobs = stream.list_tokens(0, 0), False
-        else:
-            generation = self._generations[stream]
-            generation.states.append(state)
-            call = generation.prompts[state.external_req_id]
-            tokens = stream.list_tokens(call.index, state.request_index)
+        generation = self._generations[stream]
+        call = generation.prompts[state.external_req_id]
+        tokens = stream.list_tokens(call.index, state.request_index)
+        sample = Sample(state, len(tokens))
+        call.samples[state.request_index] = sample
+        self._samples[request.request_id] = sample
+        is_adoptable = len(generation.prompts) == 1 and not request.mm_features and request.prompt_embeds is None
+        stream.prompt_tokens = state.prompt_token_ids if is_adoptable else None
+        difference = self._find_difference(stream, call, request, state, tokens)
+        if difference:
+            state.queue.put(compat.build_refusal(difference))
+        if not difference and self._restore(stream, call, request, state, tokens):
+            earlier = stream.get_earlier_computation(call.index)
+            order = Order(generation.name, earlier.weights, earlier.adapter) if earlier else Order()
+            compat.add_extra_args(request, encode(order))
+            await original(request)
+        elif discarded := compat.build_discarded(request, owns_handoff=state.parent_req is None):
+            await original(discarded)
+        if call.resolved is None:  # The engine is already at work while this hashes the prompt.
+            call.resolved = self._check.describe(request, call.parsers)
+
+    def _find_difference(self, stream: Stream, call: Prompt, request: Any, state: Any, tokens: list[int]) -> str | None:
+        """Fit a sequence to its trail, and return why this API server cannot continue it, if it cannot."""
+        is_prefill = stream.action is Action.PREFILL
+        if earlier := stream.get_earlier_computation(call.index):
+            if not is_prefill:  # vLLM has added its own stop tokens since the call of ``generate``.
+                self._check.adopt_sampling(request.sampling_params, earlier)
+            call.resolved = call.resolved or self._check.describe(request, call.parsers)
+            if difference := self._check.find_difference(request, earlier, call.resolved, is_prefill=is_prefill):
+                return difference
+        if is_prefill or not tokens:
+            return None
+        has_finished = any(each.finish_reason for _, each in _list_earlier(stream, call, state))
+        fits = can_continue(self._engine, tokens, state.prompt_len - has_finished, state.max_tokens_param + has_finished)
+        return None if fits else Difference.CONTEXT_LENGTH
+
+    def _restore(self, stream: Stream, call: Prompt, request: Any, state: Any, tokens: list[int]) -> bool:
+        """Give a sequence its earlier output, and return whether the engine must run it."""
+        has_prompt_logprobs = False
+        if stream.action is Action.RESUME:
             has_prompt_logprobs = state.logprobs_processor.prompt_logprobs is not None
-            if stream.earlier_outputs and not self._replay(stream, call, state, tokens):
-                return
-            if isinstance(given, dict) and OTHER_SAMPLES in given and stream.action is Action.RESUME:
+            if not self._replay(stream, call, state):
+                return False
+            if OTHER_SAMPLES in _get_transfer_params(request):
                 compat.set_transfer_params(request, partial(_select_sample, state.request_index))
         if tokens:
             compat.set_transfer_params(
                 request, lambda params: params.update({PARAM: tokens}), has_prompt_logprobs=has_prompt_logprobs
             )
-        await original(request)
+        return True
 
-    def _replay(self, stream: Stream, call: _Prompt, state: Any, tokens: list[int]) -> bool:
+    def _take_reports(self, original: Callable[..., Any], /, outputs: list[Any], *args: Any, **kwargs: Any) -> Any:
+        """Remove the scheduler's reports from the outputs of a step, before vLLM processes them."""
+        for output in outputs:
+            if output.kv_transfer_params is None or (report := take_report(output)) is None:
+                continue
+            if (sample := self._samples.get(output.request_id)) is None:
+                continue
+            if report.difference:
+                sample.state.queue.put(compat.build_refusal(report.difference))
+                output.request_id = ""  # vLLM then skips the output. Its log probabilities go by position, so it must stay.
+            else:
+                sample.reports.append((sample.state.detokenizer.num_output_tokens(), report))
+        return original(outputs, *args, **kwargs)
+
+    def _replay(self, stream: Stream, call: Prompt, state: Any) -> bool:
         """Detokenize a sequence's earlier output, and return whether the sequence goes on."""
-        key = call.index, state.request_index
-        outputs = [(position, each) for position, each in enumerate(stream.earlier_outputs) if (each.prompt, each.sample) == key]
-        has_finished = any(each.finish_reason for _, each in outputs)
-        if not can_continue(self._engine, tokens, state.prompt_len - has_finished, state.max_tokens_param + has_finished):
-            stream.fail(502, "the earlier output exceeds this instance's limits")
-            raise ValueError("cannot resume a stream whose output exceeds the limits of this instance")
         result = None
-        for position, output in outputs:
+        for position, output in _list_earlier(stream, call, state):
             result = call.replayed[position] = compat.replay(self._processor, state, output)
         if state.request_id in self._processor.request_states:
             return True
@@ -177,35 +214,16 @@ class ServerAdapter:
         return False
 
 
-async def _follow(
-    stream: Stream, generation: _Generation, call: _Prompt, results: AsyncGenerator[Any, None], *, is_recorded: bool
-) -> AsyncGenerator[Any, None]:
-    """Yield the results of a prompt's earlier outputs, and then record and yield those from the engine."""
-    turn = generation.turn
-    async with aclosing(results):
-        try:
-            result = await anext(results, None)  # Submitting the sequences has filled in ``call.replayed``.
-            for position, earlier in sorted(call.replayed.items()):
-                async with turn:
-                    while generation.num_replayed < position:
-                        await turn.wait()
-                    if earlier is not None:
-                        yield _set_cached(earlier, call)
-                    generation.num_replayed += 1
-                    turn.notify_all()
-            call.replayed.clear()
-            while result is not None:
-                async with turn:
-                    while generation.num_replayed < len(stream.earlier_outputs):
-                        await turn.wait()
-                    if is_recorded:
-                        _record(stream, call, result)
-                    yield _set_cached(result, call)
-                    await stream.flush()
-                result = await anext(results, None)
-        except Exception as error:
-            stream.fail(*compat.describe_error(error))
-            raise
+def _get_transfer_params(request: Any) -> dict[str, Any]:
+    extra_args = getattr(request.sampling_params, "extra_args", None) or {}
+    params = extra_args.get("kv_transfer_params")
+    return params if isinstance(params, dict) else {}
+
+
+def _list_earlier(stream: Stream, call: Prompt, state: Any) -> list[tuple[int, Output]]:
+    """Return the earlier outputs of one sequence, with their positions in the stream."""
+    key = call.index, state.request_index
+    return [(position, each) for position, each in enumerate(stream.earlier_outputs) if (each.prompt, each.sample) == key]
 
 
 def _read_output(state: Any) -> Output:
@@ -223,23 +241,3 @@ def _select_sample(index: int, params: dict[str, Any]) -> None:
     if (own := params.pop(OTHER_SAMPLES).get(str(index))) is not None:
         params.clear()
         params.update(own)
-
-
-def _set_cached(result: Any, call: _Prompt) -> Any:
-    """To the instance that resumes a stream, its whole prompt may be a cache hit."""
-    if call.cached is not None:
-        result.num_cached_tokens, result.num_cache_creation_tokens = call.cached
-    return result
-
-
-def _record(stream: Stream, call: _Prompt, result: Any) -> None:
-    for each in result.outputs:
-        if each.finish_reason in _FAILURES:
-            stream.fail(0 if each.finish_reason == "abort" else 500, "the engine ended the request")
-        logprobs, num_prompt_tokens = compat.read_logprobs(each.logprobs), 0
-        output = Output([*each.token_ids], "", call.index, each.index, logprobs, each.finish_reason, each.stop_reason)
-        if call.cached is None:
-            call.cached = output.cached = result.num_cached_tokens, result.num_cache_creation_tokens
-            num_prompt_tokens = len(result.prompt_token_ids)
-        output.prompt_logprobs = compat.read_logprobs(result.prompt_logprobs or None)
-        stream.add_output(output, num_prompt_tokens)

@@ -1,0 +1,101 @@
+"""What moving and resuming requests needs of vLLM's scheduler, beyond the connector API."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Iterator
+from typing import Any
+
+from kvferry.workers.engine_check import Need
+from kvferry.workers.vllm.compat.types import Request
+
+QUEUE_NEEDS = [
+    Need(f"vllm.v1.core.sched.scheduler:Scheduler.{name}", "to hand off the KV of a request that is still running")
+    for name in ("running", "waiting", "max_num_running_reqs", "_preempt_request(request, timestamp, drop_stale_output)")
+]
+
+
+def is_queued(request: Request) -> bool:
+    """Return whether a request has no KV yet, and waits only for its turn."""
+    return request.status.name == "WAITING" and not request.num_computed_tokens
+
+
+def is_running(request: Request) -> bool:
+    return bool(request.status.name == "RUNNING")
+
+
+def list_worker_reports(runner_output: Any) -> Iterator[Any]:
+    """Yield the worker metadata in a ``ModelRunnerOutput``, which a MultiConnector has for each of its children."""
+    connector_output = runner_output.kv_connector_output
+    pending = [connector_output.kv_connector_worker_meta] if connector_output else []
+    while pending:
+        report = pending.pop()
+        if isinstance(children := getattr(report, "metadata", None), tuple):
+            pending += children
+        elif report is not None:
+            yield report
+
+
+def abort_request(scheduler: Any, req_id: str) -> int:
+    """End an unfinished request without any output, and return the index of its API server."""
+    request = scheduler.requests[req_id]
+    scheduler.finish_requests(req_id, type(request.status).FINISHED_ABORTED)
+    return int(request.client_index)
+
+
+def add_abort_output(outputs: dict[int, Any], client_index: int, req_id: str, params: dict[str, Any]) -> None:
+    """Add the last output of an aborted request, with ``params`` as its ``kv_transfer_params``, to the outputs of a step."""
+    from vllm.v1.engine import EngineCoreOutput, EngineCoreOutputs, FinishReason
+
+    output = EngineCoreOutput(req_id, [], finish_reason=FinishReason.ABORT, kv_transfer_params=params)
+    outputs.setdefault(client_index, EngineCoreOutputs()).outputs.append(output)
+
+
+class Queues:
+    """The running and waiting requests of a ``Scheduler``."""
+
+    def __init__(self, scheduler: Any) -> None:
+        self._scheduler = scheduler
+
+    @property
+    def is_batch_full(self) -> bool:
+        scheduler = self._scheduler
+        return bool(len(scheduler.running) >= getattr(scheduler, "max_num_active_reqs", scheduler.max_num_running_reqs))
+
+    @property
+    def has_loaded_requests(self) -> bool:
+        """Whether requests wait that load or have loaded their KV. vLLM schedules them before all others."""
+        return bool(getattr(self._scheduler, "kv_holding_waiting", None))
+
+    def list_started(self) -> list[Request]:
+        return [each for each in self._scheduler.requests.values() if each.num_output_tokens and not each.is_finished()]
+
+    def remove(self, requests: list[Request]) -> None:
+        for name in ("waiting", "skipped_waiting", "kv_holding_waiting", "async_kv_waiting"):
+            if queue := getattr(self._scheduler, name, None):
+                queue.remove_requests(requests)
+
+    def put_first(self, request: Request, leader: Request) -> None:
+        """Put a removed request at the head of the queues, or under the priority policy just ahead of ``leader``.
+
+        It overtakes requests that hold blocks only while ``leader`` runs, or it could wait for their blocks forever.
+        """
+        request.priority = leader.priority
+        request.arrival_time = math.nextafter(leader.arrival_time, -math.inf)
+        if self.has_loaded_requests and is_running(leader):
+            self._scheduler.kv_holding_waiting.prepend_request(request)
+        else:
+            self._scheduler.waiting.prepend_request(request)
+
+    def preempt(self, request: Request) -> None:
+        """Preempt a running request between two steps, as vLLM does when it resets its prefix cache."""
+        self._scheduler.running.remove(request)
+        self._scheduler._preempt_request(request, time.monotonic(), drop_stale_output=True)
+
+    def cache_state(self, request: Request) -> None:
+        """Put a running request's recurrent state at its last block boundary into the prefix cache, as vLLM does at its end."""
+        coordinator = getattr(self._scheduler.kv_cache_manager, "coordinator", None)
+        for manager in getattr(coordinator, "single_type_managers", ()):
+            if is_running(request) and hasattr(manager, "cache_blocks_on_free"):
+                manager.cache_blocks_on_free(request)

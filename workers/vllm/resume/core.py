@@ -1,0 +1,91 @@
+"""Connects what resumes streams in the engine core to vLLM's scheduler."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from kvferry.common.protocol.features import OptionalFeature
+from kvferry.workers.engine_check import intercept
+from kvferry.workers.features import check_needs
+from kvferry.workers.vllm.compat import scheduling
+from kvferry.workers.vllm.compat.resume import can_restore_outputs
+from kvferry.workers.vllm.compat.runtime import find_on_stack
+from kvferry.workers.vllm.compat.types import Request, Step, VllmConfig
+from kvferry.workers.vllm.groups import Groups
+from kvferry.workers.vllm.identity.timeline import ModelChange
+from kvferry.workers.vllm.identity.weights import EngineWeights
+from kvferry.workers.vllm.resume.handoffs import MoveHandoffs
+from kvferry.workers.vllm.resume.messages import Report, encode
+from kvferry.workers.vllm.resume.model_check import ModelCheck
+from kvferry.workers.vllm.resume.scheduler import OutputRestorer
+
+
+class ResumedRequests:
+    """Create it while vLLM creates its scheduler. ``hands_off`` is False if another connector performs the hand-offs.
+
+    The connector API cannot end a request, nor add to any output but its last. So this wraps the scheduler's
+    ``update_from_output``, which turns a step's tokens into outputs.
+    """
+
+    def __init__(self, engine: VllmConfig, groups: Groups, weights: EngineWeights, *, hands_off: bool) -> None:
+        self._weights = weights
+        self._outputs = OutputRestorer(engine, hands_off=hands_off)
+        self._models = ModelCheck()
+        self._handoffs: MoveHandoffs | None = None
+        scheduler = find_on_stack("SchedulerInterface")
+        self._is_enabled = scheduler is not None and can_restore_outputs(engine)
+        if not self._is_enabled:
+            return
+        self._scheduler = scheduler
+        intercept(scheduler, "update_from_output", self._finish_step)
+        if check_needs(OptionalFeature.MOVES_WITH_KV, scheduling.QUEUE_NEEDS):
+            may_preempt = groups.has_all_tokens and engine.cache_config.enable_prefix_caching
+            self._handoffs = MoveHandoffs(scheduling.Queues(scheduler), may_preempt=may_preempt)
+
+    def add_request(self, request: Request) -> int:
+        """Take in a new request. If it is a prefill, return how many tokens of earlier output now end its prompt."""
+        num_outputs = self._outputs.add_request(request)
+        if self._is_enabled:
+            self._models.add_request(request)
+        if num_outputs and self._handoffs is not None:
+            self._handoffs.add_request(request, num_outputs)
+        return num_outputs
+
+    def prepare(self, request: Request, num_cached: int) -> bool:
+        """Return whether a request without KV may be scheduled."""
+        if not self._models.prepare(request, num_cached, may_have_changed=self._weights.is_checking):
+            return False
+        if self._outputs.prepare(request):
+            return True
+        self._models.refuse(request.request_id, "grammar")
+        return False
+
+    def plan_step(self, step: Step) -> int:
+        """Return the number of a new step."""
+        if self._is_enabled:
+            self._models.plan_step(step)
+        return self._models.last_planned_step
+
+    def finish_request(self, request: Request) -> None:
+        self._outputs.finish_request(request)
+        self._models.finish_request(request.request_id)
+        if self._handoffs is not None:
+            self._handoffs.finish_request(request.request_id)
+
+    def _finish_step(self, original: Callable[..., Any], /, step: Step, runner_output: Any, *args: Any, **kwargs: Any) -> Any:
+        changes: list[ModelChange] = []
+        for report in scheduling.list_worker_reports(runner_output):
+            changes += getattr(report, "model_changes", ())
+        refusals, reports = self._models.check_step(step, changes)
+        # vLLM applies its own aborts at this point too, and then discards the step's tokens for them.
+        clients = {req_id: scheduling.abort_request(self._scheduler, req_id) for req_id in refusals}
+        outputs = original(step, runner_output, *args, **kwargs)
+        if reports:
+            for of_client in outputs.values():
+                self._models.add_reports(of_client.outputs, reports)
+        for req_id, difference in refusals.items():
+            scheduling.add_abort_output(outputs, clients[req_id], req_id, encode(Report(difference=difference)))
+        if self._handoffs is not None:
+            self._handoffs.make_room()
+        return outputs

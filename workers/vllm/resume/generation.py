@@ -1,0 +1,140 @@
+"""Passes the results of one stream to vLLM's parsers: first those of its earlier output, and then new ones, which it records."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+from collections import deque
+from collections.abc import AsyncGenerator, Callable
+from contextlib import aclosing
+from dataclasses import dataclass, field
+from typing import Any
+
+from msgspec.structs import replace
+
+from kvferry.common.protocol.trails import Computation, Output
+from kvferry.workers.resume.stream import Stream
+from kvferry.workers.vllm.compat import resume as compat
+from kvferry.workers.vllm.resume.messages import Report
+
+FAILURES = ("abort", "error")
+
+
+@dataclass(slots=True, weakref_slot=True)
+class Sample:
+    """One sequence.
+
+    Attributes:
+        state: vLLM's ``RequestState``.
+        num_recorded: The number of its output tokens that are in the trail.
+        reports: The scheduler's reports that the trail has not reached, each with the number of tokens that precede it.
+        has_stale_kv: As of the last report that it has reached.
+    """
+
+    state: Any
+    num_recorded: int
+    reports: deque[tuple[int, Report]] = field(default_factory=deque)
+    has_stale_kv: bool = False
+
+
+@dataclass(slots=True)
+class Prompt:
+    """One call of ``generate``.
+
+    Attributes:
+        cached: Its cache hits on the instance that first served it.
+        parsers: The settings that parse its response.
+        forget_media: Called if vLLM rejects it before any sample is submitted.
+        resolved: The API server's part of its computation, once its first sample has been submitted.
+        computation: That of its latest recorded token, unless that came with the trail.
+        replayed: The result of each earlier output, or None if it has none, by the output's position in the stream.
+    """
+
+    index: int
+    cached: tuple[int | None, int | None] | None
+    parsers: dict[str, str]
+    forget_media: Callable[[], None]
+    resolved: Computation | None = None
+    computation: Computation | None = None
+    samples: dict[int, Sample] = field(default_factory=dict)
+    replayed: dict[int, Any] = field(default_factory=dict)
+
+    def advance(self, sample: Sample, num_recorded: int) -> None:
+        """Update :attr:`computation` for a sample that now has this many tokens in the trail."""
+        sample.num_recorded = num_recorded
+        while sample.reports and sample.reports[0][0] < num_recorded and self.resolved is not None:
+            _, report = sample.reports.popleft()
+            sample.has_stale_kv = report.has_stale_kv
+            has_stale_kv = any(each.has_stale_kv for each in self.samples.values())
+            self.computation = replace(self.resolved, weights=report.weights, adapter=report.adapter, has_stale_kv=has_stale_kv)
+
+
+@dataclass(slots=True)
+class Generation:
+    """The calls of one stream. Their results reach the parsers one at a time, so that a trail has the order of the events."""
+
+    name: str = field(default_factory=lambda: secrets.token_hex(8))
+    prompts: dict[str, Prompt] = field(default_factory=dict)  # by the ID that vLLM's caller has chosen
+    turn: asyncio.Condition = field(default_factory=asyncio.Condition)
+    num_replayed: int = 0
+
+
+async def follow(
+    stream: Stream, generation: Generation, call: Prompt, results: AsyncGenerator[Any, None], *, is_recorded: bool
+) -> AsyncGenerator[Any, None]:
+    """Yield the results of a prompt's earlier outputs, and then record and yield those from the engine."""
+    turn = generation.turn
+    async with aclosing(results):
+        try:
+            result = await anext(results, None)  # Submitting the sequences has filled in ``call.replayed``.
+            for position, earlier in sorted(call.replayed.items()):
+                async with turn:
+                    while generation.num_replayed < position:
+                        await turn.wait()
+                    if earlier is not None:
+                        yield _set_cached(earlier, call)
+                    generation.num_replayed += 1
+                    turn.notify_all()
+            call.replayed.clear()
+            while result is not None:
+                async with turn:
+                    while generation.num_replayed < len(stream.earlier_outputs):
+                        await turn.wait()
+                    if is_recorded:
+                        _record(stream, call, result)
+                    yield _set_cached(result, call)
+                    await stream.flush()
+                result = await anext(results, None)
+        except Exception as error:
+            if difference := compat.find_refusal(error):
+                stream.refuse(difference)
+                raise compat.build_refusal(difference) from None
+            stream.fail(*compat.describe_error(error))
+            raise
+        finally:
+            if not call.samples:
+                call.forget_media()
+
+
+def _set_cached(result: Any, call: Prompt) -> Any:
+    """To the instance that resumes a stream, its whole prompt may be a cache hit."""
+    if call.cached is not None:
+        result.num_cached_tokens, result.num_cache_creation_tokens = call.cached
+    return result
+
+
+def _record(stream: Stream, call: Prompt, result: Any) -> None:
+    for each in result.outputs:
+        if each.finish_reason in FAILURES:
+            stream.fail(0 if each.finish_reason == "abort" else 500, "the engine ended the request")
+        logprobs, num_prompt_tokens = compat.read_logprobs(each.logprobs), 0
+        output = Output([*each.token_ids], "", call.index, each.index, logprobs, each.finish_reason, each.stop_reason)
+        if call.cached is None:
+            call.cached = output.cached = result.num_cached_tokens, result.num_cache_creation_tokens
+            num_prompt_tokens = len(result.prompt_token_ids)
+        output.prompt_logprobs = compat.read_logprobs(result.prompt_logprobs or None)
+        if output.tokens:
+            sample = call.samples[each.index]
+            call.advance(sample, sample.num_recorded + len(output.tokens))
+            output.computation = call.computation or call.resolved
+        stream.add_output(output, num_prompt_tokens)

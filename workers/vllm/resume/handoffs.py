@@ -1,0 +1,77 @@
+"""Schedules the prefill requests that hand off the KV of moving requests, which meanwhile still run in this engine.
+
+Such a prefill finds the KV in the prefix cache and takes one step. The router waits only seconds, and then has the target
+compute everything again. So it goes to the head of the queue. If the batch is full, its moving request lends it its place: that
+request is preempted, and continues from the prefix cache a few steps later.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from kvferry.workers.vllm.compat.requests import may_reuse_kv
+from kvferry.workers.vllm.compat.scheduling import Queues, is_queued, is_running
+from kvferry.workers.vllm.compat.types import Request
+
+# A prefill misses its turn while a store is still looking it up.
+_MAX_PREEMPTIONS = 3
+
+
+@dataclass(slots=True)
+class _Move:
+    prefill: Request
+    moving: Request
+    num_preemptions: int = 0
+
+
+class MoveHandoffs:
+    """``may_preempt`` says that the prefix cache keeps all of a preempted request's full blocks."""
+
+    def __init__(self, queues: Queues, *, may_preempt: bool) -> None:
+        self._queues = queues
+        self._may_preempt = may_preempt
+        self._moves: dict[str, _Move] = {}  # by the ID of the prefill
+
+    def add_request(self, prefill: Request, num_outputs: int) -> None:
+        """Take in a prefill whose prompt ends with ``num_outputs`` tokens of earlier output."""
+        for request in self._queues.list_started():
+            if _has_produced(request, prefill, num_outputs):
+                self._moves[prefill.request_id] = _Move(prefill, request)
+                self._queues.cache_state(request)
+                return
+
+    def finish_request(self, req_id: str) -> None:
+        self._moves.pop(req_id, None)
+
+    def make_room(self) -> None:
+        """Let the queued prefills run next. Call this between two steps."""
+        queued = [move for move in self._moves.values() if is_queued(move.prefill)]
+        if not queued:
+            return
+        self._queues.remove([move.prefill for move in queued])
+        has_place = any(is_running(move.prefill) for move in self._moves.values())  # It passes to the next prefill.
+        # A request that has loaded its KV would take the place for good.
+        if self._may_preempt and not has_place and self._queues.is_batch_full and not self._queues.has_loaded_requests:
+            self._preempt_one(queued)
+        for move in reversed(queued):
+            self._queues.put_first(move.prefill, move.moving)
+
+    def _preempt_one(self, moves: list[_Move]) -> None:
+        for move in moves:
+            is_stale = move.moving.cache_salt != move.prefill.cache_salt  # The connector has hidden its KV.
+            is_cached = may_reuse_kv(move.moving) and not is_stale
+            if is_running(move.moving) and is_cached and move.num_preemptions < _MAX_PREEMPTIONS:
+                move.num_preemptions += 1
+                self._queues.preempt(move.moving)
+                return
+
+
+def _has_produced(request: Request, prefill: Request, num_outputs: int) -> bool:
+    num_tokens = prefill.num_prompt_tokens
+    start = num_tokens - num_outputs
+    return bool(
+        request.num_prompt_tokens == start
+        and request.cache_salt == prefill.cache_salt
+        and request.lora_request == prefill.lora_request
+        and list(request.output_token_ids[:num_outputs]) == list(prefill.all_token_ids[start:num_tokens])
+    )

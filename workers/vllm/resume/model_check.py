@@ -1,0 +1,145 @@
+"""Tells the API server which weights and adapter produce a request's tokens, and refuses a trail that others have produced.
+
+A resumed request is checked before it gets any blocks, which spares a transfer or a prefill. But the model can change while the
+request waits, and the ranks load an adapter only in the step that needs it. So the check that counts follows each of its
+steps, up to that of its first token, and comes before vLLM takes that token.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Any
+
+from kvferry.common.protocol.trails import Computation, Difference
+from kvferry.workers.resume.computation import find_model_difference
+from kvferry.workers.vllm.compat.types import Request, Step
+from kvferry.workers.vllm.identity.timeline import BASE, ModelChange, ModelTimeline, draw_unknown_name
+from kvferry.workers.vllm.resume.messages import Order, Report, encode, read_order
+
+
+@dataclass(slots=True)
+class _Sequence:
+    """A request with an order.
+
+    Attributes:
+        adapter_id: ``BASE`` without an adapter.
+        cache_salt: Its salt on arrival. The connector replaces that when the request's KV becomes stale.
+        first_step: The step for which it has last been looked up in the caches, when it had no KV.
+    """
+
+    order: Order
+    adapter_id: int
+    cache_salt: str | None
+    first_step: int = 0
+
+
+class ModelCheck:
+    """Follows the requests of one scheduler. Only a request's first token and a change of the model cost any work.
+
+    Attributes:
+        last_planned_step: The number of the latest step. They count from 1.
+    """
+
+    def __init__(self) -> None:
+        self.last_planned_step = 0
+        self._timeline = ModelTimeline()
+        self._steps: deque[tuple[Step, int]] = deque()  # those in flight, with their numbers
+        self._sequences: dict[str, _Sequence] = {}
+        self._unproven: set[str] = set()
+        self._unreported: set[str] = set()
+        self._refusals: dict[str, str] = {}
+
+    def add_request(self, request: Request) -> None:
+        order = read_order(request.sampling_params and request.sampling_params.extra_args)
+        if order is None:
+            return
+        adapter_id = BASE if request.lora_request is None else request.lora_request.lora_int_id
+        self._sequences[request.request_id] = _Sequence(order, adapter_id, request.cache_salt)
+        self._unreported.add(request.request_id)
+        if order.weights is not None:
+            self._unproven.add(request.request_id)
+
+    def finish_request(self, req_id: str) -> None:
+        self._sequences.pop(req_id, None)
+        self._unproven.discard(req_id)
+        self._unreported.discard(req_id)
+        self._refusals.pop(req_id, None)
+
+    def refuse(self, req_id: str, difference: str) -> None:
+        if req_id in self._sequences:
+            self._refusals.setdefault(req_id, difference)
+
+    def prepare(self, request: Request, num_cached: int, *, may_have_changed: bool) -> bool:
+        """Return whether a request without KV may be scheduled. ``num_cached`` tokens of it are in vLLM's prefix cache."""
+        req_id = request.request_id
+        if (sequence := self._sequences.get(req_id)) is None:
+            return True
+        finds_own_stale_kv = num_cached > 0 and request.cache_salt != sequence.cache_salt
+        if not finds_own_stale_kv:
+            sequence.first_step = self.last_planned_step + 1
+            self._unreported.add(req_id)
+        if req_id in self._unproven and not may_have_changed and not self._timeline.has_pending_changes:
+            if self._timeline.get_name(BASE) is None:  # The ranks report it with their first step.
+                return False
+            self._check(req_id, has_run=False)
+        return req_id not in self._refusals
+
+    def plan_step(self, step: Step) -> None:
+        self.last_planned_step += 1
+        self._steps.append((step, self.last_planned_step))
+
+    def check_step(self, step: Step, changes: Iterable[ModelChange]) -> tuple[dict[str, str], dict[str, Report]]:
+        """Take in a step that has run, and the ``changes`` that have arrived with its output.
+
+        Returns:
+            The difference of each request that must end before vLLM reads that output, and the argument of :meth:`add_reports`.
+        """
+        number = self._take_number(step)
+        self._timeline.add(changes, self.last_planned_step)
+        if self._timeline.has_pending_changes and self._timeline.advance(number):
+            self._unreported.update(self._sequences)
+        for req_id in self._unproven:
+            if req_id in step.num_scheduled_tokens:
+                self._check(req_id, has_run=True)
+        scheduled = [req_id for req_id in self._unreported if req_id in step.num_scheduled_tokens]
+        return dict(self._refusals), {req_id: self._describe(self._sequences[req_id]) for req_id in scheduled}
+
+    def add_reports(self, outputs: Iterable[Any], reports: dict[str, Report]) -> None:
+        """Attach the reports to the ``EngineCoreOutput`` of each request that has produced a token."""
+        for output in outputs:
+            req_id = output.request_id
+            if req_id not in reports or not output.new_token_ids:
+                continue
+            output.kv_transfer_params = (output.kv_transfer_params or {}) | encode(reports[req_id])
+            self._unreported.discard(req_id)
+            if req_id in self._unproven:  # The source now ends the response, so its other samples must not be refused.
+                order = self._sequences[req_id].order
+                self._unproven = {other for other in self._unproven if self._sequences[other].order != order}
+
+    def _take_number(self, step: Step) -> int:
+        while self._steps:  # vLLM drops the steps in flight when it recovers from a fault.
+            planned, number = self._steps.popleft()
+            if planned is step:
+                return number
+        return self.last_planned_step
+
+    def _describe(self, sequence: _Sequence) -> Report:
+        weights = self._timeline.get_name(BASE) or draw_unknown_name()
+        adapter = ""
+        if sequence.adapter_id != BASE:
+            adapter = self._timeline.get_name(sequence.adapter_id) or draw_unknown_name()
+        is_stale = any(self._timeline.is_stale(part, sequence.first_step) for part in (BASE, sequence.adapter_id))
+        return Report(weights, adapter, is_stale)
+
+    def _check(self, req_id: str, *, has_run: bool) -> None:
+        sequence = self._sequences[req_id]
+        earlier = Computation(sequence.order.weights or "", sequence.order.adapter)
+        own = self._describe(sequence)
+        is_loaded = has_run or self._timeline.get_name(sequence.adapter_id) is not None
+        if difference := find_model_difference(earlier, own.weights, own.adapter if is_loaded else earlier.adapter):
+            self.refuse(req_id, difference)
+        elif own.has_stale_kv:  # It has the right model now, but had another one in between.
+            had_other_weights = self._timeline.is_stale(BASE, sequence.first_step)
+            self.refuse(req_id, Difference.WEIGHTS if had_other_weights else Difference.ADAPTER)
