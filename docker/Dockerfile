@@ -1,7 +1,7 @@
 # The build targets are router, daemon, vllm, sglang and worker. docker/build.sh builds them from the repository root.
 # BASE can be any Debian or Ubuntu image that provides Python 3.11 or newer as python3.
 ARG BASE=docker.io/library/debian:bookworm-slim
-ARG VLLM_IMAGE=docker.io/vllm/vllm-openai:v0.35.0
+ARG VLLM_IMAGE=docker.io/vllm/vllm-openai:v0.36.0
 ARG SGLANG_IMAGE=docker.io/lmsysorg/sglang:v1.0.1
 # These two build the wheel for the engine images.
 ARG WHEEL_BASE=docker.io/library/python:3.12-slim-bookworm

@@ -10,7 +10,7 @@ x-vllm: &vllm
     context: ..
     dockerfile: docker/Dockerfile
     target: vllm
-    args: {VLLM_IMAGE: "${VLLM_IMAGE:-docker.io/vllm/vllm-openai:v0.35.0}"}
+    args: {VLLM_IMAGE: "${VLLM_IMAGE:-docker.io/vllm/vllm-openai:v0.36.0}"}
   user: "10001:10001"
   init: true
   cap_drop: [ALL]

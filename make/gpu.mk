@@ -1,5 +1,5 @@
 # The vLLM whose CUDA wheel supplies the copy operator and the extensible cache.
-CUDA_VLLM := 0.35.0
+CUDA_VLLM := 0.36.0
 CUDA_VENV := .venv-cuda
 CUDA_STANDIN := $(CUDA_VENV)/standin/libcuda.so.1
 
