@@ -1,0 +1,110 @@
+"""Safety and liveness. A violation starts with its kind, followed by a colon."""
+
+from __future__ import annotations
+
+from itertools import pairwise
+
+from kvferry.router.api.errors import HTTP
+from tests.sim.rollout import oracle, usefulness
+
+
+def check_request(world, history):
+    """Judge a request that has just ended."""
+    for violation in (_check_answer(history), _check_error(history), usefulness.check_error(world, history)):
+        if violation:
+            world.report(f"{violation} ({history.name})")
+
+
+def check_blame(world, url, method):
+    """Judge a router that holds a failure against an instance. It may do so long after the fault, when the request ends."""
+    instance = world.by_url.get(url)
+    if instance and instance.is_serving and instance.troubled_at < 0:
+        world.report(f"healthy instance blamed: {instance.name}, by {method}")
+
+
+def check_exit(world, instance):
+    """Judge an instance that exits by itself after SIGTERM."""
+    running = [job for job in instance.scheduler.jobs if job.provenance and job.connection.attempt.is_open]
+    if running and instance.settings.release == "current":
+        world.report(f"early exit: {instance.name} still runs {running[0].connection.history.name}")
+
+
+def check_outcomes(world, router):
+    """Compare ``kvferry_stream_failovers_total`` with what has happened to the router's requests."""
+    histories = [each for each in world.histories.values() if each.router is router]
+    attempts = [attempt for each in histories for attempt in each.attempts]
+    takeovers = [owner for each in histories for owner in each.list_owners() if owner.is_resumed]
+    has_departures = any(each.is_leaving for each in world.instances)
+    num_aborted = sum(each.was_aborted for each in histories)
+    num_restarted = sum(attempt.has_failed for each in histories if not each.request.streams for attempt in each.attempts)
+    num_unread = sum(each.has_left and bool(each.request.pause_seconds) for each in histories)
+    bounds = {
+        # A request that does not stream starts over after a failure, and a slow client may leave before it reads its error.
+        ("failed", "unsupported"): (0, sum(each.error is not None for each in histories) + num_restarted + num_unread),
+        ("cancelled",): (0, sum(each.has_left for each in histories) + num_aborted),
+        ("moved",): (sum(map(_count_certain_moves, histories)), (len(takeovers) + num_aborted) * has_departures),
+        ("resumed", "completed"): (0, sum(each.has_failed for each in attempts)),
+    }
+    for outcomes, (low, high) in bounds.items():
+        if not low <= router.count(*outcomes) <= high:
+            world.report(f"wrong count: {router.count(*outcomes)} {' or '.join(outcomes)}, instead of {low} to {high}")
+
+
+def list_held(world):
+    """Return what is still held although all requests have ended."""
+    held = {}
+    for instance in world.instances:
+        if not (instance.is_dead or instance.is_frozen):
+            held[f"requests on {instance.name}"] = instance.scheduler.jobs
+            # If a response is lost, the router may not know the name of its KV, which then expires.
+            held[f"KV on {instance.name}"] = instance.scheduler.kept and (world.plan.is_discovered or instance.troubled_at < 0)
+        held[f"connections to {instance.name}"] = any(each.history for each in instance.connections)
+    for number, router in enumerate(world.routers):
+        registry = router.cluster.registry
+        registry.check_invariants()
+        held[f"load in router {number}"] = any(registry.get_load(url) for url in world.by_url)
+        held[f"runs in router {number}"] = router.cluster.stall_listeners
+        held[f"movable attempts in router {number}"] = router.backend.mover._attempts
+    return [name for name, value in held.items() if value]
+
+
+def _check_answer(history):
+    answer = history.answer
+    has_failed = any(each.has_failed for each in history.list_owners())
+    if not (answer.has_ended or history.error or history.has_left):
+        return "cut answer: the stream has no end"
+    if answer.is_aborted and not history.was_aborted:
+        return "cut answer: it is aborted, but not by an operator"
+    if answer.is_complete and history.must_abort and not has_failed:  # A fault can destroy the only news of an abort.
+        return "abort ignored: the request has run to its end"
+    if len(answer.ids) > 1:
+        return f"wrong event: the response has the IDs {sorted(answer.ids)}"
+    if answer.is_complete and [*answer.finish_reasons.values()] != [["length"]] * history.request.num_samples:
+        return f"wrong event: the finish reasons are {dict(answer.finish_reasons)}"
+    if not (answer.is_complete or any(answer.deltas.values())):
+        return None
+    return oracle.find_deviation(history.request, answer, history.starts, history.updates, may_recompute=has_failed)
+
+
+def _check_error(history):
+    if history.error is None or history.was_aborted:  # An abort before a new instance's first token is reported as an error.
+        return None
+    owners = history.list_owners()
+    # During a move, two instances have the request. A fault of either counts until the router has closed the old one.
+    if owners and not any(each.has_failed and each.closed_at >= owners[-1].opened_at for each in owners):
+        return f"lost: {owners[-1].instance.name} had no fault, but {history.error}"
+    is_valid = bool(history.answer.ids) or not (history.is_invalid or history.request.uses_adapter)
+    if HTTP[history.error.reason].status < 500 and is_valid:
+        return f"client blamed: {history.error}"
+    return None
+
+
+def _count_certain_moves(history):
+    """Count a complete stream's changes of instance, if it had no fault and no source has finished during its move."""
+    owners = history.list_owners()
+    if not (history.request.streams and history.answer.is_complete) or any(each.has_failed for each in owners):
+        return 0
+    return sum(
+        old.closed_at < new.closed_at and bool(old.job.list_unfinished()) and old.instance is not new.instance
+        for old, new in pairwise(owners)
+    )

@@ -1,0 +1,136 @@
+"""One life of an engine with its API servers, and what its sidecar announces."""
+
+from __future__ import annotations
+
+import math
+from dataclasses import replace
+
+from kvferry.handoff import DataEndpoint
+from kvferry.keys import Fingerprint
+from kvferry.layout import DType, Layout
+from kvferry.node import EngineInfo, NodeInfo, WorkerInfo
+from kvferry.types import NodeAddress, Role
+from tests.sim.loop import Life, Process
+from tests.sim.rollout.adapter import HAS_PROOF
+from tests.sim.rollout.scheduler import Scheduler
+from tests.sim.rollout.sglang import SglangServer
+from tests.sim.rollout.vllm import VllmServer
+
+_LAYOUT = Layout(1, 2, 1, 8, DType.FLOAT16, 16)
+
+
+class Instance:
+    """The instance that fills ``slot`` until it exits.
+
+    Attributes:
+        weights_name: What the engine knows its weights as. ``settings.weights`` is what they are.
+        announced_weights: What routers can learn of them.
+        offers: The job of each open offer and the function that ends it, by name.
+        changed_at: When it last started, changed, or began or ceased to have a fault.
+        troubled_at: When it last gave a router a reason to blame it.
+    """
+
+    def __init__(self, world, slot, settings):
+        self._world = world
+        self.slot = slot
+        self.name = f"{slot}-{sum(each.slot == slot for each in world.instances)}"
+        self.host = slot if world.plan.keeps_urls else self.name
+        self.url = f"http://{self.host}"
+        self.decodes = slot.startswith("d")
+        self.settings = settings
+        self.has_plugin = settings.release != "fed1a3c"
+        self.has_proof = HAS_PROOF and settings.release == "current"
+        self.weights_name = settings.weights
+        self.announced_weights = settings.weights
+        self.is_draining = False
+        self.is_terminating = False
+        self.left_at = math.inf
+        self.died_at = math.inf
+        self.changed_at = world.now() or -math.inf
+        self.troubled_at = self.changed_at  # Its URL has refused connections until now.
+        self.connections = {}
+        self.offers = {}
+        self.process = world.context.copy().run(Process, self.name, world.loop)
+        self.scheduler = Scheduler(world, self)
+        server = VllmServer if world.plan.engine == "vllm" else SglangServer
+        self.servers = [server(world, self) for _ in range(settings.num_servers)]
+        for each in self.servers if self.has_proof else ():
+            each.app.servers.peers = [other.app.servers.serve for other in self.servers if other is not each]
+        self.node = None
+        self._reported = {}
+        self.announce()
+
+    @property
+    def is_dead(self):
+        return self.process.life is Life.DEAD
+
+    @property
+    def is_frozen(self):
+        return self.process.life is Life.STOPPED
+
+    @property
+    def is_stalled(self):
+        return self.is_frozen or self.scheduler.num_hangs > 0
+
+    @property
+    def is_leaving(self):
+        return self.left_at < math.inf
+
+    @property
+    def is_serving(self):
+        return not (self.is_dead or self.is_stalled or self.is_leaving or self.scheduler.num_pauses)
+
+    @property
+    def knows_weights(self):
+        return self.weights_name == self.settings.weights
+
+    def announce(self):
+        kind = self._world.plan.engine
+        # SGLang's fingerprint does not follow updates. Routers read its weight version instead.
+        revision = self.announced_weights if kind == "vllm" else ""
+        fingerprint = Fingerprint("m", revision, f"float16, vLLM's, plain, {self.settings.block_size} tokens a block")
+        worker = WorkerInfo(Role.DECODE if self.decodes else Role.PREFILL, "", "m", "", 0, _LAYOUT, fingerprint)
+        address = NodeAddress(self.host, self.name)
+        engine = EngineInfo(kind, self.url, 1, worker)
+        self.node = NodeInfo(address, f"{self.host}:1", DataEndpoint(self.host, "", ""), None, self.is_draining, engine)
+
+    async def shut_down(self):
+        """Return when the instance exits by itself after SIGTERM."""
+        server = self._world.rng.choice(self.servers)
+        await (server.app.departure.wait(self._has_handoffs) if self.has_proof else server.shut_down_as_released())
+
+    def count_reported(self, rank):
+        """Return a rank's running requests, as of the scheduler's last report."""
+        if not self.scheduler.num_hangs:
+            self._reported[rank] = self.scheduler.count_jobs(rank)
+        return self._reported.get(rank, 0)
+
+    def describe_start(self, job):
+        return replace(self.settings, adapter=job.adapter)
+
+    def decline(self, name):
+        self.scheduler.declined.add(name)
+        self.scheduler.kept.pop(name, None)
+
+    def change(self, **changes):
+        self.settings = replace(self.settings, **changes)
+        self.changed_at = self._world.now()
+
+    def note_trouble(self):
+        self.changed_at = self._world.now()
+        self.troubled_at = self._world.now()
+
+    def note_fault(self):
+        self.note_trouble()
+        for connection in self.connections:
+            connection.note_fault()
+
+    def exit(self):
+        self._world.log(f"{self.name} exits")
+        self.died_at = self._world.now()
+        self.process.kill()
+        for connection in [*self.connections]:
+            connection.reset()
+
+    async def _has_handoffs(self):
+        return bool(self.offers or self.scheduler.kept)

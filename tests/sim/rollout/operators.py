@@ -1,0 +1,147 @@
+"""Carries out a plan's events: departures, updates and faults."""
+
+from __future__ import annotations
+
+import asyncio
+from itertools import count
+
+from tests.sim.rollout import checks, usefulness
+
+_GRACE_SECONDS = 30.0  # Kubernetes kills a pod this long after SIGTERM.
+
+
+class Operators:
+    """Each action takes its subject, which is an instance or a request's history, and its event."""
+
+    def __init__(self, world):
+        self._world = world
+        self._recoveries = count()
+
+    def start(self):
+        for event in self._world.plan.events:
+            if event.recovery is None:
+                self._world.spawn(self._run(event, {}))
+
+    def disturb_recovery(self, history, target):
+        """Start the events that wait for this resumed attempt."""
+        number = next(self._recoveries)
+        source = (history.list_owners() or history.attempts)[-1].instance
+        for event in self._world.plan.events:
+            if event.recovery == number:
+                self._world.spawn(self._run(event, {"source": source, "target": target, "request": history}))
+
+    async def _run(self, event, roles):
+        world = self._world
+        await asyncio.sleep(event.at)
+        alive = {each.slot: each for each in world.instances if not each.is_dead}
+        busy = [each for each in alive.values() if each.decodes and each.scheduler.jobs]
+        named = alive | world.histories | roles | {"busy": world.rng.choice(busy or [None])}
+        subjects = alive.values() if event.subject == "all" else [named.get(event.subject)]
+        for subject in subjects:
+            if subject in (*alive.values(), *world.histories.values()):
+                world.log(f"{event.action.upper()} {subject.name} ({event.seconds} s)")
+                world.spawn(getattr(self, event.action)(subject, event))
+
+    async def drain(self, instance, event):
+        instance.is_draining = True
+        instance.announce()
+        self._note_departure(instance)
+        await asyncio.sleep(1)
+        while instance.scheduler.jobs and not instance.is_dead:  # noqa: ASYNC110
+            await asyncio.sleep(1)
+        await self.terminate(instance, event)
+
+    async def terminate(self, instance, event):
+        if instance.is_dead or instance.is_terminating:
+            return
+        instance.is_terminating = True
+        self._note_departure(instance)
+        stopping = instance.process.start(instance.shut_down())
+        await asyncio.wait([stopping], timeout=_GRACE_SECONDS)
+        if stopping.done():
+            checks.check_exit(self._world, instance)
+        await self._replace(instance, event)
+
+    async def kill(self, instance, event):
+        instance.note_fault()
+        await self._replace(instance, event)
+
+    async def hang(self, instance, event):
+        """Stop the scheduler, while the API servers go on."""
+        instance.scheduler.num_hangs += 1
+        instance.note_fault()
+        await asyncio.sleep(event.seconds)
+        instance.scheduler.num_hangs -= 1
+        instance.note_trouble()
+
+    async def freeze(self, instance, event):
+        instance.process.stop()
+        instance.note_fault()
+        await asyncio.sleep(event.seconds)
+        instance.process.go_on()
+        instance.note_trouble()
+
+    async def hang_and_die(self, instance, event):
+        await self.hang(instance, event)
+        await self.kill(instance, event)
+
+    async def load_checkpoint(self, instance, event):
+        """Load weights that are announced, but late."""
+        weights = await self._update_weights(instance, event)
+        await asyncio.sleep(self._world.rng.choice((0, 1, 5)))
+        if instance.settings.weights == weights:
+            instance.announced_weights = weights
+            instance.announce()
+            instance.change()
+
+    async def stream_named_weights(self, instance, event):
+        await self._update_weights(instance, event)
+
+    async def stream_unknown_weights(self, instance, event):
+        await self._update_weights(instance, event)
+        instance.weights_name = self._world.draw_name()
+
+    async def replace_adapter(self, instance, event):
+        instance.change(adapter="y" if instance.settings.adapter == "x" else "x")
+
+    async def unload_adapter(self, instance, event):
+        instance.change(adapter="")
+
+    async def toggle_proxy(self, instance, event):
+        instance.change(drops_headers=not instance.settings.drops_headers)
+        instance.note_trouble()
+
+    async def abort(self, history, event):
+        """Send the engine's abort call with the client's ID to every instance."""
+        history.was_aborted = True
+        owners = [each for each in history.list_owners() if each.is_open]
+        history.must_abort |= bool(owners) and all(each.job.list_unfinished() for each in owners)
+        for instance in self._world.instances:
+            for job in instance.scheduler.jobs:
+                job.is_aborted |= job.id == history.name
+
+    async def disconnect(self, history, event):
+        if history.router and not history.task.done():
+            history.has_left = True
+            history.task.cancel()
+
+    async def _update_weights(self, instance, event):
+        """Switch between two steps, after a pause that keeps the requests. Return the new weights."""
+        instance.scheduler.num_pauses += 1
+        instance.change()
+        await asyncio.sleep(event.seconds / 10)
+        instance.scheduler.num_pauses -= 1
+        weights = {"A": "B", "B": "C", "C": "A"}[instance.settings.weights]
+        instance.change(weights=weights)
+        instance.weights_name = weights
+        return weights
+
+    def _note_departure(self, instance):
+        if not instance.is_leaving:
+            instance.left_at = self._world.now()
+            usefulness.expect_moves(self._world, instance)
+
+    async def _replace(self, instance, event):
+        if not instance.is_dead:
+            instance.exit()
+            await self._world.start_instance(instance.slot, event.seconds, event.successor)

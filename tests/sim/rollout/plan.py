@@ -1,0 +1,229 @@
+"""Draws a fleet, its requests and what happens to them from a seed. Each seed has a random subset of the features."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+from random import Random
+
+FIRST_REQUEST_AT = 1.5
+# The values that an instance's setting can have besides the fleet's. A context of 24 tokens is too short for some prompts.
+_HARMFUL = {
+    "weights": ("B",),
+    "adapter": ("y", ""),
+    "context": (24, 60, 90),
+    "template": (0, 3),
+    "has_parser": (False, True),
+    "temperature": (0.6,),
+    "max_new_tokens": (25, 70),
+}
+_HARMLESS = {"context": (8192,), "block_size": (32,), "num_servers": (1, 2, 3), "num_ranks": (1, 2)}
+_LEGACY = {"release": ("4d4d3033", "4d4d3033", "fed1a3c"), "drops_headers": (True,)}
+_FAULTS = ("kill", "hang", "freeze", "hang_and_die")
+_UPDATES = ("load_checkpoint", "stream_named_weights", "stream_unknown_weights", "replace_adapter", "unload_adapter")
+
+
+@dataclass(frozen=True)
+class Settings:
+    """What can differ between instances.
+
+    Attributes:
+        adapter: The content of the adapter called ``lora``, or nothing if it is not loaded.
+        template: The number of tokens that the chat template adds.
+        release: That of kvferry. 4d4d3033 records trails without computations, and fed1a3c has no trails.
+        drops_headers: A proxy in front of the instance drops kvferry's headers.
+    """
+
+    weights: str = "A"
+    adapter: str = "x"
+    context: int = 4096
+    template: int = 1
+    has_parser: bool = True
+    temperature: float = 1.0
+    max_new_tokens: int = 50
+    block_size: int = 16
+    num_servers: int = 1
+    num_ranks: int = 1
+    release: str = "current"
+    drops_headers: bool = False
+
+    def __repr__(self):
+        return repr({name: value for name, value in vars(self).items() if value != getattr(Settings, name)})
+
+
+@dataclass(frozen=True)
+class Request:
+    """A chat. The other APIs differ only in the engines' parsers, which the tests on real engines cover.
+
+    Attributes:
+        cuts: Where the connection of each successive attempt breaks: after so many events, after the "finish" of a sample,
+            or not at all (None).
+        pause_seconds: How long the client stops reading after its first event.
+    """
+
+    name: str
+    at: float
+    text: str
+    max_tokens: int | None
+    temperature: float | None
+    streams: bool
+    num_samples: int
+    uses_adapter: bool
+    includes_reasoning: bool
+    image: str | None
+    cuts: tuple[int | str | None, ...]
+    pause_seconds: float
+
+
+@dataclass(frozen=True)
+class Event:
+    """A call of the method ``action`` of ``Operators``.
+
+    Attributes:
+        subject: A slot of the fleet, a request, a "busy" decode instance or "all" instances. In a recovery, it can also be
+            that recovery's "source", "target" or "request".
+        recovery: If set, ``at`` counts from the arrival of the run's resumed attempt with this number.
+        seconds: How long the action's effect lasts.
+        successor: The settings of the instance that replaces one which exits.
+    """
+
+    at: float
+    action: str
+    subject: str
+    seconds: float
+    successor: Settings
+    recovery: int | None = None
+
+
+@dataclass(frozen=True)
+class Plan:
+    """One run.
+
+    Attributes:
+        routers: When each starts.
+        slots: The start and the settings of each instance. The names of prefill instances start with "p".
+        is_discovered: Sidecars announce the instances. Otherwise the routers have only their URLs.
+        keeps_urls: A replacement has the URL of its predecessor, as in a StatefulSet.
+        has_states: The model has recurrent states, so that SGLang suspends a request while it offers its KV.
+    """
+
+    seed: int
+    engine: str
+    routers: tuple[float, ...]
+    slots: dict[str, tuple[float, Settings]]
+    is_discovered: bool
+    keeps_urls: bool
+    has_states: bool
+    step_seconds: float
+    requests: tuple[Request, ...]
+    events: tuple[Event, ...]
+
+
+def draw_plan(seed):
+    return _Drawing(seed).draw()
+
+
+class _Drawing:
+    def __init__(self, seed):
+        self._seed = seed
+        rng = self._rng = Random(seed)
+        self._engine = rng.choice(("vllm", "sglang"))
+        self._is_discovered = rng.random() < 0.8
+        self._is_legacy = rng.random() < 0.2
+        self._base = Settings(has_parser=rng.random() < 0.8, num_servers=rng.choice((1, 2)), num_ranks=rng.choice((1, 1, 2)))
+        self._traits = self._pick(("adapter", "defaults", "samples", "hidden", "image", "cuts", "slow", "unstreamed"), 0.45)
+        self._differences = self._pick(_HARMLESS.items(), 0.3)
+        self._actions = self._pick((*_FAULTS, "abort", "disconnect"), rng.choice((0, 0.5, 0.5)))
+        if self._is_legacy:
+            self._add_legacy()
+        else:
+            self._differences += self._pick(_HARMFUL.items(), rng.choice((0, 0.2, 0.4)))
+            self._actions += self._pick(_UPDATES, rng.choice((0, 0.4)))
+
+    def draw(self):
+        rng = self._rng
+        names = [f"p{each}" for each in range(rng.choice((1, 1, 2)))]
+        names += [f"d{each}" for each in range(rng.choice((1, 2, 2, 2, 2, 2, 3, 3, 3, 4)))]
+        slots = {name: (self._draw_start(), self._draw_settings()) for name in names}
+        for name in ("p0", "d0") if self._engine == "sglang" else ():  # SGLang serves nothing without one matching pair.
+            slots[name] = 0.0, slots["d0"][1]
+        requests = tuple(self._draw_request(number) for number in range(rng.randint(2, 5)))
+        return Plan(
+            seed=self._seed,
+            engine=self._engine,
+            routers=(0.0, *(self._draw_start() for _ in range(rng.choice((0, 0, 0, 1, 1, 2))))),
+            slots=slots,
+            is_discovered=self._is_discovered,
+            keeps_urls=not self._is_discovered or (rng.random() < 0.5 and not self._is_legacy),
+            has_states=rng.random() < 0.3,
+            step_seconds=rng.choice((0.1, 0.2, 0.3)),
+            requests=requests,
+            events=self._draw_events(names, [each.name for each in requests]),
+        )
+
+    def _add_legacy(self):
+        """Mix in instances that prove nothing, because of their release or a proxy.
+
+        Only announcements protect their requests, as the manual says. So the one harmful difference is a checkpoint that an
+        instance announces from its start, under a URL of its own. Images are left out because of a fault in 4d4d3033's plug-in,
+        and server defaults because a router cannot see those of an engine without trails.
+        """
+        self._differences += self._rng.sample(sorted(_LEGACY.items()), self._rng.choice((1, 1, 2)))
+        if self._is_discovered:
+            self._differences += self._pick([("weights", _HARMFUL["weights"])], 0.2)
+        self._actions += self._pick(["toggle_proxy"], 0.3)
+        self._traits = [each for each in self._traits if each not in ("image", "defaults")]
+
+    def _pick(self, options, probability):
+        return [each for each in options if self._rng.random() < probability]
+
+    def _has(self, trait):
+        return trait in self._traits and self._rng.random() < 0.6
+
+    def _draw_start(self):
+        return self._rng.uniform(0, 8) if self._rng.random() < 0.08 else 0.0
+
+    def _draw_settings(self):
+        return replace(self._base, **{name: self._rng.choice(values) for name, values in self._pick(self._differences, 0.5)})
+
+    def _draw_request(self, number):
+        rng = self._rng
+        reasons_from = rng.choice((0, 0, 25))
+        words = [reasons_from, reasons_from + rng.choice((0, 6, 36)), *[number] * rng.randint(5, 30)]
+        is_slow = self._has("slow") and rng.random() < 0.4
+        max_tokens = rng.randint(70, 110) if is_slow else rng.choice((rng.randint(1, 20), *[rng.randint(30, 64)] * 3))
+        places = None, 0, 1, 2, "finish", rng.randint(3, 40)
+        return Request(
+            name=f"r{number}",
+            at=FIRST_REQUEST_AT + rng.uniform(0, rng.choice((2, 2, 10))),
+            text=" ".join(map(str, words)),
+            max_tokens=None if self._has("defaults") else max_tokens,
+            temperature=None if self._has("defaults") else 0.8,
+            streams=not self._has("unstreamed"),
+            # For SGLang, the router turns each sample into a request of its own.
+            num_samples=rng.choice((2, 2, 3)) if self._has("samples") and self._engine == "vllm" else 1,
+            uses_adapter=self._has("adapter"),
+            includes_reasoning=not self._has("hidden"),
+            image="data:image/png;base64,AAAA" if self._has("image") else None,  # Requests with other URLs never move.
+            cuts=tuple(rng.choices(places, k=rng.choice((1, 1, 2)))) if self._has("cuts") else (),
+            pause_seconds=rng.uniform(5, 15) if is_slow else 0.0,
+        )
+
+    def _draw_events(self, slots, requests):
+        rng = self._rng
+        departures = ("drain", "terminate") if self._is_discovered else ("terminate",)  # A drain needs a sidecar.
+        busy = ["busy"] * len(slots)
+        actions = rng.choices(departures, k=rng.choice((0, 1, 1, 1, 2, 3)))
+        events = [self._draw_event(each, rng.uniform(3, 8), busy * 4 + slots, requests) for each in actions]
+        for action in rng.choices(self._actions, k=rng.randint(1, 3)) if self._actions else ():
+            events.append(self._draw_event(action, rng.uniform(2, 9), busy + slots, requests))
+        for action in rng.choices([*self._actions * 2, *departures], k=rng.choice((0, 1, 2))):
+            event = self._draw_event(action, rng.choice((0, 0.05, 0.3, 1.5)), ("target", "target", "source", "p0"), ["request"])
+            events.append(replace(event, recovery=rng.choice((0, 0, 1, 2))))
+        return tuple(events)
+
+    def _draw_event(self, action, at, slots, requests):
+        rng = self._rng
+        subject = rng.choice(requests if action in ("abort", "disconnect") else slots)
+        if action in _UPDATES and rng.random() < 0.5:
+            subject = "all"
+        return Event(at, action, subject, rng.choice((0.5, 3, 8, 8, 30)), self._draw_settings())

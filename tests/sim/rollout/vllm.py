@@ -1,0 +1,125 @@
+"""vLLM's API server and connector: ``kv_transfer_params``, metrics, the image cache and the shutdown."""
+
+from __future__ import annotations
+
+import asyncio
+
+from kvferry.common.protocol.trails import OTHER_SAMPLES, Feature
+from tests.sim.rollout.scheduler import EngineError
+from tests.sim.rollout.server import Server
+
+_LOAD_SECONDS = 10.0
+_MAX_LEAVING_SECONDS = 20.0
+_SETTLED_SECONDS = 1.5
+
+
+class VllmServer(Server):
+    feature = Feature.SAMPLES
+    responds_at_once = True
+
+    def __init__(self, world, instance):
+        super().__init__(world, instance)
+        self._sent_images = set()
+
+    async def shut_down_as_released(self):
+        """Wait for moves. With several API servers, their parent stops the engine at once."""
+        if not self._instance.has_plugin or len(self._instance.servers) > 1:
+            return
+        self.is_leaving = True
+        now = self._world.now
+        deadline = now() + _MAX_LEAVING_SECONDS
+        busy_at = now()
+        while now() < min(deadline, busy_at + _SETTLED_SECONDS):
+            await asyncio.sleep(0.25)
+            if self._scheduler.jobs:
+                busy_at = now()
+
+    async def make_offer(self, stream, job):
+        """A moving request's KV is in the prefix cache."""
+
+    def _get(self, path):
+        if path == "/metrics":
+            return 200, self._format_metrics().encode()
+        if path == "/is_paused" and self._world.has_updates:  # The route exists wherever those for weight updates do.
+            return 200, {"is_paused": bool(self._scheduler.num_pauses)}
+        return 200 if path == "/health" else 404, b""
+
+    def _format_metrics(self):
+        settings = self._instance.settings
+        lines = [
+            "",
+            f'vllm:cache_config_info{{block_size="{settings.block_size}",num_gpu_blocks="4096"}} 1.0',
+            f'vllm:generation_tokens_total{{engine="0"}} {self._scheduler.num_steps}',
+        ]
+        for rank in range(settings.num_ranks):
+            lines.append(f'vllm:num_requests_running{{engine="{rank}"}} {self._instance.count_reported(rank)}')
+        return "\n".join(lines)
+
+    def _read_fields(self, connection):
+        rank = connection.headers.get("x-data-parallel-rank")
+        if rank and int(rank) >= self._instance.settings.num_ranks:
+            raise EngineError(400, f"data_parallel_rank {rank} is out of range")
+        return connection.headers.get("x-request-id"), rank, connection.body.get("kv_transfer_params", {}).get("prompt_token_ids")
+
+    def _admit(self, job):
+        """Send an image only once, with the first sample. If that has finished, 4d4d3033 still counts the image as sent."""
+        if not job.image:
+            return
+        if job.image not in self._sent_images and (
+            0 in job.list_unfinished() or not job.connection.attempt or self._instance.has_proof
+        ):
+            self._scheduler.images.add(job.image)
+        self._sent_images.add(job.image)
+        if job.list_unfinished() and job.image not in self._scheduler.images:
+            self._sent_images.remove(job.image)
+            raise EngineError(500, "Expected a cached item for an image")
+
+    async def _run(self, job):
+        if job.list_unfinished():
+            await super()._run(job)
+        else:  # The API server only repeats the events.
+            job.results.put_nowait(None)
+
+    async def _prefill(self, job):
+        name = job.connection.body["kv_transfer_params"].get("transfer_id") or self._world.draw_name()
+        kv = await self._scheduler.prefill(job)
+        if name not in self._scheduler.declined:
+            self._scheduler.kept[name] = kv
+        params = {"do_remote_prefill": True, "remote_request_id": name}
+        params |= {"remote_host": self._instance.host, "remote_port": 1, "remote_other_ranks": []}
+        if self._instance.settings.num_ranks > 1:
+            params["remote_dp_rank"] = job.rank
+        return {"kv_transfer_params": params}
+
+    async def _receive_kv(self, job):
+        """Load each sample's KV. Whatever is missing or does not match is computed again."""
+        params = job.connection.body.get("kv_transfer_params", {})
+        common = await self._load(job, params)
+        loaded = {int(sample): await self._load(job, own) for sample, own in params.get(OTHER_SAMPLES, {}).items()}
+        for sample in job.list_unfinished():
+            kv = loaded.get(sample, common)
+            job.received[sample] = kv if kv and not self._scheduler.find_mismatch(job, sample, kv) else None
+        if not any(job.received.values()):
+            await self._scheduler.prefill(job)
+
+    async def _load(self, job, params):
+        if not params.get("do_remote_prefill"):
+            return None
+        name = params["remote_request_id"]
+        holder = self._world.find_host(params["remote_host"])
+        deadline = self._world.now() + _LOAD_SECONDS
+        while not (holder.is_dead or name in holder.scheduler.declined) and self._world.now() < deadline:
+            if name in holder.scheduler.kept and not holder.is_stalled:
+                return holder.scheduler.kept.pop(name)
+            await self._scheduler.wait_for_step(job)
+        holder.decline(name)
+        return None
+
+    async def _chat(self, connection, send):
+        """The connector also declines the hand-offs of a request that is aborted before it has loaded them."""
+        await super()._chat(connection, send)
+        if connection.attempt and connection.attempt.job and connection.attempt.job.is_aborted:
+            params = connection.body.get("kv_transfer_params", {})
+            for each in (params, *params.get(OTHER_SAMPLES, {}).values()):
+                if each.get("do_remote_prefill"):
+                    self._world.find_host(each["remote_host"]).decline(each["remote_request_id"])

@@ -1,0 +1,146 @@
+"""Runs one plan in simulated time."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import traceback
+from collections import Counter
+from contextvars import Context
+from itertools import count
+from random import Random
+
+from tests.sim.loop import SimLoop
+from tests.sim.rollout import checks
+from tests.sim.rollout.clients import run_client
+from tests.sim.rollout.history import History
+from tests.sim.rollout.instance import Instance
+from tests.sim.rollout.operators import Operators
+from tests.sim.rollout.routers import Router
+
+# This is less than the routers' idle timeout and SGLang's transfer timeout, so no request may depend on those.
+_MAX_SECONDS = 240.0
+_RELEASE_SECONDS = 4.0
+_OUTCOMES = ("moved", "stayed", "resumed", "failed", "cancelled")
+
+
+class World:
+    """The fleet, the routers and the clients of ``plan``.
+
+    Attributes:
+        context: That of the network and the operators, which belong to no process.
+        instances: All that have ever started. ``by_url`` has the latest at each URL.
+        totals: How often each outcome has occurred.
+    """
+
+    def __init__(self, plan, *, is_traced=False):
+        self.plan = plan
+        self.rng = Random(plan.seed)
+        self.loop = SimLoop(self.rng)
+        self.now = self.loop.time
+        self.context = Context()
+        self.has_updates = any(each.action.endswith(("weights", "checkpoint")) for each in plan.events)
+        self.instances = []
+        self.by_url = {}
+        self.routers = []
+        self.histories = {each.name: History(each) for each in plan.requests}
+        self.operators = Operators(self)
+        self.violations = []
+        self.totals = Counter()
+        self.trace = []
+        self._is_traced = is_traced
+        self._is_over = False
+        self._names = count()
+
+    def run(self):
+        logger = logging.getLogger("kvferry")
+        logger.setLevel(logging.WARNING if self._is_traced else logging.ERROR)
+        logger.handlers = [_LogReader(self)]
+        try:
+            self.loop.run_until_complete(self._run())
+        except Exception:  # noqa: BLE001 - reported with its seed
+            self.report(f"internal error: {traceback.format_exc()}")
+        for error in self.loop.errors + self.loop.unheard():
+            self.report(f"internal error: {error}")
+        self._is_over = True
+        self.loop.afterlife(30.0)
+        return self
+
+    def log(self, text):
+        if self._is_traced and not self._is_over:
+            self.trace.append(f"{self.now():8.3f} {text}")
+
+    def report(self, violation):
+        if not self._is_over:
+            self.log(f"VIOLATION {violation}")
+            self.violations.append(violation)
+
+    def spawn(self, work):
+        return self.loop.create_task(work, context=self.context.copy())
+
+    def draw_name(self):
+        return f"n{next(self._names)}"
+
+    def find_host(self, host):
+        return self.by_url[f"http://{host}"]
+
+    def note_takeover(self, history, attempt):
+        if attempt.took_over_at == math.inf and attempt.is_open:
+            attempt.took_over_at = self.now()
+            self.log(f"{attempt.instance.name} {history.name} has output, at {[*map(len, attempt.job.outputs)]} tokens")
+
+    async def start_instance(self, slot, delay, settings):
+        await asyncio.sleep(delay)
+        instance = Instance(self, slot, settings)
+        self.instances.append(instance)
+        self.by_url[instance.url] = instance
+        self.log(f"{instance.name} starts with {settings}")
+
+    async def _start_router(self, delay):
+        await asyncio.sleep(delay + self.rng.uniform(0, 0.4))
+        self.routers.append(Router(self))
+
+    async def _run(self):
+        for slot, (delay, settings) in self.plan.slots.items():
+            self.spawn(self.start_instance(slot, delay, settings))
+        for delay in self.plan.routers:
+            self.spawn(self._start_router(delay))
+        for history in self.histories.values():
+            history.task = self.spawn(run_client(self, history))
+        self.operators.start()
+        await asyncio.wait([each.task for each in self.histories.values()], timeout=_MAX_SECONDS)
+        for history in self.histories.values():
+            if not history.task.done():
+                self.report(f"stuck: {history.name} has not ended")
+                return
+            history.task.result()
+        await self._wait_for_release()
+        for router in self.routers:
+            checks.check_outcomes(self, router)
+            self.totals.update({each: router.count(each) for each in _OUTCOMES})
+        self.totals["requests"] = len(self.histories)
+        self.totals["complete answers"] = sum(each.answer.is_complete for each in self.histories.values())
+
+    async def _wait_for_release(self):
+        deadline = self.now() + _RELEASE_SECONDS
+        await asyncio.sleep(0.5)
+        while held := checks.list_held(self):
+            if self.now() >= deadline:
+                self.report(f"leak: {', '.join(held)}")
+                return
+            await asyncio.sleep(0.5)
+
+
+class _LogReader(logging.Handler):
+    """Adds the product's log to the trace. Nothing in a plan justifies an error in it."""
+
+    def __init__(self, world):
+        super().__init__()
+        self._world = world
+
+    def emit(self, record):
+        if record.levelno >= logging.ERROR:
+            self._world.report(f"internal error: {self.format(record)}")
+        else:
+            self._world.log(f"log: {record.getMessage()}")
