@@ -16,8 +16,11 @@ from math import inf
 from traceback import walk_stack
 from typing import Any, NamedTuple
 
+from kvferry.common.protocol.features import OptionalFeature
 from kvferry.errors import ConfigError
 from kvferry.workers.engine_check import intercept
+from kvferry.workers.features import report_off
+from kvferry.workers.vllm.compat.siblings import find_handoff_child
 from kvferry.workers.vllm.compat.types import BlockPool, VllmConfig
 
 __all__ = [
@@ -42,8 +45,6 @@ __all__ = [
     "watch_weights",
 ]
 
-# These read and write the same kv_transfer_params as kvferry, which MultiConnector treats as a fatal error.
-_HANDOFF_CONNECTORS = ("Nixl", "MooncakeConnector", "MoRIIO", "P2p")
 _WEIGHT_RPCS = ("reload_weights", "finish_weight_update", "kvferry_set_weight_version", "kvferry_fetch_weights")
 _LIVENESS_SECONDS = 0.5
 
@@ -124,8 +125,7 @@ def find_parent_config() -> Any:
 
 def find_handoff_sibling(parent: Any) -> str | None:
     """Return the name of another child that transfers KV from prefill to decode instances, if there is one."""
-    children = parent.kv_connector_extra_config["connectors"] if parent else ()
-    return next((name for child in children if (name := str(child.get("kv_connector"))).startswith(_HANDOFF_CONNECTORS)), None)
+    return find_handoff_child(parent.kv_connector_extra_config) if parent else None
 
 
 def reserve_for_loads(count_blocks: Callable[[], int]) -> None:
@@ -136,6 +136,8 @@ def reserve_for_loads(count_blocks: Callable[[], int]) -> None:
     """
     if hasattr(scheduler := find_on_stack("Scheduler"), "_inflight_prefill_reserved_blocks"):
         intercept(scheduler, "_inflight_prefill_reserved_blocks", lambda original: original() + count_blocks())
+    elif scheduler is not None:
+        report_off(OptionalFeature.LOAD_RESERVE, "this release of vLLM lacks Scheduler._inflight_prefill_reserved_blocks")
 
 
 def watch_fenced_steps() -> Callable[[], bool]:
@@ -176,6 +178,8 @@ def fail_calls_on_exit(client: Any) -> None:
 
     if hasattr(client, "_call_utility_async") and hasattr(client, "ensure_alive"):
         intercept(client, "_call_utility_async", call)
+    else:
+        report_off(OptionalFeature.CLEAN_EXIT, "this release of vLLM lacks AsyncMPClient._call_utility_async or ensure_alive")
 
 
 def can_repeat_step(engine: VllmConfig) -> bool:
