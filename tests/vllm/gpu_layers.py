@@ -5,6 +5,7 @@ from types import SimpleNamespace
 from typing import NamedTuple
 
 import torch
+from vllm.model_executor.layers.mamba import mamba_utils
 from vllm.v1 import kv_cache_interface as specs
 from vllm.v1.attention.backends.registry import MambaAttentionBackendEnum
 from vllm.v1.core import single_type_kv_cache_manager as managers
@@ -57,6 +58,10 @@ def declare_state(config, kind, page_bytes):
         page_size_padded=page_bytes,
         mamba_type=MambaAttentionBackendEnum["MAMBA2" if kind == "mamba" else "GDN_ATTN"],
     )
+    if hasattr(mamba_utils, "create_conv_temporal_state_spec"):
+        sizes = {str(number): max(1, count // config.tp) * width for number, (count, width) in enumerate(projections)}
+        max_shards = {str(number): count for number, (count, _) in enumerate(projections)}
+        spec = mamba_utils.create_conv_temporal_state_spec(spec, sizes, config.dim_first, max_shards)
     if HAS_MANAGERS:
         return Layer(managers.MambaManager.layer_config(spec, enable_prefix_caching=True), "state")
     return Layer(replace(spec, mamba_cache_mode="align"), "state")

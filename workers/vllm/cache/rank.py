@@ -26,6 +26,7 @@ from kvferry.workers.vllm.cache.format import (
 from kvferry.workers.vllm.cache.memory import CacheMemory
 from kvferry.workers.vllm.compat.caches import (
     CacheGroup,
+    StateSlice,
     get_state_alignment,
     has_manager_configs,
     is_latent,
@@ -33,6 +34,7 @@ from kvferry.workers.vllm.compat.caches import (
     is_rearranged,
     is_state,
     read_cache_groups,
+    read_state_slices,
 )
 from kvferry.workers.vllm.compat.runtime import get_process_groups
 from kvferry.workers.vllm.compat.types import KVCacheConfig, VllmConfig
@@ -356,6 +358,8 @@ def _split_state(spec: Any, module: Any, tp_size: int) -> tuple[Part, ...]:
     if spec.mamba_type.name not in ("MAMBA2", "GDN_ATTN"):
         return ()
     is_mamba = spec.mamba_type.name == "MAMBA2"
+    if slices := read_state_slices(spec):
+        return _group_by_head(slices, spec.shapes[-1], tp_size, values_first=is_mamba)
     return split_state(
         spec.shapes,
         [dtype.itemsize for dtype in spec.dtypes],
@@ -365,6 +369,24 @@ def _split_state(spec: Any, module: Any, tp_size: int) -> tuple[Part, ...]:
         has_one_group=is_mamba and getattr(getattr(module, "norm", None), "n_groups", None) == 1,
         alignment=get_state_alignment(spec),
     )
+
+
+def _group_by_head(slices: Sequence[StateSlice], shape: Sequence[int], tp_size: int, *, values_first: bool) -> tuple[Part, ...]:
+    """Return the parts of three projections and a recurrent state of ``shape``, or none if the slices are something else.
+
+    vLLM shards a projection by channel. The fingerprint counts heads, and must equal that of releases without slices.
+    """
+    if len(slices) != 4 or len(shape) != 3:
+        return ()
+    _, value_size, key_size = shape
+    widths = (value_size, key_size, key_size, 1) if values_first else (key_size, key_size, value_size, 1)
+    parts = []
+    for each, width in zip(slices, widths, strict=True):
+        if each.num_channels % width:
+            return ()
+        num_heads = each.num_channels // width * min(tp_size, each.max_shards or tp_size)
+        parts += [Part(offset, num_heads, width * each.channel_bytes) for offset in each.offsets]
+    return tuple(sorted(parts, key=lambda part: part.offset))
 
 
 def _has_contiguous_heads(spec: Any, layer: LayerCache, module: Any) -> bool:

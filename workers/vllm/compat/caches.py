@@ -1,8 +1,8 @@
 """Reads vLLM's KV cache groups in one form for all releases, and chooses the layout to request on a GPU.
 
 Up to 0.34 the class of a group's spec says how its blocks are allocated. From 0.35 on a spec describes only bytes, and the group
-names a manager class with parameters. Both are matched by name, and fields are read without defaults, so that a change in vLLM is
-an error here and never a window of zero tokens.
+names a manager class with parameters. An unknown class has the policy of its base, unless that manager keeps other blocks.
+Fields are read without defaults, so that a change in vLLM is an error here and never a window of zero tokens.
 """
 
 from __future__ import annotations
@@ -36,15 +36,20 @@ __all__ = [
 # For each policy, the spec classes and then the manager classes that have it.
 _POLICIES = {
     "full": "FullAttentionSpec MLAAttentionSpec HiddenStateCacheSpec RSWASpec SinkFullAttentionSpec "
-    "FullAttentionManager RSWAManager SinkFullAttentionManager HiSparseSourceManager",
+    "FullAttentionManager RSWAManager SinkFullAttentionManager HiSparseSourceManager HiSparseHostManager",
     "window": "SlidingWindowSpec SlidingWindowMLASpec SlidingWindowManager DFlashSlidingWindowManager",
     "chunk": "ChunkedLocalAttentionSpec ChunkedLocalAttentionManager",
     "state": "MambaSpec MambaManager",
     "ring": "CircularBufferSpec KpoolTailSpec CircularBufferManager",
-    "rebuilt": "HiSparseHotSpec HiSparseResidentSpec HiSparseHotManager HiSparseResidentManager",
+    "rebuilt": "HiSparseHotSpec HiSparseResidentSpec HiSparseHotManager HiSparseResidentManager HiSparseDeviceManager",
 }
 KINDS = {name: policy for policy, names in _POLICIES.items() for name in names.split()}
 """The allocation policy of each known class."""
+
+# The members by which a manager decides which tokens its block table holds.
+_ALLOCATION_MEMBERS = frozenset(
+    {"get_num_skipped_tokens", "remove_skipped_blocks", "max_num_blocks_per_req", "uses_slot_mapping"}
+)
 
 # vLLM cannot split the blocks of a block-major cache into kernel blocks. No backend splits these sizes, or its own default.
 _UNSPLIT_BLOCK_TOKENS = (16, 32, 64)
@@ -70,6 +75,19 @@ class CacheGroup:
     is_dcp_sharded: bool = False
     is_replayed: bool = False
     is_on_host: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class StateSlice:
+    """A rank's share of one component of a recurrent state: ``num_channels`` adjacent channels at each of the byte ``offsets``.
+
+    With more than ``max_shards`` ranks, neighbors hold copies.
+    """
+
+    offsets: Sequence[int]
+    num_channels: int
+    channel_bytes: int
+    max_shards: int | None
 
 
 def has_manager_configs(config: KVCacheConfig) -> bool:
@@ -105,7 +123,28 @@ def is_latent(spec: Any) -> bool:
 
 def get_state_alignment(spec: Any) -> int:
     """Return the alignment in bytes of the states within a page. Releases before 0.34 do not align them."""
-    return int(getattr(spec, "state_alignment", 1))
+    return int(getattr(spec, "component_alignment", getattr(spec, "state_alignment", 1)))
+
+
+def read_state_slices(spec: Any) -> list[StateSlice]:
+    """Return what ``slice_for_tp_transfer`` cuts a state into, or nothing if the release or the layer does not declare that."""
+    if not getattr(spec, "component_specs", ()):
+        return []
+    import torch
+
+    page = torch.empty((1, 1, 1, spec.state_content_size_bytes), dtype=torch.uint8, device="meta")
+    slices = []
+    for path, view in spec.slice_for_tp_transfer(page).items():
+        component = spec
+        for name in path.split("/"):
+            component = component.components[name]
+        _, num_channels, num_rows, row_bytes = view.shape
+        if view[0].is_contiguous():
+            offsets = [view.storage_offset()]
+        else:  # Each row of the convolution has the channels of all projections.
+            offsets = [view.storage_offset() + row * view.stride(2) for row in range(num_rows)]
+        slices.append(StateSlice(offsets, num_channels, num_rows * row_bytes // len(offsets), component.max_tp_shards))
+    return slices
 
 
 def can_resume_prompts(engine: VllmConfig) -> bool:
@@ -168,7 +207,7 @@ def _is_plain(spec: Any) -> bool:
 def _read_group(config: KVCacheConfig, group: Any) -> CacheGroup:
     if hasattr(group, "manager_config"):
         specs, traits, params = group.kv_cache_specs, group, group.manager_config.params
-        names = [group.manager_config.manager_cls.__name__]  # A subclass may allocate differently.
+        names = _list_equivalent_managers(group.manager_config.manager_cls)
     else:
         by_layer = getattr(group.kv_cache_spec, "kv_cache_specs", None)
         traits = params = next(iter(by_layer.values())) if by_layer else group.kv_cache_spec
@@ -201,6 +240,16 @@ def _read_group(config: KVCacheConfig, group: Any) -> CacheGroup:
         is_replayed=traits.prefix_replay_tokens > 0,
         is_on_host=group.host_resident,
     )
+
+
+def _list_equivalent_managers(manager: type) -> list[str]:
+    """Return the names of a manager class and of those bases whose block tables hold the same tokens, nearest first."""
+    names = []
+    for base in manager.__mro__:
+        names.append(base.__name__)
+        if not _ALLOCATION_MEMBERS.isdisjoint(vars(base)):
+            break
+    return names
 
 
 def _derives_from(spec: Any, name: str) -> bool:
