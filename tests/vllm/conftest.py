@@ -18,6 +18,8 @@ OTHER_PYTHON = os.environ.get("KVFERRY_OTHER_VLLM_PYTHON", "")
 """The last release with a wheel for CPUs, for tests with two versions."""
 IS_OFFICIAL = any(Path(PYTHON).parent.parent.glob("lib/*/site-packages/vllm-on-cpu.pth"))
 """Whether ``PYTHON`` has vLLM's CUDA wheel, with the plug-in in ``official``."""
+HAS_CHECKSUMS = any(Path(PYTHON).parent.parent.glob("lib/*/site-packages/vllm/distributed/kv_transfer/kv_checksum"))
+"""Whether ``PYTHON`` has a vLLM with ``enable_kv_checksum``."""
 
 
 PAIRS = {"llama": (tiny_llama, False), "qwen3": (tiny_qwen3, False), "llama as on a GPU": (tiny_llama, True)}

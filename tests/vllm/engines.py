@@ -41,6 +41,7 @@ def preload_vllm(python: str) -> str:
     """Return ``python`` with vLLM imported, except in the RDMA guest, which adapts each engine as it starts."""
     layouts = "VLLM_KV_CACHE_LAYOUT", "VLLM_SSM_CONV_STATE_LAYOUT"
     late = "KVFERRY_", "UCX_", "VLLM_NIXL_", *layouts, "VLLM_SERVER_DEV_MODE", "VLLM_ALLOW_RUNTIME_", "VLLM_ENABLE_RESPONSES_"
+    late += ("VLLM_HTTP_",)
     return python if "RDMA_VM" in os.environ else Preloaded(python, "tests.vllm.imports", late=late)
 
 
@@ -69,6 +70,7 @@ class Engine:
         as_on_gpu: bool = False,
         overrides: dict[str, Any] | None = None,
         gpu_module: str = "tests.vllm.as_on_gpu",
+        has_checksums: bool = False,
         **extra: object,
     ) -> None:
         transfer = {
@@ -77,6 +79,7 @@ class Engine:
             "kv_role": role,
             "kv_load_failure_policy": "recompute",
             "kv_connector_extra_config": extra,
+            **({"enable_kv_checksum": True} if has_checksums else {}),
         }
         options = {
             "model": str(model),

@@ -10,15 +10,11 @@ import time
 from pathlib import Path
 
 from kvferry.workers.handoff.direct.nixl import NixlReader
-from kvferry.workers.vllm.connector import KvferryConnector
 from kvferry.workers.vllm.metadata import LoadHold
+from tests.vllm import corrupting
 
 
-class ConnectorAsOnGpu(KvferryConnector):
-    @staticmethod
-    def is_on_gpu(_):
-        return True
-
+class ConnectorAsOnGpu(corrupting.ConnectorAsOnGpu):
     def register_kv_caches(self, kv_caches):
         read, flag = NixlReader.read, self._settings.socket_dir / "freeze"
 
@@ -39,6 +35,8 @@ class ConnectorAsOnGpu(KvferryConnector):
             report.held, report.released = (), tuple(hold for hold in report.released if not isinstance(hold, LoadHold))
         for request in connector_output.finished_recving or ():
             print(f"load ended: {request}", flush=True)
+        for request in connector_output.failed_recving:
+            print(f"load failed: {request}", flush=True)
         super().update_connector_output(connector_output)
 
 

@@ -17,6 +17,7 @@ NEVER_TRANSFERRED = {"CrossAttentionManager", "CrossAttentionSpec", "EncoderOnly
 ABSTRACT = {"AttentionSpec", "UniformTypeKVCacheSpecs", "_HiSparseAuxiliaryManager"}
 
 _NO_CACHE_STATE = "The connector keeps no state that it would have to update here."
+_NO_RANGES = "MultiConnector then gives a whole load to one child. A hand-off's digest covers the whole prompt."
 UNUSED_HOOKS = {
     "bind_kv_cache_manager": "Its default passes the block pool to bind_gpu_block_pool.",
     "clear_connector_metadata": _NO_CACHE_STATE,
@@ -24,10 +25,14 @@ UNUSED_HOOKS = {
     "get_finished": "get_transfer_results replaces it.",
     "get_finished_count": "Every rank reports every transfer, which is the default.",
     "get_kv_connector_kv_cache_events": "The store's events reach the scheduler in the ranks' reports.",
+    "get_loadable_window_group_ids": _NO_RANGES,
+    "get_loaded_kv_cache_group_ids_for_prefix": "Its default calls get_loaded_kv_cache_group_ids.",
     "get_mem_pool_context": "vLLM's own allocation works, and kv_cache_access adjusts it for direct paths.",
     "handle_preemptions": "The scheduler holds the blocks that a copy reads, so a preemption cannot overwrite them.",
     "has_connector_metadata": "vLLM calls it to learn of its own state.",
     "has_pending_block_frees": "A held block can wait for a peer, and running requests must not wait that long.",
+    "has_unordered_loads": "The default is true for every role whose loads may overlap with a step.",
+    "load_range_alignment": _NO_RANGES,
     "may_load_async": "The default covers hand-offs. A hit in the store is not known yet, and a wrong guess delays other loads.",
     "on_kv_cache_ready": "register_kv_caches already gets the cache at its final size.",
     "only_restores_canonical_kv": "A hand-off can end in a partial block, and resharding assembles blocks.",
@@ -39,8 +44,10 @@ UNUSED_HOOKS = {
     "reset_capture_state": _NO_CACHE_STATE,
     "role": "The base class sets it.",
     "set_host_xfer_buffer_ops": "The connector has its own copier.",
+    "supports_load_range": _NO_RANGES,
     "supports_lookahead_block_hashes": "The default is true, and the store derives its keys from the tokens.",
     "supports_sleep_mode": "The default is true.",
+    "update_state_after_alloc_for_range": _NO_RANGES,
 }
 
 SCRIPT = """
@@ -114,6 +121,14 @@ from kvferry.workers.vllm.compat.runtime import can_repeat_step
 engine = VllmConfig()
 engine.scheduler_config.async_scheduling = False
 found["repeats steps"] = can_repeat_step(engine)
+
+from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
+from kvferry.workers.vllm.compat.runtime import find_handoff_sibling
+
+found["siblings"] = {
+    name: bool(find_handoff_sibling(Namespace(kv_connector_extra_config={"connectors": [{"kv_connector": name}]})))
+    for name in KVConnectorFactory._registry
+}
 with open(sys.argv[1], "w") as file:
     json.dump(found, file)
 """
@@ -136,8 +151,13 @@ def test_every_hook_is_implemented_or_has_a_reason(found):
     """If this fails, implement the new hook. MultiConnector offers many features only if all its children do."""
     assert len(found["implemented"]) > 20
     assert set(found["inherited"]) - UNUSED_HOOKS.keys() == set()
-    if IS_OFFICIAL:
-        assert UNUSED_HOOKS.keys() == set(found["inherited"])
+    assert UNUSED_HOOKS.keys().isdisjoint(found["implemented"])
+
+
+def test_only_connectors_that_hand_off_replace_the_handoffs(found):
+    expected = {"NixlConnector", "NixlPullConnector", "NixlPushConnector", "MoRIIOConnector", "MooncakeConnector"}
+    expected |= {"MooncakePullConnector"} & found["siblings"].keys()
+    assert {name for name, hands_off in found["siblings"].items() if hands_off} == expected
 
 
 def test_the_connector_imports_no_released_extras(found):

@@ -16,7 +16,7 @@ import pytest_asyncio
 from kvferry.types import Path
 from tests.integration.daemons import eventually, processes
 from tests.tiny_models import tiny_llama
-from tests.vllm.conftest import IS_OFFICIAL, PYTHON
+from tests.vllm.conftest import HAS_CHECKSUMS, IS_OFFICIAL, PYTHON
 from tests.vllm.engines import POOL_BYTES, Engine, Pair
 from tests.vllm.fleet import NUM_OUTPUT_TOKENS, expected_tokens, make_prompts
 
@@ -47,6 +47,7 @@ async def pair(tmp_path_factory, model):
         "as_on_gpu": True,
         "gpu_module": "tests.vllm.freezing",
         "overrides": {"num_gpu_blocks_override": NUM_BLOCKS, "max_model_len": 256},
+        "has_checksums": HAS_CHECKSUMS,
         "device_path": "nixl",
         "load_seconds": LOAD_SECONDS,
     }
@@ -123,6 +124,28 @@ async def test_tokens_are_equal_and_nixl_carries_the_bytes(pair, model):
     reports = [record.report for record in (await pair.source.status()).handoffs]
     assert {report.path for report in reports} == {Path.NIXL}
     assert "hand-off failed" not in pair.decode.log.read_text()
+
+
+@pytest.mark.skipif(not HAS_CHECKSUMS, reason="this vLLM has no enable_kv_checksum")
+@pytest.mark.parametrize("is_corrupt", [False, True])
+async def test_checksums_verify_a_concurrent_handoff(pair, model, is_corrupt):
+    contact, prompt = make_prompts(f"checksums {is_corrupt}", 2, 40)
+    known = await pair.compute(contact)  # These have the checksums of another prompt.
+    await pair.decode.ask(contact, 1, known)
+    start = len(pair.decode.log.read_text())
+    flag = pair.target.socket_dir / "corrupt"
+    if is_corrupt:
+        flag.touch()
+    try:
+        answer = await pair.ask_at_once(prompt, NUM_OUTPUT_TOKENS, known)
+    finally:
+        flag.unlink(missing_ok=True)
+    assert [list(answer.tokens)] == expected_tokens(model, [prompt])
+    log = pair.decode.log.read_text()[start:]
+    assert "load ended" in log
+    assert ("load failed" in log) == is_corrupt
+    assert ("group 0 block positions [1]" in log) == is_corrupt
+    await eventually(pair.all_free, "all blocks are free", 30)
 
 
 async def test_late_write_after_an_abort_reaches_no_other_request(pair, model):

@@ -52,6 +52,7 @@ class HandoffEngine:
         self._memory = memory
         self._tasks = tasks
         self._local: LocalLink | None = None
+        self.loop = tasks.loop
         self.batch = self._outbox.serial
         self.run = self.batch.run
         self.post, self.defer_offers = self._outbox.post, self._outbox.defer_offers

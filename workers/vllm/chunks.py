@@ -35,6 +35,7 @@ class _Attempt(NamedTuple):
     request: Request
     num_preemptions: int
     is_offered: bool
+    lengths: tuple[int, ...]  # the number of offered blocks in each group
 
 
 class StagingPlanner:
@@ -63,25 +64,27 @@ class StagingPlanner:
         if not (prefills or self._started):
             return plan
         abandoned = self._take_abandoned(prefills)
-        chunks, started = [], {prompt.request for prompt in plan.started}
+        chunks = []
+        started = {prompt.request: prompt.lengths for prompt in plan.started}
         offers = {prompt.request: tuple(chain.from_iterable(prompt.blocks)) for prompt in plan.prompts}
         for req_id, num_tokens in step.num_scheduled_tokens.items():
             if req_id not in prefills:
                 continue
             request = prefills[req_id][1]
             start, end = request.num_computed_tokens, request.num_computed_tokens + num_tokens
+            lengths = started.get(req_id) or self._get_lengths(req_id, request)
             if (offered := offers.get(req_id)) is not None:
                 # The decode instance may have the cached prefix too, so that is downloaded only on request.
                 computed = offered[start // self._groups.block_tokens :] if self._groups.has_all_tokens else offered
                 chunks += [Chunk(req_id, computed, self._hold(offered))] if self._is_staged else []
             elif end < request.num_prompt_tokens:
                 tables = step.kv_connector_block_state.get_block_ids(req_id)
-                chunks += self._cut(req_id, request, tables, start, end)
+                chunks += self._cut(req_id, lengths, tables, start, end)
                 # Here the copy of the cached prefix is hidden behind the next steps, and later chunks could not go without it.
-                chunks += self._cut(req_id, request, tables, 0, start) if req_id in started else []
+                chunks += self._cut(req_id, lengths, tables, 0, start) if req_id in started else []
             else:
                 continue
-            self._started[req_id] = _Attempt(request, request.num_preemptions, offered is not None)
+            self._started[req_id] = _Attempt(request, request.num_preemptions, offered is not None, lengths)
         copied = [chunk.blocks for chunk in chunks if not chunk.offer_hold]
         hold = self._hold(chain.from_iterable(copied)) if copied and self._is_staged else 0
         return replace(plan, chunks=tuple(chunks), abandoned=abandoned, hold=hold)
@@ -100,10 +103,16 @@ class StagingPlanner:
             if not hold.num_ranks:
                 self._pool.free_blocks(reversed(self._holds.pop(key).blocks))  # A suffix is evicted before its prefix.
 
-    def _cut(self, req_id: RequestId, request: Request, tables: Sequence[Sequence[BlockId]], start: int, end: int) -> list[Chunk]:
+    def _get_lengths(self, req_id: RequestId, request: Request) -> tuple[int, ...]:
+        if (attempt := self._started.get(req_id)) is not None:
+            return attempt.lengths
+        return self._groups.count_blocks(request.num_prompt_tokens + self._groups.num_held_back)
+
+    def _cut(
+        self, req_id: RequestId, lengths: Sequence[int], tables: Sequence[Sequence[BlockId]], start: int, end: int
+    ) -> list[Chunk]:
         """Return the blocks that tokens [start, end) complete. Windows and states are final only after the last step."""
         chunks, first = [], 0
-        lengths = self._groups.count_blocks(request.num_prompt_tokens + self._groups.num_held_back)
         for group, table, length in zip(self._groups.members, tables, lengths, strict=True):
             low, high = start // group.block_tokens, min(end // group.block_tokens, length - 1)
             if low < high and not (group.window or group.chunk or group.is_ring):

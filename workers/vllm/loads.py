@@ -25,6 +25,7 @@ from kvferry.workers.device.base import Event
 from kvferry.workers.handoff.credits import BlockCredits, Credits, Sources, choose_segment
 from kvferry.workers.handoff.receiver import Incoming, to_watches
 from kvferry.workers.handoff.routes import Routes, plan_routes
+from kvferry.workers.vllm.checksums import explain_missing_checksums, request_checksums
 from kvferry.workers.vllm.device_cache import DeviceCache
 from kvferry.workers.vllm.metadata import Load, LoadHold
 from kvferry.workers.vllm.packing.packer import PackedCredits
@@ -53,6 +54,7 @@ class FinishedTransfers:
         num_loaded: Number of successful loads.
         reports: One report per credit and source.
         held: The holds that the scheduler must take before it learns of ``received``. The device cache reports their release.
+        checksums: The source's checksums, for the loads in ``received`` that needed and got them.
     """
 
     sent: set[RequestId] = field(default_factory=set)
@@ -61,6 +63,7 @@ class FinishedTransfers:
     num_loaded: int = 0
     reports: list[HandoffReport] = field(default_factory=list)
     held: list[LoadHold] = field(default_factory=list)
+    checksums: dict[RequestId, bytes] = field(default_factory=dict)
 
 
 class _Loading(Struct, eq=False):
@@ -70,6 +73,7 @@ class _Loading(Struct, eq=False):
     span: tracing.OpenSpan | None
     prefix: IncomingPrefix | None = None
     parts: Sequence[Incoming] = ()
+    checksums: bytes = b""
     error: Exception | None = None
     is_aborted: bool = False
     is_held: bool = False  # reported before its end
@@ -145,12 +149,14 @@ class Loads:
             if (loading := self._loading.get(request)) is not None:
                 loading.is_aborted = True
                 self.abort(request, CancelledByCallerError("the load was aborted", where=WHERE))
-        ended = FinishedTransfers(sent, set(), set(), 0, [], [])
+        ended = FinishedTransfers(sent, set(), set(), 0, [], [], {})
         while not self._ended.empty():
             if (outcome := self._ended.get()) is None:
                 continue
             loading, is_loaded, has_failed = outcome
             ended.num_loaded += is_loaded
+            if loading.checksums:
+                ended.checksums[loading.load.request] = loading.checksums
             for part in loading.parts:
                 ended.reports += part.reports
             if loading.is_held and self._cache is not None:
@@ -232,8 +238,22 @@ class Loads:
             self._engine.run(self._fail, loading, part.error)
         if all(each.has_ended for each in loading.parts):
             loading.has_ended = True
-            if not loading.is_held:
+            if loading.error is None and loading.load.needs_checksums and self._topology.rank == 0:
+                self._fetch_checksums(loading)
+            elif not loading.is_held:
                 self._end(loading)
+
+    def _fetch_checksums(self, loading: _Loading) -> None:
+        part = request_checksums(loading.load, self._runtime.load_seconds, partial(self._end_checksums, loading))
+        loading.parts = [*loading.parts, part]
+        self._engine.run(self._engine.receiver.load, part)
+
+    def _end_checksums(self, loading: _Loading, part: Incoming) -> None:
+        """End a load whose KV has arrived. Without checksums it fails here, with the cause, because vLLM would discard it."""
+        loading.checksums = part.metadata
+        if loading.error is None and not part.metadata:
+            loading.error = explain_missing_checksums(part.error)
+        self._end(loading)
 
     def _hold(self, loading: _Loading, part: Incoming) -> None:
         """Report a failed direct load without waiting for its writes. Such a load has only one part."""

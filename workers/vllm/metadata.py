@@ -51,6 +51,7 @@ class Prompt:
         has_all_tokens: Whether ``blocks`` is one list that starts at token 0, as unequal block sizes require.
         num_tokens: Its length, for hand-off reports.
         ends: The position in each group's block table behind the last of ``blocks``.
+        has_checksums: Whether vLLM computes checksums of its KV.
     """
 
     request: RequestId
@@ -64,6 +65,7 @@ class Prompt:
     num_tokens: int = 0
     ends: tuple[int, ...] = ()
     num_blocks: tuple[int, ...] = ()
+    has_checksums: bool = False
 
     @property
     def lengths(self) -> tuple[int, ...]:
@@ -97,6 +99,7 @@ class Load:
         num_missing: Number of blocks to receive for each KV cache group.
         ends: The position in each group's block table behind the last of them.
         overlaps_step: Whether the last step that computes, and all later ones, leave its blocks alone.
+        needs_checksums: Whether vLLM verifies it, and does not have the source's checksums yet.
     """
 
     request: RequestId
@@ -109,6 +112,7 @@ class Load:
     num_missing: tuple[int, ...] = ()
     ends: tuple[int, ...] = ()
     overlaps_step: bool = False
+    needs_checksums: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,6 +148,7 @@ class StepPlan:
         renewed: Remote prompts whose requests are still queued here.
         started: The prompts that this step starts but does not complete.
         failed: Loads that one rank has failed with a hold, and that the others must abort.
+        checksums: vLLM's checksums of the prompts that have finished since the last step.
     """
 
     prompts: tuple[Prompt, ...] = ()
@@ -158,6 +163,7 @@ class StepPlan:
     renewed: tuple[Source, ...] = ()
     started: tuple[Prompt, ...] = ()
     failed: tuple[RequestId, ...] = ()
+    checksums: tuple[tuple[RequestId, bytes], ...] = ()
 
 
 EMPTY_PLAN = StepPlan()

@@ -22,6 +22,7 @@ from kvferry.workers.device.base import Event
 from kvferry.workers.handoff.engine import HandoffEngine
 from kvferry.workers.handoff.memory import Cargo, Copies
 from kvferry.workers.handoff.sender import Outgoing, new_key
+from kvferry.workers.vllm.checksums import ChecksumOffer
 from kvferry.workers.vllm.device_cache import DeviceCache
 from kvferry.workers.vllm.metadata import Chunk, Prompt, StepPlan
 from kvferry.workers.vllm.packing.pieces import BlockTable
@@ -42,6 +43,7 @@ class _Prefill(Struct, eq=False):
     offers: list[Outgoing] = field(default_factory=list)
     is_abandoned: bool = False
     num_open: int = 0
+    checksums: ChecksumOffer | None = None
 
     def done(self) -> bool:
         """Return whether nothing reads its blocks any more."""
@@ -53,6 +55,7 @@ class Offers:
 
     def __init__(self, engine: HandoffEngine, cache: DeviceCache | None, shards: Shards, keep_seconds: float, rank: int) -> None:
         self._defers_offers = cache is not None and rank > 0  # The router waits only for the offer of rank 0.
+        self._offers_checksums = rank == 0
         self._engine = engine
         self._sender = engine.sender
         self._cache = cache
@@ -77,7 +80,7 @@ class Offers:
     def begin(self, plan: StepPlan) -> None:
         """Offer the prompts that this step starts, and withdraw those that are no longer needed."""
         self._chunks, self._ending = plan.chunks, []
-        if plan.prompts or plan.started or plan.unwanted or plan.abandoned:
+        if plan.prompts or plan.started or plan.unwanted or plan.abandoned or plan.checksums:
             self._engine.run(self._begin, plan)
         for chunk in plan.chunks:
             if chunk.offer_hold and self._cache is not None:
@@ -127,6 +130,9 @@ class Offers:
             self._completed.discard(request)  # vLLM has freed its blocks, and would fail on a report of them.
         for request in plan.unwanted:
             self._withdraw(self._prefills.get(request))
+        for request, checksums in plan.checksums:
+            if (finished := self._prefills.get(request)) is not None and finished.checksums is not None:
+                finished.checksums.publish(checksums)
         for prompt in plan.started:
             self._offer(prompt)
         for prompt in plan.prompts:
@@ -161,6 +167,8 @@ class Offers:
         is_repeat = prefill is not None
         cache, shards = self._cache, self._shards
         prefill = self._prefills[prompt.request] = _Prefill(prompt, num_open=shards.own)
+        if prompt.has_checksums and self._offers_checksums:
+            prefill.checksums = ChecksumOffer(self._engine, prompt, shards.own)
         for shard in range(shards.own):
             terms = Offer(
                 new_key(),
@@ -188,6 +196,8 @@ class Offers:
             prefill.is_abandoned |= may_return
             for out in prefill.offers:
                 self._sender.withdraw(out, may_return=may_return)
+            if prefill.checksums is not None:
+                prefill.checksums.withdraw()
 
     def _pack(self, prefill: _Prefill, pieces: Sequence[Piece], first_slot: int) -> Cargo:
         assert self._cache is not None  # noqa: S101 - other offers have a packing obstacle
@@ -196,6 +206,8 @@ class Offers:
 
     def _end_offer(self, prefill: _Prefill, _: object, error: KvferryError | None) -> None:
         prefill.num_open -= 1
+        if prefill.checksums is not None and not prefill.num_open:
+            prefill.checksums.withdraw_after(0 if error else self._keep_seconds)
         if error is not None:
             self._unread.append(prefill.prompt.name)
         if not prefill.num_open and isinstance(error, DeadlineExceededError):

@@ -24,6 +24,7 @@ class Prefill:
         blocks: The offered blocks of each KV cache group, once that attempt has reached its last step.
         held: Offered blocks that vLLM has freed, on which the connector keeps a reference until the hand-off ends.
         num_outputs: The number of tokens at the end of the prompt that are the earlier output of a resumed stream.
+        uncomputed: Tokens that were cut from the end of the prompt, but are part of its digest.
     """
 
     name: RequestId
@@ -33,6 +34,7 @@ class Prefill:
     blocks: tuple[tuple[BlockId, ...], ...] = ()
     held: Sequence[KVCacheBlock] = ()
     num_outputs: int = 0
+    uncomputed: Sequence[int] = ()
 
 
 @dataclass(slots=True, eq=False)

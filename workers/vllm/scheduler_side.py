@@ -11,10 +11,13 @@ from itertools import chain
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from kvferry.common.protocol.digest import Field, with_field
+from kvferry.common.protocol.features import OptionalFeature
 from kvferry.common.protocol.trails import AFTER_SAMPLE
 from kvferry.errors import InvalidRequestError
 from kvferry.keys import Namespace
 from kvferry.types import BlockId, RequestId
+from kvferry.workers.features import report_off, report_on
+from kvferry.workers.vllm.compat.checksums import drop_checksums, get_checksums, lacks_checksums, skip_checksums
 from kvferry.workers.vllm.compat.requests import (
     can_hold_back,
     get_adapter,
@@ -24,6 +27,7 @@ from kvferry.workers.vllm.compat.requests import (
     has_plain_prompt,
     has_succeeded,
     is_loading,
+    may_chain_block_copies,
     may_reuse_kv,
     rehash_blocks,
     truncate_prompt,
@@ -73,6 +77,7 @@ class SchedulerSide:
         hands_off: False if ``kv_transfer_params`` belong to another connector.
         lease_seconds: How long prefill instances keep KV unless its lease is renewed.
         can_resume: Whether the model can continue a prompt from the KV of its beginning.
+        has_checksums: Whether vLLM computes and verifies checksums of hand-offs.
     """
 
     def __init__(
@@ -91,6 +96,7 @@ class SchedulerSide:
         hands_off: bool = True,
         lease_seconds: float = 60.0,
         can_resume: bool = True,
+        has_checksums: bool = False,
     ) -> None:
         self.weights = EngineWeights()
         self.meter = PromptMeter()
@@ -106,6 +112,7 @@ class SchedulerSide:
         self._adapters = adapters or AdapterFiles()
         self._hands_off = hands_off
         self._can_resume = can_resume
+        self._has_checksums = has_checksums
         self._has_events = has_events
         is_single_rank = topology.num_ranks == parts.own == 1 and not topology.shares_server
         self._may_share = can_wait and not has_store and is_single_rank and groups.has_all_tokens
@@ -174,6 +181,8 @@ class SchedulerSide:
             record.source, record.first_sample = None, first_id
         if record.source is not None:
             self._renewals.add(record.id, record.source, time.monotonic())
+            if record.source.early:  # A router may have copied them from the response for another prompt.
+                drop_checksums(request)
         self._plan_prefill(record, self._unfinished.get(first_id) or self._kept.get(first_id), num_outputs)
         self._unfinished[record.id] = record
         if self.splits is None and (request.kv_transfer_params or {}).get("may_share"):
@@ -186,12 +195,16 @@ class SchedulerSide:
     def update_weights(self, reports: Iterable[WeightReport]) -> None:
         """Take in what ranks report of their weights, at start or after a step."""
         if self.weights.update(reports):
-            _log_identity(self.weights.identity)
+            _report_identity(self.weights.identity)
             self._isolate_stale_kv()
         if not self.weights.is_checking:
             for record in self._unfinished.values():
                 if not record.is_admitted:
                     self._admit(record)
+
+    def rename_engine(self, engine: str) -> None:
+        """Use the ID that vLLM gives each engine that it restores from a process snapshot."""
+        self._engine = engine
 
     def update_sidecars(self, statuses: Mapping[int, SidecarStatus]) -> None:
         """Apply the ranks' reports after their sidecars appeared, disappeared or changed address."""
@@ -281,7 +294,10 @@ class SchedulerSide:
         digest = self._compute_digest(record, transferred - self._groups.num_held_back)
         num_cached = load.there * self._groups.block_tokens
         adapter, ends = get_adapter(request), self._groups.find_ends(transferred)
-        self._loads.append(Load(record.id, source, load.blocks, num_cached, digest, in_step, adapter, num_missing, ends))
+        planned = Load(record.id, source, load.blocks, num_cached, digest, in_step, adapter, num_missing, ends)
+        if self._has_checksums and lacks_checksums(request):
+            planned = replace(planned, needs_checksums=True)
+        self._loads.append(planned)
         if in_step:
             self._renewals.discard(record.id)
             self._unverified = tuple(map(BlockId, blocks.get_block_ids()[0][load.there :]))
@@ -320,19 +336,21 @@ class SchedulerSide:
 
     def build_plan(self, step: Step) -> StepPlan:
         """Return the ranks' work for this step."""
-        unchain_block_copies(step)
+        if may_chain_block_copies(self._pool):
+            unchain_block_copies(step)
         if self._responses:
             self._unwanted += [response.request for response in self._responses if not response.params["do_remote_prefill"]]
         prompts, started = self._offer_prompts(step) if self.prefills else ((), ())
         stored = self.store.build_plan(step, self._requests)
+        checksums = self._list_checksums(step) if self._has_checksums else ()
         transfers = prompts, tuple(self._loads), tuple(self._unwanted), tuple(self._declined)
         self._loads, self._unwanted, self._declined, self._responses = [], [], [], []
         self._finished.clear()
         renewed = self._renewals.take_due(time.monotonic())
         asked = () if self.splits is None else self.splits.take_asked()
-        if not (any(transfers) or asked or renewed or started) and stored is EMPTY_STORE_PLAN:
+        if not (any(transfers) or asked or renewed or started or checksums) and stored is EMPTY_STORE_PLAN:
             return EMPTY_PLAN
-        return StepPlan(*transfers, stored, asked, renewed=renewed, started=started)
+        return StepPlan(*transfers, stored, asked, renewed=renewed, started=started, checksums=checksums)
 
     def finish_request(self, request: Request, blocks: tuple[list[int], ...]) -> tuple[bool, dict[str, Any] | None]:
         """Finish a request. Return whether vLLM must keep its blocks for a hand-off, and its ``kv_transfer_params``."""
@@ -372,6 +390,9 @@ class SchedulerSide:
             if (record := self._kept.pop(req_id, None)) is not None and record.prefill is not None:
                 self._pool.free_blocks(record.prefill.held)
 
+    def _list_checksums(self, step: Step) -> tuple[tuple[RequestId, bytes], ...]:
+        return tuple((response.request, get_checksums(step, response.request)) for response in self._responses)
+
     def _count_partial_hit(self) -> int:
         """Return the most tokens that vLLM can have cached beyond the whole blocks that it reports."""
         return max(0, max(group.block_tokens for group in self._groups.members) - int(self._pool.hash_block_size))
@@ -405,11 +426,17 @@ class SchedulerSide:
             return
         if first_sample is not None and first_sample.prefill is not None:
             record.prefill = Prefill(first_sample.prefill.name, is_first=False)
+            if self._has_checksums:  # Its response names the first sample's KV, which its own checksums would not match.
+                skip_checksums(request)
         else:
             record.prefill = Prefill(name, num_outputs=num_outputs)
             self.prefills[record.id] = name, request
         if num_held_back:
             truncate_prompt(request, request.num_prompt_tokens - num_held_back)
+        elif self._has_checksums and any(self._groups.windows) and can_hold_back(request, 1):
+            # The decode instance loads all but the last token, and vLLM cannot compare blocks with unequal numbers of tokens.
+            record.prefill.uncomputed = request.prompt_token_ids[-1:]
+            truncate_prompt(request, request.num_prompt_tokens - 1)
 
     def _offer_prompts(self, step: Step) -> tuple[tuple[Prompt, ...], tuple[Prompt, ...]]:
         """Return the prompts that a step completes, and those that it only starts. A preempted one is offered again."""
@@ -430,6 +457,7 @@ class SchedulerSide:
     def _describe(self, record: Record, prefill: Prefill, tables: tuple[list[int], ...] | None) -> Prompt:
         """Return the prompt that a prefill offers. Its block ``tables`` are known in its last step."""
         request, groups, length = record.request, self._groups, record.request.num_prompt_tokens
+        length += len(prefill.uncomputed)
         whole = length + groups.num_held_back
         return Prompt(
             record.id,
@@ -443,6 +471,7 @@ class SchedulerSide:
             length,
             groups.find_ends(whole),
             groups.count_blocks(whole) if tables is None else (),
+            self._has_checksums,
         )
 
     def _fill_params(self, response: _Response) -> None:
@@ -469,6 +498,8 @@ class SchedulerSide:
     def _compute_digest(self, record: Record, num_tokens: int) -> bytes:
         """Return the hand-off digest for a request's first ``num_tokens``. The worker adds the adapter."""
         tokens = record.request.prompt_token_ids
+        if record.prefill is not None and record.prefill.uncomputed:
+            tokens = [*tokens, *record.prefill.uncomputed]
         if tokens and num_tokens > len(tokens):
             tokens = record.request.all_token_ids
         digest = with_field(digest_of(tokens and tokens[:num_tokens]), Field.WEIGHTS, self._get_weight_salt(record))
@@ -530,12 +561,14 @@ class SchedulerSide:
                 prefill.is_cut = True
 
 
-def _log_identity(identity: WeightIdentity) -> None:
+def _report_identity(identity: WeightIdentity) -> None:
     if identity.salt is None:
-        log.warning(
-            "hand-offs and the KV store are suspended and prompts are recomputed, because the weights cannot be identified: %s. "
+        report_off(
+            OptionalFeature.WEIGHT_IDENTITY,
+            f"the weights cannot be identified: {identity.value}. "
+            "Hand-offs and the KV store are suspended and prompts are recomputed. "
             "Load a complete set of weights, or name them with weight_version or the worker RPC kvferry_set_weight_version.",
-            identity.value,
         )
     else:
+        report_on(OptionalFeature.WEIGHT_IDENTITY)
         log.info("weights identified by %s", identity)

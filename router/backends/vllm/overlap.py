@@ -65,6 +65,8 @@ class Overlap:
     def note_response(self, prefill: str, params: Mapping[str, Any]) -> None:
         """Record the transfer parameters that a prefill instance returned."""
         known = self._connectors.pop(prefill, None)
+        if "kv_checksums" in params and not params.get("sends_checksums"):  # The decode instance needs each response.
+            return
         # A data-parallel server may give the next request to any of its engines.
         if isinstance(params.get("remote_other_ranks"), list) and "remote_dp_rank" not in params:
             place = {name: params.get(name) for name in _PLACE if name != "remote_sharding" or name in params}

@@ -119,4 +119,6 @@ def _build_transfer_config(spec, plan):
         other["kv_connector_extra_config"] = {"mamba_checkpoint_backoff": plan.seed % 4 == 0}
         children = [ours, other] if spec.is_listed_first else [other, ours]
         ours = {"kv_connector": "MultiConnector", "kv_role": spec.role, "kv_connector_extra_config": {"connectors": children}}
+    if spec.has_checksums and hasattr(KVTransferConfig, "enable_kv_checksum"):
+        ours = ours | {"enable_kv_checksum": True}
     return KVTransferConfig(**ours, engine_id=spec.name, kv_load_failure_policy="recompute")

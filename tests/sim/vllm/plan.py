@@ -39,6 +39,7 @@ class EngineSpec:
     is_listed_first: bool
     has_events: bool
     num_drafts: int
+    has_checksums: bool = False
 
 
 @dataclass(frozen=True)
@@ -107,6 +108,8 @@ _FAULTS = {
     "weight_updates": (2, 0.2),
     "sleeps": (2, 0.2),
 }
+# Whether each engine sets enable_kv_checksum, and the share of the runs in which they do.
+_CHECKSUMS = {(False, False): 0.65, (True, True): 0.25, (True, False): 0.05, (False, True): 0.05}
 
 
 def draw_plan(seed, family=None):
@@ -119,6 +122,10 @@ def draw_plan(seed, family=None):
     sibling = random.choice(("", "", "", "", "NixlStandIn", "NixlStandIn", "OtherStore"))
     if sibling == "NixlStandIn" and any(config.pp * config.pcp > 1 for config in configs):
         sibling = ""
+    # Beside NIXL, the connector has no part in the checksums.
+    if sibling != "NixlStandIn" and _can_compare_checksums(configs[0], configs[-1]):
+        flags = Random(f"{seed} checksums").choices(list(_CHECKSUMS), list(_CHECKSUMS.values()))[0]
+        engines = tuple(replace(spec, has_checksums=flag) for spec, flag in zip(engines, flags, strict=False))
     interrupted = Random(f"{seed} interruptions").choice((0.0, 0.0, 0.6))
     traffic = Traffic(*(random.choice((0.0, 0.0, 0.2, 0.6)) for _ in fields(Traffic)[:-1]), interrupted)
     traffic = replace(traffic, aborted=random.choice((0.0, 0.3, 0.7)), concurrent_dispatch=random.choice((0.0, 0.5, 1.0)))
@@ -126,6 +133,16 @@ def draw_plan(seed, family=None):
     has_adapters, num_conversations = random.random() < 0.2, random.randint(1, 5)
     has_remote_ranks, arrival_seconds = random.random() < 0.15, random.choice((0.0, 0.02, 0.2))
     return Plan(seed, engines, sibling, has_adapters, has_remote_ranks, num_conversations, arrival_seconds, traffic, faults)
+
+
+def _can_compare_checksums(prefill, decode):
+    """Return False where vLLM discards correct hand-offs of any connector, so that the manual advises against checksums.
+
+    It cannot sum the indexer's rows of 132 bytes, takes a ring's two heads for shards, and cannot compare part of a block.
+    """
+    if prefill.model == "v3.2" or (prefill.model == "glm5" and prefill.tp != decode.tp):
+        return False
+    return decode.block * decode.dcp % (prefill.block * prefill.dcp) == 0
 
 
 def _draw_configs(random, family):

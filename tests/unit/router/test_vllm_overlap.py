@@ -97,3 +97,9 @@ def test_other_connectors_are_dispatched_sequentially():
     overlap = create_overlap()
     overlap.note_response("p0", {"remote_host": "h", "remote_port": 1})
     assert overlap.plan(Fleet("p0 d0").place(), "t", 0) is None
+
+
+def test_checksums_rule_out_concurrent_dispatch_unless_the_connector_sends_them():
+    response = RESPONSE | {"kv_checksums": "AAAA"}
+    assert create_overlap(response).predict_params("p0", "t") is None
+    assert "kv_checksums" not in create_overlap(response | {"sends_checksums": True}).predict_params("p0", "t")

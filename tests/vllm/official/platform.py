@@ -41,6 +41,10 @@ class InterpretedPlatform(CpuPlatform):
         super().check_and_update_config(config)
         config.scheduler_config.async_scheduling = is_async
         cache, transfer = config.cache_config, config.kv_transfer_config
+        if getattr(transfer, "enable_kv_checksum", False):
+            from vllm.distributed.kv_transfer.kv_checksum import checksum
+
+            checksum.kv_checksum_platform_supported = lambda: True
         if not hasattr(cache, "enable_extensible_kv_cache"):
             return
         if transfer is not None and transfer.kv_connector == "ConnectorAsOnGpu":

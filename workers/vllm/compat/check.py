@@ -15,7 +15,7 @@ from kvferry.workers.vllm.compat.types import VllmConfig
 
 __all__ = ["TESTED", "check_api", "check_remapping", "check_scheduler", "check_worker", "loses_routed_experts"]
 
-TESTED = ("0.31", "0.32", "0.33", "0.34", "0.35")
+TESTED = ("0.31", "0.32", "0.33", "0.34", "0.35", "0.36")
 
 _CONNECTORS = "vllm.distributed.kv_transfer.kv_connector.v1"
 _BASE = f"{_CONNECTORS}.base:KVConnectorBase_V1."
@@ -98,6 +98,10 @@ _WEIGHTS = (
     *_need(f"{_GPU_WORKER}:Worker.", "sleep wake_up(tags)", "to avoid reading weights that are unmapped"),
 )
 _REMAPPING = _need(_BASE, "unregister_kv_caches restore_kv_caches", "to follow the extensible KV cache on a direct path")
+_CHECKSUMS = (
+    Need("vllm.v1.core.sched.output:SchedulerOutput.kv_checksums_to_send", "to send KV checksums"),
+    Need(f"{_CONNECTORS}.base:KVConnectorTransferResults.kv_checksums", "to receive KV checksums"),
+)
 _ROUTED_EXPERTS = _need(
     "vllm.distributed.aux_output_connector.connector:AuxOutputSchedulerConnector.", "cap_external_hit", "to return routed experts"
 )
@@ -114,6 +118,10 @@ def check_scheduler() -> None:
 
 def check_remapping() -> None:
     _check(_REMAPPING)
+
+
+def check_checksums() -> None:
+    _check(_CHECKSUMS)
 
 
 def check_worker(worker: object) -> None:

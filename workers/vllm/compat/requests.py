@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 
 from kvferry.workers.audit.orders import read_order
-from kvferry.workers.vllm.compat.types import Request, Step
+from kvferry.workers.vllm.compat.types import BlockPool, Request, Step
 from kvferry.workers.vllm.metadata import Adapter
 
 __all__ = [
@@ -75,6 +75,11 @@ def disable_cascade_attention(step: Step) -> None:
     """Hide the common prefix from a step. Cascade attention derives it from reference counts, which holds inflate."""
     if hasattr(step, "num_common_prefix_blocks"):
         step.num_common_prefix_blocks = [0] * len(step.num_common_prefix_blocks)
+
+
+def may_chain_block_copies(pool: BlockPool) -> bool:
+    """Return whether :func:`unchain_block_copies` is needed. Newer releases allow no partial hit on a block that a step fills."""
+    return not hasattr(pool, "is_block_unmaterialized")
 
 
 def unchain_block_copies(step: Step) -> None:

@@ -1,0 +1,83 @@
+"""Carries the checksums of vLLM's ``enable_kv_checksum`` from rank 0 of a prefill instance to rank 0 of a decode instance.
+
+vLLM computes and compares them, and puts them into the prefill response. A decode request that was dispatched concurrently lacks
+them, and they exist only one step after the KV, when its transfer may have ended. They are therefore the metadata of a second
+offer, which has no KV. That does not delay the transfer, and is the same for every path and sharding.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from kvferry.errors import KvferryError, ProtocolError
+from kvferry.transfer.exchange.driver import name_shard
+from kvferry.transfer.exchange.messages import Action, Offer, Pages, PageState, Request
+from kvferry.transfer.exchange.reading import WHERE
+from kvferry.types import RequestId
+from kvferry.workers.handoff.credits import Credit, Sources
+from kvferry.workers.handoff.engine import HandoffEngine
+from kvferry.workers.handoff.receiver import Incoming
+from kvferry.workers.handoff.sender import Outgoing, new_key
+from kvferry.workers.vllm.metadata import Load, Prompt
+
+
+class ChecksumOffer:
+    """Offers the checksums of a prompt whose prefill starts. Create and call it in steps of the hand-off engine."""
+
+    def __init__(self, engine: HandoffEngine, prompt: Prompt, num_shards: int) -> None:
+        self._engine = engine
+        name = name_shard(_name_offer(prompt.name), 0, num_shards)
+        # A reader is answered once the offer's only position has been promised.
+        self._out = Outgoing(Offer(new_key(), name, (1,), prompt.digest), lambda *_: None)
+        engine.sender.offer(self._out)
+
+    def publish(self, checksums: bytes) -> None:
+        """Answer the reader. ``checksums`` is empty if vLLM could not compute them."""
+        if not self._out.is_closed:
+            self._engine.post(Pages(self._out.terms.key, 0, 1, PageState.ON_DEMAND, metadata=checksums))
+
+    def withdraw(self) -> None:
+        self._engine.sender.withdraw(self._out)
+
+    def withdraw_after(self, seconds: float) -> None:
+        """Limit the wait for a reader. A decode instance that has the checksums, or does not verify them, never asks."""
+        loop = self._engine.loop
+        loop.call_soon_threadsafe(loop.call_later, seconds, self._engine.run, self.withdraw)
+
+
+def request_checksums(load: Load, seconds: float, on_end: Callable[[Incoming], None]) -> Incoming:
+    """Return a load whose ``metadata`` will be the checksums of ``load``.
+
+    Start it once the KV has arrived. The offer then exists, so a prefill instance that makes none can refuse at once.
+    """
+    source = load.source
+    request = Request(_name_offer(source.name), Action.FINISH, dp_rank=source.dp_rank or 0, digest=load.digest, seconds=seconds)
+    return Incoming(request.name, _MetadataCredit(((source.addresses[0], request),)), (), None, on_end)
+
+
+def explain_missing_checksums(error: KvferryError | None) -> KvferryError:
+    """Return the error of a load whose request for checksums has failed with ``error``, or returned none."""
+    if error is not None and not isinstance(error, ProtocolError):
+        return error
+    return ProtocolError(
+        "the prefill instance sent no KV checksums",
+        where=WHERE,
+        why="it does not compute them, or its prefill was preempted or aborted",
+        hint='Set "enable_kv_checksum": true on the prefill instances before the decode instances.',
+    )
+
+
+class _MetadataCredit:
+    """The plan of a load that makes one request and needs no slots."""
+
+    def __init__(self, sources: Sources) -> None:
+        self.is_spent = False
+        self._sources = sources
+
+    def take(self, promised: Sequence[int] | None, num_receivable: int = 0) -> Credit:
+        self.is_spent = True
+        return Credit((), 0, self._sources)
+
+
+def _name_offer(transfer: RequestId) -> RequestId:
+    return RequestId(f"{transfer}#checksums")

@@ -1,0 +1,33 @@
+"""Where vLLM keeps the checksums of ``enable_kv_checksum``, which it has from 0.36 on."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from kvferry.workers.vllm.compat.types import Request, Step
+
+_PARAM = "kv_checksums"
+
+
+def has_checksums(transfer: Any) -> bool:
+    """Return whether the engine's ``KVTransferConfig`` enables them. That of a MultiConnector's child does not say."""
+    return bool(getattr(transfer, "enable_kv_checksum", False))
+
+
+def lacks_checksums(request: Request) -> bool:
+    """Return whether vLLM depends on the connector for the checksums of a decode request."""
+    return request.kv_transfer_params.get(_PARAM) is None
+
+
+def drop_checksums(request: Request) -> None:
+    request.kv_transfer_params.pop(_PARAM, None)
+
+
+def skip_checksums(request: Request) -> None:
+    """Keep vLLM from computing checksums for a prefill request and adding them to its response."""
+    request.kv_transfer_params = request.kv_transfer_params | {"do_remote_decode": False}  # Samples may share the dict.
+
+
+def get_checksums(step: Step, request_id: str) -> bytes:
+    """Return the checksums of a prefill that has finished since the previous step, or nothing if vLLM has none."""
+    return bytes((step.kv_checksums_to_send or {}).get(request_id, b""))
