@@ -16,9 +16,11 @@ from itertools import pairwise
 
 import numpy as np
 
+from kvferry.common.protocol.features import OptionalFeature
 from kvferry.kvstore.populating import prefault
 from kvferry.workers.device.base import Device
 from kvferry.workers.device.pages import Bytes, Indices
+from kvferry.workers.features import report_off, report_on
 
 __all__ = ["PinnedRange", "split_at_chunks", "split_extents"]
 
@@ -65,6 +67,7 @@ class PinnedRange:
         self._pause_copies = pause_copies
         self._pinned: list[Bytes] = []
         self._is_complete = False
+        self._has_failed = False
         self._is_released = False
         self._thread = _start_thread(self._pin, memory, previous)
 
@@ -103,12 +106,16 @@ class PinnedRange:
         self._is_complete = not num_pageable
         if errors:
             log.warning("device copies will be slower, because %d bytes cannot be pinned: %s", num_pageable, errors[0])
+            self._has_failed = True
+            report_off(OptionalFeature.PINNED_MEMORY, f"the driver refuses a part of the sidecar's memory: {errors[0]}")
         elif self._is_complete and chunk_bytes:
             log.info("pinned %d bytes of host memory in %.1f s", memory.nbytes, time.monotonic() - began)
 
     def _unpin(self, pinning: threading.Thread) -> None:
         if pinning.is_alive():
             pinning.join()
+        if self._has_failed:
+            report_on(OptionalFeature.PINNED_MEMORY)
         while self._pinned:
             with suppress(RuntimeError):
                 self._call(self._device.unpin, self._pinned.pop())

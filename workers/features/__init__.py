@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from kvferry.common.protocol.features import MAX_REASON_LENGTH, FeatureOff, OptionalFeature
 from kvferry.common.redact import redact
 from kvferry.workers.engine_check import Need, find_missing
-from kvferry.workers.features.journal import open_journal
+from kvferry.workers.features.journal import find_journal, open_journal
 
 log = logging.getLogger(__name__)
 
@@ -27,7 +27,8 @@ def report_off(feature: OptionalFeature, reason: str, *, is_expected: bool = Fal
 
 def report_on(feature: OptionalFeature) -> None:
     """Withdraw this process's report that ``feature`` is off, if there is one."""
-    if open_journal().record(feature.value, None):
+    journal = find_journal()
+    if journal and journal.record(feature.value, None):
         log.info("the feature %s is on again", feature.value)
 
 

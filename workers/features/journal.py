@@ -13,7 +13,6 @@ import os
 import sys
 import threading
 import uuid
-from functools import cache
 from pathlib import Path
 
 import msgspec
@@ -89,13 +88,20 @@ class Journal:
         return change.journal == self._name and not Path(f"/proc/{change.pid}").exists()
 
 
+_journals: dict[int, Journal] = {}  # By process ID, because a fork must not repeat its parent's reports.
+
+
+def find_journal() -> Journal | None:
+    """Return the journal if this process has opened it."""
+    return _journals.get(os.getpid())
+
+
 def open_journal() -> Journal:
     """Return the journal of this process's engine. Its first process must call this before it starts the others."""
-    return _open_once(os.getpid())
+    return find_journal() or _journals.setdefault(os.getpid(), _inherit_or_create())
 
 
-@cache
-def _open_once(pid: int) -> Journal:
+def _inherit_or_create() -> Journal:
     # Both engines start their processes with multiprocessing. Any other child, such as a trainer's server, is another engine.
     is_child = multiprocessing.parent_process() is not None or "--multiprocessing-fork" in sys.orig_argv
     if is_child and _VARIABLE in os.environ:
@@ -107,5 +113,5 @@ def _open_once(pid: int) -> Journal:
             log.warning("routers may not see which features are off in this process: %s", error)
     name = f"kvferry-features-{uuid.uuid4().hex}"
     fd = create_memfd(name)
-    os.environ[_VARIABLE] = f"{name} /proc/{pid}/fd/{fd}"
+    os.environ[_VARIABLE] = f"{name} /proc/{os.getpid()}/fd/{fd}"
     return Journal(name, f"/proc/self/fd/{fd}")

@@ -12,12 +12,13 @@ from typing import Any
 
 from kvferry.common.protocol.audits import PARAM, Action, Engine, Order, Sketch
 from kvferry.common.protocol.digest import hash_values
+from kvferry.common.protocol.features import OptionalFeature
 from kvferry.errors import ConfigError
 from kvferry.types import Role
 from kvferry.workers.audit.host import describe_host, find_port_rate
 from kvferry.workers.audit.keeper import NOT_KEPT, WEIGHTS_CHANGED, Keeper
-from kvferry.workers.audit.orders import read_order
-from kvferry.workers.engine_check import find_missing
+from kvferry.workers.audit.orders import read_order, report_missing_key
+from kvferry.workers.features import check_needs, report_off
 from kvferry.workers.sglang.compat import needs
 from kvferry.workers.sglang.compat.runtime import gather_stages, get_parallel
 from kvferry.workers.sglang.identity import get_identity
@@ -28,11 +29,12 @@ __all__ = ["install_audit"]
 
 log = logging.getLogger(__name__)
 
+_UNREADABLE = "the KV pool cannot be read"
+
 
 def install_audit(queue: Any, args: Any) -> None:
     """Follow the routers' orders, if the model's whole state can be sketched. ``args`` are SGLang's ``KVArgs``."""
-    if missing := find_missing((*needs.STATES, *needs.AUDIT)):
-        log.warning("KV cannot be audited, because this SGLang release lacks %s", missing[0].name)
+    if not check_needs(OptionalFeature.AUDITS, (*needs.STATES, *needs.AUDIT)):
         return
     parallel, sketcher, obstacle = get_parallel(), None, ""
     window = queue.scheduler.sliding_window_size or getattr(queue.token_to_kv_pool, "sliding_window", 0)
@@ -41,10 +43,11 @@ def install_audit(queue: Any, args: Any) -> None:
         rank = parallel.pp_rank * parallel.attn_tp_size + parallel.attn_tp_rank
         sketcher = Sketcher(*view_entries(queue, args), window, parallel.attn_tp_rank, rank)
     except Exception as error:  # noqa: BLE001 - A pool that only the audit misreads must not stop the engine.
-        obstacle = error.what if isinstance(error, ConfigError) else repr(error)
+        obstacle = error.what if isinstance(error, ConfigError) else f"{_UNREADABLE}: {error!r}"
     if (obstacle := max(gather_stages(obstacle))) or sketcher is None:
-        log.warning("KV cannot be audited: %s", obstacle)
+        report_off(OptionalFeature.AUDITS, obstacle, is_expected=not obstacle.startswith(_UNREADABLE))
     else:
+        report_missing_key()
         _Audits(queue.scheduler, sketcher)
 
 

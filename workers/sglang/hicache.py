@@ -7,17 +7,18 @@ model's layers add its identity. Any failure is a cache miss.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Any, NoReturn
 
+from kvferry.common.protocol.features import OptionalFeature
 from kvferry.errors import ConfigError, DeadlineExceededError, KvferryError, PeerUnavailableError
 from kvferry.workers.client import KVSpec
 from kvferry.workers.client.parts import PartClient
 from kvferry.workers.client.sharing import Sharing
 from kvferry.workers.engine_check import intercept
+from kvferry.workers.features import report_off, report_on
 from kvferry.workers.sglang.compat import needs
 from kvferry.workers.sglang.compat.storage import HiCacheStorage, get_parallel, make_lookup_result, protect_routed_experts
 from kvferry.workers.sglang.extra_pools import ExtraPool
@@ -28,8 +29,6 @@ from kvferry.workers.sglang.managed import ensure_sidecar
 from kvferry.workers.sglang.window_ends import find_window_ends
 
 __all__ = ["KvferryStorage"]
-
-log = logging.getLogger(__name__)
 
 _CALL_SECONDS = 10.0
 _ATTACH_SECONDS = 120.0
@@ -50,7 +49,6 @@ class KvferryStorage(HiCacheStorage):
         self._config = config
         self._identity = get_identity()
         self._num_flushed_updates = self._identity.num_updates
-        self._problem = ""
         self._client: PartClient
         self._extras: dict[str, ExtraPool] = {}
 
@@ -187,13 +185,11 @@ class KvferryStorage(HiCacheStorage):
         except KvferryError as error:
             self._report(str(error))
             return 0
-        self._problem = ""
+        report_on(OptionalFeature.STORE)
         return count
 
     def _report(self, problem: str) -> None:
-        if problem != self._problem:
-            log.warning("continuing without the KV store: %s", problem)
-        self._problem = problem
+        report_off(OptionalFeature.STORE, f"its last use failed: {problem}")
 
 
 def _may_have_draft_layers(pool: Any) -> bool:

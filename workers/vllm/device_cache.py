@@ -9,6 +9,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Protocol
 
+from kvferry.common.protocol.features import OptionalFeature
 from kvferry.errors import ConfigError, LayoutMismatchError, Stage, Where
 from kvferry.kvstore.device_export import export_to_sidecar
 from kvferry.layout import Layout
@@ -17,6 +18,7 @@ from kvferry.workers.device.base import Device
 from kvferry.workers.device.copier import Copier
 from kvferry.workers.device.pages import DevicePages, choose_pool_layout
 from kvferry.workers.device.slots import MIN_SLOTS
+from kvferry.workers.features import report_off, report_on
 from kvferry.workers.handoff.direct.paths import DirectPaths
 from kvferry.workers.handoff.memory import StagedMemory, is_on_device
 from kvferry.workers.session.attachment import Attachment
@@ -105,9 +107,10 @@ class DeviceCache:
                     os.close(fd)
             except (RuntimeError, OSError) as error:
                 self.detail = f"GPUDirect unavailable: {error}"
-                log.warning("GPUDirect is unavailable, so sends are staged: %s", error)
+                report_off(OptionalFeature.GPUDIRECT, f"the KV cache cannot be exported: {error}")
             else:
                 self.memory.in_place, self.detail = PageState.ON_DEVICE, ""
+                report_on(OptionalFeature.GPUDIRECT)
                 log.info("sending KV with GPUDirect")
 
     def get_packer(self) -> Packer:

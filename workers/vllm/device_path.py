@@ -6,8 +6,10 @@ import logging
 from collections.abc import Sequence
 from dataclasses import replace
 
+from kvferry.common.protocol.features import OptionalFeature
 from kvferry.errors import ConfigError
 from kvferry.types import DevicePath
+from kvferry.workers.features import report_off
 from kvferry.workers.vllm.compat.caches import CacheGroup, is_rearranged
 from kvferry.workers.vllm.compat.types import VllmConfig
 from kvferry.workers.vllm.settings import Settings
@@ -46,6 +48,7 @@ def resolve_device_path(settings: Settings, obstacle: str) -> Settings:
         raise ConfigError(f'"device_path": "{path.value}" cannot be used', why=obstacle, hint=hint)
     if obstacle:
         log.warning('"device_path": "auto" uses no direct path, because %s', obstacle)
+        report_off(OptionalFeature.DIRECT_PATH, obstacle, is_expected=True)
         return replace(settings, device_path=DevicePath.STAGED)
     if settings.gpudirect:
         log.warning('"gpudirect" is ignored, because "device_path": "%s" replaces it', path.value)

@@ -14,12 +14,14 @@ from dataclasses import replace
 from typing import TypeVar
 
 from kvferry.common.priority import go_first
+from kvferry.common.protocol.features import OptionalFeature
 from kvferry.control import Empty, OpenRank
 from kvferry.errors import KvferryError, PeerUnavailableError, Stage, Where
 from kvferry.keys import Fingerprint
 from kvferry.node import WorkerInfo
 from kvferry.proto.codec import api, rpc
 from kvferry.types import RequestId
+from kvferry.workers.features import report_off, report_on
 from kvferry.workers.handoff.direct.paths import DirectPaths
 from kvferry.workers.handoff.engine import HandoffEngine
 from kvferry.workers.handoff.link import Link
@@ -97,14 +99,18 @@ class SidecarConnection(Session):
 
     def on_refused(self, error: KvferryError) -> None:
         log.error("hand-offs are disabled because the sidecar refused this engine: %s", error)
+        report_off(OptionalFeature.HANDOFFS, f"the sidecar refused this engine: {error}")
 
     async def on_attached(self, attachment: Attachment) -> None:
         link = self._connect(attachment)
         with self._lock:
             self._live = attachment, link
+        report_on(OptionalFeature.HANDOFFS)
 
     async def on_lost(self, _: PeerUnavailableError | None) -> None:
         """Drop the session. The engine continues in private memory with local prefill."""
+        if _ is not None:  # The parameter's name is released.
+            report_off(OptionalFeature.HANDOFFS, "the engine has lost its sidecar")
         if (lost := self._live) is not None:
             with self._engine.batch:
                 lost[1].close()
@@ -192,6 +198,7 @@ class Runtime:
         _ = self.connection.attach(self._settings.socket_dir, self._worker, self.endpoint.open_pools)
         if not await self.connection.wait(seconds):
             log.error("hand-offs are disabled until a sidecar serves %s; check its --socket-dir", self._settings.socket_dir)
+            report_off(OptionalFeature.HANDOFFS, "no sidecar serves the connector's socket_dir")
 
     async def _stop(self) -> None:
         await self.tasks.close()

@@ -8,9 +8,12 @@ from typing import Any
 
 from kvferry.handoff import HandoffReport
 from kvferry.stored import STORE_SOURCES
+from kvferry.workers.features.journal import find_journal, open_journal
 from kvferry.workers.vllm.compat.api import KVConnectorPromMetrics, KVConnectorStats
 
 __all__ = ["Metrics", "Stats", "lost", "stats_of", "unidentified"]
+
+_FEATURE_PREFIX = "feature:"
 
 
 class Stats(KVConnectorStats):
@@ -46,6 +49,14 @@ def lost(prompts: int) -> Stats:
 def unidentified(num_prompts: int) -> Stats:
     """Count requests that shared no KV because the engine's weights could not be identified."""
     return Stats({"unidentified_prompts": num_prompts})
+
+
+def add_feature_changes(stats: Stats | None) -> Stats | None:
+    """Add this process's new reports of features. That is how they reach an API server on another host."""
+    journal = find_journal()
+    if journal is None or not (lines := journal.export_changes()):
+        return stats
+    return Stats({_FEATURE_PREFIX + line: 1 for line in lines}).aggregate(stats or Stats({}))
 
 
 def stats_of(came: int, reports: Collection[HandoffReport], fetched: int, rank: int) -> Stats:
@@ -94,4 +105,7 @@ class Metrics(KVConnectorPromMetrics):
 
     def observe(self, transfer_stats_data: Mapping[str, float], engine_idx: int = 0) -> None:
         for name, count in transfer_stats_data.items():
-            self._counters[name][engine_idx].inc(count)
+            if name.startswith(_FEATURE_PREFIX):
+                open_journal().import_change(name.removeprefix(_FEATURE_PREFIX))
+            else:
+                self._counters[name][engine_idx].inc(count)

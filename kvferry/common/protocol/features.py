@@ -26,9 +26,21 @@ class OptionalFeature(StrEnum):
     HANDOFFS = "handoffs"
     DIRECT_PATH = "direct_path"
     """Hand-offs that are not staged in host memory."""
+    GPUDIRECT = "gpudirect"
     STORE = "store"
     STORE_EVENTS = "store_events"
     """The store's blocks in the engine's KV events."""
+    KV_LOADS = "kv_loads"
+    """Any use of KV that this engine has not computed."""
+    WEIGHT_IDENTITY = "weight_identity"
+    """Without it, the engine shares no KV."""
+    PINNED_MEMORY = "pinned_memory"
+    LOAD_RESERVE = "load_reserve"
+    """vLLM keeps enough blocks free for the loads of a model with sliding windows to run."""
+    CLEAN_EXIT = "clean_exit"
+    """vLLM's API server exits although a call to its stopped engine is pending."""
+    CONNECTOR_METRICS = "connector_metrics"
+    FEATURE_REPORT = "feature_report"
 
 
 class FeatureOff(Struct, frozen=True, order=True):

@@ -366,6 +366,8 @@ class World:
             check_holds(receiver._paths.copier.rank, receiver._outbox._messages[-1])
 
         def emit(record):
+            if record.name == "kvferry.workers.features":  # It logs once per process, so a replay would differ.
+                return
             self.log(f"{record.levelname}: {record.getMessage()}")
             self.warnings.append(record.getMessage())
             is_error = record.levelno >= logging.ERROR and "so hand-offs are refused" not in record.getMessage()

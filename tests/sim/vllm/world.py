@@ -16,6 +16,7 @@ from tests.sim.vllm.caches import measure
 from tests.sim.vllm.clients import Clients, Job
 from tests.sim.vllm.edges import replace_edges
 from tests.sim.vllm.engine import Engine
+from tests.sim.vllm.moves import Moves
 from tests.sim.vllm.operators import Operator
 from tests.sim.vllm.plan import Faults, Traffic
 from tests.sim.vllm.sidecar import Sidecar
@@ -57,6 +58,8 @@ class World:
         self._watchers.append((is_due, callback))
 
     def note_record(self, record):
+        if record.name == "kvferry.workers.features":  # It logs once per process, so a replay would differ.
+            return
         self.log(f"{record.levelname}: {record.getMessage()}")
         self.warnings.append(record.getMessage())
         if record.exc_info or (record.levelno >= logging.ERROR and "until a sidecar serves" not in record.getMessage()):
@@ -129,6 +132,8 @@ class World:
                 for _ in range(random.randint(bool(most), most))
             ),
         )
+        if plan.traffic.interrupted:
+            await Moves(self, clients, operator).run(self.make_random("moves"))
         self.faults, self.is_probing = Faults(), True
         self._watchers.clear()
         await operator.unify_weights()

@@ -56,7 +56,7 @@ def test_an_obstacle_is_named_and_only_auto_falls_back(caplog, name):
             resolve(device_path=path, **OBSTACLES[name])
     settings = resolve(device_path="auto", gpudirect=True, **OBSTACLES[name])
     assert (settings.device_path, settings.gpudirect) == (DevicePath.STAGED, True)
-    [warning] = caplog.messages
+    [warning] = [each.message for each in caplog.records if each.levelname == "WARNING"]
     assert name in warning
 
 

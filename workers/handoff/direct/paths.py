@@ -9,6 +9,7 @@ from concurrent.futures import wait
 from pathlib import Path
 from typing import NamedTuple
 
+from kvferry.common.protocol.features import OptionalFeature
 from kvferry.errors import ConfigError, KvferryError
 from kvferry.layout import Layout
 from kvferry.transfer.exchange.messages import Exposed
@@ -16,6 +17,7 @@ from kvferry.types import DevicePath
 from kvferry.workers.device.cache_map import CacheMap, map_cache
 from kvferry.workers.device.copier import Copier
 from kvferry.workers.device.pages import DevicePages
+from kvferry.workers.features import report_off, report_on
 from kvferry.workers.handoff.direct.dmabufs import Export
 from kvferry.workers.handoff.direct.loans import describe_cache
 from kvferry.workers.handoff.direct.nixl import NixlReader
@@ -80,6 +82,7 @@ class DirectPaths:
         except (ValueError, RuntimeError, KvferryError) as error:
             for path in self.obstacles:
                 self._give_up(path, error)
+            self._report()
             return
         self.caches = caches
         self.register()
@@ -122,6 +125,7 @@ class DirectPaths:
             log.log(level, "the direct path rdma is unavailable%s: %s", ", so hand-offs are refused" * self.is_required, error)
         else:
             self.obstacles[DevicePath.RDMA] = ""
+        self._report()
 
     def detach(self) -> None:
         exports, self.exports = self.exports, {}
@@ -142,6 +146,14 @@ class DirectPaths:
         self.detach()
         if self.reader is not None:
             self.reader.close()
+
+    def _report(self) -> None:
+        """Report whether any path is usable. With the setting "auto", staging is an expected outcome."""
+        if all(self.obstacles.values()):
+            reason = "; ".join(f"{path.value}: {obstacle}" for path, obstacle in self.obstacles.items())
+            report_off(OptionalFeature.DIRECT_PATH, reason, is_expected=not self.is_required)
+        else:
+            report_on(OptionalFeature.DIRECT_PATH)
 
     def _give_up(self, path: DevicePath, error: Exception) -> None:
         if self.is_required:

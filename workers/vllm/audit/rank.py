@@ -8,9 +8,11 @@ from typing import Any
 
 import torch
 
+from kvferry.common.protocol.features import OptionalFeature
 from kvferry.common.protocol.sketches import Part
 from kvferry.workers.audit.keeper import WEIGHTS_CHANGED
 from kvferry.workers.audit.projection import choose_blocks, project_blocks
+from kvferry.workers.features import report_off
 from kvferry.workers.vllm.audit.messages import RankSketch, SketchTask
 from kvferry.workers.vllm.cache.rank import list_owned_caches, read_groups
 from kvferry.workers.vllm.compat.audit import (
@@ -54,6 +56,8 @@ class RankSketcher:
         self._topology = topology
         self._weights = weights
         self._done: list[RankSketch] = []
+        if is_rearranged(read_cache_groups(config)):
+            report_off(OptionalFeature.AUDITS, "HiSparse rearranges the KV cache", is_expected=True)
 
     def sketch(self) -> None:
         """Run the step's tasks after its forward pass. If there are any, this waits for the device."""

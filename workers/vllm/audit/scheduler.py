@@ -14,7 +14,7 @@ from kvferry.common.protocol.audits import PARAM, Action, Engine, Order, Sketch
 from kvferry.common.protocol.digest import hash_values
 from kvferry.workers.audit.host import describe_host, find_port_rate
 from kvferry.workers.audit.keeper import NOT_KEPT, WEIGHTS_CHANGED, Keeper
-from kvferry.workers.audit.orders import read_order
+from kvferry.workers.audit.orders import read_order, report_missing_key
 from kvferry.workers.audit.projection import derive_seed
 from kvferry.workers.vllm.audit.messages import RankSketch, SketchTask
 from kvferry.workers.vllm.compat.audit import describe_settings, evict_prompt, has_token_prompt, lower_priority
@@ -63,6 +63,7 @@ class AuditScheduler:
         self._running: dict[str, _Audit] = {}  # by request ID
         self._kept: Keeper[_Audit] = Keeper()
         self._numbers = count(1)
+        report_missing_key()
 
     def add_request(self, request: Request) -> None:
         """Register a request before vLLM queues it."""

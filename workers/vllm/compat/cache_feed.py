@@ -3,19 +3,18 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Callable, Sequence
 from typing import Any
 
 from kvferry.common.protocol.cache_changes import PATH
+from kvferry.common.protocol.features import OptionalFeature
 from kvferry.workers.engine_check import intercept
+from kvferry.workers.features import report_off
 from kvferry.workers.vllm.cache_log import CacheLog
 from kvferry.workers.vllm.compat.runtime import find_on_stack
 from kvferry.workers.vllm.compat.types import BlockPool, VllmConfig
 
 __all__ = ["add_route", "follow_pool", "has_feed"]
-
-log = logging.getLogger(__name__)
 
 _METHOD = "kvferry_read_cache"  # The API server can call any method of an engine core by its name.
 
@@ -30,9 +29,10 @@ def has_feed(engine: VllmConfig) -> bool:
 def follow_pool(pool: BlockPool, windows: Sequence[int | None]) -> None:
     """Turn on the pool's KV events for the engine core that is being created. vLLM publishes them only if it was told to."""
     if (core := find_on_stack("EngineCore")) is None:
+        report_off(OptionalFeature.CACHE_FEED, "the scheduler was not created by an EngineCore")
         return
     if not (hasattr(pool, "enable_kv_cache_events") and hasattr(pool, "take_events")):
-        log.warning("routers cannot see the prefix cache of this vLLM release without --kv-events-config")
+        report_off(OptionalFeature.CACHE_FEED, "this release of vLLM lacks BlockPool.take_events or enable_kv_cache_events")
         setattr(core, _METHOD, lambda _: None)
         return
     cache_log, is_published, unpublished = CacheLog(len(pool.blocks), windows), pool.enable_kv_cache_events, list[Any]()
@@ -62,9 +62,14 @@ def add_route(app: Any) -> None:
 
     async def serve(request: Any) -> Any:
         client = getattr(getattr(app.state, "engine_client", None), "engine_core", None)
-        engines, rank = dict(enumerate(getattr(client, "core_engines", ()))), request.query_params.get("rank", "0")
+        if client is None or not (hasattr(client, "core_engines") and hasattr(client, "_call_utility_async")):
+            report_off(OptionalFeature.CACHE_FEED, "the API server of this vLLM release cannot call each of its engine cores")
+            return Response(status_code=404)
+        call = client._call_utility_async
+        engines = dict(enumerate(client.core_engines))
+        rank = request.query_params.get("rank", "0")
         engine = engines.get(int(rank)) if rank.isdecimal() and len(rank) < 9 else None
-        if engine is None or (call := getattr(client, "_call_utility_async", None)) is None:
+        if engine is None:
             return Response(status_code=404)
         try:
             # vLLM logs an error if the result arrives for a call that was cancelled.

@@ -42,6 +42,7 @@ class ServerAdapter:
             return set()
         engine = client.vllm_config
         if not any(getattr(each, "restores_outputs", False) for each in compat.list_connectors(engine)):
+            report_off(OptionalFeature.FAILOVER, "KvferryConnector is not among its KV connectors", is_expected=True)
             return set()
         fail_calls_on_exit(getattr(client, "engine_core", None))
         transfer = engine.kv_transfer_config

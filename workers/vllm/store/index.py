@@ -20,11 +20,13 @@ import grpc.aio
 
 from kvferry import control
 from kvferry.common import logs, tracing
+from kvferry.common.protocol.features import OptionalFeature
 from kvferry.errors import DeadlineExceededError, KvferryError, PeerUnavailableError
 from kvferry.keys import BlockKey, block_keys
 from kvferry.proto.codec import api, rpc
 from kvferry.proto.codec.framed import FramedChannel
 from kvferry.types import BlockId, OwnerId, RequestId, member_owner
+from kvferry.workers.features import report_off, report_on
 from kvferry.workers.session.tasks import Tasks
 from kvferry.workers.vllm.events import RankBlockTracker, StoredBlock, list_stored_blocks
 from kvferry.workers.vllm.store.chains import Chains
@@ -333,12 +335,13 @@ class _Index:
             while True:
                 async with aclosing(await self._calls.stream(api.AWAIT_EVICTIONS, control.Empty())) as evictions:
                     async for keys in evictions:  # The empty first batch means that any block that is not held may be gone.
+                        report_on(OptionalFeature.STORE_EVENTS)
                         self._tracker.evicted(keys or self._tracker.keys, set(self._list_held()))
                         self._post_changes()
                 await asyncio.sleep(_FOLLOW_AGAIN_SECONDS)
         except KvferryError as error:
             if not isinstance(error, PeerUnavailableError):
-                log.warning("KV events omit the store, because its sidecar does not report evictions: %s", error)
+                report_off(OptionalFeature.STORE_EVENTS, f"the sidecar does not report evictions: {error}")
             self._tracker.lost()
             self._post_changes()
 

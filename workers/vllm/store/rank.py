@@ -17,6 +17,7 @@ from functools import partial
 from pathlib import Path
 
 from kvferry.common import logs, tracing
+from kvferry.common.protocol.features import OptionalFeature
 from kvferry.errors import KvferryError, PeerUnavailableError
 from kvferry.layout import Layout
 from kvferry.node import WorkerInfo
@@ -24,6 +25,7 @@ from kvferry.types import RequestId
 from kvferry.workers.device.base import Event, HostDevice
 from kvferry.workers.device.copier import Copier
 from kvferry.workers.device.pages import Bytes, DevicePages, PageCopy
+from kvferry.workers.features import report_off, report_on
 from kvferry.workers.session.attachment import Attachment, Session
 from kvferry.workers.session.sharing import Share
 from kvferry.workers.session.tasks import Tasks
@@ -111,7 +113,7 @@ class RankStore(Session):
         loop.call_soon_threadsafe(self.attach, directory, self._with_order(worker))
 
     def wait_until_attached(self, seconds: float) -> None:
-        asyncio.run_coroutine_threadsafe(self.wait(seconds), self._loop).result()
+        asyncio.run_coroutine_threadsafe(self._await_attachment(seconds), self._loop).result()
 
     def close(self) -> None:
         """Detach from the store, which releases the engine's holds once its other ranks have too."""
@@ -174,6 +176,7 @@ class RankStore(Session):
 
     def on_refused(self, error: KvferryError) -> None:
         log.error("the KV store is disabled because its sidecar refused this engine: %s", error)
+        report_off(OptionalFeature.STORE, f"its sidecar refused this engine: {error}")
 
     async def on_attached(self, attachment: Attachment) -> None:
         attached, worker = attachment.attached, self._worker
@@ -191,17 +194,23 @@ class RankStore(Session):
             self._pages = self.share.view_pages(attachment.arena.array, attached.layout)
             self._engine = self.share.match_pages(self._layers, attached.layout)
             self.access = access
+        report_on(OptionalFeature.STORE)
 
     async def on_lost(self, _: PeerUnavailableError) -> None:
         self._unmap()
+        report_off(OptionalFeature.STORE, "the engine has lost the store's sidecar")
+
+    async def _await_attachment(self, seconds: float) -> None:
+        if not await self.wait(seconds) and self.access is None:
+            report_off(OptionalFeature.STORE, "the engine has not yet attached to the store's sidecar")
 
     async def _attach_as(self, worker: WorkerInfo) -> None:
         seconds = _UPDATE_SECONDS if self.access else 0
         await self.detach()
         self._worker = worker
         _ = self.attach(self.directory, self._with_order(worker))
-        if not await self.wait(seconds) and seconds:
-            log.warning("the KV store is suspended until all engines that share it have the same weights")
+        if not await self.wait(seconds) and seconds and self.access is None:
+            report_off(OptionalFeature.STORE, "the engines that share it do not all have the same weights")
 
     async def _read(self, copy: Copy, after: Event) -> None:
         is_complete, max_blocks = False, max(1, _MAX_READ_BYTES // self.share.layout.block_bytes)
