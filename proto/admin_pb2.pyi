@@ -839,6 +839,7 @@ class Instance(_message.Message):
     BLOCK_BYTES_FIELD_NUMBER: _builtins.int
     TIERS_FIELD_NUMBER: _builtins.int
     POOLS_FIELD_NUMBER: _builtins.int
+    FEATURES_OFF_FIELD_NUMBER: _builtins.int
     name: _builtins.str
     """The sidecar's node name, or the engine's URL if no sidecar announces it."""
     role: _builtins.str
@@ -864,6 +865,8 @@ class Instance(_message.Message):
     def pools(self) -> _containers.RepeatedCompositeFieldContainer[Global___PoolUsage]:
         """The sidecar's pools, as `kvferry blocks` shows them."""
 
+    @_builtins.property
+    def features_off(self) -> _containers.RepeatedCompositeFieldContainer[Global___FeatureOff]: ...
     def __init__(
         self,
         *,
@@ -880,14 +883,44 @@ class Instance(_message.Message):
         block_bytes: _builtins.int = ...,
         tiers: _abc.Iterable[Global___TierUsage] | None = ...,
         pools: _abc.Iterable[Global___PoolUsage] | None = ...,
+        features_off: _abc.Iterable[Global___FeatureOff] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["block_bytes", b"block_bytes", "block_tokens", b"block_tokens", "cause", b"cause", "engine", b"engine", "model", b"model", "name", b"name", "num_ranks", b"num_ranks", "num_requests", b"num_requests", "pools", b"pools", "role", b"role", "state", b"state", "tiers", b"tiers", "url", b"url"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["block_bytes", b"block_bytes", "block_tokens", b"block_tokens", "cause", b"cause", "engine", b"engine", "features_off", b"features_off", "model", b"model", "name", b"name", "num_ranks", b"num_ranks", "num_requests", b"num_requests", "pools", b"pools", "role", b"role", "state", b"state", "tiers", b"tiers", "url", b"url"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Instance: _TypeAlias = Instance  # noqa: Y015
+
+@_typing.final
+class FeatureOff(_message.Message):
+    """An optional feature that an instance runs without."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FEATURE_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    EXPECTED_FIELD_NUMBER: _builtins.int
+    feature: _builtins.str
+    """"failover", "cache_feed" and so on."""
+    reason: _builtins.str
+    expected: _builtins.bool
+    """It follows from the model, a setting or an earlier release, so no alert fires."""
+    def __init__(
+        self,
+        *,
+        feature: _builtins.str = ...,
+        reason: _builtins.str = ...,
+        expected: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["expected", b"expected", "feature", b"feature", "reason", b"reason"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___FeatureOff: _TypeAlias = FeatureOff  # noqa: Y015
 
 @_typing.final
 class TierUsage(_message.Message):

@@ -17,6 +17,7 @@ from kvferry.errors import UnknownModelError
 from kvferry.kvstore.directory import Directory
 from kvferry.proto.codec.channels import Channels
 from kvferry.router.admin import page, views
+from kvferry.router.admin.features import export_feature_metrics
 from kvferry.router.admin.link_reports import export_link_metrics
 from kvferry.router.admin.service import AdminService
 from kvferry.router.admin.transports import create_http_route
@@ -84,6 +85,7 @@ class Router:
         async with asyncio.TaskGroup() as tasks:
             _ = tasks.create_task(self.authenticator.watch_keys())
             _ = tasks.create_task(self.admin.run())
+            _ = tasks.create_task(self.admin.features.run())
             _ = tasks.create_task(self.admin.links.run())
             if self.admin.continuous_audit:
                 _ = tasks.create_task(self.admin.continuous_audit.run())
@@ -140,6 +142,7 @@ class Router:
         self.admin.update_savings(self.admin.fleet.group([each.pool for each in await self._watch.answers()]))
         self.cluster.gate.update_gauges()
         export_link_metrics(self.admin.links.tracker, self.cluster.metrics)
+        export_feature_metrics(self.cluster.registry.records.values(), self.cluster.metrics)
         views.count_nodes(self.cluster.registry, self.cluster.metrics)
         return web.Response(body=generate_latest(self.cluster.metrics.registry), headers={"content-type": CONTENT_TYPE_LATEST})
 

@@ -81,6 +81,15 @@ groups:
           summary: "{{ $value | humanizePercentage }} of requests fall back to prefill on a decode instance."
           description: Check the prefill instances and their sidecars in the router's /ready.
 
+      - alert: KvferryFeatureOff
+        expr: max by (namespace, job, node, feature) (kvferry_feature_off{expected="false"}) > 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The instance {{ $labels.node }} runs without the feature {{ $labels.feature }}."
+          description: The router's /ready and the dashboard's Cluster view give the reason.
+
       - alert: KvferrySlowPath
         expr: rate(kvferry_sidecar_path_fallbacks_total[5m]) > 0
         for: 15m

@@ -140,6 +140,12 @@ TABLE: tuple[Metric, ...] = (
     Metric("rails_avoided", Kind.GAUGE, (), "Rails that this router steers KV off, for all peers or for one."),
     Metric("nodes", Kind.GAUGE, ("role", "state"), "Nodes known to the router, by role and readiness."),
     Metric(
+        "feature_off",
+        Kind.GAUGE,
+        ("node", "feature", "expected"),
+        "1 for each optional feature that a ready instance runs without. /ready gives the reason.",
+    ),
+    Metric(
         "pool_blocks",
         Kind.GAUGE,
         ("node", "state"),

@@ -39,6 +39,8 @@ def describe_instances(members: Sequence[Member], health: Mapping[str, Health], 
         instance.role, instance.engine = known.role.value, known.kv_format.engine
         instance.num_requests = observed.record.load + observed.record.backlog.num_foreign
         instance.model, instance.url = instance.model or known.models[0], known.name if known.standalone else ""
+        for off in observed.record.features_off if observed.record.is_ready else ():
+            instance.features_off.add(feature=off.feature, reason=off.reason, expected=off.expected)
         if instance.state in ("ready", observed.state):
             instance.state, instance.cause = observed.state, observed.cause
     return instances

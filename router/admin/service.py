@@ -27,6 +27,7 @@ from kvferry.router.admin.control.memo import Memo
 from kvferry.router.admin.control.paging import take_page
 from kvferry.router.admin.control.plane import ACTIONS, ControlPlane
 from kvferry.router.admin.events import EventLog
+from kvferry.router.admin.features import FeatureTracker, list_feature_warnings
 from kvferry.router.admin.findings import Findings
 from kvferry.router.admin.health import HealthTracker, describe_rejected_key
 from kvferry.router.admin.link_reports import create_link_monitor
@@ -94,6 +95,7 @@ class AdminService:
             backend.tokenize,
             backend.list_engine_caches,
         )
+        self.features = FeatureTracker(cluster, (backend.vllm, backend.sglang), self.events)
         self._auditor = Auditor((backend.vllm, backend.sglang), get_audit_key)
         self._findings = Findings(cluster, self.fleet, self._auditor, self.events)
         self.continuous_audit: ContinuousAudit | None = None
@@ -211,7 +213,8 @@ class AdminService:
         exposures, expiries = list_warnings(addresses), list[str]()
         if get_credentials() is not None:  # With mTLS on, the warnings are about certificates, which need attention.
             exposures, expiries = expiries, exposures
-        notices = (*self._findings.list_warnings(), *reloads, *expiries, *incidents)
+        features = list_feature_warnings(self._cluster.registry.records.values())
+        notices = (*self._findings.list_warnings(), *features, *reloads, *expiries, *incidents)
         response = overview.describe_cluster(self._cluster, members, self._health.instances, notices)
         for message in (*exposures, *list_http_warnings(config)):
             response.warnings.add(severity="warning", message=message, is_security=True)

@@ -6,11 +6,14 @@ from collections.abc import Iterable, Sequence
 from dataclasses import asdict
 from typing import Any
 
+import msgspec
+
 from kvferry.common.metrics import Metrics
 from kvferry.common.redact import redact
 from kvferry.errors import KvferryError
 from kvferry.handoff import HandoffRecord
 from kvferry.node import Holding, NodeInfo, NodeState, NodeStatus, WorkerInfo
+from kvferry.router.admin.features import list_feature_warnings
 from kvferry.router.admin.health import describe_rejected_key, list_node_warnings
 from kvferry.router.admin.watch import Answer
 from kvferry.router.fleet.coverage import assess_models, explain_pause, list_gaps
@@ -28,6 +31,7 @@ def readiness(members: Registry, directory_error: KvferryError | None) -> dict[s
     why = _explain_degradation(members, statuses, incompatible)
     errors = {status.pair.decode.name: status.error for status in statuses if status.pair.is_aggregated}
     records = members.records.items()
+    node_warnings = [warning for node in members.nodes() for warning in list_node_warnings(node)]
     return {
         "ready": members.is_ready(),
         "whole": why is None,
@@ -37,7 +41,7 @@ def readiness(members: Registry, directory_error: KvferryError | None) -> dict[s
             model: {"prefill": each.num_prefill, "decode": each.num_decode, "why": each.why or explain_pause(members, model)}
             for model, each in assess_models(members).items()
         },
-        "warnings": [warning for node in members.nodes() for warning in list_node_warnings(node)],
+        "warnings": node_warnings + list_feature_warnings(members.records.values()),
         "prefill": {name: record.is_ready for name, record in records if record.instance.role.prefills},
         "decode": {name: record.is_ready for name, record in records if record.instance.role.decodes},
         "instances": [_instance(record, errors.get(name)) for name, record in records],
@@ -127,6 +131,7 @@ def _instance(record: Record, error: KvferryError | None) -> dict[str, Any]:
         "state": "ready" if record.is_ready else "not ready",
         "requests": record.load,
         "error": _text(error),
+        "features_off": msgspec.to_builtins(record.features_off),
     }
 
 

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from enum import Enum
 from itertools import product
 
+from kvferry.common.protocol.features import FeatureOff
 from kvferry.errors import KvferryError
 from kvferry.handoff import HandoffReport
 from kvferry.router.fleet.instances import ANY_MODEL, Instance, KvFormat, Pair
@@ -55,6 +56,7 @@ class Record:
         pairs: Its tracked pairs as the prefill side and as the decode side, by partner name.
         num_ranks: Its data-parallel ranks. ``load`` and ``backlog`` are sums over them.
         rejects_key: It refuses the key in ``--engine-api-key-file``. It stays ready, because clients may send their own.
+        features_off: The optional features that it runs without. They do not affect its readiness.
     """
 
     instance: Instance
@@ -68,6 +70,7 @@ class Record:
     backlog: Backlog = field(default_factory=Backlog)
     num_ranks: int = 1
     rejects_key: bool = False
+    features_off: tuple[FeatureOff, ...] = ()
 
     @property
     def is_paused(self) -> bool:

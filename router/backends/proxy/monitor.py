@@ -41,6 +41,7 @@ class ProxyMonitor:
         requires_key: The instance lists its models only to authenticated clients.
         progressed_at: When a check last saw the engine make progress.
         features: What its plug-in has announced.
+        has_rust_frontend: Its API server is the engine's Rust one, which loads no plug-in.
         free_tokens: The room in its KV cache, less that of the requests that were moved there since it was last read.
         hit_tokens: The granularity of its cache hits, if that is not its block size.
         has_states: Its model has recurrent layers.
@@ -66,6 +67,7 @@ class ProxyMonitor:
         self.reports_paused_until = -math.inf
         self.progressed_at = -math.inf
         self.features: frozenset[str] = frozenset()
+        self.has_rust_frontend = False
         self.free_tokens = math.inf
         self.hit_tokens = self.num_computed = 0
         self.has_prefix_cache, self.has_states = True, False

@@ -169,6 +169,7 @@ class Monitor(ProxyMonitor):
         self.bootstrap_port, self.cache.block_tokens = int(info["disaggregation_bootstrap_port"]), int(info["page_size"])
         self._model = str(info["served_model_name"])
         self.returns_experts = bool(info.get("enable_return_routed_experts"))
+        self.has_rust_frontend = info.get("frontend") == "rust"
         self._has_metrics = bool(info.get("enable_metrics"))
         self.reports_hits, self.has_states = bool(info.get("enable_cache_report")), bool(info.get("uses_mamba_radix_cache"))
         self.has_prefix_cache = not info.get("disable_radix_cache")

@@ -119,6 +119,12 @@ class Monitor(ProxyMonitor):
         if addresses and addresses not in self.connectors:
             self.connectors = dict.fromkeys([*self.connectors, addresses][-_MAX_CONNECTORS:])
 
+    async def list_models(self, headers: Mapping[str, str]) -> tuple[int, dict[str, Any]]:
+        status, body = await super().list_models(headers)
+        if status == 200:
+            self.has_rust_frontend = any(card.get("owned_by") == "vllm-frontend-rs" for card in body["data"])
+        return status, body
+
     async def has_aborted_since(self, num_aborted: float) -> bool:
         """Return whether the abort counter has passed an earlier value, or the server has gone. Disconnects are not counted."""
         try:
@@ -185,8 +191,15 @@ class Monitor(ProxyMonitor):
                 self._cluster.report_stall(self.client.name, error)
             raise error from None
         if Feature.LEAVING in self.features:
+            with contextlib.suppress(HungError):  # It waits for its requests, so they must still fail over if it hangs.
+                self._check_progress()
             raise StoppingError("the vLLM engine is shutting down", where=where)
         self._next_scrape = next_scrape
+        self._check_progress()
+
+    def _check_progress(self) -> None:
+        """Report a stall if requests wait for an engine that is paused or hung. Raises HungError in the second case."""
+        where = Where(peer=self.client.name)
         is_stalled = self._count_pending_seconds() >= self._stall_seconds
         if self._is_paused:
             if is_stalled or not self.instance.role.decodes:  # Moving a decode request discards the tokens generated so far.

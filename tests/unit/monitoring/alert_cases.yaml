@@ -99,6 +99,19 @@ tests:
         eval_time: 35m
         exp_samples: [{labels: '{alertname="KvferryPrefillBypassed", job="bad"}', value: 1}]
 
+  - name: KvferryFeatureOff
+    interval: 1m
+    input_series:
+      - {series: 'kvferry_feature_off{job="bad", instance="r0", node="d0", feature="failover", expected="false"}', values: "1x40"}
+      - {series: 'kvferry_feature_off{job="bad", instance="r1", node="d0", feature="failover", expected="false"}', values: "1x40"}
+      - {series: 'kvferry_feature_off{job="good", node="earlier", feature="failover", expected="true"}', values: "1x40"}
+      - {series: 'kvferry_feature_off{job="good", node="repaired", feature="failover", expected="false"}', values: "1x30 stale"}
+      - {series: 'kvferry_feature_off{job="good", node="updating", feature="store", expected="false"}', values: "_x32 1x4"}
+    promql_expr_test:
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 35m
+        exp_samples: [{labels: '{alertname="KvferryFeatureOff", job="bad"}', value: 1}]
+
   - name: KvferrySlowPath
     interval: 1m
     input_series:

@@ -12,6 +12,7 @@ import { useParams } from "../../lib/route";
 import { NoInstances } from "../NoInstances";
 import { PoolTable } from "../PoolTable";
 import { Charts } from "./Charts";
+import { FeaturesOff } from "./FeaturesOff";
 
 const HEALTH: Column<Instance | Link> = {
   title: "Health",
@@ -149,6 +150,7 @@ export function ClusterView() {
           empty={filter ? <Empty title="No instance matches the filter" /> : <NoInstances />}
         />
       </Panel>
+      <FeaturesOff instances={shown} />
       <Panel title="Links">
         <Table
           columns={createLinkColumns(links)}

@@ -1,0 +1,153 @@
+"""Polls the instances for the features that are off, and shows them as warnings, events and a metric.
+
+This runs beside the health checks, so a report that is slow or malformed never takes an instance out of service.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from typing import Any
+from weakref import WeakKeyDictionary
+
+import msgspec
+
+from kvferry.common.metrics import Metrics
+from kvferry.common.protocol.features import PATHS, FeatureOff, FeatureReport
+from kvferry.errors import KvferryError
+from kvferry.router.admin.events import EventLog
+from kvferry.router.backends.proxy.backend import ProxyBackend
+from kvferry.router.backends.proxy.monitor import ProxyMonitor
+from kvferry.router.fleet.cluster import Cluster
+from kvferry.router.fleet.features import PROBE_HEADERS, Observation, list_features_off
+from kvferry.router.fleet.instances import VLLM
+from kvferry.router.fleet.records import Record
+
+log = logging.getLogger(__name__)
+
+_TICK_SECONDS = 0.5
+_POLL_SECONDS = 10.0
+_TIMEOUT_SECONDS = 5.0
+_MAX_NAMED_INSTANCES = 3
+
+
+@dataclass(slots=True)
+class _Schedule:
+    """When to poll an instance. It is also polled once ``state`` changes, which suggests a restart."""
+
+    due_at: float = -math.inf
+    state: object = None
+    is_polling: bool = False
+
+
+class FeatureTracker:
+    """Keeps ``features_off`` current in the records of the instances that are ready."""
+
+    def __init__(self, cluster: Cluster, backends: Sequence[ProxyBackend[Any]], events: EventLog) -> None:
+        self._cluster = cluster
+        self._backends = backends
+        self._events = events
+        self._schedules = WeakKeyDictionary[ProxyMonitor, _Schedule]()
+
+    async def run(self) -> None:
+        async with asyncio.TaskGroup() as tasks:
+            while True:
+                for backend in self._backends:
+                    self._start_polls(backend, tasks)
+                await asyncio.sleep(_TICK_SECONDS)
+
+    def _start_polls(self, backend: ProxyBackend[Any], tasks: asyncio.TaskGroup) -> None:
+        now = self._cluster.clock.now()
+        for name, monitor in backend.monitors.items():
+            record = self._cluster.registry.records.get(name)
+            schedule = self._schedules.setdefault(monitor, _Schedule())
+            state = (record, monitor.features, monitor.reset_at, monitor.has_rust_frontend)
+            if record is None or not record.is_ready:
+                schedule.due_at = -math.inf
+                if record is not None:  # It may return with other settings.
+                    record.features_off = ()
+            elif not schedule.is_polling and (now >= schedule.due_at or state != schedule.state):
+                self._schedules[monitor] = _Schedule(now + _POLL_SECONDS, state, is_polling=True)
+                _ = tasks.create_task(self._poll(backend, monitor, record))
+
+    async def _poll(self, backend: ProxyBackend[Any], monitor: ProxyMonitor, record: Record) -> None:
+        try:
+            async with asyncio.timeout(_TIMEOUT_SECONDS):
+                report, headers = await _fetch_report(monitor)
+        except (KvferryError, TimeoutError):  # The health check reports an instance that is down.
+            return
+        finally:
+            self._schedules[monitor].is_polling = False
+        seen = Observation(
+            backend.engine,
+            report,
+            returned_headers=headers,
+            announced=monitor.features,
+            has_rust_frontend=monitor.has_rust_frontend,
+            has_connector_metrics=backend.engine == VLLM and monitor.cache.totals is not None,
+            has_other_connector=monitor.has_rust_frontend and _has_other_connector(backend, monitor),
+            lacks_cache=backend.history is not None and monitor.mirror is None,
+            requires_key=monitor.requires_key,
+            is_audited=backend.sampler is not None,
+        )
+        features_off = list_features_off(seen)
+        label = record.instance.label
+        for message in _describe((label, each) for each in features_off if each not in record.features_off):
+            log.warning("%s", message)
+            self._events.add("instance", "warning", label, message)
+        record.features_off = features_off
+
+
+def list_feature_warnings(records: Iterable[Record]) -> list[str]:
+    """Return a sentence for each reason for which features are unexpectedly off."""
+    return _describe((record.instance.label, each) for record in records for each in record.features_off)
+
+
+def export_feature_metrics(records: Iterable[Record], metrics: Metrics) -> None:
+    gauge = metrics.gauge("feature_off")
+    gauge.clear()
+    for record in records:
+        for each in record.features_off:
+            gauge.labels(record.instance.label, each.feature, str(each.expected).lower()).set(1)
+
+
+async def _fetch_report(monitor: ProxyMonitor) -> tuple[FeatureReport | None, frozenset[str]]:
+    """Return an instance's report, if it serves one, and the names of the response's headers."""
+    guarded_path, open_path = PATHS
+    path = open_path if monitor.requires_key else guarded_path
+    status, headers, body = await monitor.client.fetch_with_headers(path, {**monitor.client.key.get_headers(), **PROBE_HEADERS})
+    try:
+        report = msgspec.json.decode(body, type=FeatureReport) if status == 200 else None
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        report = None
+    return report, frozenset(headers)
+
+
+def _has_other_connector(backend: ProxyBackend[Any], monitor: ProxyMonitor) -> bool:
+    """Return whether an instance hands off without kvferry. On vLLM, only the responses of its prefill instances show that."""
+    if backend.engine != VLLM:
+        return ("disaggregation_transfer_backend", "kvferry") not in monitor.instance.kv_format.settings
+    partners = [each for each in backend.monitors.values() if each.instance.models[0] == monitor.instance.models[0]]
+    return any(each.has_other_connector for each in partners) and not any(each.connectors for each in partners)
+
+
+def _describe(entries: Iterable[tuple[str, FeatureOff]]) -> list[str]:
+    """Describe the unexpected entries, each of which has an instance's label. One cause often affects a whole fleet."""
+    features: dict[tuple[str, str], list[str]] = defaultdict(list)
+    for label, each in entries:
+        if not each.expected:
+            features[label, each.reason].append(each.feature)
+    instances: dict[tuple[str, str], list[str]] = defaultdict(list)
+    for (label, reason), names in features.items():
+        instances[", ".join(names), reason].append(label)
+    return [f"{_name_subject(labels)} without {listed}, because {reason}" for (listed, reason), labels in instances.items()]
+
+
+def _name_subject(labels: Sequence[str]) -> str:
+    if len(labels) == 1:
+        return f"{labels[0]} runs"
+    return f"{len(labels)} instances run" if len(labels) > _MAX_NAMED_INSTANCES else f"{', '.join(labels)} run"
