@@ -16,8 +16,10 @@ def register() -> None:
     from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
 
     from kvferry.workers.features.journal import open_journal
+    from kvferry.workers.vllm.compat.shutdown import guard_launchers
 
     open_journal()
+    guard_launchers()
     with suppress(ValueError):  # It is already registered; vLLM may load a plugin more than once.
         KVConnectorFactory.register_connector("KvferryConnector", "kvferry.workers.vllm.connector", "KvferryConnector")
     # A Dynamo worker imports this module before it creates the engine's arguments, which is when vLLM loads plugins.
@@ -25,7 +27,8 @@ def register() -> None:
         from kvferry.workers.stacks import dynamo
 
         dynamo.register(protocols)
-    # An API server has imported this module by now, and builds its application later.
+    # An API server has imported this module by now, and builds its application later. An endpoint plug-in cannot replace this
+    # patch: vLLM loads one only if VLLM_PLUGINS names it, which turns all unnamed plug-ins off, and otherwise warns about it.
     if hasattr(launcher := sys.modules.get("vllm.entrypoints.launchers.app"), "init_entrypoints_middleware"):
         from kvferry.workers.engine_check import intercept
 
@@ -36,12 +39,12 @@ def _add_middleware(original: Callable[..., None], /, args: Any, app: Any, *rest
     """Put the middleware that resumes streams, and the cache's route, behind vLLM's authentication."""
     if getattr(args, "kv_transfer_config", None) is not None and not hasattr(app.state, "kvferry"):
         from kvferry.workers.features.route import add_report_route
-        from kvferry.workers.resume.middleware import ResumeMiddleware
         from kvferry.workers.vllm.compat.cache_feed import add_route
         from kvferry.workers.vllm.resume.server import ServerAdapter
+        from kvferry.workers.vllm.server.middleware import ServerMiddleware
 
         app.state.kvferry = ServerAdapter(app.state)
-        app.add_middleware(ResumeMiddleware, adapter=app.state.kvferry)
+        app.add_middleware(ServerMiddleware, outer_app=app, adapter=app.state.kvferry)
         add_route(app)
         add_report_route(app)
     original(args, app, *rest, **options)

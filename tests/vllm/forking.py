@@ -1,8 +1,10 @@
 """Runs the ``vllm`` command with forked instead of spawned engine and worker processes, which then share one import of vLLM."""
 
 import gc
+import multiprocessing
 import os
 import time
+from types import SimpleNamespace
 
 
 def fork_workers():
@@ -17,8 +19,17 @@ def fork_workers():
         import vllm.v1.worker.cpu_worker  # noqa: F401
 
     CpuPlatform.check_and_update_config = staticmethod(update_and_fork)
+    _fork_api_servers()
     if "PYTEST_CURRENT_TEST" in os.environ:  # Benchmarks measure vLLM's own polling.
         _sleep_between_polls()
+
+
+def _fork_api_servers():
+    """vLLM always spawns them if there are several."""
+    from vllm.v1 import utils
+
+    utils.multiprocessing = SimpleNamespace(**vars(multiprocessing))
+    utils.multiprocessing.get_context = lambda _: multiprocessing.get_context("fork")
 
 
 def _sleep_between_polls():

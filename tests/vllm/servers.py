@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import json
 import os
+import re
 
 import httpx
 
@@ -17,6 +18,7 @@ _FLAGS = (
     *("--block-size=32", "--num-gpu-blocks-override=256", "--host=127.0.0.1", "--served-model-name=tiny"),
 )
 _ADMIN_ROUTES = {"VLLM_SERVER_DEV_MODE": "1", "VLLM_ALLOW_RUNTIME_LORA_UPDATING": "1"}
+_SEVERAL_SERVERS = re.compile(r"(-dp|--data-parallel-size|--api-server-count)[ =][2-9]")
 _running = {}  # the process and log of each server, by URL
 
 
@@ -47,6 +49,8 @@ async def serving(model, log, transfer, *extra_flags, within=(), forks=True, por
     connector = [f"--kv-transfer-config={json.dumps(transfer)}"] if transfer else []
     flags = (*_FLAGS, f"--port={port}", *connector, *extra_flags)
     environment = os.environ | ENVIRONMENT | _ADMIN_ROUTES | {"VLLM_NIXL_SIDE_CHANNEL_PORT": str(free_port())}
+    if _SEVERAL_SERVERS.search(" ".join(flags)):  # vLLM refuses to start with both.
+        environment["VLLM_ALLOW_RUNTIME_LORA_UPDATING"] = "0"
     python, module = (preload_vllm(python), module) if forks else (python, "vllm.entrypoints.cli.main")
     command = (*within, python, "-m", module, "serve", str(model), *flags)
     with log.open("wb") as output:
@@ -57,8 +61,11 @@ async def serving(model, log, transfer, *extra_flags, within=(), forks=True, por
         yield url
     finally:
         del _running[url]
-        with contextlib.suppress(ProcessLookupError):
+        with contextlib.suppress(ProcessLookupError, TimeoutError):
             process.terminate()
+            await asyncio.wait_for(process.wait(), 1)
+        with contextlib.suppress(ProcessLookupError):
+            process.terminate()  # The second signal ends the wait for requests and hand-offs that a test has left.
         try:
             await asyncio.wait_for(process.wait(), 60)
         except TimeoutError:  # vLLM waits forever for requests that its stopped engine had accepted.
@@ -99,5 +106,6 @@ async def fetched(url, counter="external_prefix_cache_hits"):
     """Return a counter of a server, by default the number of prompt tokens that its connector supplied."""
     async with httpx.AsyncClient(trust_env=False, verify=False) as http:  # noqa: S501 (plain HTTP; skips loading certificates)
         metrics = (await http.get(f"{url}/metrics")).text.splitlines()
-    [line] = [line for line in metrics if line.startswith(f"vllm:{counter}_total{{")]
-    return float(line.rpartition(" ")[2])
+    by_engine = [float(line.rpartition(" ")[2]) for line in metrics if line.startswith(f"vllm:{counter}_total{{")]
+    assert by_engine, f"{url} has no counter {counter}"
+    return sum(by_engine)

@@ -153,7 +153,7 @@ class _Connection:
 
 async def _relay(address: str, scope: Message, receive: Receive, send: Send) -> None:
     """Have the server at ``address`` serve a call or a request. Raises OSError if it does not finish."""
-    with closing(_Connection(*await asyncio.open_unix_connection(address))) as connection:
+    with closing(await _connect(address)) as connection:
         connection.check_user()
         await connection.write(scope)
         forwarding = asyncio.create_task(_forward(receive, connection))
@@ -162,6 +162,17 @@ async def _relay(address: str, scope: Message, receive: Receive, send: Send) -> 
                 await send(message)
         finally:
             forwarding.cancel()
+
+
+async def _connect(address: str) -> _Connection:
+    """uvloop cannot connect to an abstract address. A Unix socket connects at once, so this needs no loop."""
+    connected = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
+    try:
+        connected.connect(address)
+    except OSError:
+        connected.close()
+        raise
+    return _Connection(*await asyncio.open_unix_connection(sock=connected))
 
 
 async def _forward(receive: Receive, connection: _Connection) -> None:

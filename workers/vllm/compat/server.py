@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import argparse
+import logging
 import re
 from collections.abc import Sequence
 from pathlib import Path
@@ -53,6 +54,15 @@ def find_served_name(configured: str, argv: Sequence[str]) -> str:
     """
     is_given = any(word.endswith(configured) for word in argv)
     return configured if is_given else repository_of(Path(configured)) or configured
+
+
+def use_vllm_log_handlers() -> None:
+    """Write kvferry's records to vLLM's log. vLLM configures only its own logger, which would hide INFO records."""
+    ours = logging.getLogger("kvferry")
+    vllms = logging.getLogger("vllm")
+    if not ours.hasHandlers():
+        ours.handlers = list(vllms.handlers)
+        ours.setLevel(vllms.level)
 
 
 def _normalize(word: str) -> str:

@@ -22,6 +22,7 @@ __all__ = ["Checkpoints", "model_directory"]
 
 # The values of --load-format that read the safetensors files in the model directory.
 _FILE_FORMATS = frozenset({"auto", "fastsafetensors", "hf", "instanttensor", "mistral", "runai_streamer", "safetensors"})
+_FILE_FORMATS |= {"model_share"}  # It falls back to them. ``copies`` identifies the weights that it gets from a peer.
 _MISTRAL_CONFIG = "params.json"
 
 OBJECT_SCHEMES = ("s3://", "gs://", "az://")

@@ -23,14 +23,17 @@ import torch
 from kvferry.common.protocol.digest import hash_values
 from kvferry.workers.vllm.compat.runtime import has_load_plan, watch_weights
 from kvferry.workers.vllm.identity.checkpoints import Checkpoints
+from kvferry.workers.vllm.identity.copies import WeightLabels
+from kvferry.workers.vllm.identity.fingerprint import hash_model_settings
 from kvferry.workers.vllm.identity.inputs import Adapters
+from kvferry.workers.vllm.identity.timeline import BASE, RankChanges
 from kvferry.workers.vllm.identity.weights import Origin, Update, WeightHistory, WeightIdentity, WeightReport, WeightView, unknown
 from kvferry.workers.vllm.settings import parse_weight_version
 
 __all__ = ["WeightWatcher", "tensor_checksum"]
 
 # The weight transfer backends that pass every tensor through the model's load_weights, unless they have a load plan.
-_OBSERVABLE_BACKENDS = frozenset({"ipc", "nccl", "sparse_nccl"})
+_OBSERVABLE_BACKENDS = frozenset({"inproc", "ipc", "nccl", "sparse_nccl"})
 _ROW_WORDS = 4096
 _ROW_BYTES = 4 * _ROW_WORDS
 _CHUNK_BYTES = 1024 * _ROW_BYTES  # needs twice as much temporary device memory
@@ -47,27 +50,36 @@ class WeightWatcher:
         report: The rank's state as of the latest step or finished update.
         revision: The fingerprint revision that goes with it.
         adapters: The rank's LoRA adapters, or None if LoRA is disabled.
+        changes: The weights and adapters that it has loaded, for the trails of requests.
     """
 
     def __init__(self, worker: Any, rank: int, version: str = "", on_update: Callable[[], None] = lambda: None) -> None:
-        self._on_update = on_update
+        self.on_update = on_update
         self._worker = worker
         self._engine = worker.vllm_config
         self._model = worker.get_model()
         self.checkpoints = Checkpoints(self._engine)
-        identity = WeightIdentity(Origin.VERSION, version) if version else self.checkpoints.initial
+        self._is_asleep = False
+        self._labels = WeightLabels(worker, self.checkpoints.config.revision, self._checksum_parameters)
+        if version:
+            identity = WeightIdentity(Origin.VERSION, version)
+        else:
+            identity = self._labels.identify_copy() or self.checkpoints.initial
         parameters = [name.replace(".base_layer.", ".") for name, _ in self._model.named_parameters()]
         self._history = WeightHistory(identity, self.checkpoints.tensor_names, parameters)
         self._update = Update()
         self._in_session = False  # between start_weight_update and finish_weight_update
-        self._is_asleep = False
         self._may_have_changed = False
         self._baseline: str | None = None  # checksum of the parameters; None after an observed change
         self._num_adapter_swaps = 0
         self._is_reported = True
         self.revision = self.checkpoints.initial_revision
+        self.changes = RankChanges(rank)
+        self._settings_digest = hash_model_settings(self.checkpoints.config, self._engine)
         self._publish(WeightReport(rank, identity))
-        self.adapters = Adapters(worker.model_runner.lora_manager, self._count_swap) if self._engine.lora_config else None
+        self.adapters: Adapters | None = None
+        if self._engine.lora_config:
+            self.adapters = Adapters(worker.model_runner.lora_manager, self._count_swap, self.changes.add)
         watch_weights(
             worker,
             load=self._load,
@@ -112,6 +124,9 @@ class WeightWatcher:
 
     def _publish(self, report: WeightReport) -> None:
         self.report = report
+        self._labels.export(report.identity)
+        is_known = report.identity.origin is not Origin.UNKNOWN
+        self.changes.add(BASE, hash_values(self._settings_digest, str(report.identity)) if is_known else None)
         if report.identity.origin is Origin.CHECKPOINT:
             self.revision = report.identity.value
         elif report.identity.origin is not Origin.UNKNOWN:  # the checkpoint that the engine started from no longer matters
@@ -135,7 +150,8 @@ class WeightWatcher:
         if self._is_asleep:  # their device memory is unmapped, and reading it would crash the worker
             return self._baseline
         moves_experts = self._engine.parallel_config.enable_eplb  # load balancing rearranges equal weights
-        tensors = [tensor.data for name, tensor in self._model.named_parameters() if not (moves_experts and ".experts." in name)]
+        parameters = sorted(self._model.named_parameters())  # A copy from a peer may have registered them in another order.
+        tensors = [tensor.data for name, tensor in parameters if not (moves_experts and ".experts." in name)]
         return hash_values(*(tensor_checksum(tensor) for tensor in tensors if is_readable(tensor)))
 
     def _replace_identity(self, identity: WeightIdentity) -> None:
@@ -161,7 +177,7 @@ class WeightWatcher:
     def _end_update(self) -> None:
         """Publish the new identity now. Routers pair instances by fingerprint, so a stale one might never get another step."""
         self._advance(self.report.num_checks)
-        self._on_update()
+        self.on_update()
 
     def _run_unobserved(self, method: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         self._may_have_changed = True

@@ -1,0 +1,170 @@
+"""Puts each of vLLM's processes behind the :mod:`~kvferry.workers.shutdown_gate`. vLLM has no hook that runs before it stops."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+import multiprocessing
+import os
+import signal
+import sys
+from collections.abc import Callable
+from typing import Any
+
+from kvferry.common.protocol.features import OptionalFeature
+from kvferry.workers.engine_check import Need, find_missing, intercept
+from kvferry.workers.features import check_needs, report_off
+from kvferry.workers.shutdown_gate import ShutdownGate, create_gate, find_gate
+from kvferry.workers.vllm.compat.runtime import find_on_stack
+
+_FEATURE = OptionalFeature.MOVES_AT_SHUTDOWN
+_COORDINATOR = Need("vllm.v1.engine.coordinator:DPCoordinatorProc.run_coordinator", "to delay a shutdown")
+_PLANNER = Need("vllm.distributed.eplb.policy_process:EplbPolicyProcess", "to delay a shutdown")
+_HAS_HANDOFFS = "kvferry_has_handoffs"  # The API server can call any method of an engine core by its name.
+# An engine core responds between two steps. One that takes longer without any router's request is taken to be hung.
+_CORE_SECONDS = 10.0
+
+_coordinator_mains: list[Callable[..., None]] = []
+
+
+def guard_launchers() -> None:
+    """Have the first process of ``vllm serve`` create the gate before it starts the others."""
+    single = sys.modules.get("vllm.entrypoints.launchers.api_server.entry")
+    if hasattr(single, "setup_server"):
+        intercept(single, "setup_server", _set_up_single_server)
+    parent = sys.modules.get("vllm.entrypoints.cli.serve")
+    if hasattr(parent, "setup_server"):
+        intercept(parent, "setup_server", _set_up_parent)
+    supervisor = getattr(sys.modules.get("vllm.entrypoints.launchers.dp_supervisor"), "DPSupervisor", None)
+    if hasattr(supervisor, "_start_children"):
+        intercept(supervisor, "_start_children", _start_supervised_servers)
+    if multiprocessing.parent_process() is not None and find_gate() is not None:  # A spawned worker inherits no patches.
+        _guard_planner()
+
+
+def guard_api_server(num_servers: int) -> ShutdownGate:
+    """Guard this API server, once vLLM has installed its signal handlers, and close the gate."""
+    gate = _ensure_gate()
+    if num_servers > 1 and gate.owner == os.getpid():
+        report_off(_FEATURE, "kvferry cannot delay the process that has started the API servers")
+    gate.guard_loop()
+    gate.hold()
+    gate.watch()
+    return gate
+
+
+def guard_engine_core() -> None:
+    """Guard the engine core that is being created, if it has its own process."""
+    core = find_on_stack("EngineCoreProc")
+    if core is None:
+        return
+
+    def has_kept_requests() -> bool:
+        return any(request.is_finished() for request in core.scheduler.requests.values())
+
+    def run(original: Callable[[], None]) -> None:
+        _guard_child()  # Some releases install their signal handlers only after they have created the core.
+        original()
+
+    setattr(core, _HAS_HANDOFFS, has_kept_requests)
+    if hasattr(core, "run_busy_loop"):
+        intercept(core, "run_busy_loop", run)
+    else:
+        report_off(_FEATURE, "this vLLM lacks EngineCoreProc.run_busy_loop")
+
+
+def guard_worker() -> None:
+    """Guard the worker that is being created, if it has its own process."""
+    if find_on_stack("WorkerProc") is not None:
+        _guard_child()
+
+
+async def has_handoffs(client: Any) -> bool:
+    """Return whether any engine of an ``AsyncLLM`` keeps the KV of a finished request, for kvferry or for a sibling."""
+    cores = client.engine_core
+    if not hasattr(cores, "_call_utility_async"):
+        return False
+    calls = [cores._call_utility_async(_HAS_HANDOFFS, engine=engine) for engine in cores.core_engines]
+    # vLLM logs an error if the result arrives for a call that was cancelled, and `wait` cancels nothing.
+    answers = asyncio.gather(*calls, return_exceptions=True)
+    await asyncio.wait([answers], timeout=_CORE_SECONDS)
+    return answers.done() and True in answers.result()
+
+
+def ends_requests_at_shutdown(client: Any) -> bool:
+    """Return whether an ``AsyncLLM`` fails its open requests when it shuts down. Otherwise its server waits for them forever."""
+    return "propagate_error" in inspect.unwrap(type(client).shutdown).__code__.co_names
+
+
+def _ensure_gate() -> ShutdownGate:
+    """Return the gate of this API server or of its parent, after creating one if neither has."""
+    gate = find_gate()
+    return gate if gate is not None and gate.owner in (os.getpid(), os.getppid()) else create_gate()
+
+
+def _guard_child() -> None:
+    is_ray_actor = multiprocessing.parent_process() is None  # Those get no signals from a terminal, and may be scaled down.
+    if not is_ray_actor and (gate := find_gate()) is not None:
+        gate.guard_process()
+
+
+def _set_up_single_server(original: Callable[..., Any], /, args: Any, *rest: Any, **options: Any) -> Any:
+    if args.kv_transfer_config is not None:
+        _ensure_gate()
+        _guard_coordinator()
+        _guard_planner()
+    return original(args, *rest, **options)
+
+
+def _set_up_parent(original: Callable[..., Any], /, args: Any, *rest: Any, **options: Any) -> Any:
+    """Guard the parent of several API servers, which has just installed its signal handlers."""
+    if args.kv_transfer_config is not None:
+        gate = create_gate()
+        gate.guard_process()
+        gate.watch()
+        _guard_coordinator()
+        _guard_planner()
+    return original(args, *rest, **options)
+
+
+def _start_supervised_servers(original: Callable[..., None], /, supervisor: Any) -> None:
+    """Guard the parent of the servers of ``--data-parallel-multi-port-external-lb``."""
+    if supervisor.args.kv_transfer_config is not None:
+        gate = create_gate()
+        gate.guard_loop()
+        gate.watch()
+    original(supervisor)
+
+
+def _guard_coordinator() -> None:
+    """Wrap the main function of the data-parallel coordinator, whose process loads no plug-ins."""
+    if check_needs(_FEATURE, [_COORDINATOR]):
+        from vllm.v1.engine.coordinator import DPCoordinatorProc
+
+        _coordinator_mains.append(DPCoordinatorProc.run_coordinator)
+        DPCoordinatorProc.run_coordinator = staticmethod(_run_coordinator)
+
+
+def _run_coordinator(*args: Any, **kwargs: Any) -> None:
+    from vllm.v1.engine.coordinator import DPCoordinatorProc
+
+    _guard_child()
+    # A spawned process has imported vLLM anew, and a forked one has inherited the patch.
+    original = _coordinator_mains[0] if _coordinator_mains else DPCoordinatorProc.run_coordinator
+    original(*args, **kwargs)
+
+
+def _guard_planner() -> None:
+    """Start the process that plans the placement of experts with SIGTERM blocked. It ends when its worker closes a pipe."""
+    if find_missing([_PLANNER]):
+        return
+    from vllm.distributed.eplb.policy_process import EplbPolicyProcess
+
+    def start(original: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
+        previous = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+        try:
+            original(*args, **kwargs)
+        finally:
+            signal.pthread_sigmask(signal.SIG_SETMASK, previous)
+
+    intercept(EplbPolicyProcess, "__init__", start)

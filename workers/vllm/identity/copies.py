@@ -1,0 +1,66 @@
+"""Gives weights that were copied from a live peer (``--load-format model_share``) the identity that they have there.
+
+The model's files say nothing about them: vLLM compares only the files' headers, which fine-tuning does not change, and the peer
+may have been updated since it started. So the peer labels its weights, and a checksum proves that the label fits the copy.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import msgspec
+
+from kvferry.errors import ConfigError
+from kvferry.workers.vllm.compat import model_share
+from kvferry.workers.vllm.identity.weights import Origin, WeightIdentity
+
+
+class _Label(msgspec.Struct):
+    """``config`` is the revision of config.json alone, and ``checksum`` covers the rank's parameters."""
+
+    identity: WeightIdentity
+    config: str
+    checksum: str | None
+
+
+class WeightLabels:
+    """Reads and writes the labels of vLLM's ``worker``. ``config`` is the revision of its config.json."""
+
+    def __init__(self, worker: Any, config: str, checksum_parameters: Callable[[], str | None]) -> None:
+        self._worker = worker
+        self._config = config
+        self._checksum_parameters = checksum_parameters
+        self._exported: WeightIdentity | None = None
+
+    def identify_copy(self) -> WeightIdentity | None:
+        """Return the identity of the weights at start, or None if they are no copy. Raises ConfigError if no label fits them."""
+        return self._read_label().identity if model_share.is_copied(self._worker) else None
+
+    def export(self, identity: WeightIdentity) -> None:
+        """Label the current weights, if peers can copy them."""
+        if identity == self._exported or not model_share.is_exported(self._worker):
+            return
+        self._exported = identity
+        checksum = None if identity.origin is Origin.UNKNOWN else self._checksum_parameters()
+        label = _Label(identity, self._config, checksum)
+        model_share.export_label(self._worker, msgspec.json.encode(label).decode())
+
+    def _read_label(self) -> _Label:
+        try:
+            label = msgspec.json.decode(model_share.get_copied_label(self._worker), type=_Label)
+        except msgspec.DecodeError:
+            raise _refuse("the peer is still starting, or lacks a current kvferry connector") from None
+        if label.config != self._config:
+            raise _refuse("the peer has another config.json")
+        if label.identity.origin is not Origin.UNKNOWN and label.checksum != self._checksum_parameters():
+            raise _refuse("they differ from those that the peer has identified")
+        return label
+
+
+def _refuse(why: str) -> ConfigError:
+    return ConfigError(
+        "kvferry cannot identify the weights that --load-format model_share has copied",
+        why=why,
+        hint='Copy from a ready instance, or set the same "weight_version" in kv_connector_extra_config on all instances.',
+    )

@@ -1,0 +1,51 @@
+"""Keeps vLLM up after SIGTERM, while routers need it and its engine is alive."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+from kvferry.workers.engine_check import intercept
+from kvferry.workers.resume.departure import Departure
+from kvferry.workers.shutdown_gate import POLL_SECONDS, ShutdownGate
+from kvferry.workers.vllm.compat.resume import abort_all
+from kvferry.workers.vllm.compat.shutdown import ends_requests_at_shutdown, guard_api_server, has_handoffs
+
+log = logging.getLogger(__name__)
+
+
+def delay_shutdown(client: Any, departure: Departure, num_servers: int) -> asyncio.Task[None]:
+    """Hold the instance's gate for the API server whose ``AsyncLLM`` is ``client``, and return the task that will release it."""
+    loop = asyncio.get_running_loop()
+    gate = guard_api_server(num_servers)
+
+    def shut_down(original: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
+        gate.open()  # After SIGINT it is still closed, and vLLM now stops its engine with SIGTERM.
+        original(*args, **kwargs)
+        if not ends_requests_at_shutdown(client):
+            with suppress(RuntimeError):  # The loop has ended.
+                loop.call_soon_threadsafe(abort_all, client.output_processor)
+
+    intercept(client, "shutdown", shut_down)
+    return asyncio.create_task(_hold(gate, client, departure))
+
+
+async def _hold(gate: ShutdownGate, client: Any, departure: Departure) -> None:
+    leaving = asyncio.create_task(_leave(gate, client, departure))
+    try:
+        while not (leaving.done() or client.errored):
+            await asyncio.wait([leaving], timeout=POLL_SECONDS)
+    finally:
+        leaving.cancel()
+        gate.release()
+
+
+async def _leave(gate: ShutdownGate, client: Any, departure: Departure) -> None:
+    while not gate.is_leaving:  # noqa: ASYNC110 - another process may get the signal
+        await asyncio.sleep(POLL_SECONDS)
+    log.info("stopping once routers' requests have moved or finished (%d here); signal again to stop now", departure.num_requests)
+    await departure.wait(partial(has_handoffs, client))
