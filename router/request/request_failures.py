@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 
 from kvferry.errors import CancelledByCallerError, FingerprintMismatchError, InvalidRequestError, KvferryError, Reason, Stage
-from kvferry.router.fleet.blame import EngineError, RefusedError, Scope, find_scope
+from kvferry.router.fleet.blame import EngineError, RefusedError, Scope, UnexplainedError, find_scope
 from kvferry.router.fleet.cluster import Cluster
 from kvferry.router.fleet.instances import Instance, Pair
 from kvferry.router.request.failover import cannot_continue, explain_failure, has_other_weights
@@ -56,6 +56,8 @@ class RequestFailures:
             doubtful = failures.excluded | self._find_doubtful(origin)
             if demand and has_alternative(self._cluster.registry, demand, {*doubtful, *failures.prefills, *failures.decodes}):
                 failures.excluded = doubtful
+            elif _may_return(self._interruption) and failures.decodes.get(origin.name) is self._interruption.error:
+                del failures.decodes[origin.name]
         return failures
 
     def check_weights(self, decode: Instance) -> None:
@@ -175,6 +177,11 @@ class RequestFailures:
         """Return the latest description of an instance, whose weights may have changed since the request arrived there."""
         record = self._cluster.registry.records.get(origin.name)
         return record.instance if record else origin
+
+
+def _may_return(interruption: _Interruption) -> bool:
+    """Return whether only the connection has failed, so that the stream can resume where it was if no other instance fits."""
+    return interruption.instance.can_prove and type(interruption.error) is UnexplainedError
 
 
 def locate_error(error: KvferryError, part: Part, pair: Pair | None) -> KvferryError:

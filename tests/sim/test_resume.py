@@ -41,6 +41,7 @@ class Engine(vllm_world.Engine):
         super().__init__(name, kept)
         self.features, self.refuses_trails, self.progress = FEATURES, False, {}
         self.sends_silent = True
+        self.cuts_next_event = False
 
     def respond(self, headers, body):
         action, _, trail_id = headers.get(ACTION_HEADER, "").partition(" ")
@@ -87,6 +88,9 @@ class Engine(vllm_world.Engine):
         try:
             async with contextlib.aclosing(self.generate(body, len(earlier))) as tokens:
                 async for part in tokens:
+                    if self.cuts_next_event:
+                        self.cuts_next_event = False
+                        raise vllm_world.create_disconnect(self.name)
                     self.cached.add(prompt)
                     sample, *later = samples[len(parts) :]
                     outputs.append(Output([len(parts)], sample=sample, finish_reason=None if sample in later else "length"))
@@ -297,6 +301,20 @@ def test_stream_leaves_a_stalled_instance_only_if_another_takes_it(simulate, is_
         assert (await running).pair.decode.name == (source if is_refused else target).name
         assert count(world, "stayed" if is_refused else "resumed") > 0
         assert target.name not in world.list_blamed()
+
+    simulate(scenario)
+
+
+def test_cut_stream_resumes_on_its_own_instance_if_no_other_takes_it(simulate):
+    async def scenario(world):
+        for engine in world.engines.values():
+            engine.features += ", proof"
+        await asyncio.sleep(5)
+        running, source, other = await start_one_request(world)
+        other.refuses_trails = True
+        source.cuts_next_event = True
+        assert (await running).pair.decode.name == source.name
+        assert (count(world, "resumed"), world.list_blamed()) == (1, set())
 
     simulate(scenario)
 

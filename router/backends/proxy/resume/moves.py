@@ -106,9 +106,10 @@ class Mover:
                 attempt.must_stay = has_media_url(attempt.body)
             if attempt.must_stay or attempt.is_asking:
                 continue
-            if target := self._find_target(attempt):
+            if targets := self._list_targets(attempt, needs_output=attempt.is_stream):
                 attempt.is_asking = True
-                _ = self._cluster.spawn(self._move(attempt, target, self._reserve(attempt, target)))
+                num_reserved = self._reserve(attempt, targets[0])
+                _ = self._cluster.spawn(self._move(attempt, targets[0], num_reserved))
 
     def _reserve(self, attempt: Movable, target: str) -> float:
         """Take room on the target until its next report, and return how much."""
@@ -124,19 +125,18 @@ class Mover:
                 attempt.trail.prompt = prompt.decode(errors="replace") if prompt.startswith(b"[") else ""
             offer = await self._request_offer(attempt) if self._has(target, Feature.OFFERS) else None
             await self._update_trail(attempt, offer)
-            if target in self._monitors:  # The target is chosen again, because the loads have changed meanwhile.
+            if target in self._monitors:  # Its room is checked again, now that the trail has the request's length.
                 self._monitors[target].free_tokens += num_reserved
-            move = await self._hand_over(attempt, offer)
+            move = await self._hand_over(attempt, target, offer)
             if offer and (move is None or move.has_stayed) and self._has(attempt.name, Feature.PROOF):
                 await self._ask(attempt, attempt.name, Action.WITHDRAW)
             if move and move.offer and move.error and move.error.where.stage is Stage.HANDOFF:
                 await self._update_trail(attempt, None)
-                move = await self._hand_over(attempt, None) or move
+                move = await self._hand_over(attempt, target, None) or move
             if move and not move.has_stayed:
                 attempt.tried.clear()
             elif (move or offer) and attempt in self._attempts:
-                name = move.target if move and move.target else target
-                attempt.tried[name] = attempt.tried.get(name, 0) + 1
+                attempt.tried[target] = attempt.tried.get(target, 0) + 1
                 self._attempts[attempt] = self._cluster.clock.now()
         finally:
             attempt.is_asking = False
@@ -155,14 +155,13 @@ class Mover:
         elif offer and offer.is_suspended:
             await self._catch_up(attempt, offer.num_output_tokens)
 
-    async def _hand_over(self, attempt: Movable, offer: Offer | None) -> Move | None:
+    async def _hand_over(self, attempt: Movable, target: str, offer: Offer | None) -> Move | None:
         """Start a move, and return it once it has ended. Return None if the attempt cannot move now."""
         run = attempt.run
-        target = self._find_target(attempt, needs_output=True) if attempt in self._attempts else None
-        if target is None:
+        if attempt not in self._attempts or target not in self._list_targets(attempt, needs_output=True):
             return None
         seconds = compute_delay(attempt.tried.get(target, 0) + 1, _FIRST_MOVE_SECONDS, _MAX_MOVE_SECONDS)
-        run.move(target, offer if self._has(target, Feature.OFFERS) else None, seconds)
+        run.move(target, offer, seconds)
         if (move := run.current_move) is None:
             return None
         self._reserve(attempt, target)
@@ -212,32 +211,31 @@ class Mover:
     def _has(self, name: str, feature: Feature) -> bool:
         return name in self._monitors and feature in self._monitors[name].features
 
-    def _find_target(self, attempt: Movable, *, needs_output: bool = False) -> str | None:
-        """Return where an attempt can go now, if it can. One that does not stream shows its output only in a snapshot."""
+    def _list_targets(self, attempt: Movable, *, needs_output: bool) -> list[str]:
+        """Return where an attempt can go now, best first. One that does not stream shows its output only in a snapshot."""
         attempt.run.recall()
         trail = attempt.trail
-        is_current = needs_output or attempt.is_stream
-        if not attempt.run.may_move or trail.obstacle or (is_current and not trail.read_last().num_output_tokens):
-            return None
-        target = self._choose_target(attempt, _count_room(trail))
-        if target is None or trail.count_finished() >= attempt.num_samples:
-            return None
+        if not attempt.run.may_move or trail.obstacle or (needs_output and not trail.read_last().num_output_tokens):
+            return []
+        targets = self._rank_instances(attempt, _count_room(trail))
+        if not targets or trail.count_finished() >= attempt.num_samples:
+            return []
         if trail.has_stale_kv():
             attempt.must_stay = True
-            return None
-        return target
+            return []
+        return targets
 
-    def _choose_target(self, attempt: Movable, num_tokens: float) -> str | None:
-        """Return an instance that can continue an attempt at once: the least loaded of those that it has tried least often.
+    def _rank_instances(self, attempt: Movable, num_tokens: float) -> list[str]:
+        """Return the instances that can continue an attempt at once, best first.
 
         Staying is safe, so an instance that announces other weights is not worth the pause of a try.
         """
         if (origin := self._monitors.get(attempt.name)) is None or attempt.name not in self._leaving:
-            return None
+            return []
         now = self._cluster.clock.now()
         waited = now - self._attempts[attempt]
         min_tries = sum(attempt.tried.values()) // _TRIES_PER_BACKOFF
-        ranks: dict[str, tuple[bool, int, int]] = {}
+        ranks: dict[str, tuple[bool, int, bool, int]] = {}
         for record in self._cluster.registry.find_standalone(attempt.model, origin.instance.kv_format.engine):
             instance = record.instance
             if not record.is_ready or record.is_paused or record.cooldown_until > now or instance.name in self._leaving:
@@ -247,8 +245,9 @@ class Mover:
             num_tries = attempt.tried.get(instance.name, 0)
             num_backoffs = max(num_tries, min_tries)
             if not num_backoffs or waited >= compute_delay(num_backoffs, _FIRST_BACKOFF_SECONDS, math.inf):
-                ranks[instance.name] = (not instance.can_prove, num_tries, record.load)
-        return min(ranks, key=ranks.__getitem__, default=None)
+                must_recompute = origin.instance.kv_format.find_mismatch(instance.kv_format) is not None
+                ranks[instance.name] = (not instance.can_prove, num_tries, must_recompute, record.load)
+        return sorted(ranks, key=ranks.__getitem__)
 
 
 def _count_room(trail: Trail) -> float:
