@@ -36,6 +36,7 @@ class Stream:
 
     Attributes:
         earlier_outputs: What the engine must take as already generated, in the order in which its parsers must get it.
+        earlier_ids: The IDs and the creation time that the client has seen, as JSON text. The response's own ID comes first.
         offer: Where to get their KV and the prompt's, instead of from a prefill instance.
         send_silent: Sends the result of :meth:`take_silent_event`. It is None unless the router accepts such events.
         earlier_prompt: The prompt's tokens on the previous instance, if the router has sent them. They replace the engine's own.
@@ -48,6 +49,7 @@ class Stream:
         last = earlier[-1] if earlier else Record()
         self.action, self.offer = action, offer
         self.earlier_outputs = [output for record in earlier for output in record.outputs]
+        self.earlier_ids = [each for record in earlier for each in record.ids]
         self.events = EventLog(earlier)
         self.send_silent: Callable[[], Awaitable[None]] | None = None
         self.earlier_prompt: list[int] | None = None

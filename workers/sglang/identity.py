@@ -13,6 +13,7 @@ from dataclasses import replace
 from functools import cache
 from pathlib import Path
 
+from kvferry.common.protocol.digest import hash_values
 from kvferry.errors import ModelFilesError
 from kvferry.workers import hub
 from kvferry.workers.models import hash_checkpoint, read_json, weight_files
@@ -53,6 +54,8 @@ class Identity:
         self.fingerprint = replace(
             base, dtype=f"{base.dtype}, SGLang, KV cache {model.kv_cache_dtype}", quantization=quantization
         )
+        found = self.fingerprint
+        self._checkpoint = hash_values(found.revision, found.dtype, found.quantization, runtime.describe_precision())
         self.num_updates = 0
         self._in_session = False
         self._status = WeightStatus(get_serving().host, get_serving().port)
@@ -65,6 +68,12 @@ class Identity:
         """The name of the current weights, or None if they are unidentified and their KV must not be shared."""
         version = str(get_serving().weight_version)
         return None if self._in_session or version == self._stale_version else version
+
+    @property
+    def weights_name(self) -> str:
+        """The value of ``Computation.weights`` for the current weights. It is empty if they are unidentified."""
+        version = self.weight_version
+        return "" if version is None else f"{self._checkpoint} {version}"
 
     def _begin_update(self, *, opens_session: bool) -> None:
         self._in_session, self._stale_version = opens_session, str(get_serving().weight_version)

@@ -5,21 +5,20 @@ Every SGLang process loads it, and SGLang only logs its errors. So each feature 
 
 from __future__ import annotations
 
-import logging
 import sys
 from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any
 
+from kvferry.common.protocol.features import OptionalFeature
 from kvferry.workers.engine_check import find_missing
+from kvferry.workers.features import check_needs, report_off
 from kvferry.workers.features.journal import open_journal
 from kvferry.workers.sglang.compat import needs
 from kvferry.workers.sglang.constants import BACKEND
 from kvferry.workers.sglang.weight_status import WeightStatus
 
 __all__ = ["BACKEND", "register", "require_supported_sglang"]
-
-log = logging.getLogger(__name__)
 
 # A request keeps its KV until SGLang notices that the client has left, which by default takes up to 4 s.
 _DISCONNECT_SECONDS = 0.5
@@ -37,7 +36,7 @@ def register() -> None:
     hooks.validate_token_ids(BACKEND, _check_token_ids)
     hooks.set_disconnect_interval(BACKEND, _DISCONNECT_SECONDS)
     hooks.add_model_info(BACKEND, _describe_weights)
-    hooks.run_in_api_server(BACKEND, _add_report_route)
+    hooks.run_in_any_api_server(_add_report_route)
     hooks.run_in_api_server(BACKEND, _add_chat_ids)
     hooks.observe_tokenizer_manager(BACKEND, _add_resume)
 
@@ -57,19 +56,25 @@ def _get_backend_class(kind: str) -> Any:
 
     if kind != "manager":
         return {"sender": prefill.Sender, "receiver": decode.Receiver}[kind]
-    if not find_missing(needs.RESUME):
-        from kvferry.workers.sglang.compat import resume
-
-        resume.install()
     queue = hooks.get_creating_queue()
-    return partial(prefill.PrefillManager if queue.scheduler.disaggregation_mode.value == "prefill" else _start_decode, queue)
+    is_prefill = queue.scheduler.disaggregation_mode.value == "prefill"
+    return partial(_start_manager, prefill.PrefillManager if is_prefill else decode.DecodeManager, queue)
 
 
-def _start_decode(queue: Any, *args: Any) -> Any:
-    from kvferry.workers.sglang.pd.decode import DecodeManager
+def _start_manager(create: Any, queue: Any, *args: Any) -> Any:
+    from kvferry.workers.sglang.compat.disaggregation import envs
 
-    manager = DecodeManager(queue, *args)
-    if not find_missing(needs.RESUME + needs.MOVES):
+    if envs.SGLANG_RUST_SERVER.get():  # Nothing would remove the parameters of a trail from clients' requests.
+        report_off(OptionalFeature.FAILOVER, "SGLANG_RUST_SERVER replaces the API server that records requests")
+        return create(queue, *args)
+    if not check_needs(OptionalFeature.FAILOVER, needs.RESUME):
+        return create(queue, *args)
+    from kvferry.workers.sglang.compat import reports, resume
+
+    resume.install()  # It patches classes, whose methods the manager then wraps on their instances.
+    reports.install(queue.scheduler)
+    manager = create(queue, *args)
+    if manager.role.decodes and check_needs(OptionalFeature.MOVES_WITH_KV, needs.MOVES):
         from kvferry.workers.sglang.pd.moves import Moves
 
         Moves(manager, queue)
@@ -88,7 +93,7 @@ def _audit_other_backend(queue: Any, args: Any) -> None:
 
         install_audit(queue, args)
     except Exception as error:  # noqa: BLE001 - The engine does not depend on kvferry, and must start without it.
-        log.warning("KV cannot be audited: %s", error)
+        report_off(OptionalFeature.AUDITS, str(error))
 
 
 def _fetch_weights(context: Any, payload: Mapping[str, Any]) -> Any:
@@ -98,32 +103,32 @@ def _fetch_weights(context: Any, payload: Mapping[str, Any]) -> Any:
     return fetch_weights(context, payload)
 
 
-def _add_report_route() -> None:
+def _add_report_route(backend: str) -> None:
+    """Serve the report with any transfer backend, because the store and audits work with all."""
     from kvferry.workers.features.route import add_report_route
 
     if server := sys.modules.get("sglang.srt.entrypoints.http_server"):  # An offline engine has none.
         add_report_route(server.app)
+        if backend != BACKEND:
+            report_off(OptionalFeature.FAILOVER, f"its transfer backend is not {BACKEND}", is_expected=True)
 
 
 def _add_resume(manager: Any) -> None:
-    if missing := find_missing(needs.RESUME):
-        log.warning("only streams of plain text can fail over, because this SGLang release lacks %s", missing[0].name)
+    if not check_needs(OptionalFeature.FAILOVER, needs.RESUME):
         return
     from kvferry.workers.sglang.resume import server
 
-    offers = None
-    if missing := find_missing(needs.MOVES):
-        log.warning("requests will move without their KV, because this SGLang release lacks %s", missing[0].name)
-    else:
-        from kvferry.workers.sglang.resume.offers import Offers
+    if find_missing(needs.MOVES):  # The schedulers of a decode instance report this.
+        server.install(manager)
+        return
+    from kvferry.workers.sglang.resume.offers import Offers
 
-        offers = Offers(manager).request
-    server.install(manager, offers)
+    offers = Offers(manager)
+    server.install(manager, offers.request, offers.withdraw)
 
 
 def _add_chat_ids() -> None:
-    if missing := find_missing(needs.CHAT_IDS):
-        log.warning("chat streams cannot fail over, because this SGLang release lacks %s", missing[0].name)
+    if not check_needs(OptionalFeature.TEXT_FAILOVER, needs.CHAT_IDS):
         return
     from kvferry.workers.sglang.compat import chat_streams
 

@@ -55,12 +55,17 @@ def add_order(path: str, body: Mapping[str, Any], order: Mapping[str, Any], room
     return {**body, "sampling_params": sampling} if path == "/generate" else sampling
 
 
+def select_ids(body: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the fields with which a client has named its request."""
+    return {name: body[name] for name in _ID_FIELDS if name in body}
+
+
 def build_pair(
     body: Mapping[str, Any], host: str, port: int, room: int, *, is_retry: bool, decode_fields: Mapping[str, Any] | None = None
 ) -> tuple[Outgoing, Outgoing]:
     """Return the prefill and decode bodies. SGLang gives the prompts of a batch consecutive rooms.
 
-    A retry omits the client's request ID, which an instance would refuse while it still has the previous attempt.
+    ``is_retry`` omits the client's request ID, which an instance may refuse while it still has the previous attempt.
     """
     common = {name: value for name, value in body.items() if not (is_retry and name in _ID_FIELDS)}
     common |= {"bootstrap_host": host, "bootstrap_port": port, "bootstrap_room": room}

@@ -30,6 +30,11 @@ def resolve(body: Mapping[str, Any], num_prefill_ranks: int, num_decode_ranks: i
     return prefill, _read(body, RANK, num_decode_ranks)
 
 
+def resolve_decode(body: Mapping[str, Any], num_ranks: int) -> int | None:
+    """Return the named rank of a decode instance that gets its KV without a prefill instance. Raises InvalidRequestError."""
+    return _read(body, RANK, num_ranks) if num_ranks > 1 else None
+
+
 def _read(body: Mapping[str, Any], name: str, num_ranks: int) -> int | None:
     if (value := body.get(name)) is None:
         return None

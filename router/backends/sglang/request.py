@@ -10,6 +10,8 @@ from collections.abc import AsyncGenerator, Iterator, Mapping
 from dataclasses import replace
 from typing import Any
 
+from kvferry.common.protocol.retries import RETRY_HEADER
+from kvferry.common.protocol.trails import Feature, Withheld
 from kvferry.errors import InvalidRequestError, KvferryError, PeerUnavailableError, Stage, UnknownModelError, Where
 from kvferry.router.api.bulk import Outgoing
 from kvferry.router.backends.base import Ending
@@ -50,11 +52,15 @@ class SglangRequest(ProxyRequest[SglangBackend]):
 
     Attributes:
         prefill_output: What completes the output of the current attempt, if the request needs that.
+        bootstrap: The host and port of the latest prefill instance's bootstrap server.
+        visited: The instances that have received an attempt, and may therefore still know the request's ID.
     """
 
     max_attempts = 3
     dialect = bodies.DIALECT
     prefill_output: PrefillOutput | None = None
+    bootstrap = ("", 0)
+    visited: frozenset[str] = frozenset()
 
     @property
     def needs_prefill_output(self) -> bool:
@@ -95,7 +101,12 @@ class SglangRequest(ProxyRequest[SglangBackend]):
         if is_set(call.body, token_outputs.ROUTED_EXPERTS) and prefill.returns_experts != decode.returns_experts:
             why = f"of the instances {pair}, only one has --enable-return-routed-experts"
             raise token_outputs.make_refusal(token_outputs.ROUTED_EXPERTS, why, hint="Start all instances with it.")
-        attempt.named = dict(zip(pair.key, named_ranks.resolve(call.body, prefill.num_ranks, decode.num_ranks), strict=True))
+        if pair.is_aggregated:
+            attempt.named = {pair.decode.name: named_ranks.resolve_decode(call.body, decode.num_ranks)}
+        else:
+            named = named_ranks.resolve(call.body, prefill.num_ranks, decode.num_ranks)
+            attempt.named = dict(zip(pair.key, named, strict=True))
+            self.bootstrap = (prefill.bootstrap_host, prefill.bootstrap_port)
         if flight and self._backend.history is not None and not bodies.is_batch(call.body):
             attempt.ranks.assign(flight, self._prefixes, attempt.named)
         if call.audit:
@@ -114,20 +125,10 @@ class _Attempt(ProxyAttempt[Monitor]):
         self._prefilled: asyncio.Future[bytes] | None = None  # The prefill instance's response, or b"" if it failed.
         self._decode_body: Outgoing = b""
         self._is_answered = False
+        self._revisited = request.visited.intersection(pair.key)
 
     async def prefill(self) -> None:
-        source, is_retry = self._monitors[self._prefill], self._run.attempts > 1
-        common, fields = self._name_ranks()
-        if self._call.audit:
-            common = bodies.add_order(self._call.path, common, self._call.audit.fields, self._room)
-        body, self._decode_body = bodies.build_pair(
-            {**common, **self._encoded},
-            source.bootstrap_host,
-            source.bootstrap_port,
-            self._room,
-            is_retry=is_retry,
-            decode_fields=fields,
-        )
+        body, self._decode_body = self._build_bodies()
         if self._offer:  # The decode instance gets the KV from the one that the request is leaving.
             await self._run.emit(steps.DecodeReady())
             self.ranks.release(self._prefill)
@@ -154,6 +155,8 @@ class _Attempt(ProxyAttempt[Monitor]):
                 self._request.misses.note_prefill(answer)
 
     async def decode(self) -> Ending | None:
+        if self._offer and self._pair.is_aggregated:
+            _, self._decode_body = self._build_bodies()
         try:
             with _attribute_to_pair():
                 return await self._relay_decode(
@@ -179,19 +182,47 @@ class _Attempt(ProxyAttempt[Monitor]):
         response = self._refusals[name][0] if name in self._refusals else error.why.encode(errors="replace")
         return self.ranks.find_refusal(name, response) or await super().diagnose(part, error)
 
+    def _is_cut_short(self, body: bytes) -> bool:
+        return is_aborted(self._call.path, body)
+
+    async def _judge(self, withheld: Withheld) -> Exception | None:
+        """Also end a stream that is aborted during its failover. Another attempt would undo the abort."""
+        if not withheld.status and not withheld.events and not self._is_arriving():
+            return InvalidRequestError("the request was aborted on the decode instance", where=Where(peer=self._decode))
+        return await super()._judge(withheld)
+
     def _get_headers(self, name: str) -> dict[str, str]:
         asks_for_ids = name == self._decode and self._call.path == _CHAT_PATH and (self._journal or self._continuation)
-        return {_CHAT_IDS_HEADER: "1"} if asks_for_ids else {}
+        headers = {_CHAT_IDS_HEADER: "1"} if asks_for_ids else {}
+        if name in self._revisited:
+            headers[RETRY_HEADER] = "1"
+        return headers
 
     def _get_decode_fields(self) -> dict[str, Any]:
         return {} if self._trail or self._call.path == _CHAT_PATH else super()._get_decode_fields()
+
+    def _build_bodies(self) -> tuple[Outgoing, Outgoing]:
+        """Return the prefill and decode bodies. With an offer, the bootstrap server is needed only after a retraction."""
+        common, fields = self._name_ranks()
+        if self._call.audit:
+            common = bodies.add_order(self._call.path, common, self._call.audit.fields, self._room)
+        omits_id = not all(map(self._accepts_id, self._pair.key))
+        if omits_id and self._accepts_id(self._decode):
+            fields |= bodies.select_ids(common)
+        host, port = self._sglang_request.bootstrap
+        return bodies.build_pair({**common, **self._encoded}, host, port, self._room, is_retry=omits_id, decode_fields=fields)
+
+    def _accepts_id(self, name: str) -> bool:
+        """Return whether an instance can get the client's request ID. Without the plug-in, SGLang refuses one that is in use."""
+        return name not in self._revisited or Feature.PROOF in self._monitors[name].features
 
     def _name_ranks(self) -> tuple[Mapping[str, Any], dict[str, Any]]:
         """Return the body for both instances, and the fields for decode only."""
         body = {name: value for name, value in self._body.items() if name not in (RANK, PREFILL_RANK)}
         body |= {**token_outputs.adapt(self._call.path, body), **(self._trail.get_fields() if self._trail else {})}
         fields, ranks = self._get_decode_fields(), {**self.named, **self.ranks.ranks}
-        prefill, decode = ranks[self._prefill], ranks[self._decode]
+        prefill = None if self._pair.is_aggregated else ranks[self._prefill]
+        decode = ranks[self._decode]
         if prefill is not None:  # Without the second field, decode would derive the prefill rank from the room.
             body |= {RANK: prefill, PREFILL_RANK: prefill}
         if prefill is not None or decode is not None:
@@ -200,6 +231,7 @@ class _Attempt(ProxyAttempt[Monitor]):
 
     async def _open(self, name: str, body: Outgoing | None) -> Response:
         """Also recognize a failed transfer on ``/v1/responses``, which wraps the scheduler's 500 in a 400."""
+        self._sglang_request.visited |= {name}
         try:
             return await super()._open(name, body)
         except InvalidRequestError:

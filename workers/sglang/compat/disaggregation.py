@@ -17,6 +17,7 @@ from sglang.srt.utils.network import NetworkAddress
 
 from kvferry.types import Role
 from kvferry.workers.engine_check import intercept
+from kvferry.workers.sglang.compat.runtime import get_parallel, reduce_to_min
 
 __all__ = [
     "ABORT_REASON_REQUEST",
@@ -114,9 +115,6 @@ def agree_on_releases(queue: Any, is_quiescent: Callable[[int], bool]) -> Contai
     Returns:
         The rooms that this stage may release at the moment.
     """
-    from sglang.srt.disaggregation.utils import all_reduce_flags
-    from torch.distributed import ReduceOp
-
     scheduler, transfers, agreed = queue.scheduler, queue.transfer_queue, set[int]()
     received: Any = None
 
@@ -131,9 +129,9 @@ def agree_on_releases(queue: Any, is_quiescent: Callable[[int], bool]) -> Contai
 
     def vote(list_transferred: Callable[[], dict[str, bool]]) -> dict[str, bool]:
         transferred, holds = list_transferred(), list_holds()  # The first call receives the votes of the earlier stages.
-        votes = all_reduce_flags([int(is_quiescent(room)) for room in holds.values()], transfers.gloo_group, ReduceOp.MIN)
+        votes = reduce_to_min(scheduler, [int(is_quiescent(room)) for room in holds.values()])
         ours = [key for key, is_ready in zip(holds, votes, strict=True) if is_ready]
-        return transferred | {key: True for key in ours if scheduler.pp_group.is_first_rank or key in received}
+        return transferred | {key: True for key in ours if get_parallel().pp_rank == 0 or key in received}
 
     def apply(process: Callable[..., dict[str, bool] | None], release_rids: dict[str, bool] | None) -> dict[str, bool] | None:
         ended = {key: room for key, room in list_holds().items() if key in (release_rids or ())}

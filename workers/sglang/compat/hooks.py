@@ -75,7 +75,7 @@ def validate_token_ids(backend: str, check: Callable[[Sequence[int], int], None]
     """With ``backend``, call ``check(input_ids, vocab_size)`` for each prompt without media, whose placeholders have any ID."""
 
     def validate(manager: Any, _: object, input_ids: Sequence[int] | None, *, is_multimodal: bool = False, **__: object) -> None:
-        if _uses(manager.server_args, backend) and input_ids and not is_multimodal:
+        if _uses(backend) and input_ids and not is_multimodal:
             check(input_ids, manager.model_config.vocab_size)
 
     HookRegistry.register(f"{_TOKENIZER}._validate_one_request", validate, HookType.BEFORE)
@@ -84,10 +84,10 @@ def validate_token_ids(backend: str, check: Callable[[Sequence[int], int], None]
 def set_disconnect_interval(backend: str, seconds: float) -> None:
     """With ``backend``, check every ``seconds`` whether a request's client has left, unless the operator has set an interval."""
 
-    def configure(_: None, manager: Any, *__: object, **___: object) -> None:
+    def configure(_: None, *__: object, **___: object) -> None:
         from sglang.srt.managers import tokenizer_manager
 
-        if _uses(manager.server_args, backend) and "SGLANG_REQUEST_STATE_WAIT_TIMEOUT" not in os.environ:
+        if _uses(backend) and "SGLANG_REQUEST_STATE_WAIT_TIMEOUT" not in os.environ:
             tokenizer_manager._REQUEST_STATE_WAIT_TIMEOUT = seconds
 
     HookRegistry.register(f"{_TOKENIZER}.__init__", configure, HookType.AFTER)
@@ -98,11 +98,20 @@ def run_in_api_server(backend: str, start: Callable[[], None]) -> None:
     observe_tokenizer_manager(backend, lambda _: start())
 
 
+def run_in_any_api_server(start: Callable[[str], None]) -> None:
+    """Call ``start`` with the name of the transfer backend in each process that serves HTTP."""
+
+    def run(_: None, manager: Any, *__: object, **___: object) -> None:
+        start(manager.server_args.disaggregation_transfer_backend)
+
+    HookRegistry.register(f"{_TOKENIZER}.__init__", run, HookType.AFTER)
+
+
 def observe_tokenizer_manager(backend: str, callback: Callable[[Any], None]) -> None:
     """With ``backend``, call ``callback`` with each new ``TokenizerManager``."""
 
     def run(_: None, manager: Any, *__: object, **___: object) -> None:
-        if _uses(manager.server_args, backend):
+        if _uses(backend):
             callback(manager)
 
     HookRegistry.register(f"{_TOKENIZER}.__init__", run, HookType.AFTER)
@@ -111,13 +120,15 @@ def observe_tokenizer_manager(backend: str, callback: Callable[[Any], None]) -> 
 def add_model_info(backend: str, describe: Callable[[Any], dict[str, str]]) -> None:
     """With ``backend``, add fields to each ``/model_info`` response. ``describe`` gets the current serving settings."""
 
-    def extend(fields: dict[str, Any], model_config: object, server_args: Any) -> dict[str, Any]:  # noqa: ARG001
+    def extend(fields: dict[str, Any], *_: object, **__: object) -> dict[str, Any]:
         from sglang.srt.runtime_context import get_serving
 
-        return fields | describe(get_serving()) if _uses(server_args, backend) else fields
+        return fields | describe(get_serving()) if _uses(backend) else fields
 
     HookRegistry.register("sglang.srt.entrypoints.server_utils.build_model_info_fields", extend, HookType.AFTER)
 
 
-def _uses(server_args: Any, backend: str) -> bool:
-    return bool(server_args.disaggregation_transfer_backend == backend)
+def _uses(backend: str) -> bool:
+    from sglang.srt.runtime_context import get_disagg
+
+    return bool(get_disagg().disaggregation_transfer_backend == backend)

@@ -11,16 +11,13 @@ from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from typing import Any
 
-from sglang.srt.disaggregation.utils import all_reduce_flags, pre_alloc_fill_len
 from sglang.srt.environ import envs
 from sglang.srt.managers.io_struct import AbortReq, ShutdownReq
 from sglang.srt.managers.scheduler_components.request_list import KeyedReqList, ListKind, move
-from sglang.srt.mem_cache.common import kv_to_page_indices
-from torch.distributed import ReduceOp
 
 from kvferry.errors import StaleGrantError
 from kvferry.workers.engine_check import find_missing, intercept
-from kvferry.workers.sglang.compat import needs
+from kvferry.workers.sglang.compat import needs, runtime, steps
 from kvferry.workers.sglang.constants import OFFER
 
 __all__ = [
@@ -52,6 +49,11 @@ def send_order(manager: Any, name: str, rid: str) -> None:
     manager._dispatch_to_scheduler(AbortReq(rid=name, abort_message=_MARK + rid))
 
 
+def send_withdrawal(manager: Any, name: str) -> None:
+    """Ask the schedulers to end the offer ``name``, or not to make it. That is an order without a request."""
+    send_order(manager, name, "")
+
+
 def observe_answers(manager: Any, callback: Callable[[str, str], None]) -> None:
     """Call ``callback(name, answer)`` for each answer to an order."""
 
@@ -65,7 +67,12 @@ def observe_answers(manager: Any, callback: Callable[[str, str], None]) -> None:
 # --- the scheduler that a request leaves ----------------------------------------------------------------------------------
 
 
-def observe_orders(scheduler: Any, on_order: Callable[[str, Any, bool], str | None], on_step: Callable[[bool], None]) -> None:
+def observe_orders(
+    scheduler: Any,
+    on_order: Callable[[str, Any, bool], str | None],
+    on_step: Callable[[bool], None],
+    on_withdrawal: Callable[[str], None] = lambda _: None,
+) -> None:
     """Answer each order for one of this scheduler's requests with ``on_order(name, request, may_wait)``.
 
     If that returns None, it is called again in the next iteration of the scheduler. ``on_step(is_last)`` is called in each
@@ -77,6 +84,10 @@ def observe_orders(scheduler: Any, on_order: Callable[[str, Any, bool], str | No
         orders, waiting[:] = [*waiting, *((each, 0) for each in inputs if _read(each) is not None)], []
         for order, num_waits in orders:
             rid = _read(order)
+            if not rid:
+                waiting[:] = [each for each in waiting if each[0].rid != order.rid]
+                on_withdrawal(order.rid)
+                continue
             for request in [request for held in scheduler.request_lists().values() for request in held if request.rid == rid]:
                 if (answer := on_order(order.rid, request, num_waits < _MAX_WAITS)) is None:
                     waiting.append((order, num_waits + 1))
@@ -104,16 +115,18 @@ class Suspensions:
 
     def finish_step(self) -> None:
         """Take the result of the overlap scheduler's step in flight, as a pause does. It has already advanced the states."""
-        scheduler = self._scheduler
-        if scheduler.last_batch and scheduler.inflight_steps:
-            step = scheduler.inflight_steps.popleft()
-            scheduler.process_batch_result(step.batch, step.result)
-            scheduler.last_batch = None
+        steps.finish_step(self._scheduler)
+
+    def return_to(self, batch: Any) -> None:
+        """Put the suspended requests, whose offers have ended, back into the running ``batch``, which must not be empty."""
+        if self._batch is not None:
+            batch.merge_batch(self._batch)
+            self._batch = None
 
     def _process(self, original: Callable[[list[Any]], None], /, inputs: list[Any]) -> None:
         scheduler = self._scheduler
         if self._batch is not None and (inputs or {*self._batch.reqs} != {*self._offered}):
-            if scheduler.running_batch.is_empty():
+            if not scheduler.running_batch.reqs:
                 scheduler.running_batch = self._batch
             else:
                 scheduler.running_batch.merge_batch(self._batch)
@@ -191,7 +204,7 @@ def list_states(queue: Any, request: Any, start: int, end: int, page_size: int) 
 
 
 def is_running(scheduler: Any, request: Any) -> bool:
-    return bool(request.owner_list is scheduler.running_reqs and request.kv.holds_kv and not request.finished())
+    return bool(request in scheduler.running_reqs and request.kv.holds_kv and not request.finished())
 
 
 def flush_output(scheduler: Any, request: Any) -> int:
@@ -205,16 +218,17 @@ def flush_output(scheduler: Any, request: Any) -> int:
 
 def count_kv_tokens(request: Any) -> int:
     """Return the number of a request's tokens but the last. Those have KV once it runs, which no step in flight writes."""
-    return int(pre_alloc_fill_len(request))
+    return len(request.origin_input_ids) + max(0, len(request.output_ids) - 1)
 
 
 def list_pages(scheduler: Any, request: Any, start: int, end: int, page_size: int) -> Any:
-    return kv_to_page_indices(scheduler.req_to_token_pool.req_to_token[request.kv.req_pool_idx, start:end], page_size)
+    first_slots = scheduler.req_to_token_pool.req_to_token[request.kv.req_pool_idx, start:end:page_size]
+    return (first_slots // page_size).cpu().numpy()
 
 
 def agree(scheduler: Any, states: Sequence[int]) -> list[int]:
     """Return the lowest of each state among the attention ranks, which must call this together."""
-    return [*all_reduce_flags([*states], scheduler.attn_tp_cpu_group, ReduceOp.MIN)]
+    return runtime.reduce_to_min(scheduler, states)
 
 
 # --- the scheduler to which it moves --------------------------------------------------------------------------------------

@@ -97,7 +97,7 @@ ROUTED_EXPERTS = _list_needs(
         _SCHEDULER: "batch_result_processor chunked_req disaggregation_mode enable_hierarchical_cache "
         "req_to_token_pool request_retirer tree_cache",
         _REQUEST: "init_next_round_input(tree_cache) _compute_max_prefix_len(input_len) finished host_hit_length kv last_node "
-        "prefix_len return_routed_experts routed_experts routed_experts_start_len seqlen",
+        "prefix_len return_routed_experts routed_experts routed_experts_start_len",
         "managers.req:ReqKvInfo.": "cache_protected_len holds_kv req_pool_idx",
         "managers.scheduler_components.": "request_retirer:RequestRetirer.retract(req) "
         "batch_result_processor:SchedulerBatchResultProcessor._maybe_collect_routed_experts(req)",
@@ -172,7 +172,7 @@ HANDOFFS = (
         {_SCHEDULER: "on_idle idle_sleeper enable_hierarchical_cache", _DISAGGREGATION: "disaggregation_decode_polling_interval"},
     ),
     *_list_needs("to refuse unknown token IDs", {_TOKENIZER: "TokenizerManager._validate_one_request(input_ids,is_multimodal)"}),
-    *_list_needs("to free KV when a client leaves", {_TOKENIZER: "_REQUEST_STATE_WAIT_TIMEOUT TokenizerManager.server_args"}),
+    *_list_needs("to free KV when a client leaves", {_TOKENIZER: "_REQUEST_STATE_WAIT_TIMEOUT"}),
     *_list_needs("to report unidentified weights", {"entrypoints.server_utils:": "build_model_info_fields"}),
 )
 
@@ -218,22 +218,33 @@ CHAT_IDS = _list_needs(
     },
 )
 
-RESUME = _list_needs(
+STEPS = _list_needs(
+    "to finish the step in flight before a retraction, a move or other weights",
+    {
+        _SCHEDULER: "update_running_batch(batch) last_batch inflight_steps process_batch_result(batch,result)",
+        "managers.schedule_batch:ScheduleBatch.": "check_decode_mem(selected_indices)",
+    },
+)
+
+RESUME = STEPS + _list_needs(
     "to resume streams",
     {
-        f"{_TOKENIZER}TokenizerManager.": "generate_request(obj) _send_one_request(tokenized_obj) "
-        "_send_batch_request(tokenized_objs) rid_to_state incremental_streaming_output gracefully_exit "
-        "_handle_batch_output(recv_obj) config_value is_pause is_healthy",
-        f"{_TOKENIZER}ReqState.": "obj finished output_ids output_token_logprobs output_top_logprobs request_stats",
-        "managers.io_struct:BatchStrOutput.": "rids output_strs completion_tokens",
-        _SCHEDULER: "_add_request_to_queue(req) batch_result_processor max_req_len",
-        _REQUEST: "grammar logprob_start_len set_finish_with_abort",
+        f"{_TOKENIZER}TokenizerManager.": "generate_request(obj,request) _send_one_request(tokenized_obj) "
+        "update_request_meta_info(meta_info,state,customized_info,index) abort_request(rid,abort_all) "
+        "rid_to_state gracefully_exit config_value is_pause is_healthy tokenizer",
+        f"{_TOKENIZER}ReqState.": "obj finished output_ids output_token_logprobs output_top_logprobs append_text",
+        "managers.scheduler_components.output_streamer:SchedulerOutputStreamer.": "has_additional_customized_info "
+        "build_additional_customized_info(reqs) stream_output(reqs)",
+        _SCHEDULER: "_add_request_to_queue(req) batch_result_processor max_req_len output_streamer",
+        _REQUEST: "grammar logprob_start_len set_finish_with_abort request_finish stream",
+        "managers.req_types:": "FINISH_ABORT",
+        "configs.model_config:ModelConfig.": "hf_eos_token_id",
         _DECODE_QUEUE: "_create_receiver_and_enqueue(req,is_rebootstrap)",
         "managers.scheduler_components.batch_result_processor:SchedulerBatchResultProcessor.": "commit_handoff_token("
         "req,token_id,logprob_token_id,logprob,top_logprobs_val,top_logprobs_idx)",
         "managers.mm_utils:": "extend_mrope_positions_for_retracted_request",
         "disaggregation.utils:": "is_unadmitted_reject",
-        "sampling.sampling_params:": "SamplingParams.custom_params",
+        "sampling.sampling_params:SamplingParams.": "custom_params stop_strs stop_regex_strs",
     },
 )
 
@@ -243,16 +254,16 @@ MOVES = _list_needs(
         _TOKENIZER: "TokenizerManager._dispatch_to_scheduler(obj) TokenizerManager._result_dispatcher ReqState.obj",
         "managers.io_struct:": "AbortReq.abort_message ShutdownReq",
         _SCHEDULER: "process_input_requests(recv_reqs) ipc_channels output_streamer request_retirer running_reqs "
-        "req_to_token_pool spec_algorithm attn_tp_cpu_group",
-        _REQUEST: "owner_list stream send_token_offset get_mm_token_counts bootstrap_room",
+        "req_to_token_pool attn_tp_cpu_group",
+        _REQUEST: "stream send_token_offset get_mm_token_counts bootstrap_room",
         "managers.req:ReqKvInfo.": "holds_kv req_pool_idx",
         "managers.scheduler_components.": "request_retirer:RequestRetirer.release(req) "
         "request_retirer:RequestRetirer.retract(req) output_sender:SenderWrapper.send_output(output,recv_obj)",
         "managers.scheduler_components.request_list:": "KeyedReqList(kind) ListKind.PD_ROOM_WAITERS move(items,dst)",
         _DECODE_QUEUE: "request_lists _resolve_prefill_dp_rank(req)",
-        "disaggregation.utils:": "all_reduce_flags(flags,group,op) pre_alloc_fill_len(req) "
-        "MetadataBuffers.bootstrap_room MetadataBuffers.cached_tokens",
-        "mem_cache.common:": "kv_to_page_indices(kv_indices,page_size)",
+        "disaggregation.utils:": "MetadataBuffers.bootstrap_room MetadataBuffers.cached_tokens",
+        "runtime_context:": "get_spec",
+        "arg_groups.fields.spec:": "Spec.speculative_algorithm",
     },
 )
 
@@ -270,9 +281,8 @@ STATE_MOVES = _list_needs(
     "to move requests with their states",
     {
         _DECODE_QUEUE: "state_transfer_payloads(req,total_prefix_len,seq_len) _storage",
-        _SCHEDULER: "running_batch last_batch inflight_steps waiting_queue process_batch_result(batch,result) "
-        "get_new_prebuilt_batch get_max_running_requests is_fully_idle(for_health_check)",
-        "managers.schedule_batch:ScheduleBatch.": "filter_batch(keep_indices) merge_batch(other) is_empty",
+        _SCHEDULER: "running_batch waiting_queue get_new_prebuilt_batch get_max_running_requests is_fully_idle(for_health_check)",
+        "managers.schedule_batch:ScheduleBatch.": "filter_batch(keep_indices) merge_batch(other)",
         "managers.req:": "ReqKvInfo.get_evicted_seqlen(sub_pool)",
         "mem_cache.kv.storage:": "KVStorage.retained_window_lengths",
     },
@@ -301,9 +311,8 @@ DIRECT_STAGES = _list_needs(
     "to keep such pages on all pipeline stages alike",
     {
         _SCHEDULER: "_pp_pd_get_decode_transferred_ids _pp_recv_pyobj_from_prev_stage "
-        "process_decode_transfer_queue(release_rids) pp_group",
-        "disaggregation.decode:DecodeTransferQueue.": "_deferred_releases gloo_group",
-        "disaggregation.utils:": "all_reduce_flags(flags,group,op)",
+        "process_decode_transfer_queue(release_rids) attn_tp_cpu_group",
+        "disaggregation.decode:DecodeTransferQueue.": "_deferred_releases",
     },
 )
 

@@ -6,6 +6,7 @@ last token, as part of the prompt, and the token that it samples is discarded.
 
 from __future__ import annotations
 
+import copy
 from array import array
 from collections.abc import Callable
 from functools import cache
@@ -18,46 +19,72 @@ from sglang.srt.disaggregation.utils import is_unadmitted_reject
 from sglang.srt.managers.mm_utils import extend_mrope_positions_for_retracted_request
 from sglang.srt.managers.scheduler import Scheduler
 
-from kvferry.common.protocol.trails import Output
+from kvferry.common.protocol.trails import Computation, Difference, Output
 from kvferry.workers.engine_check import intercept
+from kvferry.workers.resume.computation import describe_difference
+from kvferry.workers.sglang.compat import runtime
 from kvferry.workers.sglang.constants import EARLIER_OUTPUT
+from kvferry.workers.sglang.identity import get_identity
+from kvferry.workers.sglang.inputs import label_request
+from kvferry.workers.sglang.resume.reports import TRAIL_KEY, Tracker
 
 __all__ = ["install"]
 
 
 @cache
 def install() -> None:
-    intercept(Scheduler, "_add_request_to_queue", _restore_output)
+    intercept(Scheduler, "_add_request_to_queue", _add_request)
     intercept(DecodePreallocQueue, "_create_receiver_and_enqueue", _receive_output_kv)
 
 
-def _restore_output(enqueue: Callable[..., Any], scheduler: Any, /, req: Any, *args: Any, **kwargs: Any) -> Any:
-    """SGLang queues a request once its grammar is compiled."""
-    encoded = (req.sampling_params.custom_params or {}).pop(EARLIER_OUTPUT, None)
-    if encoded is not None and not is_unadmitted_reject(req):
-        try:
-            output = _decode_output(encoded, scheduler.model_config.vocab_size, scheduler.max_req_len - len(req.origin_input_ids))
-            if scheduler.disaggregation_mode.value == "prefill":
-                _extend_prompt(req, output.tokens[:-1])
-            else:
-                _advance_grammar(req.grammar, output.tokens)
-                _commit_tokens(scheduler.batch_result_processor, req, output)
-        except (ValueError, TypeError, msgspec.DecodeError):  # Their messages may quote the output.
-            req.set_finish_with_abort("the earlier output does not fit this request's grammar or this instance's limits")
+def _add_request(enqueue: Callable[..., Any], scheduler: Any, /, req: Any, *args: Any, **kwargs: Any) -> Any:
+    """SGLang queues a request once its grammar is compiled, and again after a retraction."""
+    if TRAIL_KEY in (req.sampling_params.custom_params or ()) and not is_unadmitted_reject(req):
+        _track(scheduler, req)
     return enqueue(scheduler, req, *args, **kwargs)
+
+
+def _track(scheduler: Any, req: Any) -> None:
+    params = dict(req.sampling_params.custom_params)
+    earlier = msgspec.json.decode(params.pop(TRAIL_KEY), type=Computation | None)
+    encoded = params.pop(EARLIER_OUTPUT, None)
+    req.sampling_params = copy.copy(req.sampling_params)  # SGLang passes the original on to the next pipeline stage.
+    req.sampling_params.custom_params = params or None
+    runtime.notify_of_request(label_request, scheduler, req)  # The patch that labels all requests may run after this one.
+    adapter = req.kvferry_adapter.digest if req.kvferry_adapter else req.lora_id or ""
+    tracker = Tracker(earlier, adapter, req.sampling_params.max_new_tokens, is_stream=req.stream)
+    req.kvferry_tracker = tracker
+    is_prefill = scheduler.disaggregation_mode.value == "prefill"
+    if tracker.check_arrival(get_identity().weights_name, is_prefill=is_prefill) and encoded:
+        tracker.refuse(_restore_output(scheduler, req, msgspec.json.decode(encoded, type=Output), is_prefill=is_prefill))
+    if tracker.report.difference:
+        req.set_finish_with_abort(describe_difference(tracker.report.difference))
+    elif req.output_ids:
+        tracker.num_earlier_tokens = len(req.output_ids)
+        req.stream = True  # Until its first report, because the router waits for a snapshot with the next token.
+
+
+def _restore_output(scheduler: Any, req: Any, output: Output, *, is_prefill: bool) -> str | None:
+    """Give a request its earlier output, or return the difference that prevents that."""
+    if not 0 <= min(output.tokens) <= max(output.tokens) < scheduler.model_config.vocab_size:
+        return "tokenizer"
+    if len(req.origin_input_ids) + len(output.tokens) > scheduler.max_req_len:
+        return Difference.CONTEXT_LENGTH
+    if is_prefill:
+        _extend_prompt(req, output.tokens[:-1])
+        return None
+    try:
+        _advance_grammar(req.grammar, output.tokens)
+    except ValueError:
+        return "grammar"
+    _commit_tokens(scheduler.batch_result_processor, req, output)
+    return None
 
 
 def _receive_output_kv(create: Callable[..., Any], queue: Any, /, req: Any, is_rebootstrap: bool = False) -> Any:
     decode_request = create(queue, req, is_rebootstrap=is_rebootstrap or bool(req.output_ids))
     decode_request.kv_receiver.needs_recompute = is_rebootstrap
     return decode_request
-
-
-def _decode_output(encoded: str, vocab_size: int, max_tokens: int) -> Output:
-    output = msgspec.json.decode(encoded, type=Output)
-    if not 0 <= min(output.tokens) <= max(output.tokens) < vocab_size or len(output.tokens) > max_tokens:
-        raise ValueError
-    return output
 
 
 def _extend_prompt(req: Any, tokens: list[int]) -> None:
@@ -77,7 +104,7 @@ def _advance_grammar(grammar: Any, tokens: list[int]) -> None:
 
 
 def _commit_tokens(processor: Any, req: Any, output: Output) -> None:
-    for token, candidates in zip_longest(output.tokens, output.logprobs or ()):
+    for token, candidates in zip_longest(output.tokens, (output.logprobs or [])[: len(output.tokens)]):
         (_, logprob, *_), *top = candidates or [(token, 0.0)]
         ids, values = [each[0] for each in top], [each[1] for each in top]
         processor.commit_handoff_token(

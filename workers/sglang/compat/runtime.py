@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import cache, partial
 from typing import Any
 
+import torch
 from sglang.srt.configs.model_config import ModelConfig
 from sglang.srt.managers.scheduler import Scheduler
 from sglang.srt.model_executor.model_runner_components.weight_updater import WeightUpdater
@@ -36,9 +37,15 @@ def read_model_dtype() -> Any:
     return ModelConfig.from_server_args(get_server_args()).dtype
 
 
+def describe_precision() -> list[str]:
+    """Return the options that change a model's results and are not in its fingerprint, if they are set."""
+    args = get_server_args()
+    return [f"{name}={value}" for name in ("enable_fp32_lm_head", "mamba_ssm_dtype") if (value := getattr(args, name, None))]
+
+
 def read_draft_settings() -> Any:
     """Return the settings of speculative decoding, or None if it is off."""
-    from sglang.srt.runtime_context import get_spec  # Only HiCache needs it.
+    from sglang.srt.runtime_context import get_spec  # Only HiCache and moves need it.
 
     return get_spec() if get_spec().speculative_algorithm else None
 
@@ -68,6 +75,15 @@ def gather_stages(value: Any) -> list[Any]:
     return [value] if parallel.pp_size == 1 else list(parallel.pp_group.all_gather_object(value))
 
 
+def reduce_to_min(scheduler: Any, values: Sequence[int]) -> list[int]:
+    """Return the lowest of each value among the attention ranks, which must call this together."""
+    if not values or get_parallel().attn_tp_size == 1:
+        return list(values)
+    lowest = torch.tensor(values, device="cpu")
+    torch.distributed.all_reduce(lowest, torch.distributed.ReduceOp.MIN, scheduler.attn_tp_cpu_group)
+    return lowest.tolist()
+
+
 def observe_weight_updates(on_begin: Callable[..., None], on_session_end: Callable[[], None]) -> None:
     """Call ``on_begin(opens_session=...)`` before weights change. The updates in a session are not reported one by one."""
     callbacks: dict[str, Callable[[], None]] = {
@@ -89,14 +105,18 @@ def observe_requests(callback: Callable[[Any, Any], None]) -> None:
     """Call ``callback(request, lora_manager)`` before a request is queued. It may change the request's ``extra_key``."""
 
     def observed(enqueue: Callable[..., Any], scheduler: Any, /, req: Any, *args: Any, **kwargs: Any) -> Any:
-        if req.lora_id is None:
-            callback(req, None)
-        else:
-            callback(req, scheduler.tp_worker.model_runner.lora_manager)
-            scheduler._record_kv_event_lora_name(req, lora_name=None)  # KV events find the adapter's name by extra_key.
+        notify_of_request(callback, scheduler, req)
         return enqueue(scheduler, req, *args, **kwargs)
 
     intercept(Scheduler, "_add_request_to_queue", observed)
+
+
+def notify_of_request(callback: Callable[[Any, Any], None], scheduler: Any, req: Any) -> None:
+    if req.lora_id is None:
+        callback(req, None)
+    else:
+        callback(req, scheduler.tp_worker.model_runner.lora_manager)
+        scheduler._record_kv_event_lora_name(req, lora_name=None)  # KV events find the adapter's name by extra_key.
 
 
 @cache

@@ -21,6 +21,7 @@ from kvferry.workers.sglang.compat.disaggregation import (
     defer_releases,
 )
 from kvferry.workers.sglang.compat.runtime import get_serving
+from kvferry.workers.sglang.compat.steps import protect_retractions
 from kvferry.workers.sglang.pd import bootstrap
 from kvferry.workers.sglang.pd.bootstrap import PrefillInfo
 from kvferry.workers.sglang.pd.pairing import Position
@@ -97,6 +98,9 @@ class DecodeManager(Manager):
 
     def _start(self) -> None:
         self.failed = {}
+        if not self.has_only_attention:
+            needs.require(needs.STEPS)
+            protect_retractions(self._queue.scheduler)
         if self.device_path is not DevicePath.STAGED:
             defer_releases(self._queue)
             self.enable_deferred_decode_kv_release = True
@@ -188,6 +192,8 @@ class Receiver(Transfer, BaseKVReceiver):
         aux = io.BytesIO(unpack_metadata(self._incoming.metadata, version, sum(map(len, rows)), self.inputs.digests))
         for row in rows:
             aux.readinto(row)
+        if self.tracker:
+            self.tracker.note_kv(self.kv_mgr.identity.weights_name, is_moved=False)
         return int(KVPoll.Success)
 
     def _release_peers(self) -> None:

@@ -14,15 +14,18 @@ from typing import Any
 
 import msgspec
 
+from kvferry.common.protocol.features import OptionalFeature
 from kvferry.common.protocol.trails import Offer
 from kvferry.errors import KvferryError, ProtocolError, StaleGrantError
 from kvferry.workers.client.jobs import Job
 from kvferry.workers.device.pages import Indices
-from kvferry.workers.engine_check import find_missing
+from kvferry.workers.features import check_needs, report_off
 from kvferry.workers.sglang.compat import moves as compat
 from kvferry.workers.sglang.compat import needs
 from kvferry.workers.sglang.compat.audit import gather
 from kvferry.workers.sglang.compat.disaggregation import KVPoll
+from kvferry.workers.sglang.compat.runtime import read_draft_settings
+from kvferry.workers.sglang.compat.steps import lacks_memory, run_before_step
 from kvferry.workers.sglang.inputs import describe_inputs
 from kvferry.workers.sglang.pd.decode import DecodeManager, Receiver
 from kvferry.workers.sglang.pd.pairing import Position
@@ -51,24 +54,39 @@ class Moves:
     def __init__(self, manager: DecodeManager, queue: Any) -> None:
         self._manager, self._queue, self._scheduler = manager, queue, queue.scheduler
         self._senders: dict[Any, _Sender] = {}  # By request. All attention ranks have the same ones, in the same order.
-        self._can_move = self._scheduler.spec_algorithm.is_none()
         self._suspensions: compat.Suspensions | None = None
-        if self._can_move and not manager.has_only_attention:
-            self._can_move = not find_missing(needs.STATE_MOVES)
-            self._suspensions = compat.Suspensions(self._scheduler, self._senders) if self._can_move else None
-        elif self._can_move and manager.has_groups:
-            self._can_move = compat.keep_windows(self._senders.__contains__)
+        self._can_move = self._prepare_caches()
+        self._can_send = manager.sizes.pp == manager.sizes.cp == 1
+        if self._can_move and not self._can_send:
+            _report_limit("an instance with pipeline or context parallelism cannot send a running request's KV")
         self._releases = compat.Releases(queue, self._senders.__contains__, self._end)
-        compat.observe_orders(self._scheduler, self._offer, self._poll)
+        compat.observe_orders(self._scheduler, self._offer, self._poll, self._withdraw)
         compat.receive_offers(queue, self._create_receiver)
+        run_before_step(self._scheduler, self._free_memory)
+
+    def _prepare_caches(self) -> bool:
+        """Apply the patches that this model's caches need for a move. Return False, and report why, if it cannot have any."""
+        if read_draft_settings() is not None:
+            _report_limit("speculative decoding also needs a request's last hidden states")
+            return False
+        if not self._manager.has_groups:
+            return True
+        has_only_attention = self._manager.has_only_attention
+        if not check_needs(OptionalFeature.MOVES_WITH_KV, needs.WINDOW_MOVES if has_only_attention else needs.STATE_MOVES):
+            return False
+        if not has_only_attention:
+            self._suspensions = compat.Suspensions(self._scheduler, self._senders)
+        elif not compat.keep_windows(self._senders.__contains__):
+            _report_limit("SGLANG_OPT_RELEASE_PREFILL_SWA lets the prefix cache evict a request's window")
+            return False
+        return True
 
     def _offer(self, name: str, request: Any, may_wait: bool) -> str | None:
         """Return an :class:`Offer` as JSON, or None to wait for a step. It has no addresses if the KV cannot be sent."""
         manager, offer = self._manager, Offer(name, is_suspended=self._suspensions is not None)
-        can_send = manager.sizes.pp == manager.sizes.cp == 1
-        if can_send and self._suspensions:
+        if self._can_send and self._suspensions:
             self._suspensions.finish_step()
-        if can_send and compat.is_running(self._scheduler, request):
+        if self._can_send and compat.is_running(self._scheduler, request):
             offer.num_output_tokens = compat.flush_output(self._scheduler, request)
             # SGLang holds tokens back within a stream interval, and while they could be the start of a stop string.
             is_ahead = offer.is_suspended and gather(self._scheduler, offer.num_output_tokens)[0] < len(request.output_ids)
@@ -91,6 +109,23 @@ class Moves:
                 return
             time.sleep(_POLL_SECONDS)
 
+    def _withdraw(self, name: str) -> None:
+        for request, sender in list(self._senders.items()):
+            if sender.name == name:
+                self._end(request)
+
+    def _free_memory(self, batch: Any) -> None:
+        """If memory is short, end the offers of requests outside the batch.
+
+        SGLang cannot retract those, and would abort the last running request instead.
+        """
+        outside = [request for request in self._senders if self._suspensions or request.finished()]
+        if outside and lacks_memory(batch):
+            for request in outside:
+                self._end(request)
+            if self._suspensions:
+                self._suspensions.return_to(batch)
+
     def _end(self, request: Any) -> None:
         if sender := self._senders.pop(request, None):
             sender.clear()
@@ -105,6 +140,10 @@ class Moves:
         return receiver
 
 
+def _report_limit(reason: str) -> None:
+    report_off(OptionalFeature.MOVES_WITH_KV, reason, is_expected=True)
+
+
 class _Sender(Transfer):
     """Waits for the receiver's note, and sends the pages that it names."""
 
@@ -113,6 +152,10 @@ class _Sender(Transfer):
         self._manager, self._queue, self._name, self._request = manager, queue, name, request
         self._expected = manager.watch(manager.cache.expect(name, timeout=_OFFER_SECONDS))
         self._job: Job[Any] = self._expected
+
+    @property
+    def name(self) -> str:
+        return self._name
 
     def _advance(self) -> int:
         if self._job is self._expected and self._expected.done() and not self._send(self._read_note()):
@@ -159,6 +202,7 @@ class _Receiver(Receiver):
     def __init__(self, usual: Receiver, queue: Any, request: Any, offer: Offer) -> None:
         super().__init__(usual.kv_mgr, usual.bootstrap_addr, usual.bootstrap_room)
         self.inputs, self.needs_recompute = usual.inputs, False
+        self.tracker = usual.tracker
         self._queue, self._request, self._name = queue, request, offer.name
         self._ranks = {Position(0, 0, rank): address for rank, address in enumerate(offer.addresses)}
 
@@ -203,4 +247,6 @@ class _Receiver(Receiver):
         for row in self.kv_mgr.view_aux(self._aux_index):
             row[:] = bytes(len(row))
         compat.fill_metadata(self._queue, self._request, self._aux_index)
+        if self.tracker:
+            self.tracker.note_kv(self.kv_mgr.identity.weights_name, is_moved=True)
         return int(KVPoll.Success)

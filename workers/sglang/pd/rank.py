@@ -41,6 +41,7 @@ from kvferry.workers.sglang.inputs import Inputs, describe_inputs
 from kvferry.workers.sglang.managed import ensure_sidecar
 from kvferry.workers.sglang.pd.pairing import Pairing, Position
 from kvferry.workers.sglang.pools import check_options, check_stages, view_entries, view_layers
+from kvferry.workers.sglang.resume.reports import Tracker, get_tracker
 
 __all__ = ["PADDING_PAGE", "IdleWaiter", "Manager", "Transfer", "count_requests"]
 
@@ -220,6 +221,7 @@ class Transfer:
     """
 
     inputs: Inputs  # The manager sets it as soon as SGLang has created the transfer.
+    tracker: Tracker | None = None  # Likewise, if the request has a trail.
 
     _defers_release = False
 
@@ -292,3 +294,4 @@ def _read_device_path() -> DevicePath:
 def _bind_request(transfer: object, request: Any) -> None:
     if isinstance(transfer, Transfer):  # Health checks and warm-up requests get SGLang's fake transfer.
         transfer.inputs = describe_inputs(request)
+        transfer.tracker = get_tracker(request)

@@ -41,7 +41,12 @@ class Offers:
                         await asyncio.sleep(_POLL_SECONDS)
         finally:
             del self._answers[name]
+            if offer is None:  # A late offer would suspend the request for nothing.
+                self.withdraw(name)
         return offer if offer and offer.addresses else None
+
+    def withdraw(self, name: str) -> None:
+        compat.send_withdrawal(self._manager, name)
 
     def _take_answer(self, name: str, text: str) -> None:
         if (answer := self._answers.get(name)) and not answer.done():

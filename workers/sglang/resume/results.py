@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from itertools import zip_longest
 from typing import Any
 
-from kvferry.common.protocol.trails import MIN_LOGPROB, Logprobs, Output
+from kvferry.common.protocol.trails import MIN_LOGPROB, Computation, Difference, Logprobs, Output
 from kvferry.workers.resume.stream import Stream
 
 __all__ = ["Results", "read_logprobs"]
@@ -27,10 +27,12 @@ class Results:
 
     Attributes:
         is_complete: The earlier outputs include the last token, and have been replayed.
+        get_computation: Returns what produced the last of a number of output tokens.
     """
 
     def __init__(self, stream: Stream, *, is_incremental: bool) -> None:
         self.is_complete = False
+        self.get_computation: Callable[[int], Computation | None] = lambda _: None
         self._stream, self._is_incremental = stream, is_incremental
         self._earlier = stream.earlier_outputs
         self._cached = next((each.cached for each in self._earlier), None)
@@ -41,7 +43,7 @@ class Results:
         self._num_step_chars = 0
 
     def note_step(self, num_output_tokens: int, text: str) -> None:
-        """Take note of an engine step, before its result. It has added ``text``, and ``num_output_tokens`` is the new total."""
+        """Take note of an engine step, before the result of the next. It has added ``text``, up to ``num_output_tokens``."""
         self._num_step_chars += len(text)
         self._step_ends.append((num_output_tokens, self._num_step_chars))
 
@@ -64,7 +66,7 @@ class Results:
             return
         num_tokens = result["meta_info"]["completion_tokens"]
         while self._step_ends and self._step_ends[0][0] <= num_tokens:
-            if (end := self._step_ends.popleft())[0] < num_tokens:
+            if self._num_tokens < (end := self._step_ends.popleft())[0] < num_tokens:
                 yield from self._record(self._truncate(result, *end))
         yield from self._record(result)
         if self._is_incremental:
@@ -89,7 +91,7 @@ class Results:
                 lists[name] += source[start : self._num_tokens]
             self.is_complete = output.finish_reason is not None
             if self.is_complete and not meta.get("finish_reason"):
-                self._stream.fail(502, "the instance did not end the output where the stream did")
+                self._stream.refuse(Difference.EVENTS)
             counts = _build_counts(first, self._num_tokens)
             yield _edit(first, text, lists, counts | ({} if self.is_complete else {"finish_reason": None}))
 
@@ -107,6 +109,7 @@ class Results:
         if self._cached is None:
             self._cached = output.cached = meta.get("cached_tokens", 0), None
             num_prompt_tokens = meta.get("prompt_tokens", 0)
+        output.computation = self.get_computation(self._num_tokens)
         self._stream.add_output(output, num_prompt_tokens)
         if self._is_incremental:
             yield _edit(result, text, lists, {})

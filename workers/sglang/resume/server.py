@@ -2,53 +2,77 @@
 
 from __future__ import annotations
 
-import copy
 import sys
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing
+from dataclasses import dataclass
+from functools import partial
 from typing import Any
-from weakref import WeakKeyDictionary, WeakValueDictionary
+from weakref import WeakMethod
 
 import msgspec
 
+from kvferry.common.protocol.features import OptionalFeature
+from kvferry.common.protocol.retries import RETRY_HEADER
 from kvferry.common.protocol.trails import Action, Feature, Offer, Output, Record
 from kvferry.workers.engine_check import intercept
+from kvferry.workers.features import report_off
 from kvferry.workers.resume.middleware import CURRENT, ResumeMiddleware
+from kvferry.workers.resume.server_sockets import connect_servers
 from kvferry.workers.resume.stream import Stream
-from kvferry.workers.sglang.constants import EARLIER_OUTPUT, OFFER
+from kvferry.workers.sglang.resume.aliases import draw_alias, extend_aborts, resolve_alias
+from kvferry.workers.sglang.resume.proof import Proof, drop_forged_params
+from kvferry.workers.sglang.resume.reports import TRAIL_KEY, Report
 from kvferry.workers.sglang.resume.results import Results, read_logprobs
+from kvferry.workers.sglang.resume.settings import Settings
 
 __all__ = ["install"]
 
+_Generated = AsyncGenerator[Any, None]
 _MakeOffer = Callable[[Any], Awaitable[Offer | None]]
 
 
-def install(manager: Any, make_offer: _MakeOffer | None = None) -> None:
+def install(manager: Any, make_offer: _MakeOffer | None = None, withdraw: Callable[[str], None] = lambda _: None) -> None:
     """Add the middleware inside SGLang's own, and therefore behind its authentication. The server may already have started.
 
-    ``make_offer`` gets the ``ReqState`` of a request that is to move with its KV.
+    ``make_offer`` gets the ``ReqState`` of a request that is to move with its KV, and ``withdraw`` the name of its offer.
     """
     server = sys.modules.get("sglang.srt.entrypoints.http_server")  # An offline engine has none.
-    adapter = ServerAdapter(manager, server and server.app.state, make_offer)
+    adapter = ServerAdapter(manager, server and server.app.state, make_offer, withdraw)
     if server:
-        server.app.router.middleware_stack = ResumeMiddleware(server.app.router.middleware_stack, adapter)
+        app = extend_aborts(server.app.router.middleware_stack, manager)
+        servers = connect_servers(manager.config_value("tokenizer_worker_num"))
+        server.app.router.middleware_stack = ResumeMiddleware(app, adapter, servers)
+
+
+@dataclass(slots=True)
+class _Request:
+    """A running request that has a trail. ``state`` is SGLang's ``ReqState``, from when the request is submitted."""
+
+    proof: Proof
+    results: Results
+    state: Any = None
 
 
 class ServerAdapter:
     """The :class:`~kvferry.workers.resume.middleware.Adapter` for the SGLang whose FastAPI application has ``state``."""
 
-    def __init__(self, manager: Any, state: Any, make_offer: _MakeOffer | None) -> None:
+    def __init__(self, manager: Any, state: Any, make_offer: _MakeOffer | None, withdraw: Callable[[str], None]) -> None:
         self._manager, self._state, self._make_offer = manager, state, make_offer
-        self._states = WeakKeyDictionary[Stream, Any]()  # SGLang's ReqState of each request
-        self._results = WeakValueDictionary[int, Results]()  # by the id() of each stream's GenerateReqInput
+        self._withdraw = withdraw
+        self._settings = Settings(manager)
+        self._is_incremental = bool(manager.config_value("incremental_streaming_output"))
+        self._requests: dict[Stream, _Request] = {}
         intercept(manager, "generate_request", self._generate)
         intercept(manager, "_send_one_request", self._submit)
-        intercept(manager, "_send_batch_request", self._submit_batch)
-        if manager.config_value("tool_call_parser") or manager.config_value("reasoning_parser"):
-            intercept(manager, "_handle_batch_output", self._note_steps)  # Without parsers, merging only saves time.
+        intercept(manager, "update_request_meta_info", _take_reports)
 
     def start(self, _: ResumeMiddleware) -> set[Feature]:
-        return {Feature.RESUME, Feature.OFFERS} if self._make_offer else {Feature.RESUME}
+        if not self.can_record("/v1/responses"):
+            reason = "a request to /v1/responses would call the tools of --tool-server again; other routes fail over"
+            report_off(OptionalFeature.FAILOVER, reason, is_expected=True)
+        features = {Feature.RESUME, Feature.PROOF}
+        return features | {Feature.OFFERS} if self._make_offer else features
 
     def list_conditions(self) -> list[Feature]:
         if self._manager.gracefully_exit:  # After SIGTERM, SGLang waits for its requests by itself.
@@ -61,16 +85,20 @@ class ServerAdapter:
         return not (path.endswith("/v1/responses") and getattr(responses, "tool_server", None))
 
     def take_snapshot(self, stream: Stream) -> Record | None:
-        """The API server gets the tokens of a request that does not stream in batches of 50, and with an offer."""
-        if (state := self._states.get(stream)) is None or state.finished or not state.output_ids:
+        """The API server gets the tokens of a request that does not stream in batches of 50, with an offer, and on resuming."""
+        if (state := self._find_state(stream)) is None or not state.output_ids:
             return None
+        proof = self._requests[stream].proof
         output = Output([*state.output_ids], logprobs=read_logprobs(state.output_token_logprobs, state.output_top_logprobs))
-        output.cached = next((each.cached for each in stream.earlier_outputs), (state.request_stats.cached_tokens, None))
-        return Record(0, state.request_stats.prompt_tokens, len(output.tokens), (output,))
+        output.cached = next((each.cached for each in stream.earlier_outputs), (proof.num_cached_tokens, None))
+        output.computation = proof.get_computation(len(output.tokens))
+        return Record(0, proof.num_prompt_tokens, len(output.tokens), (output,))
 
     async def make_offer(self, stream: Stream) -> Offer | None:
-        state = self._states.get(stream)
-        offer = await self._make_offer(state) if self._make_offer and state is not None and not state.finished else None
+        state = self._find_state(stream)
+        offer = await self._make_offer(state) if self._make_offer and state is not None else None
+        if offer:
+            stream.withdraw_offer = partial(self._withdraw, offer.name)
         if offer and offer.is_suspended:
             await stream.flush_at(offer.num_output_tokens)
         return offer
@@ -78,47 +106,102 @@ class ServerAdapter:
     def note_event(self, stream: Stream, event: bytes) -> None:
         """Routers do not let clients refer to stored responses."""
 
-    def _generate(self, original: Callable[..., Any], /, obj: Any, *args: Any, **kwargs: Any) -> AsyncGenerator[Any, None]:
-        generated: AsyncGenerator[Any, None] = original(obj, *args, **kwargs)
-        if (stream := CURRENT.get()) is None or stream.action is Action.PREFILL:
-            return generated
-        results = Results(stream, is_incremental=self._manager.incremental_streaming_output)
-        if not obj.stream:
-            return _keep_cache_hits(results, generated)
-        self._results[id(obj)] = results
-        return _follow(stream, results, generated)
+    def _find_state(self, stream: Stream) -> Any:
+        """Return the ``ReqState`` of a request that the schedulers have, or None."""
+        request = self._requests.get(stream)
+        return None if request is None or request.state is None or request.state.finished else request.state
 
-    def _note_steps(self, original: Callable[[Any], Awaitable[None]], /, batch: Any) -> Awaitable[None]:
-        for index, text in enumerate(getattr(batch, "output_strs", None) or ()):
-            state = self._manager.rid_to_state.get(batch.rids[index])
-            if state is not None and (results := self._results.get(id(state.obj))):
-                results.note_step(batch.completion_tokens[index], text)
-        return original(batch)
+    def _generate(self, original: Callable[..., _Generated], /, obj: Any, request: Any = None) -> _Generated:
+        drop_forged_params(obj.sampling_params)
+        stream = CURRENT.get()
+        has_alias = _assign_alias(obj, stream, is_retry=RETRY_HEADER in getattr(request, "headers", ()))
+        generated = original(obj, request)  # It reads `obj` only once it is iterated.
+        if has_alias:
+            generated = _restore_ids(generated)
+        return generated if stream is None else self._run(stream, obj, request, generated)
 
-    async def _submit(self, original: Callable[[Any], Awaitable[None]], /, request: Any) -> None:
-        """Send a tokenized request to the scheduler with its earlier output."""
-        _drop_client_output(request)
-        if (stream := CURRENT.get()) is not None:
-            self._states[stream] = self._manager.rid_to_state.get(request.rid)
-            if tokens := stream.list_tokens(0, 0):
-                logprobs = [position for output in stream.earlier_outputs for position in output.logprobs or ()]
-                params = request.sampling_params = copy.copy(request.sampling_params)
-                encoded = msgspec.json.encode(Output(tokens, logprobs=logprobs)).decode()
-                params.custom_params = {**(params.custom_params or {}), EARLIER_OUTPUT: encoded}
-                if stream.offer and stream.offer.addresses and stream.action is Action.RESUME:
-                    params.custom_params[OFFER] = msgspec.json.encode(stream.offer).decode()
-        await original(request)
+    async def _run(self, stream: Stream, obj: Any, request: Any, generated: _Generated) -> _Generated:
+        proof = Proof(stream, self._settings, request.scope["path"], await request.body())
+        proof.adopt(obj)
+        results = Results(stream, is_incremental=self._is_incremental)
+        results.get_computation = proof.get_computation
+        if stream.action is not Action.PREFILL:
+            generated = _follow(stream, results, generated) if obj.stream else _keep_cache_hits(results, generated)
+        self._requests[stream] = _Request(proof, results)
+        try:
+            async with aclosing(generated):
+                async for result in generated:
+                    yield result
+        finally:
+            self._requests.pop(stream, None)
 
-    async def _submit_batch(self, original: Callable[[Any], Awaitable[None]], /, requests: Any) -> None:
-        for request in requests:
-            _drop_client_output(request)
-        await original(requests)
+    async def _submit(self, original: Callable[[Any], Awaitable[None]], /, tokenized: Any) -> None:
+        """Send a tokenized request to the scheduler, with what that needs of its trail."""
+        stream = CURRENT.get()
+        request = None if stream is None else self._requests.get(stream)
+        state = self._manager.rid_to_state.get(tokenized.rid)
+        if request is None or state is None:
+            await original(tokenized)
+            return
+        request.proof.prepare(tokenized)
+        request.state = state
+        state.kvferry_proof = request.proof
+        if state.obj.stream and self._settings.has_parsers:  # Without parsers, merging only saves time.
+            _observe_steps(state, request.results)
+        await original(tokenized)
+        request.proof.note_submitted()
 
 
-def _drop_client_output(request: Any) -> None:
-    if isinstance(params := getattr(request.sampling_params, "custom_params", None), dict):
-        params.pop(EARLIER_OUTPUT, None)
-        params.pop(OFFER, None)
+def _assign_alias(obj: Any, stream: Stream | None, *, is_retry: bool) -> bool:
+    """Give a request an alias of the ID that its client knows, unless it can run under that ID. Return whether it has one."""
+    known = stream.earlier_ids[0].strip('"') if stream and stream.earlier_ids else None
+    if known and known != obj.rid and not _is_client_id(obj.rid, known):
+        obj.rid = draw_alias(known)  # The previous instance has drawn this ID.
+    elif is_retry and obj.rid:
+        obj.rid = draw_alias(obj.rid) if isinstance(obj.rid, str) else [draw_alias(each) for each in obj.rid]
+    else:
+        return False
+    return True
+
+
+def _is_client_id(rid: object, known: str) -> bool:
+    """Only the Responses API draws a missing ID before it submits a request."""
+    return rid is not None and not known.startswith("resp_")
+
+
+def _observe_steps(state: Any, results: Results) -> None:
+    """Report each step of a ``ReqState`` when the next one arrives. Only then can SGLang merge them."""
+    append_text = WeakMethod(state.append_text)  # A reference cycle would keep the prompt until the next collection.
+    tokens = state.output_ids
+    previous = ""
+
+    def append(text: str) -> None:
+        nonlocal previous
+        if tokens:
+            results.note_step(len(tokens), previous)
+        previous = text
+        if method := append_text():
+            method(text)
+
+    state.append_text = append
+
+
+def _take_reports(
+    original: Callable[..., None], /, meta_info: dict[str, Any], state: Any, info: dict[str, Any], index: int, *args: Any
+) -> None:
+    """Take a request's reports out of a batch's ``customized_info``, which SGLang would show to clients."""
+    if TRAIL_KEY in info and (proof := getattr(state, "kvferry_proof", None)):
+        for report in info[TRAIL_KEY][index] or ():
+            proof.note_report(meta_info, msgspec.json.decode(report, type=Report))
+    original(meta_info, state, {name: values for name, values in info.items() if name != TRAIL_KEY}, index, *args)
+
+
+async def _restore_ids(generated: _Generated) -> _Generated:
+    async with aclosing(generated):
+        async for result in generated:
+            for each in result if isinstance(result, list) else [result]:
+                each["meta_info"]["id"] = resolve_alias(each["meta_info"]["id"])
+            yield result
 
 
 async def _follow(stream: Stream, results: Results, generated: AsyncGenerator[Any, None]) -> AsyncGenerator[Any, None]:
@@ -133,8 +216,11 @@ async def _follow(stream: Stream, results: Results, generated: AsyncGenerator[An
                 if results.is_complete:
                     return
         except Exception as error:
-            if has_started:  # Otherwise SGLang refuses the request with an HTTP status.
+            if has_started:
                 stream.fail(500, type(error).__name__)
+            elif stream.events.num_repeats or stream.earlier_outputs:  # Some routes have already started their response.
+                is_invalid = isinstance(error, ValueError)
+                stream.fail(400 if is_invalid else 500, str(error) if is_invalid else type(error).__name__)
             raise
 
 

@@ -1,0 +1,59 @@
+"""Patches a scheduler to check the steps of requests that have a trail, and to send their reports with their tokens."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+import msgspec
+from sglang.srt.managers.req_types import FINISH_ABORT
+
+from kvferry.common.protocol.trails import REFUSAL_STATUS
+from kvferry.workers.engine_check import intercept
+from kvferry.workers.resume.computation import describe_difference
+from kvferry.workers.sglang.compat.steps import finish_step, run_before_step
+from kvferry.workers.sglang.identity import get_identity
+from kvferry.workers.sglang.resume.reports import TRAIL_KEY, get_tracker
+
+
+def install(scheduler: Any) -> None:
+    streamer = type(scheduler.output_streamer)  # Its instances have slots.
+    streamer.has_additional_customized_info = True
+    intercept(streamer, "build_additional_customized_info", _add_reports)
+    intercept(streamer, "stream_output", _hold_earlier_output)
+    run_before_step(scheduler, partial(_check_step, scheduler))
+
+
+def _check_step(scheduler: Any, batch: Any) -> None:
+    weights = get_identity().weights_name
+    for request in batch.reqs:
+        if (tracker := get_tracker(request)) is None:
+            continue
+        if tracker.is_changed_by(weights):
+            finish_step(scheduler)  # Its token is the last of the previous weights.
+        if not tracker.check_step(weights):
+            request.request_finish(FINISH_ABORT(describe_difference(tracker.report.difference), REFUSAL_STATUS))
+
+
+def _hold_earlier_output(stream: Callable[..., None], streamer: Any, /, reqs: list[Any], *args: Any, **kwargs: Any) -> None:
+    """Send a resumed request's earlier output only with its next token, because the router then releases its source."""
+    stream(streamer, [each for each in reqs if not _awaits_token(each)], *args, **kwargs)
+
+
+def _awaits_token(request: Any) -> bool:
+    tracker = get_tracker(request)
+    return tracker is not None and len(request.output_ids) == tracker.num_earlier_tokens and not request.finished()
+
+
+def _add_reports(build: Callable[..., dict[str, Any]], streamer: Any, /, reqs: list[Any]) -> dict[str, Any]:
+    info = build(streamer, reqs)
+    for row, request in enumerate(reqs):
+        tracker = get_tracker(request)
+        if tracker is None or (report := tracker.take_report()) is None:
+            continue
+        request.stream = tracker.is_stream
+        if TRAIL_KEY not in info:
+            info[TRAIL_KEY] = [[] for _ in reqs]
+        info[TRAIL_KEY][row].append(msgspec.json.encode(report).decode())
+    return info

@@ -1,0 +1,53 @@
+"""Patches a decode scheduler between two steps. With the overlap scheduler, the earlier step is then still in flight."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from typing import Any
+
+from kvferry.workers.engine_check import intercept
+
+
+def run_before_step(scheduler: Any, callback: Callable[[Any], None]) -> None:
+    """Call ``callback`` with the running batch, before SGLang retracts from it and runs it. Later callbacks run first."""
+
+    def update(original: Callable[[Any], Any], /, batch: Any) -> Any:
+        callback(batch)
+        return original(batch)
+
+    intercept(scheduler, "update_running_batch", update)
+
+
+def finish_step(scheduler: Any) -> None:
+    """Take the result of the step in flight, if there is one, as a pause does."""
+    if _has_step_in_flight(scheduler):
+        step = scheduler.inflight_steps.popleft()
+        scheduler.process_batch_result(step.batch, step.result)
+        scheduler.last_batch = None
+
+
+def lacks_memory(batch: Any) -> bool:
+    """Return whether SGLang would have to retract a request to run the next step of a batch."""
+    rows = [row for row, request in enumerate(batch.reqs) if not request.finished()]
+    return bool(rows) and not batch.check_decode_mem(selected_indices=rows)
+
+
+def protect_retractions(scheduler: Any) -> None:
+    """Finish the step in flight before a retraction.
+
+    SGLang discards that step's token, but backs up the recurrent states and rings that the step has advanced. The request would
+    apply its last token to them twice. A retracting pause finishes the step by itself.
+    """
+    retracts_at_random = "SGLANG_TEST_RETRACT" in os.environ
+
+    def prepare(batch: Any) -> None:
+        if _has_step_in_flight(scheduler) and (retracts_at_random or lacks_memory(batch)):
+            finish_step(scheduler)
+
+    run_before_step(scheduler, prepare)
+
+
+def _has_step_in_flight(scheduler: Any) -> bool:
+    """A pipeline stage has none here, because it takes a microbatch's result before it schedules that microbatch again."""
+    return bool(scheduler.last_batch and scheduler.inflight_steps)

@@ -1,0 +1,118 @@
+"""Records and checks the computation of one request, in the API server."""
+
+from __future__ import annotations
+
+import copy
+import secrets
+from collections.abc import Sequence
+from functools import cached_property
+from typing import Any
+
+import msgspec
+from msgspec.structs import replace
+
+from kvferry.common.protocol.trails import Action, Computation, Output
+from kvferry.workers.resume.computation import describe_difference, digest_prompt, find_request_difference
+from kvferry.workers.resume.stream import Stream
+from kvferry.workers.sglang.constants import EARLIER_OUTPUT, OFFER
+from kvferry.workers.sglang.resume.reports import TRAIL_KEY, Report
+from kvferry.workers.sglang.resume.settings import Settings, adopt_sampling, describe_sampling
+
+
+class Proof:
+    """The computation of the request with this ``stream``, HTTP ``path`` and ``body``, on a server with these ``settings``."""
+
+    def __init__(self, stream: Stream, settings: Settings, path: str, body: bytes) -> None:
+        self.num_prompt_tokens = 0
+        self.num_cached_tokens = 0
+        self._stream = stream
+        self._settings = settings
+        self._path = path
+        self._body = body
+        self._earlier = stream.get_earlier_computation(0)
+        self._is_prefill = stream.action is Action.PREFILL
+        self._prompt: Sequence[int] = ()
+        self._params: Any = None
+        self._media: Any = None
+        self._changes: list[tuple[int, Computation]] = []  # Each with the length of the first output to which it applies.
+
+    def adopt(self, request: Any) -> None:
+        """Give a ``GenerateReqInput`` the earlier prompt and sampling settings, which SGLang then validates as usual."""
+        if self._earlier is None:
+            return
+        if self._stream.earlier_prompt is not None:
+            request.text = None
+            request.input_ids = list(self._stream.earlier_prompt)
+        # The limit follows after tokenization, because only the scheduler knows whether it fits.
+        request.sampling_params = request.sampling_params | {"max_new_tokens": None}
+        if not self._is_prefill:
+            request.sampling_params = adopt_sampling(request.sampling_params, self._earlier.sampling)
+
+    def prepare(self, request: Any) -> None:
+        """Add to a tokenized request what its scheduler needs. Raises ValueError after refusing its trail."""
+        params = copy.copy(request.sampling_params)
+        request.sampling_params = params
+        self._params = params
+        self._prompt = request.input_ids or ()
+        self._media = request.mm_inputs
+        if self._media is None:
+            self._stream.prompt_tokens = request.input_ids
+        if earlier := self._earlier:
+            if difference := find_request_difference(earlier, self._resolved, earlier.max_tokens, is_prefill=self._is_prefill):
+                self._stream.refuse(difference)
+                raise ValueError(describe_difference(difference))
+            params.max_new_tokens = earlier.max_tokens
+        encoded = {name: msgspec.json.encode(value).decode() for name, value in self._list_params().items()}
+        params.custom_params = (params.custom_params or {}) | encoded
+
+    def note_submitted(self) -> None:
+        """Digest the prompt while the prefill runs, so that the first token does not wait for that."""
+        _ = self._resolved
+        self._media = None
+
+    def note_report(self, meta_info: dict[str, Any], report: Report) -> None:
+        """Take the scheduler's report, which has arrived with the output that ``meta_info`` describes."""
+        if report.difference:
+            self._stream.refuse(report.difference)
+            return
+        computation = replace(
+            self._resolved,
+            weights=report.weights or f"unidentified-{secrets.token_hex(8)}",
+            adapter=report.adapter,
+            max_tokens=report.max_tokens,
+            has_stale_kv=report.has_stale_kv,
+        )
+        self._changes.append((meta_info["completion_tokens"], computation))
+        self.num_prompt_tokens = meta_info["prompt_tokens"]
+        self.num_cached_tokens = meta_info["cached_tokens"]
+
+    def get_computation(self, num_output_tokens: int) -> Computation:
+        """Return what produced the last of that many tokens. Without a report it has no weights, and so matches nothing."""
+        for start, computation in reversed(self._changes):
+            if start <= num_output_tokens:
+                return computation
+        return self._resolved
+
+    @cached_property
+    def _resolved(self) -> Computation:
+        settings = self._settings.describe(self._path, self._body, self._params, self._media)
+        return Computation(prompt=digest_prompt(self._prompt), sampling=describe_sampling(self._params), settings=settings)
+
+    def _list_params(self) -> dict[str, object]:
+        stream = self._stream
+        params: dict[str, object] = {TRAIL_KEY: self._earlier}
+        if tokens := stream.list_tokens(0, 0):
+            logprobs = [position for output in stream.earlier_outputs for position in output.logprobs or ()]
+            params[EARLIER_OUTPUT] = Output(tokens, logprobs=logprobs)
+            if stream.offer and stream.offer.addresses and not self._is_prefill:
+                params[OFFER] = stream.offer
+        return params
+
+
+def drop_forged_params(sampling_params: object) -> None:
+    """Remove the keys of ``custom_params`` that only the API server may set, from a client's parameters or a list of them."""
+    for params in sampling_params if isinstance(sampling_params, list) else [sampling_params]:
+        custom = params.get("custom_params") if isinstance(params, dict) else None
+        if isinstance(custom, dict):
+            for name in (TRAIL_KEY, EARLIER_OUTPUT, OFFER):
+                custom.pop(name, None)

@@ -1,0 +1,129 @@
+"""Describes the API server's part of a ``Computation``, and adopts the sampling settings of an earlier one."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from typing import Any
+
+import msgspec
+
+from kvferry.common.protocol.digest import hash_values
+
+# Quotes inside JSON strings are escaped, so the text of a message cannot match these.
+_TOOLS = re.compile(rb'"tools"\s*:\s*\[\s*\{')
+_MEDIA_URL = re.compile(rb'url"\s*:\s*"(?!data:)')
+_GRAMMARS = ("json_schema", "regex", "ebnf", "structural_tag")
+_GRAMMAR_OPTIONS = (
+    "grammar_backend",
+    "constrained_json_whitespace_pattern",
+    "constrained_json_disable_any_whitespace",
+    "constrained_json_max_whitespace_cnt",
+)
+_WATERMARK_OPTIONS = (
+    "algorithm key key_b keys context_window mixing_probability max_probability default_enabled enforce_all "
+    "ngram_len num_candidates context_history_size skip_first_ngram_calls"
+)
+_WATERMARK_HASH_ROUNDS = 200_000
+
+
+class _Sampling(msgspec.Struct):
+    """The fields of SGLang's ``SamplingParams`` that can be adopted. ``--preferred-sampling-params`` can set each."""
+
+    temperature: float | None = None
+    top_p: float | None = None
+    top_k: int | None = None
+    min_p: float | None = None
+    frequency_penalty: float | None = None
+    presence_penalty: float | None = None
+    repetition_penalty: float | None = None
+    min_new_tokens: int | None = None
+    sampling_seed: int | None = None
+    stop_token_ids: set[int] | None = None
+    ignore_eos: bool | None = None
+    no_stop_trim: bool | None = None
+    skip_special_tokens: bool | None = None
+    spaces_between_special_tokens: bool | None = None
+
+
+def describe_sampling(params: Any) -> dict[str, Any]:
+    """Return ``Computation.sampling`` for normalized ``SamplingParams``."""
+    values = {name: getattr(params, name) for name in _Sampling.__struct_fields__ if hasattr(params, name)}
+    if values.get("stop_token_ids"):
+        values["stop_token_ids"] = sorted(values["stop_token_ids"])
+    return values
+
+
+def adopt_sampling(params: dict[str, Any], sampling: dict[str, Any]) -> dict[str, Any]:
+    """Return a request's sampling parameters with those of an earlier computation. Raises ValueError if one is malformed."""
+    try:
+        checked = msgspec.structs.asdict(msgspec.convert(sampling, _Sampling))
+    except msgspec.ValidationError as error:
+        raise ValueError(f"the trail has invalid sampling settings: {error}") from None
+    return params | {name: sampling[name] for name in checked if name in sampling}
+
+
+class Settings:
+    """The settings of a ``TokenizerManager`` that affect responses and cannot be adopted."""
+
+    def __init__(self, manager: Any) -> None:
+        self._manager = manager
+        tokenizer = manager.tokenizer
+        self._common = {"tokenizer": _hash_vocabulary(tokenizer), "watermark": self._hash_watermark()}
+        self._chat = {
+            "reasoning parser": self._read("reasoning_parser"),
+            "strict thinking": self._read("enable_strict_thinking"),
+        }
+        self._tool_parser = self._read("tool_call_parser")
+        self._grammar_options = [self._read(name) for name in _GRAMMAR_OPTIONS]
+        self._media_options = self._read("mm_process_config")
+        end_tokens = {getattr(tokenizer, "eos_token_id", None)} - {None}
+        end_tokens.update(manager.model_config.hf_eos_token_id or ())
+        end_tokens.update(getattr(tokenizer, "additional_stop_token_ids", None) or ())
+        self._end_tokens = " ".join(sorted(map(str, end_tokens)))
+
+    @property
+    def has_parsers(self) -> bool:
+        return bool(self._tool_parser or self._chat["reasoning parser"])
+
+    def describe(self, path: str, body: bytes, params: Any, media: Any) -> dict[str, str]:
+        """Return ``Computation.settings`` for an HTTP request with these ``SamplingParams`` and processed ``media``, if any."""
+        settings = dict(self._common)
+        if not path.endswith("/v1/completions"):
+            settings |= self._chat
+            if self._tool_parser and _TOOLS.search(body):
+                settings["tool parser"] = self._tool_parser
+        if not params.ignore_eos:
+            settings["end-of-sequence tokens"] = self._end_tokens
+        if params.stop_strs or params.stop_regex_strs:  # A chat template can add some.
+            settings["stop strings"] = hash_values(sorted(params.stop_strs), sorted(params.stop_regex_strs))
+        if params.logit_bias:
+            settings["logit bias"] = hash_values(sorted(params.logit_bias.items()))
+        if any(grammars := [getattr(params, name, None) for name in _GRAMMARS]):
+            settings["grammar"] = hash_values(grammars, self._grammar_options)
+        if media is not None:
+            # SGLang's identities also depend on the model's path, so they are used only where the request lacks the content.
+            downloads = getattr(media, "mm_items", ()) if _MEDIA_URL.search(body) else ()
+            settings["media"] = hash_values(self._media_options, [getattr(item, "identity", None) for item in downloads])
+        return {name: value for name, value in settings.items() if value}
+
+    def _read(self, name: str) -> str:
+        """Return an option as text, which is empty if it is off or this release does not have it."""
+        try:
+            return str(self._manager.config_value(name) or "")
+        except ValueError:
+            return ""
+
+    def _hash_watermark(self) -> str:
+        """The hash is slow, because the keys are secret and may be short."""
+        if not self._read("enable_watermark"):
+            return ""
+        options = [self._read(f"watermark_{name}") for name in _WATERMARK_OPTIONS.split()]
+        return hashlib.pbkdf2_hmac("sha256", repr(options).encode(), b"kvferry watermark", _WATERMARK_HASH_ROUNDS, 8).hex()
+
+
+def _hash_vocabulary(tokenizer: Any) -> str:
+    try:
+        return hash_values(sorted(tokenizer.get_vocab().items()))
+    except (AttributeError, NotImplementedError):  # The server has no tokenizer, or one that cannot list its tokens.
+        return type(tokenizer).__name__
