@@ -196,8 +196,10 @@ class ResumeMiddleware:
         except Exception:  # Some routes let an engine's failure break the connection, which would not tell its cause.
             if is_streaming and (ending := stream.close()):
                 await send({"type": "http.response.body", "body": ending, "more_body": True})
-            if has_started or not stream.difference:
+            if not stream.difference:
                 raise
+            if is_streaming:
+                await send({"type": "http.response.body", "body": b""})
         finally:
             stream.send_silent = None  # Breaks the reference cycle.
         if stream.difference and not has_started:

@@ -6,15 +6,19 @@ It implements ``KVConnectorBase_V1`` by delegating to the scheduler side or the 
 from __future__ import annotations
 
 import logging
+import os
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from kvferry.common import tracing
+from kvferry.common.protocol.features import OptionalFeature
 from kvferry.errors import ConfigError
 from kvferry.workers.device.adapters import open_device
 from kvferry.workers.device.base import Device
+from kvferry.workers.features import report_off
 from kvferry.workers.session.managed import ManagedSidecar
 from kvferry.workers.vllm.audit.messages import SketchTask
 from kvferry.workers.vllm.audit.rank import RankSketcher
@@ -34,7 +38,8 @@ from kvferry.workers.vllm.compat.caches import (
     read_cache_groups,
     refuse_cache,
 )
-from kvferry.workers.vllm.compat.check import check_remapping, check_scheduler, loses_routed_experts
+from kvferry.workers.vllm.compat.check import check_checksums, check_remapping, check_scheduler, loses_routed_experts
+from kvferry.workers.vllm.compat.checksums import has_checksums
 from kvferry.workers.vllm.compat.polling import StepReaders, pause_between_steps
 from kvferry.workers.vllm.compat.runtime import (
     can_repeat_step,
@@ -44,23 +49,26 @@ from kvferry.workers.vllm.compat.runtime import (
     watch_fenced_steps,
     watch_weight_rpcs,
 )
+from kvferry.workers.vllm.compat.server import use_vllm_log_handlers
+from kvferry.workers.vllm.compat.shutdown import guard_engine_core, guard_worker
 from kvferry.workers.vllm.compat.types import BlockPool, ConnectorOutput, KVCacheBlocks, KVCacheConfig, Request, Step, VllmConfig
 from kvferry.workers.vllm.device_path import find_direct_obstacle, resolve_device_path
 from kvferry.workers.vllm.events import Change, EvictedBlock
 from kvferry.workers.vllm.extras import choose_shards
 from kvferry.workers.vllm.groups import Groups
 from kvferry.workers.vllm.identity.inputs import AdapterFiles, MediaHasher
+from kvferry.workers.vllm.identity.watcher import WeightWatcher
 from kvferry.workers.vllm.identity.weights import WeightReport, WeightView
 from kvferry.workers.vllm.idle import IdleSteps
 from kvferry.workers.vllm.managed import find_role, start_sidecar
 from kvferry.workers.vllm.metadata import EMPTY_PLAN, SidecarStatus, StepPlan
 from kvferry.workers.vllm.overlap import OverlapPlanner
-from kvferry.workers.vllm.resume.scheduler import OutputRestorer
+from kvferry.workers.vllm.resume.core import ResumedRequests
 from kvferry.workers.vllm.scheduler_side import SchedulerSide
 from kvferry.workers.vllm.settings import Settings, settings_of
-from kvferry.workers.vllm.stats import Metrics, Stats, lost, stats_of, unidentified
-from kvferry.workers.vllm.topology import read_topology
-from kvferry.workers.vllm.worker_side import RankReport, WorkerSide, find_device_cache
+from kvferry.workers.vllm.stats import Metrics, Stats, add_feature_changes, lost, stats_of, unidentified
+from kvferry.workers.vllm.topology import Topology, read_topology
+from kvferry.workers.vllm.worker_side import RankReport, WorkerSide, find_device_cache, watch_rank_weights
 
 if TYPE_CHECKING:
     import torch
@@ -120,14 +128,6 @@ def require_supported(engine: VllmConfig, groups: Sequence[CacheGroup], settings
         raise refuse_cache("HiSparse rearranges it", 'Set "reshard": true in kv_connector_extra_config on all instances.')
 
 
-def _use_vllm_log_handlers() -> None:
-    """Write the connector's records to vLLM's log. vLLM configures only its own logger, which would hide INFO records."""
-    ours, vllms = logging.getLogger("kvferry"), logging.getLogger("vllm")
-    if not ours.hasHandlers():
-        ours.handlers = list(vllms.handlers)
-        ours.setLevel(vllms.level)
-
-
 def _to_kv_event(change: Change, block_tokens: int, kind: str) -> Any:
     """Convert a store change into a vLLM KV event with the medium CPU. ``kind`` is the attention type."""
     name = api.maybe_convert_block_hash(change.name)
@@ -160,6 +160,7 @@ class StepMetadata(api.KVConnectorMetadata):
         traces: The trace headers of the requests that arrived since the last step.
         may_block: Whether the rank should block instead of spinning for the next step.
         sketches: The prompts to sketch for an audit after the step.
+        number: Counts the steps, so that a rank can say from which one it has other weights.
     """
 
     plan: StepPlan | None
@@ -169,6 +170,7 @@ class StepMetadata(api.KVConnectorMetadata):
     traces: dict[str, dict[str, str]] = field(default_factory=dict)
     may_block: bool = False
     sketches: tuple[SketchTask, ...] = ()
+    number: int = 0
 
 
 @dataclass
@@ -187,12 +189,13 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
 
     def __init__(self, vllm_config: VllmConfig, role: Any, kv_cache_config: KVCacheConfig) -> None:
         super().__init__(vllm_config, role, kv_cache_config)
-        _use_vllm_log_handlers()
+        use_vllm_log_handlers()
         tracing.set_up("kvferry-engine")
         self._traces: dict[str, dict[str, str]] = {}
         transfer = vllm_config.kv_transfer_config
         parent = find_parent_config()
         self._has_siblings = parent is not None
+        self._has_checksums = has_checksums(parent or transfer)
         self._instance_role = find_role(transfer, parent)
         self._sidecar: ManagedSidecar | None = None
         self._topology = topology = read_topology(vllm_config)
@@ -210,15 +213,16 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
         self._has_handshake = not self._has_siblings and topology.pcp_size == 1
         self._store_obstacle = why = find_store_obstacle(vllm_config, groups)
         if why:
-            log.log(logging.WARNING if self._settings.store_dir else logging.INFO, "the KV store is disabled because %s", why)
+            report_off(OptionalFeature.STORE, why, is_expected=self._settings.store_dir is None)
             self._settings = replace(self._settings, store_dir=None)
         self._scheduler: SchedulerSide
         self._staging: StagingPlanner | None = None
         self._overlaps: OverlapPlanner | None = None
         self._worker: WorkerSide
+        self._deferred_start: Callable[[], None] | None = None  # Starts the worker side after a process snapshot.
         self._plan = EMPTY_PLAN  # the current step's plan, on the worker side
         self._audits: AuditScheduler
-        self._outputs: OutputRestorer
+        self._resumed: ResumedRequests
         self._sketcher: RankSketcher
         self._stats: Stats | None = None
         self._idle, self._readers = IdleSteps(), StepReaders()
@@ -227,12 +231,17 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
         events = vllm_config.kv_events_config
         if role.name == "SCHEDULER":
             check_scheduler()
+            guard_engine_core()
+            if self._has_checksums:
+                check_checksums()
             if self._settings.is_direct and is_extensible(vllm_config):
                 check_remapping()
             if sibling:
                 log.info("%s performs the hand-offs, so kvferry provides only the KV store", sibling)
             if loses_experts := loses_routed_experts(vllm_config):
-                log.warning("all prompts are computed here, because this vLLM cannot return the routed experts of external KV")
+                report_off(OptionalFeature.KV_LOADS, "this vLLM cannot return the routed experts of external KV")
+            if os.environ.get("VLLM_USE_RUST_FRONTEND") == "1":  # vLLM has resolved "auto" by now.
+                report_off(OptionalFeature.FAILOVER, "vLLM's Rust frontend cannot load kvferry's plug-in")
             self._scheduler = SchedulerSide(
                 transfer.engine_id,
                 choose_shards(0, topology.tp_size, self._settings),
@@ -247,8 +256,9 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
                 hands_off=sibling is None,
                 lease_seconds=self._settings.keep_seconds,
                 can_resume=can_resume_prompts(vllm_config) and not loses_experts,
+                has_checksums=self._has_checksums,
             )
-            self._outputs = OutputRestorer(vllm_config, hands_off=sibling is None)
+            self._resumed = ResumedRequests(vllm_config, groups, self._scheduler.weights, hands_off=sibling is None)
             # Ranks report new weights only with a step. A request in that step would lose its hand-off, so new ones wait.
             watch_weight_rpcs(self._scheduler.weights.request_check)
             if not self._has_handshake:
@@ -298,10 +308,26 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
         settings = settings_of(kv_transfer_config.kv_connector_extra_config)
         return api.describe_cache_access(settings.device_path, gpudirect=settings.gpudirect)
 
+    # --- process snapshots --------------------------------------------------------------------------------------------
+
+    @classmethod
+    def supports_checkpoint(cls, vllm_config: VllmConfig) -> bool:
+        """Allow a snapshot only before the engine has served. Its ranks then use no sidecar, socket or NIC until the restore."""
+        return bool(getattr(vllm_config.model_config, "checkpoint_prepare_on_startup", False))
+
+    def checkpoint_prepare(self) -> None:
+        if hasattr(self, "_worker"):
+            log.warning("this rank has attached to its sidecar, so it can be restored in place but not from a new snapshot")
+
+    def checkpoint_restore(self) -> None:
+        """The ranks start later, in :meth:`restore_kv_caches`, because their cache has no memory yet."""
+        if hasattr(self, "_scheduler"):
+            self._scheduler.rename_engine(self._vllm_config.kv_transfer_config.engine_id)
+
     # --- the scheduler side -------------------------------------------------------------------------------------------
 
     def set_xfer_handshake_metadata(self, metadata: dict[int, RankHandshake]) -> None:
-        if not self._has_handshake:
+        if not self._has_handshake or not metadata:
             return
         self._scheduler.update_sidecars({rank: status for each in metadata.values() for rank, status in each.sidecars.items()})
         self._scheduler.update_weights(report for endpoint in metadata.values() for report in endpoint.weights)
@@ -332,12 +358,12 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
             self._traces[request.request_id] = dict(request.trace_headers)
             tracing.remember(request.request_id, self._traces[request.request_id])  # Store lookups run in this process.
         self._idle.note_change()
-        num_outputs = self._outputs.add_request(request)
+        num_outputs = self._resumed.add_request(request)
         self._audits.add_request(request)
         self._scheduler.add_request(request, num_outputs)
 
     def get_num_new_matched_tokens(self, request: Request, num_computed_tokens: int) -> tuple[int | None, bool]:
-        if not self._outputs.prepare(request):
+        if not self._resumed.prepare(request, num_computed_tokens):
             return None, False
         self._audits.note_lookup(request, num_computed_tokens)
         return self._scheduler.count_external_tokens(request, num_computed_tokens)
@@ -367,7 +393,8 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
         scheduled = scheduler_output.num_scheduled_tokens.values()
         self._scheduler.meter.start_step(scheduled, scheduler_output.total_num_scheduled_tokens, time.monotonic())
         work, sketches = None if plan is EMPTY_PLAN or plan == EMPTY_PLAN else plan, self._audits.plan(scheduler_output)
-        return StepMetadata(work, is_idle, weights, num_requests, traces, self._idle.may_block, sketches)
+        number = self._resumed.plan_step(scheduler_output)
+        return StepMetadata(work, is_idle, weights, num_requests, traces, self._idle.may_block, sketches, number)
 
     def update_connector_output(self, connector_output: ConnectorOutput) -> None:
         if connector_output.finished_recving or connector_output.finished_sending or connector_output.kv_connector_worker_meta:
@@ -409,15 +436,25 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
     def request_finished_all_groups(
         self, request: Request, block_ids: tuple[list[int], ...]
     ) -> tuple[bool, dict[str, Any] | None]:
-        self._outputs.finish_request(request)
+        self._resumed.finish_request(request)
         is_kept, params = self._scheduler.finish_request(request, block_ids)
+        if params and self._has_checksums:  # Routers need this for concurrent dispatch. A rank's own listener cannot send them.
+            params["sends_checksums"] = not self._settings.has_listener
         return is_kept, self._audits.finish_request(request) or params
 
     # --- the worker side ----------------------------------------------------------------------------------------------
 
     def register_kv_caches(self, kv_caches: dict[str, torch.Tensor]) -> None:
+        guard_worker()
         tp_rank, pp_rank, pcp_rank = (group.rank_in_group for group in get_process_groups())
         topology = replace(self._topology, tp_rank=tp_rank, pp_rank=pp_rank, pcp_rank=pcp_rank)
+        if self.supports_checkpoint(self._vllm_config):
+            weights = watch_rank_weights(self._settings, topology)
+            self._deferred_start = partial(self._start_worker, kv_caches, topology, weights)
+        else:
+            self._start_worker(kv_caches, topology, None)
+
+    def _start_worker(self, kv_caches: dict[str, torch.Tensor], topology: Topology, weights: WeightWatcher | None) -> None:
         if self._settings.sidecar is not None:
             self._sidecar, self._settings, topology = start_sidecar(
                 self._settings, self._vllm_config, topology, self._instance_role
@@ -431,19 +468,25 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
             self._cache_config,
             device=device,
             store_obstacle=self._store_obstacle,
+            weights=weights,
         )
         self._sketcher = RankSketcher(self._vllm_config, self._cache_config, kv_caches, topology, self._worker.weights)
 
     def unregister_kv_caches(self) -> None:
         """Called before vLLM releases the cache's physical memory, as a weight update may do with the extensible cache."""
-        self._worker.unregister_cache()
+        if self._deferred_start is None:
+            self._worker.unregister_cache()
 
     def restore_kv_caches(self) -> None:
-        self._worker.restore_cache()
+        if self._deferred_start is None:
+            self._worker.restore_cache()
+        else:
+            self._deferred_start()
+            self._deferred_start = None
 
     def get_handshake_metadata(self) -> RankHandshake | None:
         """Return the rank's first report, or None to send it with the first step."""
-        if not self._has_handshake:
+        if not self._has_handshake or self._deferred_start is not None:  # vLLM asks again after a restore.
             return None
         return RankHandshake(self._worker.take_status(), (self._worker.weights.start(),))
 
@@ -453,6 +496,7 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
         for request, headers in connector_metadata.traces.items():
             tracing.remember(request, headers)
         self._plan = self._worker.prepare(connector_metadata.plan or EMPTY_PLAN, connector_metadata.weights)
+        self._worker.weights.changes.last_step = connector_metadata.number
         self._sketcher.tasks = connector_metadata.sketches
         self._worker.agent.num_requests = connector_metadata.num_requests
         self._worker.begin(self._plan, is_idle=connector_metadata.is_idle)
@@ -481,7 +525,10 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
             self._stats = stats_of(ended.num_loaded, ended.reports, fetched, self._worker.rank).aggregate(
                 self._stats or Stats({})
             )
-        return api.KVConnectorTransferResults(set(ended.sent), set(ended.received), set(ended.failed))
+        results = api.KVConnectorTransferResults(set(ended.sent), set(ended.received), set(ended.failed))
+        if ended.checksums:
+            results.kv_checksums = ended.checksums
+        return results
 
     def get_block_ids_with_load_errors(self) -> set[int]:
         """Return the incomplete blocks of a split prefill. Other load failures are reported per request."""
@@ -496,11 +543,13 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
                 stats = Stats(counts).aggregate(stats or Stats({}))
             if count := self._scheduler.take_num_unidentified():
                 stats = unidentified(count).aggregate(stats or Stats({}))
+        stats = add_feature_changes(stats)
         return None if stats is None or stats.is_empty() else stats
 
     def build_connector_worker_meta(self) -> RankReport | None:
         report, sketches = self._worker.take_report(), self._sketcher.take_sketches()
-        return replace(report or RankReport(), sketches=sketches) if sketches else report
+        changes = self._worker.weights.changes.take()
+        return replace(report or RankReport(), sketches=sketches, model_changes=changes) if sketches or changes else report
 
     # --- vLLM's log and metrics ---------------------------------------------------------------------------------------
 

@@ -15,12 +15,14 @@ import torch
 
 from kvferry.common import logs
 from kvferry.common.protocol.digest import Field, hash_values, with_field
+from kvferry.common.protocol.features import OptionalFeature
 from kvferry.keys import Fingerprint
 from kvferry.layout import Layout
 from kvferry.node import WorkerInfo
 from kvferry.types import RequestId, Role
 from kvferry.workers.device.adapters import find_pci_address
 from kvferry.workers.device.base import Device
+from kvferry.workers.features import report_off
 from kvferry.workers.session.attachment import Attachment
 from kvferry.workers.session.sharing import Share
 from kvferry.workers.vllm.agent import FinishedTransfers, StoreRequest, TransferAgent
@@ -34,6 +36,7 @@ from kvferry.workers.vllm.compat.server import find_served_name
 from kvferry.workers.vllm.compat.types import KVCacheConfig, VllmConfig
 from kvferry.workers.vllm.device_cache import DeviceCache
 from kvferry.workers.vllm.extras import choose_shards, localize_listener
+from kvferry.workers.vllm.identity.timeline import ModelChange
 from kvferry.workers.vllm.identity.watcher import WeightWatcher
 from kvferry.workers.vllm.identity.weights import WeightReport, WeightView
 from kvferry.workers.vllm.metadata import Load, LoadHold, Prompt, SidecarStatus, StepPlan
@@ -66,6 +69,7 @@ class RankReport(KVConnectorWorkerMetadata):
         released: Holds on device blocks, once for each rank that has released them.
         held: The holds that failed direct loads need.
         sketches: The results of an audit's tasks.
+        model_changes: The weights and adapters that the ranks have loaded.
     """
 
     store: StoreReport = field(default_factory=StoreReport)
@@ -75,6 +79,7 @@ class RankReport(KVConnectorWorkerMetadata):
     released: tuple[int | LoadHold, ...] = ()
     held: tuple[LoadHold, ...] = ()
     sketches: tuple[RankSketch, ...] = ()
+    model_changes: tuple[ModelChange, ...] = ()
 
     def aggregate(self, other: object) -> RankReport:
         """Merge in the report of other ranks."""
@@ -88,6 +93,7 @@ class RankReport(KVConnectorWorkerMetadata):
             self.released + other.released,
             self.held + other.held,
             self.sketches + other.sketches,
+            self.model_changes + other.model_changes,
         )
 
 
@@ -97,6 +103,7 @@ class WorkerSide:
     Args:
         device: The device that holds the cache, or None if it is in host memory.
         store_obstacle: Why the engine cannot use the KV store, if it cannot.
+        weights: The result of :func:`watch_rank_weights`, if the rank has been following its weights since earlier.
 
     Raises:
         LayoutMismatchError: The KV cache layout is unsupported.
@@ -113,6 +120,7 @@ class WorkerSide:
         *,
         device: Device | None,
         store_obstacle: str = "",
+        weights: WeightWatcher | None = None,
     ) -> None:
         check_worker(worker := find_caller("WorkerBase"))
         self._cache = RankCache(engine, config, kv_caches, topology, reshard=settings.reshard)
@@ -125,12 +133,13 @@ class WorkerSide:
         settings_of_engine, settings = settings, settings.of_rank(topology.server_rank, topology.dp_index)
         settings = localize_listener(settings, is_first=topology.server_rank == 0)
         self._shards = parts = choose_shards(topology.tp_rank, topology.tp_size, settings)
-        self.weights = WeightWatcher(worker, rank, settings.weight_version, self._follow_weights)
+        self.weights = weights or WeightWatcher(worker, rank, settings.weight_version)
+        self.weights.on_update = self._follow_weights
         install_weight_fetcher(worker, settings.socket_dir, local_rank)
         self._identity = self.weights.report.identity
         self._fingerprint = self._cache.build_fingerprint(self._get_base_fingerprint(), self._shards)
         if settings.gpudirect and (why := _find_export_obstacle(engine, self._cache)):
-            log.warning("GPUDirect is unavailable, so sends are staged: %s", why)
+            report_off(OptionalFeature.GPUDIRECT, why)
             settings = replace(settings, gpudirect=False)
         layout, memory = parts.layout(self._layout), self._cache.find_memory()
         self._staging = None
@@ -141,8 +150,9 @@ class WorkerSide:
         info = _describe(engine, self.weights.checkpoints.directory, layout, self._fingerprint)
         info = replace(info, pci_address=find_pci_address(find_device_cache(kv_caches)))
         if not store_obstacle and self._cache.store_layout is None:
-            store_obstacle, settings = "its KV cache can be moved only in packed form", replace(settings, store_dir=None)
-            log.warning("the KV store is disabled because %s", store_obstacle)
+            store_obstacle = "its KV cache can be moved only in packed form"
+            report_off(OptionalFeature.STORE, store_obstacle, is_expected=settings.store_dir is None)
+            settings = replace(settings, store_dir=None)
         self._share = Share.fit(
             self._cache.store_layout or self._layout, 1 if settings_of_engine.has_daemon_per_rank else topology.num_store_ranks
         )
@@ -354,6 +364,15 @@ class WorkerSide:
                 view.set_(memory.untyped_storage(), view.storage_offset(), view.shape, view.stride())
         where = "the sidecar's arena" if attachment else "the engine's private memory"
         log.info("moved the KV cache to %s: %s", where, logs.shown(blocks=self._layout.blocks, bytes=size))
+
+
+def watch_rank_weights(settings: Settings, topology: Topology) -> WeightWatcher:
+    """Identify the calling worker's weights now, for a :class:`WorkerSide` that starts when their files may have changed."""
+    worker = find_caller("WorkerBase")
+    check_worker(worker)
+    weights = WeightWatcher(worker, topology.rank, settings.weight_version)
+    weights.start()
+    return weights
 
 
 def find_device_cache(caches: Mapping[str, torch.Tensor]) -> torch.Tensor:

@@ -4,8 +4,11 @@
 - ``api`` imports the connector API. The other modules can be imported without vLLM.
 - ``caches`` reads KV cache groups, which are spec classes up to 0.34 and manager configurations from 0.35 on. It also
   chooses between a block-major and a layer-major cache.
+- ``checksums`` reads and suppresses the checksums of ``enable_kv_checksum``.
 - ``polling`` makes an engine that only waits for KV block instead of spinning.
 - ``requests`` reads and changes requests and steps.
 - ``runtime`` finds a rank's worker, process groups and address, and wraps the methods that change weights and adapters.
+- ``siblings`` recognizes other connectors that hand off.
+- ``shutdown`` keeps SIGTERM from each of vLLM's processes while routers need the instance.
 - ``types`` names vLLM's objects in annotations.
 """

@@ -31,6 +31,8 @@ __all__ = [
     "set_transfer_params",
 ]
 
+MESSAGES_LOGGER = "vllm.entrypoints.anthropic.serving"
+
 _PROCESSOR = "vllm.v1.engine.output_processor:"
 _CORE_NEEDS = (
     "vllm.v1.core.sched.output:NewRequestData.prefill_token_ids",
@@ -171,7 +173,7 @@ def forget_media(client: Any, prompt: Any) -> None:
 
 
 def build_refusal(difference: str) -> Exception:
-    """Return an error that ends a refused request. vLLM's routes log no traceback for its class."""
+    """Return an error that ends a refused request. Only ``MESSAGES_LOGGER`` gets a traceback for its class."""
     from vllm.exceptions import GenerationError
 
     error: Exception = GenerationError(f"the response cannot continue on this instance, which differs in: {difference}")

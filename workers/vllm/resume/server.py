@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import logging
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from functools import partial
 from operator import itemgetter
@@ -58,6 +59,7 @@ class ServerAdapter:
         intercept(client, "generate", self._generate)
         intercept(client.engine_core, "add_request_async", self._submit)
         intercept(self._processor, "process_outputs", self._take_reports)
+        logging.getLogger(compat.MESSAGES_LOGGER).addFilter(_is_worth_logging)
         return features | {Feature.RESUME, Feature.PROOF}
 
     def list_conditions(self) -> list[Feature]:
@@ -213,6 +215,12 @@ class ServerAdapter:
         if result.finished if result else state.parent_req is None:  # Without streaming, only the last sample has a result.
             compat.end_results(state)
         return False
+
+
+def _is_worth_logging(_: logging.LogRecord) -> bool:
+    """A refusal is no error, and the router logs it."""
+    stream = CURRENT.get()
+    return stream is None or not stream.difference
 
 
 def _get_transfer_params(request: Any) -> dict[str, Any]:
