@@ -3,8 +3,6 @@
 import json
 import subprocess
 import sys
-import threading
-import time
 from dataclasses import replace
 from importlib.util import find_spec
 from pathlib import Path
@@ -17,7 +15,7 @@ pytest.importorskip("kvferry.transfer.native._core")
 from kvferry.bench.handoff import report
 from kvferry.bench.handoff.baseline import importing_from
 from kvferry.bench.handoff.config import BenchModel, BenchPath
-from kvferry.bench.handoff.drivers.meter import Meter, Usage
+from kvferry.bench.handoff.drivers.meter import Usage
 from kvferry.bench.handoff.pools import Pools, build_layout
 from kvferry.bench.handoff.ratios import list_ratios
 from kvferry.bench.handoff.results import Case, Row, list_costs, list_rows
@@ -63,28 +61,12 @@ def test_verification_finds_wrong_and_stray_bytes(model, page_bytes):
 
 
 def test_meter_counts_other_threads_but_not_the_benchmark():
-    def work():
-        for _ in range(50):
-            time.sleep(0.001)
-        deadline = time.thread_time() + 0.05
-        while time.thread_time() < deadline:
-            pass
-
-    meter = Meter()
-    start = meter.read()
-    work()
-    with meter:
-        work()
-    meter.discard_last()
-    idle = meter.read().since(start)
-    assert (idle.cpu_seconds < 0.04, idle.num_wakeups < 40) == (True, True)
-    with meter:
-        work()
-    thread = threading.Thread(target=work)
-    thread.start()
-    thread.join()
-    busy = meter.read().since(start)
-    assert (busy.cpu_seconds >= 0.1, busy.num_wakeups >= 100) == (True, True)
+    output = subprocess.check_output([sys.executable, Path(__file__).with_name("metered_work.py")])
+    idle, busy = (Usage(*each) for each in json.loads(output))
+    assert idle.cpu_seconds < 0.04
+    assert idle.num_wakeups < 40
+    assert busy.cpu_seconds >= 0.1
+    assert busy.num_wakeups >= 100
 
 
 def test_costs_are_per_handoff_and_ratios_use_the_best_peer(capsys):

@@ -35,7 +35,7 @@ from kvferry.transfer.native.status import Status
 from kvferry.transfer.protocol.wire import HEAD_BYTES, Fail, Identity, Refuse, Welcome, encode
 from kvferry.types import Epoch, GrantId, Path, Verify
 from tests.conformance.target_rig import FINGERPRINT, LAYOUT, Target, address
-from tests.unit.transfer.hand_made import WHOLE, Writer, eventually, landed, open_descriptors, refused, works
+from tests.unit.transfer.hand_made import WHOLE, Writer, eventually, landed, refused, works
 
 PATHS = pytest.mark.parametrize("path", [Path.SHM, Path.TCP], ids=lambda path: path.value)
 
@@ -171,6 +171,24 @@ def write_only() -> int:
         os.close(fd)
 
 
+def identify_file(fd: int) -> tuple[object, ...]:
+    """All eventfds have the same inode, but each has an ID."""
+    status = os.fstat(fd)
+    lines = FilePath(f"/proc/self/fdinfo/{fd}").read_text().splitlines()
+    return status.st_dev, status.st_ino, *(line for line in lines if line.startswith("eventfd-id"))
+
+
+def find_duplicates(fds: list[int]) -> set[int]:
+    """Return this process's descriptors of the files ``fds``. Its others depend on the threads and garbage of earlier tests."""
+    files = set(map(identify_file, fds))
+    found = set()
+    for entry in FilePath("/proc/self/fd").iterdir():
+        with suppress(OSError):  # It was closed meanwhile.
+            if identify_file(int(entry.name)) in files:
+                found.add(int(entry.name))
+    return found
+
+
 UNFIT = {
     "a pipe for the ring": (0, pipe),
     "an arena for the ring": (0, lambda: memfd(1 << 20, fcntl.F_SEAL_SHRINK)),
@@ -188,16 +206,15 @@ UNFIT = {
 @pytest.mark.parametrize("name", UNFIT)
 def test_descriptors_that_are_not_what_they_should_be_are_refused_and_closed(target: Target, name: str) -> None:
     place, make = UNFIT[name]
-    works(target, Path.SHM)
-    fds = open_descriptors()
-    with Writer(target, Path.SHM) as writer:
+    with Writer(target, Path.SHM) as writer, ExitStack() as stack:
         passed = [*writer.ring, writer.arena.fd]
-        passed[place] = made = make()
+        passed[place] = make()
+        stack.callback(os.close, passed[place])
+        own = find_duplicates(passed)
         writer.say(fds=passed)
-        os.close(made)
         assert isinstance(refused(writer), ProtocolError)
-    del writer  # its mapping holds a descriptor
-    assert eventually(lambda: open_descriptors() <= fds)
+        assert eventually(lambda: find_duplicates(passed) <= own)
+    assert eventually(lambda: not target.receiver._handshakes)
     works(target, Path.SHM)
 
 
