@@ -54,7 +54,9 @@ def configure(engine, config):
     parallel.cp_kv_cache_interleave_size = config.interleave or config.block
     engine.attention_config.hisparse_config = engine.kv_transfer_config = None
     if config.hisparse:
-        engine.attention_config.hisparse_config = SimpleNamespace(device_buffer_size=None, eager_host_mirror=True)
+        from vllm.config.attention import HiSparseConfig
+
+        engine.attention_config.hisparse_config = HiSparseConfig()
         extra = {"host_pool_gib": NUM_BLOCKS * 3 * 64 * 576 * 2 / 2**30}
         engine.kv_transfer_config = KVTransferConfig("HiSparseConnector", kv_role="kv_both", kv_connector_extra_config=extra)
 
