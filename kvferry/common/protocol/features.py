@@ -37,6 +37,8 @@ class OptionalFeature(StrEnum):
     PINNED_MEMORY = "pinned_memory"
     LOAD_RESERVE = "load_reserve"
     """vLLM keeps enough blocks free for the loads of a model with sliding windows to run."""
+    IDLE_WAITS = "idle_waits"
+    """vLLM's engine loop blocks instead of spinning while it waits for transfers."""
     CLEAN_EXIT = "clean_exit"
     """vLLM's API server exits although a call to its stopped engine is pending."""
     CONNECTOR_METRICS = "connector_metrics"

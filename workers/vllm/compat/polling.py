@@ -10,6 +10,8 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
+from kvferry.common.protocol.features import OptionalFeature
+from kvferry.workers.features import report_off
 from kvferry.workers.vllm.compat.runtime import find_on_stack, intercept
 
 __all__ = ["IdleAffinity", "StepReaders", "pause_between_steps"]
@@ -75,6 +77,8 @@ def pause_between_steps(take_pause: Callable[[], float]) -> None:
     """Make the engine core that is being created wait ``take_pause()`` seconds before each step, or until it has input."""
     core = find_on_stack("EngineCoreProc")
     if not (hasattr(core, "_process_input_queue") and hasattr(getattr(core, "input_queue", None), "not_empty")):
+        if core is not None:
+            report_off(OptionalFeature.IDLE_WAITS, "this release of vLLM lacks EngineCoreProc._process_input_queue or its queue")
         return
     if core.vllm_config.parallel_config.data_parallel_size > 1:  # Its steps may be collective.
         return
@@ -95,7 +99,14 @@ def _find_queues() -> list[Any]:
     else:
         queues = getattr(getattr(find_on_stack("EngineCore"), "model_executor", None), "response_mqs", [])
     names = "busy_loop_s", "last_read", "wait"
-    return [queue for queue in queues if all(hasattr(getattr(queue, "_spin_condition", None), name) for name in names)]
+    found = []
+    for queue in filter(None, queues):
+        condition = getattr(queue, "_spin_condition", object())
+        if all(hasattr(condition, name) for name in names):
+            found.append(queue)
+        elif condition is not None:  # The reader of a queue from another host has none.
+            report_off(OptionalFeature.IDLE_WAITS, "this release of vLLM lacks MessageQueue._spin_condition or its fields")
+    return found
 
 
 def _block(condition: Any, timeout_ms: float | None = None) -> None:

@@ -7,7 +7,7 @@ from typing import Any
 
 from kvferry.common.protocol.features import OptionalFeature
 from kvferry.workers.engine_check import intercept
-from kvferry.workers.features import check_needs
+from kvferry.workers.features import check_needs, report_off
 from kvferry.workers.vllm.compat import scheduling
 from kvferry.workers.vllm.compat.resume import can_restore_outputs
 from kvferry.workers.vllm.compat.runtime import find_on_stack
@@ -34,11 +34,15 @@ class ResumedRequests:
         self._models = ModelCheck()
         self._handoffs: MoveHandoffs | None = None
         scheduler = find_on_stack("SchedulerInterface")
+        if scheduler is None:
+            report_off(OptionalFeature.FAILOVER, "the connector was not created by a SchedulerInterface")
         self._is_enabled = scheduler is not None and can_restore_outputs(engine)
         if not self._is_enabled:
             return
         self._scheduler = scheduler
         intercept(scheduler, "update_from_output", self._finish_step)
+        if not engine.cache_config.enable_prefix_caching and engine.kv_transfer_config.kv_role != "kv_producer":
+            report_off(OptionalFeature.MOVES_WITH_KV, "a move takes its KV from the prefix cache, which is off", is_expected=True)
         if check_needs(OptionalFeature.MOVES_WITH_KV, scheduling.QUEUE_NEEDS):
             may_preempt = groups.has_all_tokens and engine.cache_config.enable_prefix_caching
             self._handoffs = MoveHandoffs(scheduling.Queues(scheduler), may_preempt=may_preempt)

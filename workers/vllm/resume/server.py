@@ -52,6 +52,9 @@ class ServerAdapter:
         if why := compat.find_server_obstacle(engine):
             report_off(OptionalFeature.FAILOVER, why, is_expected=compat.find_setting_obstacle(engine) is not None)
             return features
+        if not self.can_record(_RESPONSES):
+            reason = "a request to /v1/responses would call the tools of --tool-server again; other routes fail over"
+            report_off(OptionalFeature.FAILOVER, reason, is_expected=True)
         self._client = client
         self._engine = engine
         self._processor = client.output_processor
