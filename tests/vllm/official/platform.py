@@ -25,6 +25,8 @@ class InterpretedPlatform(CpuPlatform):
 
         super().register_triton_kernel_overrides()
         topk_topp_sampler.HAS_TRITON = False  # Its kernel casts a loop variable, which the interpreter makes a Python int.
+        # The wheel for CPUs is older than this operator.
+        topk_topp_sampler.apply_top_k_top_p_cpu = topk_topp_sampler.apply_top_k_top_p_pytorch
         tune_interpreter()
         # Keep the weights in their parameters, as on a GPU. vLLM cannot reload them in place once oneDNN has packed them.
         LinearBase._cpu_skip_gemm_dispatch = True
