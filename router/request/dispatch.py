@@ -409,9 +409,7 @@ class Run(Generic[T]):
         finally:
             if span is not None:
                 span.end = self._now()
-        if self.find_hold():
-            if ending:
-                self.stay()  # The source has finished first.
+        if self.current_move:
             await self._wait_while_held()
         endings = [ending] if ending else []
         return [*endings, (done, None)] if done else endings

@@ -62,6 +62,7 @@ class ProxyAttempt(ABC, Generic[M]):
         self._prefills_output = self._is_resumed and pair.prefill.can_resume  # Otherwise the decode instance computes its KV.
         self._offer = self._run.offer
         self._backlog = Backlog(self._run, self._call.path)
+        self._movable: Movable | None = None
         self._decoding = backend.decoding
         self._continuation: Continuation | None = None
         has_finished = self._is_resumed and self._trail is not None and self._trail.read_last().has_finished
@@ -115,7 +116,7 @@ class ProxyAttempt(ABC, Generic[M]):
     async def _relay_decode(self, body: Outgoing | None) -> Ending:
         """Send the decode request, emit its response as it arrives, and return the end of it."""
         request, self._is_decoding = self._request, True
-        movable = self._allow_moves()
+        self._allow_moves()
         self._decoding[self] = self._decode
         try:
             with await self._open(self._decode, body) as response:
@@ -126,23 +127,34 @@ class ProxyAttempt(ABC, Generic[M]):
                     request.is_stream = request.headers.get("content-type", "").lower().startswith("text/event-stream")
                     request.is_chunked = "transfer-encoding" in response.headers
                 output = await (self._relay_events(response) if request.is_stream else self._read_body(response))
+            self._finish_here()
         finally:
             del self._decoding[self]
-            if movable:
-                self._mover.remove(movable)
+            self._forbid_moves()
         if not request.is_stream and (failure := (await self._cut_at_failure(output))[1]):
             raise failure
         if not request.is_stream and self._is_arriving() and self._is_cut_short(output):
             raise self._build_abort_error()
         return steps.Decoded(last=True), await self._inspect(output, last=True)
 
-    def _allow_moves(self) -> Movable | None:
+    def _allow_moves(self) -> None:
         request, call = self._request, self._call
         if not (self._trail and request.is_movable):
-            return None
+            return
         known = self._decode, self._run, self._trail, request.model, request.move_targets
-        self._mover.add(movable := Movable(*known, call.body, call.path, call.headers, request.num_samples))
-        return movable
+        self._movable = Movable(*known, call.body, call.path, call.headers, request.num_samples)
+        self._mover.add(self._movable)
+
+    def _forbid_moves(self) -> None:
+        if self._movable:
+            self._mover.remove(self._movable)
+            self._movable = None
+
+    def _finish_here(self) -> None:
+        """Keep the request on this instance, whose response has ended. A move would undo an abort."""
+        self._forbid_moves()
+        if self._run.find_hold():
+            self._run.stay()
 
     def _is_arriving(self) -> bool:
         """Return whether this attempt is the target of a move, and has not taken over yet."""
@@ -180,6 +192,8 @@ class ProxyAttempt(ABC, Generic[M]):
                 while batch := await self._backlog.read(batches):
                     events, is_keep_alive = batch
                     del batch  # It would keep the prompt's IDs for as long as tokens bypass this loop.
+                    if self._backlog.has_ending:
+                        self._finish_here()
                     if is_keep_alive:
                         self._run.keep_alive(events)
                         continue
@@ -208,6 +222,7 @@ class ProxyAttempt(ABC, Generic[M]):
         events, withheld = trails.split_withheld(events)
         if withheld is None:
             return events
+        self._finish_here()
         if failure := await self._judge(withheld):
             if events:
                 await self._emit_events(response, events)

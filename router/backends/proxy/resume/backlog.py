@@ -17,7 +17,10 @@ from kvferry.router.request.move import Move
 class Backlog:
     """Reads the batches of one attempt's stream at ``path``. Only the attempt's decode step may use it, and must close it.
 
-    It reads on while the attempt is held, because a source that finishes or is aborted makes the move pointless.
+    It reads on while the attempt is held, and calls the move off if the source finishes or is aborted.
+
+    Attributes:
+        has_ending: Such an ending has been read.
     """
 
     def __init__(self, run: Run[Any], path: str) -> None:
@@ -25,7 +28,7 @@ class Backlog:
         self._path = path
         self._batches: deque[Batch] = deque()
         self._reading: asyncio.Future[Batch | None] | None = None  # The read that follows them.
-        self._has_ending = False
+        self.has_ending = False
 
     @property
     def is_empty(self) -> bool:
@@ -42,7 +45,7 @@ class Backlog:
             self._add(batch)
         while move := self._run.find_hold():
             has_recovered = move.target is None and not all(is_keep_alive for _, is_keep_alive in self._batches)
-            if self._has_ending or has_recovered:
+            if self.has_ending or has_recovered:
                 self._run.stay()
             else:
                 await self._read_ahead(source, move)
@@ -72,7 +75,7 @@ class Backlog:
         self._batches.append(batch)
         events, withheld = split_withheld(batch[0])
         is_aborted = withheld is not None and not withheld.status
-        self._has_ending |= is_aborted or has_last_event(self._path, events)
+        self.has_ending |= is_aborted or has_last_event(self._path, events)
 
 
 async def _read_next(source: AsyncIterator[Batch]) -> Batch | None:
