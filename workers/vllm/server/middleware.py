@@ -1,4 +1,4 @@
-"""kvferry's middleware in vLLM's FastAPI application, which creates it when the server starts."""
+"""kvferry's middleware in vLLM's FastAPI application."""
 
 from __future__ import annotations
 
@@ -21,28 +21,34 @@ class ServerMiddleware:
     """Wraps ``app`` inside the FastAPI application ``outer_app``."""
 
     def __init__(self, app: App, outer_app: Any, adapter: Adapter) -> None:
-        use_vllm_log_handlers()
-        self._state = outer_app.state
-        self._client = _find_client(self._state)
-        self._num_servers = getattr(getattr(self._client, "engine_core", None), "client_count", 1)
-        servers = connect_servers(self._num_servers)
-        resume = ResumeMiddleware(app, adapter, servers)
-        self._departure = resume.departure
-        self._app: App = Relay(resume, outer_app, servers, _find_responses(self._state)) if self._num_servers > 1 else resume
+        self._app = app
+        self._outer_app = outer_app
+        self._adapter = adapter
+        self._wrapped: App | None = None
         self._holding: asyncio.Task[None] | None = None
 
     async def __call__(self, scope: Message, receive: Receive, send: Send) -> None:
-        if scope["type"] == "lifespan" and self._client is not None:
-            self._delay_shutdown()
-        await self._app(scope, receive, send)
+        if self._wrapped is None:
+            self._wrapped = self._start()
+        await self._wrapped(scope, receive, send)
 
-    def _delay_shutdown(self) -> None:
+    def _start(self) -> App:
+        """Set the server up, normally at the start of its lifespan. The application had no engine when it created this object."""
+        use_vllm_log_handlers()
+        state = self._outer_app.state
+        client = _find_client(state)
+        num_servers = getattr(getattr(client, "engine_core", None), "client_count", 1)
+        servers = connect_servers(num_servers)
+        resume = ResumeMiddleware(self._app, self._adapter, servers)
+        if client is None:
+            return resume
         # vLLM's own launcher sets `server`, and has installed its signal handlers by now.
-        if hasattr(self._state, "server") and threading.current_thread() is threading.main_thread():
-            self._holding = delay_shutdown(self._client, self._departure, self._num_servers)
+        if hasattr(state, "server") and threading.current_thread() is threading.main_thread():
+            self._holding = delay_shutdown(client, resume.departure, num_servers)
         else:
-            reason = "another program than vllm serve handles the API server's signals"
+            reason = "a program other than vllm serve handles the API server's signals"
             report_off(OptionalFeature.MOVES_AT_SHUTDOWN, reason, is_expected=True)
+        return Relay(resume, self._outer_app, servers, _find_responses(state)) if num_servers > 1 else resume
 
 
 def _find_client(state: Any) -> Any:
