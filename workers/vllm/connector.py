@@ -41,6 +41,7 @@ from kvferry.workers.vllm.compat.caches import (
 from kvferry.workers.vllm.compat.check import check_checksums, check_remapping, check_scheduler, loses_routed_experts
 from kvferry.workers.vllm.compat.checksums import has_checksums
 from kvferry.workers.vllm.compat.polling import StepReaders, pause_between_steps
+from kvferry.workers.vllm.compat.postponing import PostponedRequests
 from kvferry.workers.vllm.compat.runtime import (
     can_repeat_step,
     find_handoff_sibling,
@@ -221,6 +222,7 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
         self._worker: WorkerSide
         self._deferred_start: Callable[[], None] | None = None  # Starts the worker side after a process snapshot.
         self._plan = EMPTY_PLAN  # the current step's plan, on the worker side
+        self._postponed = PostponedRequests()
         self._audits: AuditScheduler
         self._resumed: ResumedRequests
         self._sketcher: RankSketcher
@@ -363,7 +365,13 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
         self._scheduler.add_request(request, num_outputs)
 
     def get_num_new_matched_tokens(self, request: Request, num_computed_tokens: int) -> tuple[int | None, bool]:
-        if not self._resumed.prepare(request, num_computed_tokens):
+        num_tokens, is_async = self._look_up(request, num_computed_tokens)
+        if num_tokens is None:
+            self._postponed.add(request)
+        return num_tokens, is_async
+
+    def _look_up(self, request: Request, num_computed_tokens: int) -> tuple[int | None, bool]:
+        if request in self._postponed or not self._resumed.prepare(request, num_computed_tokens):
             return None, False
         self._audits.note_lookup(request, num_computed_tokens)
         return self._scheduler.count_external_tokens(request, num_computed_tokens)
@@ -380,6 +388,7 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
         return api.describe_hit_sources(*self._scheduler.split_by_source(request, num_external_tokens))
 
     def build_connector_meta(self, scheduler_output: Step) -> StepMetadata:
+        self._postponed.restore()
         plan = self._scheduler.build_plan(scheduler_output)
         if self._staging is not None:
             plan = self._staging.extend(plan, scheduler_output, self._scheduler.prefills)

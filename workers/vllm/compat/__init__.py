@@ -6,6 +6,7 @@
   chooses between a block-major and a layer-major cache.
 - ``checksums`` reads and suppresses the checksums of ``enable_kv_checksum``.
 - ``polling`` makes an engine that only waits for KV block instead of spinning.
+- ``postponing`` keeps a request waiting even if it may not load external KV.
 - ``requests`` reads and changes requests and steps.
 - ``runtime`` finds a rank's worker, process groups and address, and wraps the methods that change weights and adapters.
 - ``siblings`` recognizes other connectors that hand off.

@@ -1,0 +1,37 @@
+"""Makes vLLM's scheduler honor a lookup that the connector leaves unanswered.
+
+The connector postpones a request that way, for example until new weights have been checked and the prefix cache cleared. vLLM
+ignores the answer for a request that may not load external KV: one with prompt logprobs, or from 0.36 on one whose load has
+failed. Such a request therefore looks like any other until the step has been scheduled without it.
+"""
+
+from __future__ import annotations
+
+from kvferry.workers.vllm.compat.types import Request
+
+# The attributes from which a request derives ``skip_reading_external_kv``, with the values that make it false.
+_UNRESTRICTED = {"has_failed_kv_load": False, "prefix_cache_hit_limit": None}
+
+
+class PostponedRequests:
+    """The requests whose restrictions are hidden from the step that is being scheduled. They must not become part of it."""
+
+    def __init__(self) -> None:
+        self._restrictions: dict[str, tuple[Request, dict[str, object]]] = {}
+
+    def __contains__(self, request: Request) -> bool:
+        return request.request_id in self._restrictions
+
+    def add(self, request: Request) -> None:
+        if not getattr(request, "skip_reading_external_kv", False):
+            return
+        restrictions = {name: getattr(request, name) for name in _UNRESTRICTED if hasattr(request, name)}
+        self._restrictions[request.request_id] = request, restrictions
+        for name in restrictions:
+            setattr(request, name, _UNRESTRICTED[name])
+
+    def restore(self) -> None:
+        """Give the requests their restrictions back, once the step has been scheduled."""
+        for request, restrictions in self._restrictions.values():
+            vars(request).update(restrictions)
+        self._restrictions.clear()
