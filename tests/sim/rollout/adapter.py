@@ -15,6 +15,7 @@ HAS_PROOF = hasattr(Feature, "PROOF")
 
 if HAS_PROOF:
     from kvferry.workers.resume import computation
+    from tests.sim.rollout.model_checks import SglangCheck, VllmCheck
 
 
 class Adapter:
@@ -44,7 +45,7 @@ class Adapter:
         outputs = []
         for sample, tokens in enumerate(job.outputs):
             outputs.append(Output([*tokens], sample=sample, finish_reason=None if sample in job.list_unfinished() else "length"))
-        self._describe(stream, job, outputs[0], job)
+        self._describe(outputs[0], job.computation)
         has_finished = any(each.finish_reason for each in outputs)
         return Record(0, len(job.prompt), sum(map(len, job.outputs)), tuple(outputs), (), has_finished)
 
@@ -64,10 +65,10 @@ class Adapter:
         if step.finish_reason == "abort":
             stream.fail(0, "the engine ended the request")
         output = Output(step.tokens, sample=step.sample, finish_reason=step.finish_reason)
-        self._describe(stream, job, output, step)
+        self._describe(output, step.computation)
         stream.add_output(output, len(job.prompt) if is_first else 0)
 
-    def _describe(self, stream, job, output, step):
+    def _describe(self, output, produced_by):
         """This release does not say what has produced an output."""
 
 
@@ -82,7 +83,10 @@ class ProvingAdapter(Adapter):
             self._adopt(stream, job, earlier)
         if not job.image:
             stream.prompt_tokens = job.prompt
-        job.computation = self._resolve(job)
+        check = (SglangCheck if self._server.feature is Feature.OFFERS else VllmCheck)(self._instance, job, earlier)
+        job.computation = earlier
+        job.check_arrival = lambda: _refuse_if(stream, check.arrive())
+        job.check_step = partial(_check_step, stream, check, self._resolve(job))
         super().submit(stream, job)
 
     def _adopt(self, stream, job, earlier):
@@ -90,28 +94,26 @@ class ProvingAdapter(Adapter):
         is_prefill = stream.action is Action.PREFILL
         room = self._instance.settings.context - len(job.prompt)
         _refuse_if(stream, computation.find_request_difference(earlier, self._resolve(job), room, is_prefill=is_prefill))
-        job.check_model = partial(self._check_model, stream, job, earlier)
         if not is_prefill:
-            job.max_tokens = earlier.max_tokens
+            job.max_tokens = min(earlier.max_tokens, room)
             job.temperature = earlier.sampling["temperature"]
-
-    def _check_model(self, stream, job, earlier):
-        _refuse_if(stream, computation.find_model_difference(earlier, self._instance.weights_name, job.adapter))
 
     def _resolve(self, job):
         return trails.Computation(
-            adapter=job.adapter,
             prompt=computation.digest_prompt(job.prompt, [job.image] if job.image else ()),
             max_tokens=job.max_tokens,
             sampling={"temperature": job.temperature},
             settings={"reasoning parser": "think"} if self._instance.settings.has_parser else {},
         )
 
-    def _describe(self, stream, job, output, step):
-        if step.weights_name:
-            output.computation = replace(job.computation, weights=step.weights_name, has_stale_kv=step.has_stale_kv)
-        else:  # The job has not run here yet.
-            output.computation = stream.get_earlier_computation(0)
+    def _describe(self, output, produced_by):
+        output.computation = produced_by
+
+
+def _check_step(stream, check, resolved):
+    report = check.step()
+    _refuse_if(stream, report.difference)
+    return replace(resolved, weights=report.weights, adapter=report.adapter, has_stale_kv=report.has_stale_kv)
 
 
 def _refuse_if(stream, difference):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from itertools import pairwise
 
+from kvferry.errors import UnknownModelError
 from kvferry.router.api.errors import HTTP
 from tests.sim.rollout import oracle, usefulness
 
@@ -22,9 +23,17 @@ def check_blame(world, url, method):
         world.report(f"healthy instance blamed: {instance.name}, by {method}")
 
 
+def check_expiry(world, instance, job):
+    """Judge an offer that has expired. Until then it has kept a request's KV, and may have suspended the request."""
+    history = job.connection.history
+    is_unused = all(each.closed_at < world.now() - 1 for each in history.attempts if each.job is not job)
+    if instance.has_proof and instance.troubled_at < 0 and job in instance.scheduler.jobs and is_unused:
+        world.report(f"leak: the offer of {history.name} on {instance.name} was not withdrawn")
+
+
 def check_exit(world, instance):
     """Judge an instance that exits by itself after SIGTERM."""
-    running = [job for job in instance.scheduler.jobs if job.provenance and job.connection.attempt.is_open]
+    running = [job for job in instance.scheduler.jobs if job.has_run and job.connection.attempt.is_open]
     if running and instance.settings.release == "current":
         world.report(f"early exit: {instance.name} still runs {running[0].connection.history.name}")
 
@@ -87,13 +96,17 @@ def _check_answer(history):
 
 
 def _check_error(history):
-    if history.error is None or history.was_aborted:  # An abort before a new instance's first token is reported as an error.
+    if history.error is None:
         return None
     owners = history.list_owners()
     # During a move, two instances have the request. A fault of either counts until the router has closed the old one.
-    if owners and not any(each.has_failed and each.closed_at >= owners[-1].opened_at for each in owners):
+    has_fault = any(each.has_failed and each.closed_at >= owners[-1].opened_at for each in owners)
+    # A failover without a trail can still turn out to be impossible later, when its output reaches a parser.
+    continues_text = owners and owners[-1].is_resumed and "kvferry_trail" not in owners[-1].job.connection.body
+    if owners and not (has_fault or continues_text):
         return f"lost: {owners[-1].instance.name} had no fault, but {history.error}"
-    is_valid = bool(history.answer.ids) or not (history.is_invalid or history.request.uses_adapter)
+    lacks_adapter = history.request.uses_adapter and isinstance(history.error, UnknownModelError)
+    is_valid = bool(history.answer.ids) or not (history.is_invalid or lacks_adapter)
     if HTTP[history.error.reason].status < 500 and is_valid:
         return f"client blamed: {history.error}"
     return None

@@ -124,6 +124,11 @@ class Instance:
         self.note_trouble()
         for connection in self.connections:
             connection.note_fault()
+        # A router asks an instance whether an abort was an operator's, so a fault just after one still concerns the request.
+        for history in self._world.histories.values():
+            for owner in history.list_owners():
+                if owner.instance is self and owner.job.is_aborted and not history.task.done():
+                    owner.failed_at = min(owner.failed_at, self._world.now())
 
     def exit(self):
         self._world.log(f"{self.name} exits")

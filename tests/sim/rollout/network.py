@@ -67,6 +67,8 @@ class Connection:
         self._log(f"gets {self.headers.get('x-kvferry-trail', self.path).split()[0]}")
         if self.history and instance.decodes and not self.body.get("kv_transfer_params", {}).get("do_remote_decode"):
             self._add_attempt()
+        elif not self.history and (history := self._world.histories.get(self.headers.get("x-request-id"))):
+            self._transmit(self._world.operators.disturb_recovery, "query", history, None)
         self._transmit(self._accept)
 
     def abort(self):
@@ -100,7 +102,7 @@ class Connection:
         if self._instance.is_stalled:
             self.note_fault()
         if self.attempt.is_resumed:
-            self._transmit(self._world.operators.disturb_recovery, self.history, self._instance)
+            self._transmit(self._world.operators.disturb_recovery, "attempt", self.history, self._instance)
 
     def _filter(self, headers):
         if not self._drops_headers:
@@ -187,4 +189,4 @@ class Connection:
             self._task.cancel()
 
     def _log(self, text):
-        self._world.log(f"{self._instance.name} {self.body.get('user', '-')} {text}")
+        self._world.log(f"{self._instance.name} {self.body.get('user') or self.headers.get('x-request-id', '-')} {text}")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
 from itertools import count
 
 from tests.sim.rollout import checks, usefulness
@@ -15,19 +16,19 @@ class Operators:
 
     def __init__(self, world):
         self._world = world
-        self._recoveries = count()
+        self._recoveries = defaultdict(count)
 
     def start(self):
         for event in self._world.plan.events:
             if event.recovery is None:
                 self._world.spawn(self._run(event, {}))
 
-    def disturb_recovery(self, history, target):
-        """Start the events that wait for this resumed attempt."""
-        number = next(self._recoveries)
+    def disturb_recovery(self, trigger, history, target):
+        """Start the events that wait for this attempt or query."""
+        number = next(self._recoveries[trigger])
         source = (history.list_owners() or history.attempts)[-1].instance
         for event in self._world.plan.events:
-            if event.recovery == number:
+            if event.recovery == (trigger, number):
                 self._world.spawn(self._run(event, {"source": source, "target": target, "request": history}))
 
     async def _run(self, event, roles):

@@ -10,13 +10,13 @@ FIRST_REQUEST_AT = 1.5
 _HARMFUL = {
     "weights": ("B",),
     "adapter": ("y", ""),
-    "context": (24, 60, 90),
+    "context": (24, 55, 55, 70),
     "template": (0, 3),
-    "has_parser": (False, True),
+    "has_parser": (False, False, True),
     "temperature": (0.6,),
     "max_new_tokens": (25, 70),
 }
-_HARMLESS = {"context": (8192,), "block_size": (32,), "num_servers": (1, 2, 3), "num_ranks": (1, 2)}
+_HARMLESS = {"context": (8192,), "num_servers": (1, 2, 3), "num_ranks": (1, 2)}
 _LEGACY = {"release": ("4d4d3033", "4d4d3033", "fed1a3c"), "drops_headers": (True,)}
 _FAULTS = ("kill", "hang", "freeze", "hang_and_die")
 _UPDATES = ("load_checkpoint", "stream_named_weights", "stream_unknown_weights", "replace_adapter", "unload_adapter")
@@ -81,7 +81,7 @@ class Event:
     Attributes:
         subject: A slot of the fleet, a request, a "busy" decode instance or "all" instances. In a recovery, it can also be
             that recovery's "source", "target" or "request".
-        recovery: If set, ``at`` counts from the arrival of the run's resumed attempt with this number.
+        recovery: If set, ``at`` counts from the run's "attempt" to resume, or its "query" to a source, with this number.
         seconds: How long the action's effect lasts.
         successor: The settings of the instance that replaces one which exits.
     """
@@ -91,7 +91,7 @@ class Event:
     subject: str
     seconds: float
     successor: Settings
-    recovery: int | None = None
+    recovery: tuple[str, int] | None = None
 
 
 @dataclass(frozen=True)
@@ -130,14 +130,15 @@ class _Drawing:
         self._is_discovered = rng.random() < 0.8
         self._is_legacy = rng.random() < 0.2
         self._base = Settings(has_parser=rng.random() < 0.8, num_servers=rng.choice((1, 2)), num_ranks=rng.choice((1, 1, 2)))
-        self._traits = self._pick(("adapter", "defaults", "samples", "hidden", "image", "cuts", "slow", "unstreamed"), 0.45)
+        self._traits = self._pick(("adapter", "defaults", "samples", "hidden", "image", "cuts", "slow", "unstreamed"), 0.35)
         self._differences = self._pick(_HARMLESS.items(), 0.3)
-        self._actions = self._pick((*_FAULTS, "abort", "disconnect"), rng.choice((0, 0.5, 0.5)))
+        # SGLang hands off only between equal page sizes, so most such fleets would serve little.
+        self._differences += self._pick([("block_size", (32,))], 0.3 if self._engine == "vllm" else 0.1)
+        self._actions = self._pick(_FAULTS, rng.choice((0, 0.5))) + self._pick(("abort", "disconnect"), 0.25)
         if self._is_legacy:
             self._add_legacy()
         else:
-            self._differences += self._pick(_HARMFUL.items(), rng.choice((0, 0.2, 0.4)))
-            self._actions += self._pick(_UPDATES, rng.choice((0, 0.4)))
+            self._add_harmful()
 
     def draw(self):
         rng = self._rng
@@ -155,10 +156,22 @@ class _Drawing:
             is_discovered=self._is_discovered,
             keeps_urls=not self._is_discovered or (rng.random() < 0.5 and not self._is_legacy),
             has_states=rng.random() < 0.3,
-            step_seconds=rng.choice((0.1, 0.2, 0.3)),
+            step_seconds=rng.choice((0.1, 0.2) if "slow" in self._traits else (0.2, 0.3)),
             requests=requests,
             events=self._draw_events(names, [each.name for each in requests]),
         )
+
+    def _add_harmful(self):
+        """Add differences that would change an answer, and requests that they affect. A single one cannot hide behind another."""
+        rng = self._rng
+        names = rng.sample(sorted(_HARMFUL), rng.choice((0, 0, 1, 1, 1, 2, 4)))
+        updates = rng.sample(_UPDATES, rng.choice((0, 0, 0, 1, 1, 3)))
+        self._differences += [(name, _HARMFUL[name]) for name in names]
+        self._actions += updates
+        if any(each.endswith("adapter") for each in names + updates):
+            self._traits.append("adapter")
+        if "temperature" in names or "max_new_tokens" in names:
+            self._traits.append("defaults")
 
     def _add_legacy(self):
         """Mix in instances that prove nothing, because of their release or a proxy.
@@ -194,7 +207,7 @@ class _Drawing:
         places = None, 0, 1, 2, "finish", rng.randint(3, 40)
         return Request(
             name=f"r{number}",
-            at=FIRST_REQUEST_AT + rng.uniform(0, rng.choice((2, 2, 10))),
+            at=FIRST_REQUEST_AT + rng.uniform(0, rng.choice((1, 2, 2, 10))),
             text=" ".join(map(str, words)),
             max_tokens=None if self._has("defaults") else max_tokens,
             temperature=None if self._has("defaults") else 0.8,
@@ -212,13 +225,16 @@ class _Drawing:
         rng = self._rng
         departures = ("drain", "terminate") if self._is_discovered else ("terminate",)  # A drain needs a sidecar.
         busy = ["busy"] * len(slots)
-        actions = rng.choices(departures, k=rng.choice((0, 1, 1, 1, 2, 3)))
-        events = [self._draw_event(each, rng.uniform(3, 8), busy * 4 + slots, requests) for each in actions]
-        for action in rng.choices(self._actions, k=rng.randint(1, 3)) if self._actions else ():
-            events.append(self._draw_event(action, rng.uniform(2, 9), busy + slots, requests))
-        for action in rng.choices([*self._actions * 2, *departures], k=rng.choice((0, 1, 2))):
-            event = self._draw_event(action, rng.choice((0, 0.05, 0.3, 1.5)), ("target", "target", "source", "p0"), ["request"])
-            events.append(replace(event, recovery=rng.choice((0, 0, 1, 2))))
+        actions = rng.choices(departures, k=rng.choice((0, 1, 1, 1, 1, 1, 2, 3)))
+        events = [self._draw_event(each, rng.uniform(3, 7), busy * 4 + slots, requests) for each in actions]
+        actions = rng.choices(self._actions, k=rng.choice((0, 1, 1, 2, 3))) if self._actions else ()
+        events += [self._draw_event(each, rng.uniform(2, 9), busy + slots, requests) for each in actions]
+        second = self._actions + self._pick(departures, 0.2)
+        for action in rng.choices(second, k=rng.choice((0, 1, 2, 3))) if second else ():
+            trigger = rng.choice(("attempt", "attempt", "query"))
+            subjects = ("target", "target", "source", "p0") if trigger == "attempt" else ("source", rng.choice(slots))
+            event = self._draw_event(action, rng.choice((0, 0.05, rng.uniform(0, 0.6), 1.5)), subjects, ["request"])
+            events.append(replace(event, recovery=(trigger, rng.choice((0, 0, 1, 2)))))
         return tuple(events)
 
     def _draw_event(self, action, at, slots, requests):

@@ -5,6 +5,8 @@ from __future__ import annotations
 import pkgutil
 from unittest import mock
 
+from msgspec.structs import replace
+
 from tests.sim.store.planted import Planted
 
 PLANTED = {}
@@ -27,6 +29,93 @@ def _replaces(target, symptom):
     return register
 
 
-@_replaces("workers.resume.computation.find_model_difference", "wrong tokens")
+@_replaces("workers.vllm.resume.model_check.find_model_difference", "wrong tokens")
 def weights_are_not_compared(original, earlier, weights, adapter):
     return original(earlier, earlier.weights, adapter)
+
+
+@_replaces("workers.vllm.resume.model_check.find_model_difference", "wrong tokens")
+def adapters_are_not_compared(original, earlier, weights, adapter):
+    return original(earlier, weights, earlier.adapter)
+
+
+@_replaces("workers.sglang.resume.reports.Tracker.check_step", "wrong tokens|no failover")
+def trail_keeps_the_first_weights(original, tracker, weights):
+    return original(tracker, tracker.report.weights)
+
+
+@_replaces("workers.resume.computation.find_request_difference", "wrong tokens")
+def prompts_are_not_compared(original, earlier, own, *arguments, **named):
+    return original(earlier, replace(own, prompt=earlier.prompt), *arguments, **named)
+
+
+@_replaces("workers.resume.computation.find_request_difference", "wrong tokens")
+def parsers_are_not_compared(original, earlier, own, *arguments, **named):
+    return original(earlier, replace(own, settings=earlier.settings), *arguments, **named)
+
+
+@_replaces("workers.resume.computation.find_request_difference", "cut answer")
+def context_length_is_not_compared(original, earlier, own, _, **named):
+    return original(earlier, own, earlier.max_tokens, **named)
+
+
+@_replaces("workers.resume.computation.find_request_difference", "no move|no failover")
+def other_defaults_are_refused(original, earlier, own, *arguments, **named):
+    return original(earlier, own, *arguments, **named) if own.sampling == earlier.sampling else "sampling settings"
+
+
+@_replaces("workers.resume.stream.Stream.refuse", "healthy instance blamed")
+def refusal_looks_like_a_failure(_, stream, difference):
+    stream.fail(502, difference)
+
+
+@_replaces("workers.resume.events.EventLog._rename", "wrong event")
+def target_keeps_its_own_ids(_, log, match):
+    return match[0]
+
+
+@_replaces("workers.resume.servers.ServerGroup.find", "no move|no KV")
+async def queries_reach_one_api_server(*_):
+    return None
+
+
+@_replaces("workers.resume.servers.ServerGroup.call_others", "early exit")
+async def shutdown_waits_for_one_api_server(*_, **__):
+    return []
+
+
+@_replaces("router.backends.proxy.resume.trail.Trail.has_stale_kv", "wrong tokens")
+def stale_kv_moves(*_):
+    return False
+
+
+@_replaces("router.backends.proxy.resume.backlog.Backlog._add", "wrong tokens|cut answer")
+def backlog_keeps_only_the_latest_event(original, backlog, batch):
+    backlog._batches.clear()
+    original(backlog, batch)
+
+
+@_replaces("router.backends.proxy.attempt.ProxyAttempt._relay_decode", "lost")
+def source_is_closed_before_the_takeover(original, attempt, body):
+    attempt._run.take_over()
+    return original(attempt, body)
+
+
+@_replaces("router.backends.proxy.resume.moves.Mover._ask", "leak")
+async def offer_is_not_withdrawn(original, mover, attempt, name, action, *arguments):
+    return b"" if action == "withdraw" else await original(mover, attempt, name, action, *arguments)
+
+
+@_replaces("router.backends.vllm.request._Attempt._fetch_from", "no KV")
+async def move_leaves_its_kv_behind(*_):
+    pass
+
+
+@_replaces("router.backends.sglang.request._Attempt._accepts_id", "abort ignored")
+def later_attempts_lose_the_client_id(_, attempt, name):
+    return attempt._run.attempts == 1
+
+
+@_replaces("router.request.request_failures.RequestFailures.count_failover", "wrong count")
+def disconnect_counts_as_failed(original, failures, outcome):
+    original(failures, "failed" if outcome == "cancelled" else outcome)

@@ -37,7 +37,7 @@ class Step(NamedTuple):
     tokens: list[int]
     finish_reason: str | None
     weights_name: str = ""
-    has_stale_kv: bool = False
+    computation: Any = None
 
 
 @dataclass(eq=False)
@@ -50,7 +50,8 @@ class Job:
         provenance: That of each unfinished sample's KV.
         received: The KV that it has got from other instances, or None, for each such sample.
         results: Steps, and then None or an EngineError.
-        check_model: Raises EngineError if the job must not run on the current weights.
+        check_arrival: The plug-in's check when the scheduler gets the job. It raises EngineError to refuse it.
+        check_step: Likewise for each step. It returns the plug-in's description of the step, which becomes ``computation``.
         reported_weights: The ``weights_name`` of the last step that the API server has got.
     """
 
@@ -66,11 +67,13 @@ class Job:
     provenance: dict = field(default_factory=dict)
     received: dict = field(default_factory=dict)
     results: asyncio.Queue = field(default_factory=asyncio.Queue)
-    check_model: Any = lambda: None
+    check_arrival: Any = lambda: None
+    check_step: Any = lambda: None
     computation: Any = None
     weights_name: str = ""
     reported_weights: str = ""
     has_stale_kv: bool = False
+    has_run: bool = False
     is_aborted: bool = False
     num_suspensions: int = 0
 
@@ -117,9 +120,9 @@ class Scheduler:
     async def prefill(self, job):
         """Return the KV of a job's first sample."""
         instance = self._instance
-        for _ in range(1 if self._name_prefix(job) in self._prefix_cache else 2):
+        await self._enqueue(job)
+        if self._name_prefix(job) not in self._prefix_cache:
             await self.wait_for_step(job)
-            job.check_model()
         provenance = model.compute_kv(instance.settings.weights, job.adapter)
         was_cached = self._name_prefix(job) in self._prefix_cache
         return Kv(instance, job.list_tokens(0), instance.weights_name, job.adapter, provenance, was_cached)
@@ -138,21 +141,26 @@ class Scheduler:
         """Run a job to its end. ``receive_kv`` fills in ``job.received``, and returns when the job can take its first step."""
         ending = None
         try:
-            await self.wait_for_step(job)
-            job.check_model()
+            await self._enqueue(job)
             await receive_kv(job)
-            job.check_model()
             self._admit(job)
+            if self._world.rng.random() < 0.3 and any(job.outputs):  # It waits for a place in the batch.
+                await self.wait_for_step(job)
             self._step(job)
             while job.list_unfinished():
                 await self.wait_for_step(job)
                 self._step(job)
         except AbortedError:
             for sample in job.list_unfinished():
-                job.results.put_nowait(Step(sample, [], "abort", job.weights_name, job.has_stale_kv))
+                job.results.put_nowait(Step(sample, [], "abort", job.weights_name, job.computation))
         except EngineError as error:
             ending = error
         job.results.put_nowait(ending)
+
+    async def _enqueue(self, job):
+        await self.wait_for_step(job)
+        job.weights_name = self._instance.weights_name
+        job.check_arrival()
 
     def _name_prefix(self, job):
         return job.rank, job.prompt, job.adapter, self._instance.weights_name
@@ -164,14 +172,13 @@ class Scheduler:
             kv = job.received.get(sample)
             provenance = kv.provenance if kv else model.compute_kv(settings.weights, job.adapter)
             job.provenance[sample] = tuple(run for run in provenance if run[0] < len(job.list_tokens(sample)))
-        job.weights_name = self._instance.weights_name
         self._prefix_cache.add(self._name_prefix(job))
         if not any(job.outputs) and not history.answer.deltas:
             history.starts.append(self._instance.describe_start(job))
-        if not history.request.streams:
-            self._world.note_takeover(history, job.connection.attempt)
 
     def _step(self, job):
+        job.computation = job.check_step()
+        history = job.connection.history
         weights = self._instance.settings.weights
         was_updated = job.weights_name != self._instance.weights_name
         job.has_stale_kv |= was_updated
@@ -179,9 +186,12 @@ class Scheduler:
         for sample in job.list_unfinished():
             output = job.outputs[sample]
             tokens = job.list_tokens(sample)
-            if was_updated:
-                job.connection.history.updates.add((sample, len(output), job.provenance[sample][-1][1], weights))
+            if was_updated and job.has_run:
+                history.updates.add((sample, len(output), job.provenance[sample][-1][1], weights))
             kv = job.provenance[sample] = model.extend_kv(job.provenance[sample], len(tokens), weights, job.adapter)
             output.append(model.sample_token(tokens, kv, job.image, job.temperature, sample))
             finish_reason = "length" if len(output) == job.max_tokens else None
-            job.results.put_nowait(Step(sample, output[-1:], finish_reason, job.weights_name, job.has_stale_kv))
+            job.results.put_nowait(Step(sample, output[-1:], finish_reason, job.weights_name, job.computation))
+        job.has_run = True
+        if not history.request.streams:
+            self._world.note_takeover(history, job.connection.attempt)

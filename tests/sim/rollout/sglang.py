@@ -6,6 +6,7 @@ import asyncio
 
 from kvferry.common.protocol.trails import Feature, Offer
 from kvferry.workers.resume.middleware import CURRENT
+from tests.sim.rollout import checks
 from tests.sim.rollout.scheduler import EngineError, Kv
 from tests.sim.rollout.server import Server
 
@@ -30,7 +31,7 @@ class SglangServer(Server):
     async def make_offer(self, stream, job):
         instance = self._instance
         await self._scheduler.wait_for_step()
-        if job not in self._scheduler.jobs or job.is_aborted or not (job.provenance and job.list_unfinished()):
+        if job not in self._scheduler.jobs or job.is_aborted or not (job.has_run and job.list_unfinished()):
             return None
         name = self._world.draw_name()
         is_suspended = self._world.plan.has_states
@@ -39,10 +40,15 @@ class SglangServer(Server):
             if instance.offers.pop(name, None):
                 job.num_suspensions -= is_suspended
 
+        def expire():
+            if name in instance.offers:
+                checks.check_expiry(self._world, instance, job)
+            end()
+
         instance.offers[name] = job, end
         job.num_suspensions += is_suspended
         stream.withdraw_offer = end
-        self._world.loop.call_later(_OFFER_SECONDS, end)
+        self._world.loop.call_later(_OFFER_SECONDS, expire)
         if is_suspended:
             await stream.flush_at(len(job.outputs[0]))
         return Offer(name, [instance.host], len(job.outputs[0]), is_suspended)
@@ -105,7 +111,6 @@ class SglangServer(Server):
     async def _receive_kv(self, job):
         stream = CURRENT.get()
         kv = await (self._take_offer(job, stream.offer) if stream and stream.offer else self._take_room(job))
-        job.check_model()
         if kv.holder.settings.block_size != self._instance.settings.block_size:
             raise _fail_transfer("the page sizes differ")
         if mismatch := self._scheduler.find_mismatch(job, 0, kv):

@@ -26,25 +26,45 @@ def check_error(world, history):
     """Return a violation if a request has failed although the fleet could have served it."""
     if history.error is None or history.was_aborted:
         return None
-    owners = history.list_owners()
-    if not owners:
-        is_calm = all(_is_settled(each, 0) and _is_current(each) for each in world.instances)
-        is_uniform = len({_describe_computation(each) for each in world.instances}) == 1
-        is_whole = len(world.instances) == len(world.plan.slots)
-        is_valid = not history.is_invalid and bool(world.instances[0].settings.adapter) if is_whole else False
-        return f"needless error: {history.error}" if is_calm and is_uniform and is_valid else None
-    owner = owners[-1]
-    num_faults = sum(each.has_failed for each in history.attempts)
     # A stream fails over twice, and a request fails on at most three instances. Those that refuse connections count too.
-    num_faults += sum(each.troubled_at > 0 or each.is_leaving for each in world.instances if each is not owner.instance)
-    if not (history.request.streams and owner.has_failed and all(map(_has_trail, owners))) or num_faults > 2:
+    failed = [each.instance for each in history.attempts if each.has_failed]
+    troubled = [each for each in world.instances if (each.troubled_at > 0 or each.is_leaving) and each not in failed]
+    num_absent = len(world.plan.slots.keys() - {each.slot for each in world.instances})
+    if len(failed) + len(troubled) + num_absent > 2:
+        return None
+    return (_check_failover if history.answer.ids else _check_retry)(world, history)
+
+
+def _check_retry(world, history):
+    """Judge the failure of a request whose client has no output yet."""
+    request = history.request
+    # SGLang needs a matching pair, and a router has three attempts to find one whose differences are not announced.
+    has_differences = len({(each.weights_name, each.settings.template) for each in world.instances}) > 1
+    if history.is_invalid or (world.plan.engine == "sglang" and has_differences):
+        return None
+    able = [each for each in world.instances if _is_settled(each, request.at) and each.knows_weights]
+    able = [each for each in able if each.settings.adapter == "x" or not request.uses_adapter]
+    target = _find_decode(world, able)
+    return target and f"needless error: {target.name} could have served it, but {history.error}"
+
+
+def _check_failover(world, history):
+    owners = history.list_owners()
+    owner = owners[-1]
+    if not (owner.has_failed and all(map(_has_trail, owners))):
         return None
     able = [each for each in world.instances if _is_settled(each, owner.failed_at) and _can_continue(each, history, owner)]
     able = [each for each in able if _has_same_prompt(each, history, owner) and each.weights_name == owner.weights_name]
+    target = _find_decode(world, able)
+    return target and f"no failover: {target.name} could have continued, but {history.error}"
+
+
+def _find_decode(world, able):
+    """Return a decode instance that can serve a request with only these instances, or None."""
     for target in able:
         has_prefill = world.plan.engine == "vllm" or any(not each.decodes and _can_pair(each, target) for each in able)
         if target.decodes and has_prefill:
-            return f"no failover: {target.name} could have continued, but {history.error}"
+            return target
     return None
 
 
@@ -64,7 +84,7 @@ async def _expect_move(world, history, owner):
         world.report(f"no move: {targets[0].name} could have taken {history.name} from {source.name}")
     elif successor and successor.instance in targets:
         has_kv = all(kv and kv.holder is source and kv.was_cached for kv in successor.job.received.values())
-        world.totals["moves with KV"] += has_kv
+        world.totals["checked for KV"] += 1
         if not has_kv:
             world.report(f"no KV: {history.name} has moved to {successor.instance.name}, but was computed again")
 

@@ -51,8 +51,8 @@ class VllmServer(Server):
             f'vllm:cache_config_info{{block_size="{settings.block_size}",num_gpu_blocks="4096"}} 1.0',
             f'vllm:generation_tokens_total{{engine="0"}} {self._scheduler.num_steps}',
         ]
-        for rank in range(settings.num_ranks):
-            lines.append(f'vllm:num_requests_running{{engine="{rank}"}} {self._instance.count_reported(rank)}')
+        loads = map(self._instance.count_reported, range(settings.num_ranks))
+        lines += [f'vllm:num_requests_running{{engine="{rank}"}} {load}' for rank, load in enumerate(loads)]
         return "\n".join(lines)
 
     def _read_fields(self, connection):
@@ -100,7 +100,7 @@ class VllmServer(Server):
             kv = loaded.get(sample, common)
             job.received[sample] = kv if kv and not self._scheduler.find_mismatch(job, sample, kv) else None
         if not any(job.received.values()):
-            await self._scheduler.prefill(job)
+            await self._scheduler.wait_for_step(job)
 
     async def _load(self, job, params):
         if not params.get("do_remote_prefill"):

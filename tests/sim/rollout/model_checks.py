@@ -1,0 +1,82 @@
+"""Drives the real code with which each engine's scheduler names a step's weights and adapter, and refuses a trail.
+
+A check belongs to one job. ``arrive`` returns a difference or nothing, and ``step`` returns the scheduler's report.
+"""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+from kvferry.workers.sglang.resume.reports import Tracker
+from kvferry.workers.vllm.identity.timeline import BASE, RankChanges
+from kvferry.workers.vllm.resume.messages import Order, Report, encode, take_report
+from kvferry.workers.vllm.resume.model_check import ModelCheck
+
+_ADAPTER_IDS = {"x": 1, "y": 2}
+
+
+class SglangCheck:
+    def __init__(self, instance, job, earlier):
+        self._instance = instance
+        self._job = job
+        self._tracker = Tracker(earlier, job.adapter, job.max_tokens, is_stream=True)
+        self._has_kv = False
+
+    def arrive(self):
+        self._tracker.check_arrival(self._instance.weights_name, is_prefill=not self._instance.decodes)
+        return self._tracker.report.difference
+
+    def step(self):
+        if not self._has_kv:
+            self._has_kv = True
+            kv = self._job.received[0]
+            self._tracker.note_kv(kv.weights_name, is_moved=kv.holder.decodes)
+        self._tracker.check_step(self._instance.weights_name)
+        return self._tracker.report
+
+
+class VllmCheck:
+    """Each job has a scheduler of its own, because the modelled engine runs its jobs' steps independently."""
+
+    def __init__(self, instance, job, earlier):
+        self._instance = instance
+        self._adapter = job.adapter
+        self._check = ModelCheck()
+        self._rank = RankChanges(0)
+        self._weights_name = ""
+        self._report = None
+        order = Order(job.id, earlier.weights, earlier.adapter) if earlier else Order()
+        self._request = SimpleNamespace(
+            request_id=job.id,
+            sampling_params=SimpleNamespace(extra_args=encode(order)),
+            lora_request=SimpleNamespace(lora_int_id=_ADAPTER_IDS[job.adapter]) if job.adapter else None,
+            cache_salt=None,
+        )
+
+    def arrive(self):
+        self._run_step({})
+        self._check.add_request(self._request)
+        self._check.prepare(self._request, 0, may_have_changed=False)
+        refusals, _ = self._run_step({})
+        return refusals.get(self._request.request_id)
+
+    def step(self):
+        id_ = self._request.request_id
+        if self._adapter and self._report is None:  # A rank loads an adapter in the step that first needs it.
+            self._rank.add(_ADAPTER_IDS[self._adapter], self._adapter)
+        refusals, reports = self._run_step({id_: 1})
+        if refusals:
+            return Report(difference=refusals[id_])
+        output = SimpleNamespace(request_id=id_, new_token_ids=[0], kv_transfer_params=None)
+        self._check.add_reports([output], reports)
+        self._report = take_report(output) or self._report
+        return self._report
+
+    def _run_step(self, num_scheduled_tokens):
+        if self._weights_name != self._instance.weights_name:
+            self._weights_name = self._instance.weights_name
+            self._rank.add(BASE, self._weights_name)
+        step = SimpleNamespace(num_scheduled_tokens=num_scheduled_tokens)
+        self._check.plan_step(step)
+        self._rank.last_step = self._check.last_planned_step
+        return self._check.check_step(step, self._rank.take())

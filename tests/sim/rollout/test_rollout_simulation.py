@@ -1,0 +1,38 @@
+"""A rollout never changes or loses an answer, and the simulation finds the bugs that are planted in it."""
+
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.sim.rollout.planted import PLANTED
+
+pytestmark = pytest.mark.slow
+
+
+def simulate(*arguments):
+    """Run the simulation in its own process, because it fixes the hash seed."""
+    command = [sys.executable, "-m", "tests.sim.rollout", *arguments]
+    return subprocess.run(command, cwd=Path(__file__).parents[3], capture_output=True, text=True, check=False)
+
+
+@pytest.mark.parametrize("first", [0, 100, 200])
+def test_invariants_hold_in_random_plans(first):
+    done = simulate(f"--first={first}", "--seeds=100")
+    assert done.returncode == 0, f"replay a seed with `make sim-rollout SEED=n`:\n{done.stdout}{done.stderr}"
+    for outcome in ("moved", "stayed", "resumed", "checked for KV"):
+        assert re.search(rf"\d\d {outcome}", done.stdout), f"the plans have become too tame: {done.stdout}"
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("name", PLANTED)
+def test_planted_bug_is_found(name):
+    assert "finds the planted bug" in simulate("--first=0", "--seeds=200", f"--plant={name}").stdout
+
+
+def test_a_seed_replays_exactly():
+    trace = simulate("--seed=2").stdout
+    assert "gets resume" in trace
+    assert simulate("--seed=2").stdout == trace
