@@ -13,6 +13,7 @@ from vllm.v1.request import Request
 from kvferry.common.protocol.trails import AFTER_SAMPLE
 from kvferry.errors import KvferryError
 from kvferry.proto.codec import api, rpc
+from kvferry.workers.vllm.resume.messages import Order, encode, take_report
 from kvferry.workers.vllm.resume.scheduler import PARAM
 from tests.sim.data_net import Violation
 from tests.sim.vllm.caches import find_adapter
@@ -45,6 +46,7 @@ class Job:
     has_logprobs: bool = False
     priority: int = 0
     earlier: tuple = ()
+    order: Order | None = None
 
 
 @dataclass
@@ -54,6 +56,8 @@ class Response:
     tokens: list = field(default_factory=list)
     params: dict | None = None
     is_aborted: bool = False
+    reports: list = field(default_factory=list)  # the scheduler's report for each new token, if the job has an order
+    difference: str = ""
 
 
 class Clients:
@@ -173,10 +177,10 @@ class Clients:
             and (world.is_probing or world.plan.sibling != "OtherStore")
             and world.plan.sibling != "NixlStandIn"
         ):
-            self._check_handoff(decode, job, response, is_withdrawn=is_withdrawn)
+            self._check_handoff(prefill, decode, job, response, is_withdrawn=is_withdrawn)
             if later:
                 is_withdrawn = prefill.num_starts[later.name] > 1
-                self._check_handoff(decode, job, replace(response, name=f"1_{name}d"), is_withdrawn=is_withdrawn)
+                self._check_handoff(prefill, decode, job, replace(response, name=f"1_{name}d"), is_withdrawn=is_withdrawn)
         return response.tokens
 
     def send(self, engine, name, job, params=None):
@@ -191,6 +195,8 @@ class Clients:
             prompt_logprobs=1 if job.has_logprobs else None,
             extra_args=params and {"kv_transfer_params": params},
         )
+        if job.order is not None:
+            sampling.extra_args = (sampling.extra_args or {}) | encode(job.order)
         number = job.adapter and 1 + (ADAPTERS.index(job.adapter) + world.engines.index(engine)) % len(ADAPTERS)
         adapter = job.adapter and LoRARequest(f"adapter{number}", number, find_adapter(job.adapter))
         fields = {"lora_request": adapter, "cache_salt": job.salt, "priority": job.priority, "arrival_time": world.loop.time()}
@@ -200,6 +206,9 @@ class Clients:
         def on_output(output):
             if response.done.done():
                 return
+            if report := take_report(output) or next(reversed(response.reports), None):
+                response.reports += [report] * len(output.new_token_ids)
+                response.difference = report.difference
             response.tokens += output.new_token_ids
             response.params = copy.deepcopy(output.kv_transfer_params)
             reason = None if output.finish_reason is None else str(output.finish_reason)
@@ -233,12 +242,17 @@ class Clients:
             with suppress(KvferryError):
                 await rpc.call(rpc.connect(address), api.DECLINE, name, 5.0, address)
 
-    def _check_handoff(self, decode, job, response, *, is_withdrawn):
+    def _check_handoff(self, prefill, decode, job, response, *, is_withdrawn):
         """Without faults, the decode instance computes only the prompt's last tokens, or logs that its prefill was preempted."""
         world = self._world
         if world.faults.can_fail_handoffs:
             return
         causes = [warning for warning in world.warnings if f"request={response.name} " in warning]
+        if decode.spec.has_checksums and not prefill.spec.has_checksums and causes and "sent no KV checksums" in causes[0]:
+            return
+        # vLLM's checksums include the padding, so it cannot verify a load of only the last block, with any connector.
+        if decode.spec.has_checksums and prefill.has_padded_prefill and response.name in decode.failed_loads and not causes:
+            return
         if is_withdrawn and causes and ("its prefill was preempted" in causes[0] or "withdrew it" in causes[0]):
             return
         num_computed = len(job.prompt) + len(job.earlier) - decode.first_starts[response.name]

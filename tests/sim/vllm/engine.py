@@ -46,6 +46,8 @@ class Engine:
         outdated: The requests that held KV when the weights changed.
         first_starts: The number of tokens that each request had before its first step.
         last_starts: When each request was last started or resumed.
+        token_weights: The weights that have sampled each token, by request and position.
+        has_padded_prefill: Whether vLLM has scheduled draft tokens with the last token of a prompt to hand off.
         next_turn: When it runs its next step, if it has work.
     """
 
@@ -61,6 +63,8 @@ class Engine:
         self.config.simulated_engine = self
         self.outdated, self.failed_loads, self.first_starts, self.num_starts = set(), set(), {}, Counter()
         self.last_starts, self.num_steps = {}, 0
+        self.token_weights = {}
+        self.has_padded_prefill = False
         self.next_turn = 0.0
         self._idle_seconds = 0.0
         self._listeners = {}
@@ -126,6 +130,9 @@ class Engine:
         for new in step.scheduled_new_reqs:
             self.first_starts.setdefault(new.req_id, new.num_computed_tokens)
             self.num_starts[new.req_id] += 1
+            params = self.scheduler.requests[new.req_id].kv_transfer_params or {}
+            if params.get("do_remote_decode") and new.req_id in step.scheduled_spec_decode_tokens:
+                self.has_padded_prefill = True
             self.last_starts[new.req_id] = self.world.loop.time()
         if self.world.is_traced:
             starts = {new.req_id: (new.num_computed_tokens, new.block_ids) for new in step.scheduled_new_reqs}

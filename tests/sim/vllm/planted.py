@@ -9,7 +9,9 @@ from unittest import mock
 from kvferry.workers.vllm import scheduler_side
 from kvferry.workers.vllm.chunks import StagingPlanner
 from kvferry.workers.vllm.groups import Group, Groups
+from kvferry.workers.vllm.identity.timeline import ModelTimeline
 from kvferry.workers.vllm.identity.watcher import WeightWatcher
+from kvferry.workers.vllm.resume.model_check import ModelCheck
 from kvferry.workers.vllm.scheduler_side import SchedulerSide
 from kvferry.workers.vllm.store import index
 from kvferry.workers.vllm.store.blocks import EngineBlocks
@@ -56,6 +58,11 @@ def new_baseline_after_waking(original, watcher):
 @_replaces(SchedulerSide, "_isolate_stale_kv", _WRONG_KV)
 def prefix_cache_survives_update(_, scheduler):
     scheduler.store.reset()
+
+
+@_replaces(SchedulerSide, "_list_checksums", "instead of receiving them")
+def checksums_are_not_sent(*_):
+    return ()
 
 
 @_replaces(StoreScheduler, "follow_prompt", _WRONG_KV)
@@ -130,3 +137,15 @@ def record_outlives_its_handoff(*_):
 @_replaces(SchedulerSide, "_compute_digest", "instead of receiving them")
 def digest_covers_held_back_token(original, scheduler, record, _):
     return original(scheduler, record, record.request.num_prompt_tokens)
+
+
+@_replaces(ModelCheck, "_check", "continues on another model")
+def model_is_checked_only_before_the_wait(original, check, req_id, *, has_run):
+    if not has_run:
+        original(check, req_id, has_run=False)
+
+
+@_replaces(ModelTimeline, "advance", "reports the wrong weights|continues on another model")
+def running_request_keeps_its_first_report(original, timeline, step):
+    original(timeline, step)
+    return False

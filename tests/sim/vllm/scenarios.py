@@ -5,6 +5,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
+import torch
 from vllm import SamplingParams
 from vllm.lora.request import LoRARequest
 from vllm.v1.request import Request
@@ -162,6 +163,32 @@ async def urgent_handoff_follows_a_failed_one(world, send, prefill, decode):
     await asyncio.gather(response.done, send(decode, "urgent", urgent, source).done)
 
 
+@_scenario(*(replace(spec, config=Config("sliding", tp=2), step_units=1, has_checksums=True) for spec in (_ENGINE, _DECODE)))
+async def checksums_follow_a_concurrent_handoff(world, send, prefill, decode):
+    source = (await send(prefill, "p", Job([1, 2], 1), dict(_PREFILL)).done).params
+    for length in (9, 33, 42, 96):  # The first and the third load only part of one block.
+        job = Job(_PROMPT[:length], 1)
+        named = {"transfer_id": f"t{length}"}
+        responses = send(prefill, f"p{length}", job, _PREFILL | named), send(decode, f"d{length}", job, source | named)
+        await asyncio.gather(*(response.done for response in responses))
+        _require(decode.first_starts[f"d{length}"], length - 1, "the number of loaded tokens")
+
+
+@_scenario(_ENGINE, replace(_DECODE, is_async=False))
+async def weights_change_after_a_failed_load(world, send, prefill, decode):
+    def reload():
+        decode.device.synchronize()
+        decode.core.collective_rpc("reload_weights", kwargs={"weights_iterator": [("weight", torch.tensor([2]))]})
+
+    job = Job(_PROMPT[:96], 1)
+    await send(decode, "cached", Job(_PROMPT[:40], 1)).done
+    source = (await send(prefill, "p", job, dict(_PREFILL)).done).params
+    response = send(decode, "failing", job, source | {"remote_request_id": "unknown"})
+    world.watch(lambda: "failing" in decode.failed_loads, partial(decode._put, None, reload))
+    await response.done
+    _require(decode.first_starts["failing"], 0, "the hit")
+
+
 @_scenario(replace(_ENGINE, step_seconds=0.002), has_adapters=True)
 async def adapter_is_reloaded_under_its_name(world, send, engine):
     adapter = LoRARequest("a", 1, find_adapter("red"))
@@ -282,3 +309,47 @@ async def data_parallel_steps_never_sleep(world, send, prefill, decode):
     source = (await send(prefill, "p", job, dict(_PREFILL)).done).params
     await send(decode, "d", job, source).done
     _require((prefill.first_starts["p"], decode.first_starts["d"]), (96, 99), "the hits")
+
+
+async def _hand_off_running(world, send, engine, job, running, num_outputs):
+    """Hand off the KV of a response that is still running, and return how many tokens that has computed again."""
+    await _reach(world, lambda: len(running.tokens) >= num_outputs)
+    moving = replace(job, num_tokens=1, earlier=tuple(running.tokens[:num_outputs]))
+    await send(engine, "move", moving, dict(_PREFILL)).done
+    _require(running.done.done(), False, "whether the response has ended before its hand-off")
+    await running.done
+    return len(job.prompt) + num_outputs - engine.first_starts["move"]
+
+
+@_scenario(replace(_DECODE, config=Config("mamba"), store_blocks=0))
+async def state_of_a_running_request_is_handed_off(world, send, engine):
+    job = Job(_PROMPT[: world.unit_tokens - 4], 20)
+    num_computed = await _hand_off_running(world, send, engine, job, send(engine, "running", job), 8)
+    _require(num_computed, 4, "the number of tokens after the cached state")
+
+
+@_scenario(replace(_DECODE, config=Config("sliding"), store_blocks=0))
+async def window_of_a_running_request_is_handed_off(world, send, engine):
+    job = Job(_PROMPT[:3], 6 * world.unit_tokens)
+    num_computed = await _hand_off_running(world, send, engine, job, send(engine, "running", job), 5 * world.unit_tokens)
+    _require(num_computed, 3, "the number of tokens after the cached window")
+
+
+@_scenario(replace(_DECODE, max_running=1))
+async def full_batch_lends_a_place_to_a_move(world, send, engine):
+    job = Job(_PROMPT[: world.unit_tokens], 20)
+    running = send(engine, "running", job)
+    await _reach(world, lambda: running.tokens)
+    queued = send(engine, "queued", Job([1, 2], 20))
+    _require(await _hand_off_running(world, send, engine, job, running, 3), 3, "the number of tokens after the cached blocks")
+    _require(queued.done.done(), False, "whether the queued request has overtaken the moving one")
+    await queued.done
+
+
+@_scenario(_ENGINE, replace(_DECODE, max_running=2, store_blocks=0))
+async def move_overtakes_requests_that_have_loaded(world, send, prefill, decode):
+    jobs = [Job(_PROMPT[start : start + 20], num_tokens) for start, num_tokens in enumerate((30, 10, 60, 60))]
+    sources = [await send(prefill, f"p{job.prompt[0]}", replace(job, num_tokens=1), dict(_PREFILL)).done for job in jobs]
+    responses = [send(decode, f"d{job.prompt[0]}", job, source.params) for job, source in zip(jobs, sources, strict=True)]
+    await _hand_off_running(world, send, decode, jobs[0], responses[0], 3)
+    await asyncio.gather(*(each.done for each in responses))

@@ -78,9 +78,20 @@ class WorkerBase:
         connector.get_process_groups, rank.gather_stages = lambda: groups, gather
         kv_connector.get_kv_transfer_group = lambda: self.connector
         if hasattr(kv_connector, "create_kv_checksum_worker"):
+            self._replace_checksum_kernels()
             self.hooks = kv_connector.ActiveKVConnector(self.vllm_config, cache_config, tensors, output_copy_stream=None)
         else:
             self.hooks = kv_connector.ActiveKVConnector(self.vllm_config, tensors)
+
+    def _replace_checksum_kernels(self):
+        from tests.sim.vllm import checksums
+
+        def create_worker(_, *cache):
+            return checksums.create_worker(self._engine, self._topology, *cache) if self._engine.spec.has_checksums else None
+
+        kv_connector.create_kv_checksum_worker = create_worker
+        kv_connector.KVChecksumCopy = checksums.copy_to_host
+        kv_connector.current_stream = lambda: None
 
     def compile_or_warm_up_model(self):
         pass
@@ -172,6 +183,8 @@ class Executor(abstract.Executor):
         loop = self._engine.world.loop
         with self._call():
             outputs, takers = self._execute(step)
+        for worker in self.workers:  # The output waits for all kernels, which include those of the checksums.
+            worker.hooks._kv_checksums = None
         self._engine.observe_step(step)
         self._output, due = _Output(loop, partial(self._collect, outputs)), self._engine.device.record_event().due
         self._unsent.append((self._output, outputs, takers))
@@ -260,6 +273,9 @@ class Executor(abstract.Executor):
                 engine.model.spoil(sequence, spans[-1][2], last)
         for tokens, more in zip(sampled, engine.model.forward(spans, engine.weights, engine.outdated), strict=True):
             tokens.extend(more)
+        for (sequence, *_), tokens in zip(spans, sampled, strict=True):
+            for position in range(sequence.num_tokens - len(tokens), sequence.num_tokens):
+                engine.token_weights[sequence.name, position] = engine.weights
 
     def _update_sequences(self, step):
         """Return each scheduled sequence, the tokens [start, end) that the step computes, and how many of them are drafts."""

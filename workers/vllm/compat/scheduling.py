@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import math
 import time
 from collections.abc import Iterator
@@ -10,10 +11,16 @@ from typing import Any
 from kvferry.workers.engine_check import Need
 from kvferry.workers.vllm.compat.types import Request
 
-QUEUE_NEEDS = [
-    Need(f"vllm.v1.core.sched.scheduler:Scheduler.{name}", "to hand off the KV of a request that is still running")
-    for name in ("running", "waiting", "max_num_running_reqs", "_preempt_request(request, timestamp, drop_stale_output)")
-]
+_SCHEDULER = "vllm.v1.core.sched.scheduler:Scheduler."
+_MANAGER = "vllm.v1.core.single_type_kv_cache_manager:SingleTypeKVCacheManager."
+_QUEUE_NAMES = (
+    *(_SCHEDULER + name for name in ("running", "waiting", "max_num_running_reqs")),
+    f"{_SCHEDULER}_preempt_request(request, timestamp, drop_stale_output)",
+    *(_MANAGER + name for name in ("req_to_blocks", "num_cached_block", "kv_cache_group_id")),
+    "vllm.v1.core.block_pool:BlockPool.cache_full_blocks(num_cached_blocks, num_full_blocks, block_size, block_mask)",
+    "vllm.v1.request:Request.num_in_flight_tokens",
+)
+QUEUE_NEEDS = [Need(name, "to hand off the KV of a request that is still running") for name in _QUEUE_NAMES]
 
 
 def is_queued(request: Request) -> bool:
@@ -93,9 +100,30 @@ class Queues:
         self._scheduler.running.remove(request)
         self._scheduler._preempt_request(request, time.monotonic(), drop_stale_output=True)
 
-    def cache_state(self, request: Request) -> None:
-        """Put a running request's recurrent state at its last block boundary into the prefix cache, as vLLM does at its end."""
+    def cache_tail(self, request: Request) -> None:
+        """Put a running request's latest recurrent state and sliding window into the prefix cache.
+
+        By default, vLLM caches that state only when the request ends, and a window only at the end of the prompt.
+        """
+        if not is_running(request):
+            return
         coordinator = getattr(self._scheduler.kv_cache_manager, "coordinator", None)
         for manager in getattr(coordinator, "single_type_managers", ()):
-            if is_running(request) and hasattr(manager, "cache_blocks_on_free"):
+            if type(manager).__name__ == "SlidingWindowManager":
+                _cache_window(manager, request)
+            elif hasattr(manager, "cache_blocks_on_free"):
                 manager.cache_blocks_on_free(request)
+
+
+def _cache_window(manager: Any, request: Request) -> None:
+    """Cache the full blocks with a request's output that vLLM has passed over, and that are still in its window."""
+    blocks = manager.req_to_blocks[request.request_id]
+    start = request.num_prompt_tokens // manager.block_size
+    num_written = (request.num_tokens - 1) // manager.block_size
+    end = min(manager.num_cached_block.get(request.request_id, 0), num_written)
+    mask = [not block.is_null and block.block_hash is None for block in blocks[start:end]]
+    if not any(mask) or request.num_computed_tokens - request.num_in_flight_tokens < end * manager.block_size:
+        return
+    cache = manager.block_pool.cache_full_blocks
+    options = {"materialized": True} if "materialized" in inspect.signature(cache).parameters else {}
+    cache(request, blocks, start, end, manager.block_size, manager.kv_cache_group_id, block_mask=mask, **options)

@@ -37,7 +37,7 @@ class MoveHandoffs:
         for request in self._queues.list_started():
             if _has_produced(request, prefill, num_outputs):
                 self._moves[prefill.request_id] = _Move(prefill, request)
-                self._queues.cache_state(request)
+                self._queues.cache_tail(request)
                 return
 
     def finish_request(self, req_id: str) -> None:
