@@ -20,7 +20,8 @@ class Cutter:
     Attributes:
         fault: What follows them: "drop", "end", "crash", "garbage", "hang", "hold" or "leave". A URL that hangs stops
             responding altogether. One that leaves holds the stream, and asks for its requests to be moved.
-        num_held: The events that "hold" has kept back.
+        release: With the fault "delay", the stream waits for this, and then goes on unharmed.
+        num_held: The events that "hold" or "delay" has kept back.
         num_offers: The resumed streams that came with an offer of KV.
         withheld: If set, it receives the prefill responses in place of the caller.
         plans: The cuts of particular requests, by their ``x-test-plan`` header.
@@ -41,6 +42,7 @@ class Cutter:
     trails: list = field(default_factory=list)
     num_held: int = 0
     num_offers: int = 0
+    release: asyncio.Event = field(default_factory=asyncio.Event)
 
     @contextlib.asynccontextmanager
     async def listening(self, num_urls):
@@ -83,7 +85,10 @@ class Cutter:
                     if not num_left and self.fault == "hold":
                         self.num_held += 1
                         continue
-                    if not num_left:
+                    if not num_left and self.fault == "delay":
+                        self.num_held += 1
+                        await self.release.wait()
+                    elif not num_left:
                         await self._fail(request, response)
                         break
                     await response.write(event)

@@ -13,7 +13,8 @@ from tests.fakes.agent_streams import ONLY_BYTES, QUESTION, TEXT, build_case
 from tests.fakes.cluster import eventually
 from tests.tiny_models import tiny_llama
 from tests.vllm.deployment import Instance
-from tests.vllm.test_resume import count_computed, discovering, drain, restart, running
+from tests.vllm.moves import count_computed
+from tests.vllm.test_resume import discovering, drain, restart, running
 
 NUM_STREAMS = 8
 
@@ -38,7 +39,7 @@ async def measure(fleet, num_tokens, *flags):
         draining = asyncio.create_task(drain(router, "d0"))
 
         async def is_empty():
-            return await new.read_metric("num_requests_running") == NUM_STREAMS or reading.done()
+            return not await old.read_metric("num_requests_running")  # A stream runs on both instances while it moves.
 
         await eventually(is_empty, "the streams have left", 600)
         empty_seconds = time.monotonic() - started

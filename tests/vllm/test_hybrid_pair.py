@@ -15,8 +15,8 @@ from playwright.sync_api import expect
 from kvferry.bench.dashboard.paint import launch_browser
 from tests.e2e.cluster_process import wait_until
 from tests.fakes import cluster
-from tests.fakes.agent_streams import Sdks, approximate, check_cuts, count, cutting, summarize
-from tests.fakes.cluster import eventually, stream_events
+from tests.fakes.agent_streams import FEW_LETTERS, SAMPLED, approximate, build_case, check_cuts, cutting
+from tests.fakes.cluster import stream_events
 from tests.fakes.failover import Cutter, merge
 from tests.fakes.planted_misses import Chat, calling, plant_changes, render_settings, write_text
 from tests.fakes.verify import ADMIN_KEY, audit, get_place
@@ -26,6 +26,7 @@ from tests.vllm.conftest import IS_OFFICIAL, PYTHON
 from tests.vllm.deployment import Deployment, wait_for_handoffs
 from tests.vllm.fleet import edited_copy, expected_tokens, make_prompts
 from tests.vllm.models import CACHING_MAMBA, tiny_hybrid
+from tests.vllm.moves import cut_after_first_output, list_computations, list_tokens, move, read_undisturbed, record, resume
 from tests.vllm.readme import read_handoff_recipe
 from tests.vllm.servers import managed_config, ready
 from tests.vllm.test_audit import EXTENSION, planting
@@ -101,17 +102,36 @@ async def test_streams_of_agents_resume_after_two_cuts(pair):
 @pytest.mark.vllm_ci
 @pytest.mark.skipif(not IS_OFFICIAL, reason="vLLM 0.32 uses its V1 model runner")
 async def test_stream_moves_with_its_state(pair):
-    cuts, (path, body) = [], CASES["logprobs"]
-    cutters = [Cutter(each.url, cuts, "leave", has_plugin=True) for each in (pair.prefill, pair.decode)]
-    async with contextlib.AsyncExitStack() as stack:
-        urls = [(await stack.enter_async_context(cutter.listening(1)))[0] for cutter in cutters]
-        router = await stack.enter_async_context(cluster.serving([], decode=tuple(urls), wait_ready=False, stall_timeout=300))
-        sdks = await stack.enter_async_context(contextlib.aclosing(Sdks(router.url)))
-        await eventually(lambda: sum(each.is_ready for each in router.router.cluster.registry.records.values()) == 2, "ready", 60)
-        expected, before = summarize(path, await sdks.read(path, body)), await count_received(pair)
-        cuts.append(3)
-        assert summarize(path, await sdks.read(path, body)) == approximate(expected)
-        assert (await count(router, "moved"), await count_received(pair)) == (1, before + 1)
+    case = CASES["logprobs"]
+    expected = await read_undisturbed(pair.prefill, case)
+    async with pair.decode.counts(received=1):
+        assert await move(pair.prefill, pair.decode, case) == ("moved", approximate(expected))
+
+
+@pytest.mark.vllm_ci
+@pytest.mark.skipif(not IS_OFFICIAL, reason="vLLM 0.32 uses its V1 model runner")
+async def test_stream_stays_if_the_target_has_other_weights(pair):
+    case = CASES["logprobs"]
+    expected = await read_undisturbed(pair.prefill, case)
+    await pair.decode.rpc("kvferry_set_weight_version", version="next")
+    try:
+        assert await move(pair.prefill, pair.decode, case) == ("stayed", approximate(expected))
+    finally:
+        await pair.prefill.rpc("kvferry_set_weight_version", version="next")  # The other tests need equal identities.
+        await wait_for_handoffs(pair.router, pair.decode)
+
+
+@pytest.mark.vllm_ci
+@pytest.mark.skipif(not IS_OFFICIAL, reason="vLLM 0.32 uses its V1 model runner")
+async def test_target_adopts_the_prompt_limit_and_sampling_of_a_trail(pair):
+    prompt = [70, 71, 72]
+    whole = await record(pair.prefill, build_case(TEXT, 8, prompt=prompt, **SAMPLED, **FEW_LETTERS))
+    trail = cut_after_first_output(whole)
+    resolved_differently = build_case(TEXT, 4, prompt=[73], seed=SAMPLED["seed"], **FEW_LETTERS)
+    assert await resume(pair.decode, resolved_differently, trail) == "prompt"
+    assert await resume(pair.decode, resolved_differently, trail, kvferry_prompt=str(prompt)) == list_tokens(whole)
+    list_computations(trail)[0]["max_tokens"] = 2000
+    assert await resume(pair.decode, resolved_differently, trail, kvferry_prompt=str(prompt)) == "context length"
 
 
 @pytest.mark.vllm_ci
@@ -168,10 +188,6 @@ def check_dashboard(url, names, planted):
             )
         ui.show("Placement")
         wait_until(lambda: all(ui.count_cells(each, "cached", "Engine cache") for each in names), 60, "the blocks are shown")
-
-
-async def count_received(pair):
-    return sum([await each.read_counter("kvferry_received_prompts") for each in (pair.prefill, pair.decode)])
 
 
 @pytest.mark.parametrize("name", ["tools on /v1/chat/completions", "logprobs"])

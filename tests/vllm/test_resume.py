@@ -46,7 +46,9 @@ from tests.fakes.failover import Cutter
 from tests.fakes.vllm import router_process
 from tests.tiny_models import add_tool_calls, tiny_llama
 from tests.vllm.conftest import IS_OFFICIAL, PYTHON
+from tests.vllm.deployment import Instance
 from tests.vllm.models import tiny_blip2
+from tests.vllm.moves import count_computed, cut_after_first_output, list_computations, record, resume
 from tests.vllm.servers import fetched, get_pid, managed_config, ready, serving
 
 pytestmark = [
@@ -125,19 +127,46 @@ async def test_tokens_without_events_are_in_the_trail(fleet):
         await check_hidden_tokens(router.url, cutter, case)
 
 
-async def test_stream_about_an_image_is_cut_at_every_event(tmp_path):
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def vision(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("vision")
+    async with running(folder, tiny_blip2(folder / "model"), ("p", "d"), "--chat-template-content-format=string") as pair:
+        yield pair
+
+
+def build_image_case(image_seed, max_tokens=12, **fields):
     image = io.BytesIO()
-    Image.fromarray(np.random.default_rng(0).integers(256, size=(32, 32, 3), dtype=np.uint8)).save(image, "PNG")
+    Image.fromarray(np.random.default_rng(image_seed).integers(256, size=(32, 32, 3), dtype=np.uint8)).save(image, "PNG")
     url = f"data:image/png;base64,{base64.b64encode(image.getvalue()).decode()}"
     content = [{"type": "image_url", "image_url": {"url": url}}, {"type": "text", "text": QUESTION}]
-    case = build_case(CHAT, messages=[{"role": "user", "content": content}], logprobs=True, **ONLY_BYTES)
-    async with (
-        running(tmp_path, tiny_blip2(tmp_path / "model"), ("p", "d"), "--chat-template-content-format=string") as pair,
-        cutting(pair.prefill[0], pair.decode[0]) as (router, cutter),
-    ):
-        num_cuts, _ = await check_cuts(router.url, cutter, case)
+    return build_case(CHAT, max_tokens, messages=[{"role": "user", "content": content}], **ONLY_BYTES, **fields)
+
+
+async def test_stream_about_an_image_is_cut_at_every_event(vision):
+    async with cutting(vision.prefill[0], vision.decode[0]) as (router, cutter):
+        num_cuts, _ = await check_cuts(router.url, cutter, build_image_case(0, logprobs=True))
         assert num_cuts >= 8
-        assert await fetched(pair.decode[0], "kvferry_received_prompts") > num_cuts
+        assert await fetched(vision.decode[0], "kvferry_received_prompts") > num_cuts
+
+
+@pytest.mark.parametrize(
+    ("seed", "ending"), list(enumerate(["finished", "first sample finished", "other image", "other weights"], 1))
+)
+async def test_image_of_a_request_that_does_not_run_can_be_sent_again(vision, seed, ending):
+    case = build_image_case(seed, 4, n=2 if "sample" in ending else 1, **SAMPLED)
+    async with contextlib.AsyncExitStack() as stack:
+        clients = [httpx.AsyncClient(base_url=url, timeout=120, trust_env=False) for url in (*vision.prefill, *vision.decode)]
+        source, target = [Instance(await stack.enter_async_context(client)) for client in clients]
+        trail = await record(source, build_image_case(0, 4) if ending == "other image" else case)
+        if "finished" in ending:
+            num_unfinished = sum(each[5:6] != [True] for each in trail)
+            assert len(await resume(target, case, trail[: num_unfinished + 1])) == 4 * case[1]["n"]
+        elif ending == "other image":
+            assert await resume(target, case, cut_after_first_output(trail)) == "prompt"
+        else:
+            list_computations(trail)[0]["weights"] = "other"
+            assert await resume(target, case, cut_after_first_output(trail)) == "weights"
+        await target.post(CHAT, **case[1] | {"stream_options": None})
 
 
 async def test_clients_cannot_supply_output(fleet):
@@ -205,14 +234,6 @@ async def test_polls_that_the_engine_never_answers_do_not_block_shutdown(fleet):
             with pytest.raises(httpx.ReadTimeout):
                 await http.get(path)
     await restart(url)
-
-
-async def count_computed(url):
-    """Return the number of tokens that an instance has found in no cache."""
-    queries, *hits = [
-        await fetched(url, name) for name in ("prefix_cache_queries", "prefix_cache_hits", "external_prefix_cache_hits")
-    ]
-    return queries - sum(hits)
 
 
 @pytest.mark.parametrize("stream", [True, False])

@@ -31,7 +31,7 @@ __all__ = [
     "set_transfer_params",
 ]
 
-MESSAGES_LOGGER = "vllm.entrypoints.anthropic.serving"
+MESSAGES_LOGGERS = ("vllm.entrypoints.anthropic.serving", "vllm.entrypoints.anthropic.api_router")
 
 _PROCESSOR = "vllm.v1.engine.output_processor:"
 _CORE_NEEDS = (
@@ -173,7 +173,7 @@ def forget_media(client: Any, prompt: Any) -> None:
 
 
 def build_refusal(difference: str) -> Exception:
-    """Return an error that ends a refused request. Only ``MESSAGES_LOGGER`` gets a traceback for its class."""
+    """Return an error that ends a refused request. Only the ``MESSAGES_LOGGERS`` get a traceback for its class."""
     from vllm.exceptions import GenerationError
 
     error: Exception = GenerationError(f"the response cannot continue on this instance, which differs in: {difference}")

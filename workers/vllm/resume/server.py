@@ -62,7 +62,8 @@ class ServerAdapter:
         intercept(client, "generate", self._generate)
         intercept(client.engine_core, "add_request_async", self._submit)
         intercept(self._processor, "process_outputs", self._take_reports)
-        logging.getLogger(compat.MESSAGES_LOGGER).addFilter(_is_worth_logging)
+        for name in compat.MESSAGES_LOGGERS:
+            logging.getLogger(name).addFilter(_is_worth_logging)
         return features | {Feature.RESUME, Feature.PROOF}
 
     def list_conditions(self) -> list[Feature]:
