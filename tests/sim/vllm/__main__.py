@@ -4,8 +4,8 @@
 
 A seed draws a ``plan``, which a ``world`` runs and checks, with its ``clients`` and ``operators``. Each ``engine`` has a real
 ``sidecar``, and may have ``siblings`` in a MultiConnector. Its symbolic ``model`` checks every position that a step reads. Only
-the ``edges`` are replaced: the ``worker``, the ``device``, the sockets and the ``threads``. ``scenarios`` are short fixed
-schedules, and ``planted`` has the bugs that the seeds must find.
+the ``edges`` are replaced: the ``worker``, the ``device``, the kernel for ``checksums``, the sockets and the ``threads``.
+``scenarios`` are short fixed schedules, and ``planted`` has the bugs that the seeds must find.
 """
 
 import argparse

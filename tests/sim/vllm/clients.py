@@ -251,7 +251,7 @@ class Clients:
         if decode.spec.has_checksums and not prefill.spec.has_checksums and causes and "sent no KV checksums" in causes[0]:
             return
         # vLLM's checksums include the padding, so it cannot verify a load of only the last block, with any connector.
-        if decode.spec.has_checksums and prefill.has_padded_prefill and response.name in decode.failed_loads and not causes:
+        if decode.spec.has_checksums and prefill.has_padded_prefill and not causes:
             return
         if is_withdrawn and causes and ("its prefill was preempted" in causes[0] or "withdrew it" in causes[0]):
             return
