@@ -8,7 +8,7 @@ import pytest
 from tests.integration.daemons import ROOT
 
 COMMIT = "0a052db"
-COMMITS = (COMMIT, "7078a28", "fed1a3c")
+COMMITS = (COMMIT, "7078a28", "fed1a3c", "4d4d3033")
 
 
 def check_out(directory, commit=COMMIT):

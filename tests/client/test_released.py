@@ -30,8 +30,9 @@ with kvferry.Client(spec, address, ranks_per_sidecar=2) as client, kvferry.Clien
 
 
 @pytest.mark.parametrize("sidecar", ["released", "current"])
-def test_released_and_current_clients_share_a_pool(tmp_path, sidecar):
-    versions = {"released": released.check_out(tmp_path / "old", released.COMMITS[-1]), "current": ()}
+@pytest.mark.parametrize("commit", released.COMMITS[2:])
+def test_released_and_current_clients_share_a_pool(tmp_path, sidecar, commit):
+    versions = {"released": released.check_out(tmp_path / "old", commit), "current": ()}
     with ExitStack() as stack:
 
         def start(version, *arguments, **pipes):

@@ -229,7 +229,7 @@ async def test_requests_and_lost_instances_are_reported(tmp_path, nodes):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("commit", [released.COMMIT, released.COMMITS[-1]])
+@pytest.mark.parametrize("commit", [released.COMMIT, *released.COMMITS[2:]])
 async def test_released_sidecars_can_be_searched_and_changed(tmp_path, commit):
     async with admin_api(tmp_path) as admin:
         daemon = Daemon("old", tmp_path, admin.sidecars.target, within=released.check_out(tmp_path / "released", commit))

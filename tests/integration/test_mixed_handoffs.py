@@ -89,7 +89,12 @@ def mark_pair(pair):
     return () if "new/new" in pair else pytest.mark.extended
 
 
-@pytest.fixture(scope="module", params=released.COMMITS[1:])
+def mark_commits(*in_ci):
+    """Return the releases after the first, of which CI has time only for some."""
+    return [pytest.param(commit, marks=() if commit in in_ci else pytest.mark.extended) for commit in released.COMMITS[1:]]
+
+
+@pytest.fixture(scope="module", params=mark_commits("7078a28", released.COMMITS[-1]))
 def versions(tmp_path_factory, request):
     with ExitStack() as stack:
         yield Versions(tmp_path_factory.mktemp("versions"), request.param, stack)
@@ -113,7 +118,7 @@ def test_later_releases(versions, pair, kinds, tp_sizes, max_tp_size):
     versions.hand_off_and_back(pair, kinds, tp_sizes, max_tp_size)
 
 
-@pytest.mark.parametrize("commit", [pytest.param("7078a28", marks=pytest.mark.extended), "fed1a3c"])
+@pytest.mark.parametrize("commit", mark_commits(released.COMMITS[-1]))
 def test_later_releases_under_mtls(tmp_path, commit):
     with ExitStack() as stack:
         versions = Versions(tmp_path, commit, stack, f"--mtls-dir={Pki(tmp_path / 'pki') / 'sidecar'}")

@@ -68,6 +68,7 @@ class VllmRank:
         if is_staged:
             self.cache.use(session, agent.endpoint.pool_dir)
         connection.use(session)
+        self._arena = session.arena
         self.kv = (memory if is_staged else session.arena.array[: layout.pool_bytes]).view(np.float32).reshape(layout.pool_shape)
         self.address, self.holds = agent.address, set()
         self.take_finished = agent.take_ended if IS_FIRST_RELEASE else agent.take_finished
@@ -106,6 +107,7 @@ class VllmRank:
         self.agent.close()
         if self.cache:
             self.cache.close()
+        self._arena.close()  # A real engine's process would exit. Its successor in the other host waits for that.
 
 
 class ClientRank:

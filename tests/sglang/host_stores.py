@@ -40,6 +40,7 @@ CASES = [
 RELEASED = {
     "7078a28": [("heads", "page_first_direct", 4)],  # It keeps only one format on a disk.
     "fed1a3c": [("heads", "layer_first", 2), ("heads", "page_head", 2), ("heads", "page_first", 1), ("latent", "layer_first", 2)],
+    "4d4d3033": [("heads", "layer_first", 2)],
 }
 
 
@@ -208,7 +209,8 @@ def write_released(tree, sidecar):
     sys.path.insert(0, str(tree))
     for model, layout, tp_size in RELEASED[tree.name]:
         with serve(model, layout, tp_size, sidecar.socket_dir) as ranks:
-            num_pools = 1 if (tree.name, model) == ("fed1a3c", "latent") else tp_size
+            is_shared = tree.name == "4d4d3033" or (tree.name, model) == ("fed1a3c", "latent")
+            num_pools = 1 if is_shared else tp_size
             wait_for_disks(num_pools, 0)
             for rank in ranks:
                 write(rank)

@@ -16,7 +16,7 @@ from tests.vllm.servers import kvferry_of, minimal_config, ready, serving
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), pytest.mark.skipif(not PYTHON, reason="needs vLLM: run make test-vllm")]
 
 
-@pytest.mark.parametrize(("commit", "has_windows"), [("0a052db", False), ("7078a28", True), ("fed1a3c", True)])
+@pytest.mark.parametrize(("commit", "has_windows"), [(commit, commit != "0a052db") for commit in released.COMMITS])
 async def test_released_and_current_instances_hand_off_both_ways(tmp_path, commit, has_windows):
     """The first two releases run on vLLM 0.32 at most."""
     model = tiny_gemma3(tmp_path / "model", window=97) if has_windows else tiny_llama(tmp_path / "model", head_dim=32)
