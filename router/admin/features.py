@@ -31,6 +31,7 @@ log = logging.getLogger(__name__)
 
 _TICK_SECONDS = 0.5
 _POLL_SECONDS = 10.0
+_FAULT_POLL_SECONDS = 1.0  # Most faults, such as a restart of the sidecar, pass quickly.
 _TIMEOUT_SECONDS = 5.0
 _MAX_NAMED_INSTANCES = 3
 
@@ -100,6 +101,9 @@ class FeatureTracker:
             log.warning("%s", message)
             self._events.add("instance", "warning", label, message)
         record.features_off = features_off
+        if report is not None and not all(each.expected for each in report.off):
+            schedule = self._schedules[monitor]
+            schedule.due_at = min(schedule.due_at, self._cluster.clock.now() + _FAULT_POLL_SECONDS)
 
 
 def list_feature_warnings(records: Iterable[Record]) -> list[str]:

@@ -70,6 +70,7 @@ async def test_each_cause_is_named_and_only_faults_alert():
 
 async def test_restart_with_other_settings_is_noticed_before_the_next_poll(monkeypatch):
     monkeypatch.setattr(features, "_POLL_SECONDS", 3600)
+    monkeypatch.setattr(features, "_FAULT_POLL_SECONDS", 3600)
     async with vllm_cluster(prefill=[{}], decode=[RUST]) as router:
         [server] = router.decode
         await router.until(lambda body: "Rust" in str(body["warnings"]))
@@ -80,6 +81,15 @@ async def test_restart_with_other_settings_is_noticed_before_the_next_poll(monke
         vars(server).update(off=[NO_KEY], status=200)
         await router.until(lambda body: NO_KEY.reason in str(body["instances"]))
         assert await read_gauge(router, server, "false") == set()
+
+
+async def test_warning_ends_soon_after_its_fault(monkeypatch):
+    monkeypatch.setattr(features, "_POLL_SECONDS", 3600)
+    async with vllm_cluster(prefill=[{}], decode=[{"off": [UNFIT]}]) as router:
+        await router.until(lambda body: body["warnings"])
+        router.decode[0].off = []
+        await router.until(lambda body: not body["warnings"])
+        assert await read_gauge(router, router.decode[0], "false") == set()
 
 
 async def test_rust_frontend_does_not_alert_once_another_connector_has_handed_off():
