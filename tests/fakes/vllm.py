@@ -78,6 +78,7 @@ class FakeVllm:
     unreachable: bool = False
     aborts: str = ""
     num_cut: int = 0
+    num_api_servers: int = 1
     responses: dict[str, str] = field(default_factory=dict)
     events_endpoint: str = ""
     cache_log: Any = None
@@ -99,6 +100,8 @@ class FakeVllm:
         if self.api_key and request.path.startswith("/v1") and request.headers.get("authorization") != f"Bearer {self.api_key}":
             return web.json_response({"error": "Unauthorized"}, status=401)
         if request.path == "/metrics":
+            if request.query and self.num_api_servers > 1:  # Their shared registry cannot select metrics.
+                return web.Response()
             num_cut = f'vllm:request_success_total{{engine="0",finished_reason="abort"}} {self.num_cut}.0\n'
             metrics = format_metrics(self.steps, self.block_size, self.fetched, self.lost, self.num_blocks)
             return web.Response(text=metrics + num_cut)

@@ -41,9 +41,9 @@ async def test_an_engine_error_that_follows_the_request_is_passed_on(size, field
 
 
 @pytest.mark.parametrize("stream", [False, True])
-@pytest.mark.parametrize("path", ["completions", "messages", "responses"])
-async def test_a_request_that_a_stopping_engine_aborts_is_completed_by_its_peer(path, stream):
-    async with vllm_cluster(decode=[{"aborts": "stopping"}, {}]) as router:
+@pytest.mark.parametrize(("path", "num_api_servers"), [("completions", 1), ("messages", 1), ("responses", 1), ("responses", 2)])
+async def test_a_request_that_a_stopping_engine_aborts_is_completed_by_its_peer(path, num_api_servers, stream):
+    async with vllm_cluster(decode=[{"aborts": "stopping", "num_api_servers": num_api_servers}, {}]) as router:
         assert "fox" in (await router.ask(path, stream=stream)).text
         assert (len(router.decode[0].asked), router.decode[1].fetched) == (1, 1)
 

@@ -129,7 +129,13 @@ class Monitor(ProxyMonitor):
         """Return whether the abort counter has passed an earlier value, or the server has gone. Disconnects are not counted."""
         try:
             async with running_timeout(DIAGNOSIS_SECONDS):
-                self._read_aborts((await self.client.fetch("/metrics?name[]=vllm:request_success_total"))[1])
+                _, metrics = await self.client.fetch("/metrics?name[]=vllm:request_success_total")
+                if not metrics:  # With several API servers, vLLM's registry finds no metric by its name.
+                    # A whole scrape is slow, and an instance with a current plug-in reports a SIGTERM before it aborts anything.
+                    if Feature.PROOF in self.features and Feature.LEAVING not in self.features:
+                        return False
+                    _, metrics = await self.client.fetch("/metrics")
+                self._read_aborts(metrics)
         except PeerUnavailableError:
             return True
         except (TimeoutError, OverloadedError):
