@@ -16,6 +16,7 @@ x-vllm: &vllm
   cap_drop: [ALL]
   security_opt: ["no-new-privileges:true"]
   restart: unless-stopped
+  stop_grace_period: 150s # After SIGTERM, vLLM finishes the requests that cannot move.
   shm_size: 8gb
   # vLLM cannot read its keys from files.
   entrypoint:

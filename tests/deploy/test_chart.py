@@ -185,6 +185,13 @@ def test_device_path_reaches_the_engine_and_only_nixl_opens_ports(kind, path):
             assert found == ({}, {"nvidia.com/gpu": 1}, ["DAC_OVERRIDE"])
 
 
+def test_worker_pods_wait_for_their_leader_as_long_as_it_may_run():
+    objects = render({"drainSeconds": 100, "engine": {"nodes": 2}})
+    hook = get_container(objects, "decode", "engine", is_worker=True)["lifecycle"]["preStop"]["exec"]["command"][-1]
+    assert "time.monotonic() + 130\n" in hook
+    assert set(re.findall(r"'terminationGracePeriodSeconds': (\d+)", repr(objects))) == {"130"}
+
+
 def test_engine_is_privileged_only_on_request_and_with_nixl():
     assert get_engine(render(EFA))["securityContext"]["privileged"]
     for values in (NIXL, EFA | {"engine": {}}):

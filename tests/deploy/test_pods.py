@@ -112,7 +112,7 @@ def test_vllm_engines_that_span_pods_serve_and_drain(runtime, model):
     # Even in eager mode, each tensor-parallel rank would run the C++ compiler in its first step.
     values = build_vllm_values(model, CPU_ENVIRONMENT | {"GLOO_SOCKET_IFNAME": "eth0", "TORCHDYNAMO_DISABLE": "1"})
     values["engine"] |= {"nodes": 2, "connector": {"staging_bytes": "64Mi"}}
-    values["prefill"] = {"engine": {"dataParallelSize": 2, "args": [*VLLM_ARGS, "--api-server-count=1"]}}
+    values["prefill"] = {"engine": {"dataParallelSize": 2}}
     values["decode"] = {"engine": {"args": [*VLLM_ARGS, "-tp", 2]}, "sidecar": {"storeBytes": "16Mi"}}
     objects = render(values)
     redis, router = Pod(runtime, objects, "kvferry-redis"), Pod(runtime, objects, "kvferry-router")

@@ -83,7 +83,7 @@ serviceAccountName: {{ quote . }}
 automountServiceAccountToken: false
 enableServiceLinks: false # The injected KVFERRY_* and VLLM_* variables would be read as options.
 imagePullSecrets: {{ toJson $values.image.pullSecrets }}
-terminationGracePeriodSeconds: {{ add $values.drainSeconds 30 }}
+terminationGracePeriodSeconds: {{ include "kvferry.graceSeconds" $values }}
 securityContext:
   runAsNonRoot: true
   runAsUser: 10001
@@ -125,4 +125,9 @@ spec:
 {{- if $index }}, {{ end -}}
 {podSelector: {matchLabels: {{ include "kvferry.selector" (list (first $) $component) | fromYaml | toJson }}}}
 {{- end -}}
+{{- end }}
+
+{{/* The time from a pod's deletion to its SIGKILL. The argument is .Values. */}}
+{{- define "kvferry.graceSeconds" -}}
+{{ add .drainSeconds 30 }}
 {{- end }}

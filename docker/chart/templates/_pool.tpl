@@ -100,13 +100,13 @@ lifecycle:
       {{- if .isLeader }}
       command: [kvferry, drain, /run/kvferry, --timeout={{ .root.Values.drainSeconds }}]
       {{- else }}
-      {{- /* Only the leader sees the requests. Its server stops listening once they have finished. */}}
+      {{- /* Only the leader sees the requests. Its server stops listening once they have finished, which may take until its SIGKILL. */}}
       command:
         - python3
         - -c
         - |
           import contextlib, os, socket, time
-          deadline = time.monotonic() + {{ .root.Values.drainSeconds }}
+          deadline = time.monotonic() + {{ include "kvferry.graceSeconds" .root.Values }}
           with contextlib.suppress(OSError):
               while time.monotonic() < deadline:
                   socket.create_connection((os.environ["LWS_LEADER_ADDRESS"], 8000), 10).close()
