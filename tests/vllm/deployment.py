@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import string
 
 import httpx
 
@@ -49,9 +50,10 @@ class Deployment:
         self._running = {}  # by log
 
     async def start(self, name, model, flags, python=PYTHON):
-        """Start a vLLM with its sidecar, which announces it if ``name`` is a role."""
+        """Start a vLLM with its sidecar, which announces it if ``name`` is a role, with or without a number."""
         port = free_port()
-        announced = (f"--role={name}", f"--engine-url={port}") if name in ("prefill", "decode") else ()
+        role = name.rstrip(string.digits)
+        announced = (f"--role={role}", f"--engine-url={port}") if role in ("prefill", "decode") else ()
         sidecar = Daemon(
             name, self.folder, self.target, "--verify=full", "--store-bytes=16MiB", *announced, pool_bytes=POOL_BYTES
         )

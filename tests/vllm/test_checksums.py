@@ -5,12 +5,14 @@
 
 import asyncio
 import contextlib
+import sys
 from types import SimpleNamespace
 
 import pytest
 import pytest_asyncio
 
 from tests.fakes.vllm import router_process
+from tests.integration.daemons import eventually
 from tests.tiny_models import tiny_llama
 from tests.vllm.conftest import HAS_CHECKSUMS
 from tests.vllm.deployment import AS_ON_GPU, Deployment, hand_off, wait_for_handoffs
@@ -36,10 +38,13 @@ async def fleet(tmp_path_factory):
         deployment.connector = AS_ON_GPU | {"kv_connector_module_path": "tests.vllm.corrupting"}
         unchecked = await deployment.start("unchecked", model, FLAGS)
         deployment.connector |= {"enable_kv_checksum": True}
-        source = await deployment.start("source", model, f"{FLAGS} -tp 2")
-        target = await deployment.start("target", model, FLAGS)
-        await ready([unchecked.url, source.url, target.url])
-        yield SimpleNamespace(model=model, unchecked=unchecked, source=source, target=target)
+        source = await deployment.start("prefill", model, f"{FLAGS} -tp 2")
+        target = await deployment.start("decode1", model, FLAGS)
+        leaving = await deployment.start("decode2", model, FLAGS)
+        await ready([unchecked.url, source.url, target.url, leaving.url])
+        yield SimpleNamespace(
+            deployment=deployment, model=model, unchecked=unchecked, source=source, target=target, leaving=leaving
+        )
 
 
 async def hand_off_concurrently(source, target, prompt, name):
@@ -58,6 +63,32 @@ async def test_handoffs_are_used_once_the_router_dispatches_concurrently(fleet):
         await wait_for_handoffs(router, fleet.target)
         async with fleet.target.counts(received=len(prompts), lost=0):
             assert await router.generate(prompts) == expected_tokens(fleet.model, prompts)
+
+
+async def test_drained_requests_move_with_verified_kv(fleet):
+    prompts = make_prompts("move", 4, 40)
+    long = {"max_tokens": 200, "ignore_eos": True}
+    expected = await asyncio.gather(*(fleet.unchecked.generate([prompt], **long) for prompt in prompts))
+    async with router_process([], [], extra=[f"--directory-listen={fleet.deployment.target}"]) as http:
+
+        async def is_whole():
+            state = (await http.get("/ready")).json()
+            return state["whole"] and sum(state["decode"].values()) == 2
+
+        async def have_started():
+            counts = [await each.read_metric("num_requests_running") for each in (fleet.leaving, fleet.target)]
+            return sum(counts) == len(prompts)
+
+        await eventually(is_whole, "all instances are announced", 120)
+        http.timeout = 300
+        async with fleet.target.counts(received=len(prompts), lost=0):  # Each comes from the prefill instance or by a move.
+            responses = asyncio.gather(*(Server(http).generate([prompt], **long) for prompt in prompts))
+            await eventually(have_started, "all requests run", 60)
+            assert await fleet.leaving.read_metric("num_requests_running")
+            command = ("-m", "kvferry.cli", "drain", "decode2", f"--router={str(http.base_url).rstrip('/')}", "--timeout=4m")
+            drain = await asyncio.create_subprocess_exec(sys.executable, *command)
+            assert await drain.wait() == 0
+            assert await responses == expected
 
 
 async def test_a_flipped_bit_is_caught(fleet):
