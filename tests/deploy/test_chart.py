@@ -186,7 +186,7 @@ def test_device_path_reaches_the_engine_and_only_nixl_opens_ports(kind, path):
 
 
 def test_worker_pods_wait_for_their_leader_as_long_as_it_may_run():
-    objects = render({"drainSeconds": 100, "engine": {"nodes": 2}})
+    objects = render({"drainSeconds": 100, "engine": {"nodes": 2, "dataParallelSize": 2}})
     hook = get_container(objects, "decode", "engine", is_worker=True)["lifecycle"]["preStop"]["exec"]["command"][-1]
     assert "time.monotonic() + 130\n" in hook
     assert set(re.findall(r"'terminationGracePeriodSeconds': (\d+)", repr(objects))) == {"130"}
