@@ -33,5 +33,6 @@ class PostponedRequests:
     def restore(self) -> None:
         """Give the requests their restrictions back, once the step has been scheduled."""
         for request, restrictions in self._restrictions.values():
-            vars(request).update(restrictions)
+            for name, value in restrictions.items():
+                setattr(request, name, value)
         self._restrictions.clear()
