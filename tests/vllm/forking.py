@@ -26,8 +26,20 @@ def fork_workers():
 
 def _fork_api_servers():
     """vLLM always spawns them if there are several."""
+    from prometheus_client import values
     from vllm.v1 import utils
+    from vllm.v1.metrics import prometheus
 
+    run = utils.run_api_server_worker_proc
+    parents_directory = []  # Dropping the last reference would remove it.
+
+    def run_with_shared_metrics(*args):
+        values.ValueClass = values.get_value_class()  # It was chosen before vLLM set PROMETHEUS_MULTIPROC_DIR.
+        parents_directory.append(prometheus._prometheus_multiproc_dir)
+        prometheus._prometheus_multiproc_dir = None
+        run(*args)
+
+    utils.run_api_server_worker_proc = run_with_shared_metrics
     utils.multiprocessing = SimpleNamespace(**vars(multiprocessing))
     utils.multiprocessing.get_context = lambda _: multiprocessing.get_context("fork")
 

@@ -252,7 +252,7 @@ def tiny_latent(directory):
 OTHER_MODELS = {
     "windows": (partial(tiny_gemma3, window=97), GPU_PAGES, ""),
     "latent": (tiny_latent, "--attention-backend=CPU_MLA --block-size=16", ""),
-    "experts": (tiny_moe, "", "-dp 2 --enable-expert-parallel --api-server-count=1"),
+    "experts": (tiny_moe, "", "-dp 2 --enable-expert-parallel"),
 }
 
 

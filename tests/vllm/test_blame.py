@@ -103,7 +103,8 @@ def read_output(path, response):
     return (body["stop_reason"], body["content"]) if path == "/v1/messages" else body["choices"]
 
 
-@pytest.mark.parametrize("fault", ["SIGTERM", "SIGTERM to the group", "SIGKILL to the engine core"])
+# After SIGTERM, the engine would stay until its requests have moved or finished, as test_api_servers.py checks.
+@pytest.mark.parametrize("fault", ["SIGINT", "SIGINT to the group", "SIGKILL to the engine core"])
 async def test_the_peer_completes_the_requests_of_an_engine_that_goes_away(fleet, fault):
     victim, survivor = fleet.decode
     requests = [
@@ -131,7 +132,7 @@ async def test_the_peer_completes_the_requests_of_an_engine_that_goes_away(fleet
             if "core" in fault:
                 os.kill(core, signal.SIGKILL)
             else:
-                (os.killpg if "group" in fault else os.kill)(server, signal.SIGTERM)
+                (os.killpg if "group" in fault else os.kill)(server, signal.SIGINT)
             assert await sending == fleet.expected
         finally:
             if server in children(get_pid(victim)):

@@ -45,7 +45,7 @@ async def count_requests(engine):
 async def test_conversations_stay_on_their_ranks(tmp_path):
     model = tiny_llama(tmp_path / "model", head_dim=32)
     events = json.dumps({"enable_kv_cache_events": True, "endpoint": "tcp://*:0"})
-    flags = "-dp", "2", "--api-server-count=1", "--enable-prompt-tokens-details", f"--kv-events-config={events}"
+    flags = "-dp", "2", "--enable-prompt-tokens-details", f"--kv-events-config={events}"
     async with contextlib.AsyncExitStack() as stack:
         url = await stack.enter_async_context(serving(model, tmp_path / "serve.log", {}, *flags))
         await ready([url])

@@ -69,8 +69,7 @@ async def test_replicas_on_one_host_run_and_clean_up_their_own_sidecars(tmp_path
     async with contextlib.AsyncExitStack() as stack:
         deployment = Deployment(tmp_path, stack)
         options, same = {"directory": deployment.target, "store_bytes": "16MiB"}, {"engine_id": "same"}
-        flags = parallelism, "--api-server-count=1"
-        prefill = await start(deployment, "prefill", model, managed_config("kv_producer", **options) | same, *flags)
+        prefill = await start(deployment, "prefill", model, managed_config("kv_producer", **options) | same, parallelism)
         decode = await start(deployment, "decode", model, managed_config("kv_consumer", **options) | same)
         await ready([prefill.url, decode.url])
         router = await deployment.start_router(decode)

@@ -188,7 +188,7 @@ async def test_latents_of_two_ranks_are_stored_once(deployment, tmp_path):
 
 async def test_data_parallel_engines_share_one_pool(deployment, tmp_path):
     model, prompts = llama(tmp_path), make_prompts("engines", 2)
-    [instance] = await start(deployment, model, first="-dp 2 --api-server-count=1")
+    [instance] = await start(deployment, model, first="-dp 2")
     for rank, num_stored in enumerate((0, 2 * 192)):
         async with hits(instance, num_stored):
             tokens = await instance.generate(prompts, headers={"x-data-parallel-rank": str(rank)})
