@@ -28,7 +28,7 @@ def main():
     options = parser.parse_args()
     seeds = new_seeds(options.seeds) if options.first is None else range(options.first, options.first + options.seeds)
     if options.plant:
-        plant(options.plant).start()
+        plant(options.plant)
     gc.disable()
     gc.freeze()
     if options.seed is not None:

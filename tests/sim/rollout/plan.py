@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from random import Random
 
-FIRST_REQUEST_AT = 1.5
+_FIRST_REQUEST_AT = 1.5
 # The values that an instance's setting can have besides the fleet's. A context of 24 tokens is too short for some prompts.
 _HARMFUL = {
     "weights": ("B",),
@@ -128,17 +128,20 @@ class _Drawing:
         rng = self._rng = Random(seed)
         self._engine = rng.choice(("vllm", "sglang"))
         self._is_discovered = rng.random() < 0.8
-        self._is_legacy = rng.random() < 0.2
+        self._is_legacy = False
         self._base = Settings(has_parser=rng.random() < 0.8, num_servers=rng.choice((1, 2)), num_ranks=rng.choice((1, 1, 2)))
-        self._traits = self._pick(("adapter", "defaults", "samples", "hidden", "image", "cuts", "slow", "unstreamed"), 0.35)
+        self._traits = self._pick(("adapter", "defaults", "samples", "hidden", "image", "slow", "unstreamed"), 0.35)
         self._differences = self._pick(_HARMLESS.items(), 0.3)
         # SGLang hands off only between equal page sizes, so most such fleets would serve little.
         self._differences += self._pick([("block_size", (32,))], 0.3 if self._engine == "vllm" else 0.1)
-        self._actions = self._pick(_FAULTS, rng.choice((0, 0.5))) + self._pick(("abort", "disconnect"), 0.25)
-        if self._is_legacy:
-            self._add_legacy()
-        else:
-            self._add_harmful()
+        self._departures = ("drain", "terminate") if self._is_discovered else ("terminate",)  # A drain needs a sidecar.
+        self._num_departures = 1
+        self._actions = self._pick(("abort", "disconnect"), 0.25)
+        self._training = None
+        # Where everything goes wrong, little is promised. So some seeds have only one kind of trouble.
+        themes = {self._add_everything: 9, self._add_legacy: 3, self._add_new_flag: 4, self._add_training: 3, self._add_cuts: 2}
+        [add_theme] = rng.choices([*themes], [*themes.values()])
+        add_theme()
 
     def draw(self):
         rng = self._rng
@@ -161,11 +164,38 @@ class _Drawing:
             events=self._draw_events(names, [each.name for each in requests]),
         )
 
-    def _add_harmful(self):
-        """Add differences that would change an answer, and requests that they affect. A single one cannot hide behind another."""
+    def _add_everything(self):
         rng = self._rng
-        names = rng.sample(sorted(_HARMFUL), rng.choice((0, 0, 1, 1, 1, 2, 4)))
-        updates = rng.sample(_UPDATES, rng.choice((0, 0, 0, 1, 1, 3)))
+        self._add_faults()
+        names = rng.sample(sorted(_HARMFUL), rng.choice((0, 0, 1, 1, 2, 4)))
+        self._add_harmful(names, rng.sample(_UPDATES, rng.choice((0, 0, 1, 1, 3))))
+
+    def _add_new_flag(self):
+        """Let the instances differ in at most one harmful setting, which then cannot hide behind another."""
+        names = self._rng.sample([*_HARMFUL, "context", "context"], self._rng.choice((0, 1, 1, 1)))
+        self._add_harmful(names, [])
+
+    def _add_training(self):
+        """Update the instances while requests run, and take one of them away afterwards."""
+        self._training = self._rng.choice((*_UPDATES, "load_checkpoint", "load_checkpoint", "stream_named_weights"))
+        self._num_departures = 0
+        self._traits.append("adapter")
+
+    def _add_cuts(self):
+        """Break connections in a fleet that does not change. It may be behind a proxy."""
+        self._num_departures = 0
+        has_proxy = self._rng.random() < 0.4
+        self._base = replace(self._base, drops_headers=has_proxy)
+        self._traits = ["cuts"] if has_proxy else ["cuts", "turns", "image", *self._pick(["samples"], 0.5)]
+
+    def _add_faults(self):
+        self._num_departures = self._rng.choice((0, 1, 1, 1, 1, 2, 3))
+        self._actions += self._pick(_FAULTS, self._rng.choice((0, 0.5, 0.5)))
+        self._actions += self._pick(self._departures, 0.15)
+        self._traits += self._pick(["cuts"], 0.35)
+
+    def _add_harmful(self, names, updates):
+        """Add differences that would change an answer, and requests that they affect."""
         self._differences += [(name, _HARMFUL[name]) for name in names]
         self._actions += updates
         if any(each.endswith("adapter") for each in names + updates):
@@ -180,6 +210,8 @@ class _Drawing:
         instance announces from its start, under a URL of its own. Images are left out because of a fault in 4d4d3033's plug-in,
         and server defaults because a router cannot see those of an engine without trails.
         """
+        self._is_legacy = True
+        self._add_faults()
         self._differences += self._rng.sample(sorted(_LEGACY.items()), self._rng.choice((1, 1, 2)))
         if self._is_discovered:
             self._differences += self._pick([("weights", _HARMFUL["weights"])], 0.2)
@@ -205,9 +237,14 @@ class _Drawing:
         is_slow = self._has("slow") and rng.random() < 0.4
         max_tokens = rng.randint(70, 110) if is_slow else rng.choice((rng.randint(1, 20), *[rng.randint(30, 64)] * 3))
         places = None, 0, 1, 2, "finish", rng.randint(3, 40)
+        delay = rng.uniform(0, rng.choice((1, 2, 2, 10)))
+        if "turns" in self._traits:  # Each request meets what the previous one has left behind.
+            max_tokens = rng.randint(1, 6)
+            places += ("finish",) * 4
+            delay = 3.0 * number
         return Request(
             name=f"r{number}",
-            at=FIRST_REQUEST_AT + rng.uniform(0, rng.choice((1, 2, 2, 10))),
+            at=_FIRST_REQUEST_AT + delay,
             text=" ".join(map(str, words)),
             max_tokens=None if self._has("defaults") else max_tokens,
             temperature=None if self._has("defaults") else 0.8,
@@ -223,14 +260,16 @@ class _Drawing:
 
     def _draw_events(self, slots, requests):
         rng = self._rng
-        departures = ("drain", "terminate") if self._is_discovered else ("terminate",)  # A drain needs a sidecar.
         busy = ["busy"] * len(slots)
-        actions = rng.choices(departures, k=rng.choice((0, 1, 1, 1, 1, 1, 2, 3)))
+        actions = rng.choices(self._departures, k=self._num_departures)
         events = [self._draw_event(each, rng.uniform(3, 7), busy * 4 + slots, requests) for each in actions]
         actions = rng.choices(self._actions, k=rng.choice((0, 1, 1, 2, 3))) if self._actions else ()
         events += [self._draw_event(each, rng.uniform(2, 9), busy + slots, requests) for each in actions]
-        second = self._actions + self._pick(departures, 0.2)
-        for action in rng.choices(second, k=rng.choice((0, 1, 2, 3))) if second else ():
+        if self._training:
+            update = self._draw_event(self._training, rng.uniform(3.5, 5), ("all", rng.choice(slots)), requests)
+            ending = rng.choice(("kill", rng.choice(self._departures)))
+            events += [update, self._draw_event(ending, update.at + rng.uniform(0, 6), busy, requests)]
+        for action in rng.choices(self._actions, k=rng.randint(0, 3)) if self._actions else ():
             trigger = rng.choice(("attempt", "attempt", "query"))
             subjects = ("target", "target", "source", "p0") if trigger == "attempt" else ("source", rng.choice(slots))
             event = self._draw_event(action, rng.choice((0, 0.05, rng.uniform(0, 0.6), 1.5)), subjects, ["request"])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pkgutil
+from contextlib import ExitStack
 from unittest import mock
 
 from msgspec.structs import replace
@@ -10,11 +11,19 @@ from msgspec.structs import replace
 from tests.sim.store.planted import Planted
 
 PLANTED = {}
+_MODEL_CHECKS = "workers.vllm.resume.model_check.find_model_difference workers.sglang.resume.reports.find_model_difference"
 
 
 def plant(name):
-    """Return a context in which the product has this bug."""
-    target, replacement, _ = PLANTED[name]
+    """Give the product this bug, and return a context whose end removes it. Several targets are separated by spaces."""
+    targets, replacement, _ = PLANTED[name]
+    patches = ExitStack()
+    for target in targets.split():
+        patches.enter_context(_patch(target, replacement))
+    return patches
+
+
+def _patch(target, replacement):
     owner_name, _, attribute = f"kvferry.{target}".rpartition(".")
     owner = pkgutil.resolve_name(owner_name)
     original = getattr(owner, attribute)
@@ -29,12 +38,12 @@ def _replaces(target, symptom):
     return register
 
 
-@_replaces("workers.vllm.resume.model_check.find_model_difference", "wrong tokens")
+@_replaces(_MODEL_CHECKS, "wrong tokens")
 def weights_are_not_compared(original, earlier, weights, adapter):
     return original(earlier, earlier.weights, adapter)
 
 
-@_replaces("workers.vllm.resume.model_check.find_model_difference", "wrong tokens")
+@_replaces(_MODEL_CHECKS, "wrong tokens")
 def adapters_are_not_compared(original, earlier, weights, adapter):
     return original(earlier, weights, earlier.adapter)
 

@@ -33,6 +33,6 @@ def test_planted_bug_is_found(name):
 
 
 def test_a_seed_replays_exactly():
-    trace = simulate("--seed=2").stdout
+    trace = simulate("--seed=4").stdout
     assert "gets resume" in trace
-    assert simulate("--seed=2").stdout == trace
+    assert simulate("--seed=4").stdout == trace

@@ -7,7 +7,7 @@ import math
 
 from tests.sim.rollout import model
 
-# By then every router has checked an instance that has changed, and its cooldown is over.
+# By then every router has checked an instance that has had a fault, and its cooldown is over.
 _SETTLED_SECONDS = 9.0
 # A router notices SIGTERM at its next health check. Each further instance may cost it a refusal and another check.
 _MOVE_SECONDS = 5.0
@@ -53,7 +53,8 @@ def _check_failover(world, history):
     owner = owners[-1]
     if not (owner.has_failed and all(map(_has_trail, owners))):
         return None
-    able = [each for each in world.instances if _is_settled(each, owner.failed_at) and _can_continue(each, history, owner)]
+    # The target checks the weights itself, so a failover need not wait for the router to notice an update.
+    able = [each for each in world.instances if _is_settled(each, owner.failed_at, 0) and _can_continue(each, history, owner)]
     able = [each for each in able if _has_same_prompt(each, history, owner) and each.weights_name == owner.weights_name]
     target = _find_decode(world, able)
     return target and f"no failover: {target.name} could have continued, but {history.error}"
@@ -143,6 +144,7 @@ def _is_current(instance):
     return instance.settings.release == "current" and not instance.settings.drops_headers
 
 
-def _is_settled(instance, since):
-    """Routers notice an update at their next health check. After a fault they check less often, and wait for a cooldown."""
-    return instance.is_serving and instance.changed_at < since - 3 and instance.troubled_at < since - _SETTLED_SECONDS
+def _is_settled(instance, since, notice_seconds=3.0):
+    """Return whether an instance has been usable since then. Routers notice an update at their next health check."""
+    is_unchanged = instance.changed_at < since - notice_seconds
+    return instance.is_serving and is_unchanged and instance.troubled_at < since - _SETTLED_SECONDS
