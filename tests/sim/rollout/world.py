@@ -86,7 +86,9 @@ class World:
         return self.by_url[f"http://{host}"]
 
     def note_takeover(self, history, attempt):
-        if attempt.took_over_at == math.inf and attempt.is_open:
+        # An attempt that is aborted before its first step only ends the recovery in which its request was.
+        is_void = attempt.job.is_aborted and not attempt.job.has_run
+        if attempt.took_over_at == math.inf and attempt.is_open and not is_void:
             attempt.took_over_at = self.now()
             self.log(f"{attempt.instance.name} {history.name} has output, at {[*map(len, attempt.job.outputs)]} tokens")
 
