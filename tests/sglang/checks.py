@@ -2,6 +2,7 @@
 
 import math
 import random
+import re
 import time
 from concurrent.futures import ThreadPoolExecutor
 from itertools import count
@@ -66,6 +67,17 @@ def flush(server):
 
 def count_running(instance):
     return instance.get("/v1/loads").json()["loads"][0]["num_running_reqs"]
+
+
+def count_held(instance):
+    """Return the number of tokens whose KV an instance holds."""
+    return sum(each["num_used_tokens"] for each in instance.get("/v1/loads").json()["loads"])
+
+
+def count_prefilled(prefill):
+    """Return the number of tokens that an instance has computed or found in its cache, without health checks."""
+    batches = re.findall(r"#new-token: (\d+), #cached-token: (\d+)", prefill.log.read_text())
+    return sum(int(new) + int(cached) for new, cached in batches if (new, cached) != ("1", "0"))
 
 
 def generate_with_retraction(prefill, decode, *arguments, while_paused=lambda: None, **fields):

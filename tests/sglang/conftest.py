@@ -1,13 +1,14 @@
 """Tests against real SGLang on the CPU. ``make test-sglang`` runs them."""
 
+import shutil
 from types import SimpleNamespace
 
 import pytest
 
 from tests.fakes.verify import ADMIN_KEY
 from tests.sglang.checks import PAGE_BYTES, PROMPTS, read_tokens
-from tests.sglang.servers import PYTHON, Servers
-from tests.tiny_models import tiny_llama
+from tests.sglang.servers import AGENT_FLAGS, PYTHON, Servers
+from tests.tiny_models import add_tool_calls, tiny_llama
 from tests.vllm.models import tiny_moe
 
 
@@ -45,6 +46,27 @@ def fleet(tmp_path_factory, model):
         yield SimpleNamespace(
             prefill=prefill.wait(), decode=decode.wait(), router=router.wait(), single=single, expected=expected
         )
+
+
+@pytest.fixture(scope="session")
+def agents(tmp_path_factory):
+    """A router over a prefill and two decode instances with parsers. Tests leave them healthy.
+
+    The second differs only harmlessly: in its model's path, its memory, the overlap scheduler and incremental output.
+    """
+    model = add_tool_calls(tiny_llama(tmp_path_factory.mktemp("llama")))
+    copy = shutil.copytree(model, tmp_path_factory.mktemp("copy") / "llama")
+    differences = (f"--model-path={copy}", "--max-total-tokens=8192", "--incremental-streaming-output")
+    with Servers(tmp_path_factory.mktemp("run"), model) as servers:
+        router = servers.start_router("router")
+        prefill = servers.start_instance("prefill", "prefill", *AGENT_FLAGS, router=router)
+        decodes = [
+            servers.start_instance("d0", "decode", *AGENT_FLAGS, router=router),
+            servers.start_instance("d1", "decode", *AGENT_FLAGS, *differences, router=router, overlaps=True),
+        ]
+        for server in (prefill, *decodes, router):
+            server.wait()
+        yield SimpleNamespace(prefill=prefill, decodes=decodes, router=router, model=model)
 
 
 @pytest.fixture(scope="session")

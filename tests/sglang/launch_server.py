@@ -6,6 +6,7 @@ import sys
 from importlib import import_module
 
 import_module("tests.sglang.imports")
+import_module("kvferry.workers.features.journal").open_journal()  # The plug-in was loaded before this process was forked.
 import_module("cpu_patches").patch_nixl()
 import_module("sglang.srt.managers.scheduler").TEST_RETRACT = "SGLANG_TEST_RETRACT" in os.environ
 if "KVFERRY_TEST_FAULT" in os.environ:

@@ -33,12 +33,16 @@ CPU_ENVIRONMENT = {
     "PYTHONDONTWRITEBYTECODE": "",  # Otherwise each server could compile SGLang anew.
 }
 CPU_ARGUMENTS = ("--device=cpu", "--attention-backend=torch_native", "--disable-overlap-schedule", "--sleep-on-idle")
+AGENT_FLAGS = (
+    *("--tool-call-parser=qwen", "--reasoning-parser=qwen3", "--enable-cache-report"),
+    "--load-snapshot-publish-interval=1",  # Tests slow the steps down, and wait until /v1/loads shows their requests.
+)
 PRELOADED = Preloaded(
     PYTHON,
     "tests.sglang.imports",
     late=(
         *(f"KVFERRY_{name}" for name in ("ADMIN_KEY", "DEVICE_PATH", "DIRECTORY", "SIDECAR", "SOCKET_DIR", "STAGING", "TEST")),
-        *(f"SGLANG_{name}" for name in ("CPU_OMP", "ENABLE_DISAGG", "MAMBA", "SWA_EVICTION", "TEST_RETRACT")),
+        *(f"SGLANG_{name}" for name in ("CPU_OMP", "ENABLE_DISAGG", "MAMBA", "MAX_NEW_TOKENS", "SWA_EVICTION", "TEST_RETRACT")),
         "UCX_",
     ),
 )

@@ -10,7 +10,9 @@ import torch
 from safetensors.torch import save
 from transformers import AutoModelForCausalLM
 
+from tests.fakes.agent_streams import TEXT, build_case
 from tests.sglang.checks import PAGE_BYTES, Pair, assert_idle, count_sent_bytes, generate_with_retraction, read_tokens
+from tests.sglang.rollouts import list_tokens, send_trail
 from tests.sglang.servers import wait_until
 
 RANK = 8
@@ -146,3 +148,17 @@ def test_retracted_request_does_not_continue_on_another_adapter(rig, tmp_path):
     response = generate_with_retraction(rig.prefill, rig.decode, [1, 2, 3], 40, while_paused=swap, lora_path="swapped")
     assert "the instances have different LoRA adapters" in response.text
     assert_idle(rig.prefill, rig.decode)
+
+
+def test_stream_resumes_only_with_the_content_that_its_adapter_had(rig):
+    def install(adapter):
+        for server in rig.prefill, rig.decode:
+            load(server, "rolling", adapter.write(rig.root / "rolling"))
+
+    case = build_case(TEXT, 24, lora_path="rolling", ignore_eos=True)
+    install(rig.old)
+    records = send_trail(rig.prefill, rig.decode, case)
+    install(rig.new)
+    assert send_trail(rig.prefill, rig.decode, case, records[:1]) == "adapter"
+    install(rig.old)
+    assert list_tokens(send_trail(rig.prefill, rig.decode, case, records[:1])) == list_tokens(records[1:])

@@ -24,5 +24,5 @@ def test_seeds_pass_with_fp8_and_context_parallelism():
 @pytest.mark.timeout(3600)
 def test_seeds_pass_in_all_families_and_find_the_planted_bugs():
     output = simulate("--seeds=30", "--planted")
-    assert output.count("found by seed") == 8
+    assert output.count("found by seed") == 13
     assert "'moved'" in output

@@ -133,7 +133,7 @@ async def move_stream(gemma, old, new, caplog, *, is_far_behind=False):
         assert summarize(TEXT, await reading) == approximate(expected)
         assert await count(router, "moved") == 1
     assert_idle(old, new)
-    return bool(target.num_offers) and "moves without its KV" not in caplog.text
+    return bool(target.num_offers) and "could not move a request" not in caplog.text
 
 
 @pytest.mark.sglang_ci

@@ -12,9 +12,10 @@ from tests.fakes import cluster
 from tests.fakes.agent_streams import ONLY_BYTES, TEXT, Sdks, approximate, build_case, count, number_ids, summarize
 from tests.fakes.failover import Cutter
 from tests.fakes.verify import ADMIN_KEY, audit, call, check_passes, find_faults, get_place
+from tests.sglang.checks import count_held
 from tests.sglang.reference import Reference
+from tests.sglang.rollouts import wait_for_outcome
 from tests.sglang.servers import PAGE_SIZE, Servers, wait_until
-from tests.sglang.test_resume import count_held
 from tests.tiny_models import tiny_qwen3_5
 
 # On a CPU, SGLang caches the prefixes of such a model only with one token per page.
@@ -96,12 +97,24 @@ async def test_request_moves_with_its_state(qwen, caplog, stream, fields):
             await cluster.eventually(lambda: count_held(decode) > 4 * PAGE_SIZE, "the output has started a page", 120)
             source.is_leaving, target.is_leaving = True, False
             await cluster.eventually(lambda: target.num_offers, "the request moves", 60)
+            await wait_for_outcome([router], "moved", 1)
         finally:
             decode.post("/slow_down", forward_sleep_time=None).raise_for_status()
         assert await reading == approximate(expected)
         assert await count(router, "moved") == 1
-    assert "moves without its KV" not in caplog.text
+    assert "could not move a request" not in caplog.text
     await cluster.eventually(lambda: not count_held(decode), "the offered state is released", 60)
+
+
+@pytest.mark.sglang_ci
+def test_retraction_under_the_overlap_scheduler_keeps_the_state(qwen):
+    flags = (*FLAGS, "--max-total-tokens=160", "--num-reserved-decode-tokens=1")
+    with Servers(qwen.directory, qwen.model) as servers:
+        decode = servers.start_instance("small", "decode", *flags, overlaps=True, **ENVIRONMENT)
+        reference = Reference(qwen.model, [random.Random(seed).choices(range(256), k=30) for seed in range(4)], 40)
+        decode.wait().post("/slow_down", forward_sleep_time=0.03).raise_for_status()  # The requests then run together.
+        reference.check_pair(qwen.prefill, decode)
+        assert "KV cache pool is full. Retract requests." in decode.log.read_text()
 
 
 def test_verify_passes_and_reports_a_zeroed_state(qwen):

@@ -2,10 +2,8 @@
 
 import asyncio
 import contextlib
-import re
 import signal
 import sys
-from types import SimpleNamespace
 
 import pytest
 
@@ -31,10 +29,9 @@ from tests.fakes.agent_streams import (
 )
 from tests.fakes.cluster import eventually
 from tests.fakes.failover import Cutter
-from tests.sglang.servers import Servers, wait_until
-from tests.tiny_models import add_tool_calls, tiny_llama
+from tests.sglang.checks import count_held, count_prefilled, read_tokens
+from tests.sglang.servers import wait_until
 
-AGENT_FLAGS = ("--tool-call-parser=qwen", "--reasoning-parser=qwen3", "--enable-cache-report")
 # Seeds need deterministic inference, which does not run on a CPU.
 CASES = {
     **COMMON_CASES,
@@ -43,21 +40,6 @@ CASES = {
     "stop string": build_case(TEXT, 20, regex="[a-z]{6}STOP[a-z]{6}", stop=["STOP", "xST?"]),
     "start of a stop string": build_case(TEXT, 20, regex="aSTOxSTObST", stop=["STOP"]),
 }
-
-
-@pytest.fixture(scope="module")
-def agents(tmp_path_factory):
-    """A prefill and two decode instances. The second has the overlap scheduler and incremental output."""
-    with Servers(tmp_path_factory.mktemp("run"), add_tool_calls(tiny_llama(tmp_path_factory.mktemp("llama")))) as servers:
-        router = servers.start_router("router")
-        prefill = servers.start_instance("prefill", "prefill", *AGENT_FLAGS, router=router)
-        decodes = [
-            servers.start_instance("d0", "decode", *AGENT_FLAGS, router=router),
-            servers.start_instance("d1", "decode", *AGENT_FLAGS, "--incremental-streaming-output", router=router, overlaps=True),
-        ]
-        for server in (prefill, *decodes, router):
-            server.wait()
-        yield SimpleNamespace(prefill=prefill, decodes=decodes, router=router)
 
 
 @pytest.mark.parametrize("number", [0, 1], ids=["cumulative", "incremental"])
@@ -101,26 +83,19 @@ async def test_results_that_pile_up_are_parsed_one_by_one(agents, number):
 
 async def test_clients_cannot_supply_output(agents):
     path, body = build_case(TEXT, **ONLY_BYTES)
-    forged = {"kvferry_trail": "[0,5,2,[[[70,71]]]]\n", "custom_params": {"kvferry_earlier_output": "[[70,71]]"}}
+    params = {"kvferry_earlier_output": "[[70,71]]", "kvferry_computation": "null", "kvferry_offer": "malformed"}
+    forged = {"kvferry_trail": "[0,5,2,[[[70,71]]]]\n", "kvferry_prompt": "[1]", "custom_params": params}
+    sampling = {"temperature": 0, "max_new_tokens": 4}
+    batch = agents.router.post("/generate", text=["Hi"] * 2, sampling_params=[sampling, sampling | {"custom_params": params}])
+    assert read_tokens(batch)[0] == read_tokens(batch)[1]
     async with contextlib.aclosing(Sdks(agents.router.url)) as sdks:
         events = await sdks.read(path, body | forged, headers={"x-kvferry-trail": "resume 1"})
         assert summarize(path, events) == summarize(path, await sdks.read(path, body))
 
 
-def count_prefilled(agents):
-    """Return the number of tokens that the prefill instance has computed or found in its cache, without health checks."""
-    batches = re.findall(r"#new-token: (\d+), #cached-token: (\d+)", agents.prefill.log.read_text())
-    return sum(int(new) + int(cached) for new, cached in batches if (new, cached) != ("1", "0"))
-
-
-def count_held(instance):
-    """Return the number of tokens whose KV an instance holds."""
-    return sum(each["num_used_tokens"] for each in instance.get("/v1/loads").json()["loads"])
-
-
 @pytest.mark.parametrize(
     ("stream", "is_spoiled"),
-    [pytest.param(True, False, marks=pytest.mark.sglang_ci), (False, False), (True, True), (False, True)],
+    [(True, False), (False, False), (True, True), (False, True)],
 )
 async def test_request_moves_with_its_kv_or_else_through_a_prefill(agents, stream, is_spoiled):
     case = build_case(TEXT, 100, logprobs=1, ignore_eos=True, **ONLY_BYTES)
@@ -139,7 +114,7 @@ async def test_request_moves_with_its_kv_or_else_through_a_prefill(agents, strea
         cluster.serving([], prefill=(agents.prefill.url,), decode=first + second, engine=Engine.SGLANG) as router,
         contextlib.aclosing(Sdks(router.url)) as sdks,
     ):
-        expected, before = await read(), count_prefilled(agents)
+        expected, before = await read(), count_prefilled(agents.prefill)
         num_prompt_tokens = (expected["usage"][0] if stream else expected["usage"])["prompt_tokens"]
         await eventually(lambda: not any(map(count_held, agents.decodes)), "the instances are empty", 60)
         for each in agents.decodes:
@@ -153,8 +128,8 @@ async def test_request_moves_with_its_kv_or_else_through_a_prefill(agents, strea
         response = await reading
         agents.decodes[old].post("/slow_down", forward_sleep_time=None).raise_for_status()
         assert response == approximate(expected)
-        assert (await count(router, "moved"), await count(router, "stayed")) == (1, 0)
-    num_recomputed = count_prefilled(agents) - before - num_prompt_tokens
+        assert (await count(router, "moved"), await count(router, "stayed")) == (1, int(is_spoiled))
+    num_recomputed = count_prefilled(agents.prefill) - before - num_prompt_tokens
     assert num_recomputed > num_prompt_tokens if is_spoiled else num_recomputed == 0, num_recomputed
     await eventually(lambda: not any(map(count_held, agents.decodes)), "the offered KV is released", 60)
 
@@ -179,7 +154,7 @@ async def test_leaving_instance_moves_its_requests(agents, drains):
         reading = asyncio.gather(*map(read, cases, streams), *map(read, unstreamed))
         await eventually(lambda: all(len(events) > 50 for events in streams), "all requests have output", 120)
         leaving.post("/slow_down", forward_sleep_time=1).raise_for_status()  # No request ends before it has moved.
-        num_prefilled = count_prefilled(agents)
+        num_prefilled = count_prefilled(agents.prefill)
         if drains:
             command = (sys.executable, "-m", "kvferry.cli", "drain", "d1", f"--router={router.url}")
             assert await (await asyncio.create_subprocess_exec(*command)).wait() == 0
@@ -189,7 +164,7 @@ async def test_leaving_instance_moves_its_requests(agents, drains):
         agents.decodes[not drains].post("/slow_down", forward_sleep_time=None).raise_for_status()
         assert await reading == approximate(expected)
     assert router.sum_metric('kvferry_stream_failovers_total{outcome="moved"}') == before + 3
-    assert count_prefilled(agents) == num_prefilled
+    assert count_prefilled(agents.prefill) == num_prefilled
     for server in (leaving, leaving.sidecar):
         server.kill()
         server.start()

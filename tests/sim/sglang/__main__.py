@@ -12,6 +12,7 @@ import argparse
 import multiprocessing
 import sys
 import tempfile
+from itertools import count, islice
 from pathlib import Path
 from random import SystemRandom
 
@@ -41,8 +42,10 @@ def find_planted(world, family, seeds):
     has_missed = False
     for name, bug in planted.PLANTED.items():
         if bug.family == family:
+            concerned = (seed for seed in count(seeds.start) if any(map(bug.concerns, draw_plan(seed).requests)))
+            tried = islice(concerned, len(seeds))
             with planted.plant(name):
-                found = next((seed for seed in seeds if any(map(bug.symptom.search, world.run(draw_plan(seed))))), None)
+                found = next((seed for seed in tried if any(map(bug.symptom.search, world.run(draw_plan(seed))))), None)
             print(f"{name}: {'not found' if found is None else f'found by seed {found}'}", flush=True)
             has_missed |= found is None
     return has_missed

@@ -83,13 +83,21 @@ def _host(flags, environment, log, connection, violations, frozen_from):
 
 def _take_control(connection, violations, frozen_from):
     """Replace the schedulers' sockets and their model."""
-    from sglang.srt.managers.io_struct import AbortReq, BatchTokenIDOutput, FlushCacheReqOutput, row_output_ids
+    from sglang.srt.managers.io_struct import (
+        AbortReq,
+        BatchTokenIDOutput,
+        FlushCacheReqOutput,
+        row_output_ids,
+        unwrap_from_pickle,
+    )
+    from sglang.srt.managers.schedule_batch import ScheduleBatch
     from sglang.srt.managers.scheduler import Scheduler
     from sglang.srt.managers.scheduler_components.output_sender import SenderWrapper
-    from sglang.srt.runtime_context import get_parallel
+    from sglang.srt.runtime_context import get_parallel, get_serving
 
     from kvferry.workers.engine_check import intercept
     from kvferry.workers.sglang.compat import moves
+    from kvferry.workers.sglang.resume.reports import TRAIL_KEY
     from tests.sim.sglang.model import Model
     from tests.sim.sglang.stalls import StalledReads
 
@@ -100,6 +108,8 @@ def _take_control(connection, violations, frozen_from):
         if sender.socket is None:
             return
         if isinstance(output, BatchTokenIDOutput):
+            reports = (unwrap_from_pickle(output.customized_info) or {}).get(TRAIL_KEY, ())
+            outputs.extend(("report", name, each[-1]) for name, each in zip(output.rids, reports, strict=False) if each)
             rows = enumerate(zip(output.rids, output.finished_reasons, strict=True))
             outputs.extend((name, list(row_output_ids(output, index)), reason) for index, (name, reason) in rows)
             details = [each.cached_tokens_details or {} for each in output.request_stats or () if each]
@@ -122,12 +132,24 @@ def _take_control(connection, violations, frozen_from):
                 violations.put(f"{request.rid} is freed while a read can write it")
             return original(request, *arguments, **options)
 
+        def check_memory(original, *arguments, **options):
+            fits = original(*arguments, **options)
+            if is_first and not fits:
+                outputs.append(("memory shortage", [], None))
+            return fits
+
+        is_first = not (parallel.pp_rank or parallel.tp_rank)
         intercept(scheduler.request_retirer, "release", release)
+        intercept(ScheduleBatch, "check_decode_mem", check_memory)
 
         def run_with_prompts(batch, *arguments, **options):
             if stalled:
                 stalled.scribble()
             model.prompts = {each.rid: tuple(each.origin_input_ids) for each in batch.reqs}
+            if is_first and batch.forward_mode.is_decode():
+                for request, length in zip(batch.reqs, batch.seq_lens.tolist(), strict=True):
+                    num_tokens = length + 1 - len(request.origin_input_ids)
+                    outputs.append(("step", request.rid, (num_tokens, get_serving().weight_version)))
             return run_batch(batch, *arguments, **options)
 
         def pull(_):
@@ -139,7 +161,7 @@ def _take_control(connection, violations, frozen_from):
             return connection.recv()
 
         scheduler.run_batch, scheduler.tp_worker.model_runner.model.forward = run_with_prompts, model.forward
-        if not (parallel.pp_rank or parallel.tp_rank):
+        if is_first:
             type(scheduler.request_receiver)._pull_raw_reqs = pull
         run_event_loop(scheduler)
 

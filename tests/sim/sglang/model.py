@@ -34,7 +34,8 @@ class Model:
         counts = [1] * len(ends) if batch.forward_mode.is_decode() else list(batch.extend_seq_lens_cpu)
         rows = zip(batch.rids, batch.req_pool_indices.tolist(), ends, input_ids.split(counts), strict=True)
         for index, (name, row, end, inputs) in enumerate(rows):
-            tokens, hashes = continue_prompt(self.prompts[name], str(get_serving().weight_version))
+            # An update during a run only adds a suffix, so that the KV of the running requests can still be checked.
+            tokens, hashes = continue_prompt(self.prompts[name], str(get_serving().weight_version).partition("+")[0])
             start = end - len(inputs)
             wrong = [*self._attend(row, hashes[:end], start), *self._recur(row, hashes[:end], start)]
             if not get_parallel().pp_rank and inputs.tolist() != tokens[start:end]:

@@ -9,8 +9,10 @@ from typing import NamedTuple
 from tests.tiny_models import tiny_deepseek, tiny_gemma3, tiny_gpt_oss, tiny_llama, tiny_qwen3_5
 
 MAX_OUTPUT_TOKENS = 40
+CROWDING_TOKENS = 140
 PREFILL, DECODE = SIDES = "prefill", "decode"
 FREEZES = "freeze", "freeze after the pages"
+OBSTACLES = "weights", "adapter", "context length", "withdrawal"
 
 _DECODE_CACHE = "--disaggregation-decode-enable-radix-cache"
 _INDEXER = '--json-model-override-args={"index_head_dim":128}'
@@ -59,21 +61,29 @@ FAMILIES = {
 
 
 class Move(NamedTuple):
-    """After ``num_tokens``, a copy of a request takes its KV with a trail that lacks ``num_behind``. The original may go on."""
+    """After ``num_tokens``, a copy of a request takes its KV with a trail that lacks ``num_behind``. The original may go on.
+
+    ``obstacle`` is one of ``OBSTACLES`` if the copy must fail.
+    """
 
     num_tokens: int
     num_behind: int
     aborts_original: bool
+    obstacle: str | None = None
 
 
 class Request(NamedTuple):
-    """``arrivals`` has the tick at which each side receives it, and ``aborts`` that of a side's abort. A side may be missing."""
+    """``arrivals`` has the tick at which each side receives it, and ``aborts`` that of a side's abort. A side may be missing.
+
+    The decode instance gets new weights once the request has ``update_after`` tokens.
+    """
 
     prompt: tuple
     num_tokens: int
     arrivals: dict
     aborts: dict
     move: Move | None = None
+    update_after: int | None = None
 
 
 class Plan(NamedTuple):
@@ -125,4 +135,14 @@ def draw_plan(seed):
     movable = [index for index, each in enumerate(requests) if each.num_tokens > 5 and len(each.prompt) < 100]
     for index in movable[:2]:  # The copies run on the same instance, which must have room for them.
         requests[index] = requests[index]._replace(move=Move(rng.randint(2, 17), rng.choice([0, 0, 1]), rng.random() < 0.5))
+    for index in movable[:2]:
+        if rng.random() < 0.4:
+            move = requests[index].move._replace(obstacle=rng.choice(OBSTACLES))
+            requests[index] = requests[index]._replace(move=move)
+    if rng.random() < 0.25:
+        longest = max(range(len(requests)), key=lambda index: requests[index].num_tokens)
+        requests[longest] = requests[longest]._replace(update_after=rng.randint(1, 15))
+    if rng.random() < 0.2:  # These fit into most families' memory, but their outputs do not, so decode retracts some.
+        prompts = [tuple(rng.choices(range(256), k=CROWDING_TOKENS)) for _ in range(5)]
+        requests += [Request(prompt, MAX_OUTPUT_TOKENS, dict.fromkeys(SIDES, 0), {}) for prompt in prompts]
     return Plan(seed, versions, speeds, requests, events)

@@ -8,17 +8,32 @@ from functools import partial
 from pkgutil import resolve_name
 from typing import NamedTuple
 
+from tests.sim.sglang.plan import CROWDING_TOKENS
+
 _PD = "kvferry.workers.sglang.pd"
 _active = multiprocessing.RawValue("i", -1)
 
 
 class Bug(NamedTuple):
-    """``replacement`` gets the original function, and then its arguments."""
+    """``replacement`` gets the original function, and then its arguments. Its plans have a request that it ``concerns``."""
 
     family: str
     target: str
     replacement: Callable
     symptom: re.Pattern
+    concerns: Callable = lambda request: True
+
+
+def _is_crowding(request):
+    return len(request.prompt) == CROWDING_TOKENS
+
+
+def _has_update(request):
+    return request.update_after
+
+
+def _has_move(*obstacles):
+    return lambda request: request.move and request.move.obstacle in obstacles
 
 
 def _send_reversed(send, sender, pages, *arguments, **options):
@@ -47,6 +62,8 @@ def _skip_later_holds(abort, receiver, load, error):
 
 _ABORT = "kvferry.workers.handoff.direct.receiver:DirectReceiver.abort"
 _SUSPENSIONS = "kvferry.workers.sglang.compat.moves:Suspensions"
+_COMPAT = "kvferry.workers.sglang.compat"
+_REPORTS = "kvferry.workers.sglang.resume.reports"
 PLANTED = {
     "pages_out_of_order": Bug("plain", f"{_PD}.prefill:Sender.send", _send_reversed, re.compile("reads wrong KV")),
     "first_token_lost": Bug("plain", f"{_PD}.rank:Manager.view_aux", _lose_first_token, re.compile("wrong output")),
@@ -56,7 +73,28 @@ PLANTED = {
     ),
     "wrong_window": Bug("windows", f"{_PD}.rank:Manager.list_other_blocks", _use_neighbor, re.compile("reads wrong KV")),
     "wrong_state": Bug("states", f"{_PD}.rank:Manager.list_other_blocks", _use_neighbor, re.compile("reads a wrong state")),
-    "step_in_flight": Bug("overlapped_states", f"{_SUSPENSIONS}.finish_step", lambda *_: None, re.compile("without a fault")),
+    "step_in_flight": Bug(
+        "overlapped_states", f"{_SUSPENSIONS}.finish_step", lambda *_: None, re.compile("without a fault"), _has_move(None)
+    ),
+    "retraction_in_flight": Bug(
+        "overlapped_states", f"{_COMPAT}.steps:lacks_memory", lambda *_: False, re.compile("wrong state"), _is_crowding
+    ),
+    "trail_unchecked": Bug(
+        "plain",
+        f"{_REPORTS}:find_model_difference",
+        lambda *_: None,
+        re.compile("despite the obstacle"),
+        _has_move("weights", "adapter"),
+    ),
+    "weights_named_early": Bug(
+        "plain", f"{_REPORTS}:Tracker.is_changed_by", lambda *_: False, re.compile("wrong weights"), _has_update
+    ),
+    "takeover_too_early": Bug(
+        "plain", f"{_COMPAT}.reports:_awaits_token", lambda *_: False, re.compile("before its next token"), _has_move(None)
+    ),
+    "withdrawal_ignored": Bug(
+        "plain", f"{_PD}.moves:Moves._withdraw", lambda *_: None, re.compile("obstacle withdrawal"), _has_move("withdrawal")
+    ),
     "window_freed_early": Bug("direct", _ABORT, _skip_later_holds, re.compile("is freed while")),
 }
 

@@ -2,6 +2,7 @@
 
 Safety: no step reads wrong KV, every token is right, and SGLang's own checks for leaked pages hold. Liveness: every request
 ends on both sides, and the pair becomes idle and works again. Usefulness: a request that no fault touches succeeds.
+Each token is reported with the weights of its step, and a resumed request continues only the computation that its trail names.
 """
 
 import asyncio
@@ -18,11 +19,12 @@ from sglang.srt.managers import io_struct as io
 from sglang.srt.sampling.sampling_params import SamplingParams
 
 from kvferry.common.options import parse
-from kvferry.common.protocol.trails import Offer, Output
+from kvferry.common.protocol.trails import Computation, Offer, Output
 from kvferry.config import DaemonConfig
 from kvferry.kvstore.daemon.main import serve
 from kvferry.workers.sglang.compat import moves
 from kvferry.workers.sglang.constants import EARLIER_OUTPUT, OFFER
+from kvferry.workers.sglang.resume.reports import TRAIL_KEY, Report
 from tests.sglang.servers import build_hicache_arguments
 from tests.sim.sglang.instances import Instance
 from tests.sim.sglang.model import continue_prompt
@@ -55,6 +57,12 @@ class Flight:
     def __init__(self, room, request, resumption=None):
         self.name, self.room, self.request, self.tokens, self.ends = f"r{room}.", room, request, [], {}
         self.aborts = dict(request.aborts)
+        self.report = Report()
+        self.reports = {}  # By the length of the output that each describes.
+        self.versions = {}  # Likewise, the weight version that each step really had.
+        self.earlier = None
+        self.num_earlier = 0
+        self.obstacle = None
         self.resumption, self.is_ordered, self.may_fail = resumption, False, bool(request.aborts)
         if len(request.arrivals) == 1 and not resumption:
             self.may_fail = True
@@ -64,10 +72,27 @@ class Flight:
     def has_failed(self):
         return any(reason["type"] == "abort" for reason in self.ends.values())
 
+    def check_computation(self):
+        """Yield what is wrong with the request's reports, or with its refusal."""
+        for length, report in self.reports.items():
+            if length in self.versions and report.weights.split()[-1] != self.versions[length]:
+                yield f"{self.name} reports the wrong weights for token {length}"
+            if len({version for each, version in self.versions.items() if each <= length}) > 1 and not report.has_stale_kv:
+                yield f"{self.name} hides its stale KV at token {length}"
+        if self.obstacle and self.tokens:
+            yield f"{self.name} goes on despite the obstacle {self.obstacle}"
+        if self.obstacle not in (None, "withdrawal") and self.report.difference not in (self.obstacle, "weights"):
+            yield f"{self.name} is not refused by name: {self.ends}"
+        if self.earlier and len(self.tokens) > self.num_earlier:
+            if min(self.reports) <= self.num_earlier:
+                yield f"{self.name} has output before its next token"
+            if self.versions[self.num_earlier + 1] != self.earlier.weights.split()[-1]:
+                yield f"{self.name} continues with other weights"
+
     def build_input(self):
         sampling = SamplingParams(max_new_tokens=self.request.num_tokens, temperature=0, ignore_eos=True)
         sampling.normalize(None)
-        sampling.custom_params = self.resumption
+        sampling.custom_params = {TRAIL_KEY: msgspec.json.encode(self.earlier).decode(), **(self.resumption or {})}
         return io.TokenizedGenerateReqInput(
             **dict.fromkeys(("input_text", "input_embeds", "mm_inputs", "token_type_ids", "token_ids_logprob")),
             bootstrap_host="127.0.0.1",
@@ -81,6 +106,15 @@ class Flight:
             input_ids=array("q", self.request.prompt),
             sampling_params=sampling,
         )
+
+
+def _build_computation(report, obstacle):
+    return Computation(
+        weights="other weights" if obstacle == "weights" else report.weights,
+        adapter="another adapter" if obstacle == "adapter" else report.adapter,
+        max_tokens=report.max_tokens + (obstacle == "context length"),
+        has_stale_kv=report.has_stale_kv,
+    )
 
 
 class World(ExitStack):
@@ -131,6 +165,8 @@ class World(ExitStack):
         self._has_long_freeze = False
         is_healthy = not self._needs_recovery and plan.versions[PREFILL] == plan.versions[DECODE]
         for flight in flights:
+            found += flight.check_computation()
+            flight.may_fail |= bool(flight.resumption) and self._was_short  # A shortage of memory ends offers.
             request = flight.request
             tokens = continue_prompt(request.prompt, plan.versions[DECODE])[0][len(request.prompt) :][: request.num_tokens]
             if flight.tokens != (tokens[: len(flight.tokens)] if flight.has_failed or DECODE not in flight.ends else tokens):
@@ -168,6 +204,9 @@ class World(ExitStack):
             assert time.monotonic() < deadline, f"{side} still holds requests"
 
     def _play(self, plan):
+        self._was_short = False
+        self._was_updated = False
+        self._withdrawals = []
         for side in SIDES:
             self._reset(side, plan.versions[side])
         flights = {flight.name: flight for flight in (Flight(next(self._rooms), each) for each in plan.requests)}
@@ -192,9 +231,17 @@ class World(ExitStack):
         return list(flights.values()), violations
 
     def _list_inputs(self, plan, flights, side, tick):
+        while side == DECODE and self._withdrawals:
+            yield io.AbortReq(rid=self._withdrawals.pop(), abort_message=moves._MARK)
         for flight in flights:
             if flight.request.arrivals.get(side) == tick:
                 yield flight.build_input()
+            update_after = flight.request.update_after
+            if side == DECODE and update_after and len(flight.tokens) >= update_after and not self._was_updated:
+                self._was_updated = True
+                self.counts["update"] += 1
+                yield io.UpdateWeightVersionReqInput(new_version=f"{plan.versions[side]}+1", abort_all_requests=False)
+            flight.may_fail |= self._was_updated and not flight.tokens  # Its KV is that of other weights.
             if flight.aborts.get(side) == tick:
                 yield io.AbortReq(rid=flight.name)
             if (
@@ -226,14 +273,22 @@ class World(ExitStack):
         offer = msgspec.json.decode(text, type=Offer)
         old = flights[offer.name.removeprefix("move-")]
         if not offer.addresses:
-            assert self._has_decode_stages or DECODE in old.ends, f"{old.name} is not offered"
+            assert self._has_decode_stages or self._was_short or DECODE in old.ends, f"{old.name} is not offered"
             return
         move = old.request.move
         earlier = msgspec.json.encode(Output(old.tokens[: len(old.tokens) - move.num_behind])).decode()
         request = old.request._replace(arrivals={DECODE: tick + 3}, aborts={}, move=None)
         new = Flight(next(self._rooms), request, {EARLIER_OUTPUT: earlier, OFFER: text})
         flights[new.name], new.may_fail = new, offer.is_suspended and move.num_behind
-        if move.aborts_original:
+        new.num_earlier = len(old.tokens) - move.num_behind
+        new.earlier = _build_computation(old.reports[new.num_earlier], move.obstacle)
+        new.obstacle = move.obstacle
+        if move.obstacle:
+            self.counts[move.obstacle] += 1
+            new.may_fail = True
+            if move.obstacle == "withdrawal":
+                self._withdrawals.append(offer.name)
+        elif move.aborts_original:
             old.aborts[DECODE], old.may_fail = tick + 1, True
 
     def _take_outputs(self, flights, outputs, side, tick):
@@ -241,14 +296,22 @@ class World(ExitStack):
             self.trace.append(f"{tick} {side} reports {name} {tokens} {reason or ''}")
             if name == "offer":
                 self._move(flights, reason, tick)
-            if name == "store hit":
+            if name in ("store hit", "memory shortage"):
                 self.counts[name] += 1
+                self._was_short |= name == "memory shortage"
+            if name == "report" and side == DECODE and tokens in flights:
+                flights[tokens].report = msgspec.json.decode(reason, type=Report)
+            if name == "step" and tokens in flights:
+                flights[tokens].versions.update([reason])
             if (flight := flights.get(name)) is None or side in flight.ends:
                 continue
             if side == DECODE and not (reason and reason["type"] == "abort"):
                 flight.tokens += tokens
+                flight.reports.setdefault(len(flight.tokens), flight.report)
             if reason is not None:
                 flight.ends[side] = reason
+            if flight.has_failed and flight.resumption:
+                self._withdrawals.append(msgspec.json.decode(flight.resumption[OFFER], type=Offer).name)
             if flight.has_failed:
                 for other, arrival in flight.request.arrivals.items():
                     flight.aborts.setdefault(other, max(tick, arrival) + _ROUTER_TICKS)

@@ -218,6 +218,11 @@ CHAT_IDS = _list_needs(
     },
 )
 
+MODEL_NAMES = _list_needs(
+    "to keep the model's name valid after a weight update",
+    {"entrypoints.openai.serving_responses:": "OpenAIServingResponses._known_model_names"},
+)
+
 STEPS = _list_needs(
     "to finish the step in flight before a retraction, a move or other weights",
     {

@@ -12,7 +12,7 @@ import msgspec
 from msgspec.structs import replace
 
 from kvferry.common.protocol.trails import Action, Computation, Output
-from kvferry.workers.resume.computation import describe_difference, digest_prompt, find_request_difference
+from kvferry.workers.resume.computation import digest_prompt, find_request_difference
 from kvferry.workers.resume.stream import Stream
 from kvferry.workers.sglang.constants import EARLIER_OUTPUT, OFFER
 from kvferry.workers.sglang.resume.reports import TRAIL_KEY, Report
@@ -48,8 +48,8 @@ class Proof:
         if not self._is_prefill:
             request.sampling_params = adopt_sampling(request.sampling_params, self._earlier.sampling)
 
-    def prepare(self, request: Any) -> None:
-        """Add to a tokenized request what its scheduler needs. Raises ValueError after refusing its trail."""
+    def prepare(self, request: Any) -> bool:
+        """Add to a tokenized request what its scheduler needs. Return False after refusing its trail."""
         params = copy.copy(request.sampling_params)
         request.sampling_params = params
         self._params = params
@@ -60,10 +60,11 @@ class Proof:
         if earlier := self._earlier:
             if difference := find_request_difference(earlier, self._resolved, earlier.max_tokens, is_prefill=self._is_prefill):
                 self._stream.refuse(difference)
-                raise ValueError(describe_difference(difference))
+                return False
             params.max_new_tokens = earlier.max_tokens
         encoded = {name: msgspec.json.encode(value).decode() for name, value in self._list_params().items()}
         params.custom_params = (params.custom_params or {}) | encoded
+        return True
 
     def note_submitted(self) -> None:
         """Digest the prompt while the prefill runs, so that the first token does not wait for that."""

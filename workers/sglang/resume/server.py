@@ -15,11 +15,12 @@ import msgspec
 from kvferry.common.protocol.features import OptionalFeature
 from kvferry.common.protocol.retries import RETRY_HEADER
 from kvferry.common.protocol.trails import Action, Feature, Offer, Output, Record
-from kvferry.workers.engine_check import intercept
+from kvferry.workers.engine_check import find_missing, intercept
 from kvferry.workers.features import report_off
 from kvferry.workers.resume.middleware import CURRENT, ResumeMiddleware
 from kvferry.workers.resume.server_sockets import connect_servers
 from kvferry.workers.resume.stream import Stream
+from kvferry.workers.sglang.compat import needs
 from kvferry.workers.sglang.resume.aliases import draw_alias, extend_aborts, resolve_alias
 from kvferry.workers.sglang.resume.proof import Proof, drop_forged_params
 from kvferry.workers.sglang.resume.reports import TRAIL_KEY, Report
@@ -71,6 +72,7 @@ class ServerAdapter:
         if not self.can_record("/v1/responses"):
             reason = "a request to /v1/responses would call the tools of --tool-server again; other routes fail over"
             report_off(OptionalFeature.FAILOVER, reason, is_expected=True)
+        self._keep_model_name()
         features = {Feature.RESUME, Feature.PROOF}
         return features | {Feature.OFFERS} if self._make_offer else features
 
@@ -105,6 +107,16 @@ class ServerAdapter:
 
     def note_event(self, stream: Stream, event: bytes) -> None:
         """Routers do not let clients refer to stored responses."""
+
+    def _keep_model_name(self) -> None:
+        """After an update from disk, ``/v1/responses`` would accept only the new path, and refuse the streams that fail over."""
+        if (responses := getattr(self._state, "openai_serving_responses", None)) is None:
+            return
+        if missing := find_missing(needs.MODEL_NAMES):
+            report_off(OptionalFeature.FAILOVER, f"/v1/responses needs {missing[0].name} after a weight update from disk")
+            return
+        name = self._manager.config_value("served_model_name")
+        intercept(responses, "_known_model_names", lambda list_names: {name, *list_names()})
 
     def _find_state(self, stream: Stream) -> Any:
         """Return the ``ReqState`` of a request that the schedulers have, or None."""
@@ -143,7 +155,8 @@ class ServerAdapter:
         if request is None or state is None:
             await original(tokenized)
             return
-        request.proof.prepare(tokenized)
+        if not request.proof.prepare(tokenized):
+            self._manager.abort_request(tokenized.rid)  # SGLang then ends it instead of sending it, and frees its media.
         request.state = state
         state.kvferry_proof = request.proof
         if state.obj.stream and self._settings.has_parsers:  # Without parsers, merging only saves time.
