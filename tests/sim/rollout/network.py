@@ -82,8 +82,12 @@ class Connection:
         self._transmit(self._close, "the server disconnected")
 
     def note_fault(self):
-        if self.attempt:
-            self.attempt.failed_at = min(self.attempt.failed_at, self._world.now())
+        affected = [self.attempt] if self.attempt else []
+        # Without streaming, only the prefill's response shows a router that a new request no longer needs that instance.
+        if self.history and not (self._instance.decodes or self.history.request.streams or "kvferry_trail" in self.body):
+            affected = [each for each in self.history.attempts if each.is_open and not each.is_resumed]
+        for attempt in affected:
+            attempt.failed_at = min(attempt.failed_at, self._world.now())
 
     def set_reading(self, *, is_reading):
         """The router's buffer is never full."""
@@ -148,7 +152,8 @@ class Connection:
             self._pass_on(part, weights_name)
         if not message.get("more_body"):
             if self._raw:
-                self._log(f"ends with HTTP {response.status} {part[:200].decode().strip()}")
+                is_answer = self.history and response.status == 200  # It is long, and may have a random ID.
+                self._log(f"ends with HTTP {response.status} {'' if is_answer else part[:200].decode()}")
             self._task = None
             self._close("")
         elif self._cut == self._num_events or (self._cut == "finish" and b'"finish_reason":"' in part):
