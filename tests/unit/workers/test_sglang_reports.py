@@ -1,0 +1,44 @@
+"""A scheduler's decisions about a request that has a trail, in orders of events that real instances rarely show."""
+
+import pytest
+
+from kvferry.common.protocol.trails import Computation
+from kvferry.workers.sglang.resume.reports import Tracker
+from kvferry.workers.sglang.resume.settings import adopt_sampling
+
+
+def resume(*, is_moved=False, has_stale_kv=False):
+    tracker = Tracker(Computation(weights="old", max_tokens=9, has_stale_kv=has_stale_kv), "", 9, is_stream=True)
+    assert tracker.check_arrival("old", is_prefill=False)
+    tracker.note_kv("old", is_moved=is_moved)
+    return tracker
+
+
+@pytest.mark.parametrize("weights", ["new", ""], ids=["named", "unidentified"])
+def test_weights_that_change_before_the_first_step_refuse_the_request(weights):
+    tracker = resume()
+    assert not tracker.check_step(weights)
+    assert tracker.take_report().difference == "weights"
+
+
+def test_kv_stays_stale_after_a_rollback_until_it_is_computed_again():
+    tracker = resume()
+    assert all(map(tracker.check_step, ("old", "new", "old")))
+    assert tracker.take_report().has_stale_kv
+    tracker.note_kv("new", is_moved=False)
+    assert tracker.take_report() is None
+    assert tracker.check_step("new")
+    assert not tracker.take_report().has_stale_kv
+
+
+@pytest.mark.parametrize("is_moved", [True, False])
+def test_stale_kv_is_inherited_only_with_the_kv(is_moved):
+    tracker = resume(is_moved=is_moved, has_stale_kv=True)
+    assert tracker.check_step("old")
+    assert tracker.report.has_stale_kv == is_moved
+
+
+def test_trail_sets_only_well_formed_sampling_settings():
+    assert adopt_sampling({"top_k": 5, "n": 1}, {"top_k": 1, "custom_params": {}}) == {"top_k": 1, "n": 1}
+    with pytest.raises(ValueError, match="top_k"):
+        adopt_sampling({}, {"top_k": 1.5})
