@@ -205,8 +205,11 @@ class Cluster:
     def _is_busy(self, demand: Demand, failures: Failures) -> bool:
         """Return whether a request that cannot be placed only has to wait for a rollout or a long step."""
         failed = {*failures.prefills, *failures.decodes, *failures.excluded}
-        if not failed and self.registry.is_changing(demand.model, demand.engine, self.clock.now()):
-            return True
+        if self.registry.is_changing(demand.model, demand.engine, self.clock.now()):
+            sides = (self.registry.list_ready(demand.model, demand.engine, side) for side in (0, 1))
+            may_pair_up = demand.needs_handoff and not any(failed.issuperset(names) for names in sides)
+            if not failed or may_pair_up:
+                return True
         return demand.needs_handoff and not failed.issuperset(self.registry.list_hung(demand.model, demand.engine))
 
     def _explain_mismatch(self, demand: Demand, failures: Failures) -> NoWorkersError | None:

@@ -26,6 +26,11 @@ def test_invariants_hold_in_random_plans(first):
         assert re.search(rf"\d\d {outcome}", done.stdout), f"the plans have become too tame: {done.stdout}"
 
 
+def test_failover_waits_until_the_router_has_seen_a_weight_update_on_both_sides():
+    done = simulate("--first=1464", "--seeds=1")
+    assert done.returncode == 0, done.stdout
+
+
 @pytest.mark.extended
 @pytest.mark.parametrize("name", PLANTED)
 def test_planted_bug_is_found(name):
