@@ -5,6 +5,8 @@ from importlib.metadata import distribution
 import torch
 from vllm.platforms.cpu import CpuPlatform
 
+from tests.vllm.official.operators import extend_operators
+
 _EXTENSIBLE_WORKER = "tests.vllm.official.extensible.ExtensibleWorker"
 
 
@@ -15,6 +17,7 @@ class InterpretedPlatform(CpuPlatform):
         builds = ("_C_AVX512",) * torch.cpu._is_avx512_supported() + ("_C_AVX2", "_C")
         paths = (wheel.locate_file(f"vllm/{build}.abi3.so") for build in builds)
         torch.ops.load_library(str(next(path for path in paths if path.exists())))
+        extend_operators()
 
     @classmethod
     def register_triton_kernel_overrides(cls):
