@@ -318,7 +318,7 @@ class Run(Generic[T]):
         self._attempt = move.attempt
         self.feedback = move.feedback
         self._failures.note_stay(error)
-        if move.target is None and (error is None or self._failures.was_refused):
+        if move.target is None and (error is None or error.reason is Reason.NO_WORKERS or self._failures.was_refused):
             self._has_left_stalled = False
         if error:
             log.warning("could not move a request: %s", shown(request=self.id, target=move.target, error=error))
@@ -398,6 +398,8 @@ class Run(Generic[T]):
                 try:
                     ending = await work()
                 except KvferryError as error:
+                    if move := self.find_hold():
+                        move.has_lost_source = True
                     await self._wait_while_held()  # The failure of a source matters only if the request stays.
                     raise error if part is Part.CHOICE or self._end else await self._diagnose(part, error, started) from None
         except KvferryError as error:

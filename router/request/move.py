@@ -27,6 +27,7 @@ class Move:
         offer: The KV that the source has offered, if its engine needs that.
         seconds: How long the target has to take over.
         ended: Several tasks wait for it, so they use ``asyncio.wait``, which does not cancel it.
+        has_lost_source: The held attempt has failed, so ``seconds`` no longer applies.
         has_stayed: The move has ended, and the request is still on its source.
         error: The failure that made it stay. There is none if the source finished or recovered first.
     """
@@ -38,6 +39,7 @@ class Move:
     offer: Offer | None
     seconds: float
     ended: asyncio.Future[None] = field(default_factory=asyncio.Future)
+    has_lost_source: bool = False
     has_stayed: bool = False
     error: KvferryError | None = None
 

@@ -42,6 +42,7 @@ class Engine(vllm_world.Engine):
         self.features, self.refuses_trails, self.progress = FEATURES, False, {}
         self.sends_silent = True
         self.cuts_next_event = False
+        self.num_resume_steps = 0  # Before a resumed request's first token, as if it recomputed a long prompt.
 
     def respond(self, headers, body):
         action, _, trail_id = headers.get(ACTION_HEADER, "").partition(" ")
@@ -85,6 +86,9 @@ class Engine(vllm_world.Engine):
         parts = [format_token(prompt, number, body).encode() for number in earlier]
         if is_stream:
             assert not stream.rewrite(b"".join(part.removesuffix(b"data: [DONE]\n\n") for part in parts))
+        for _ in range(self.num_resume_steps if earlier else 0):
+            await self.wait()
+            self.steps += 1
         try:
             async with contextlib.aclosing(self.generate(body, len(earlier))) as tokens:
                 async for part in tokens:
@@ -301,6 +305,51 @@ def test_stream_leaves_a_stalled_instance_only_if_another_takes_it(simulate, is_
         assert (await running).pair.decode.name == (source if is_refused else target).name
         assert count(world, "stayed" if is_refused else "resumed") > 0
         assert target.name not in world.list_blamed()
+
+    simulate(scenario)
+
+
+def test_stream_leaves_a_stalled_instance_once_its_target_has_restarted(simulate):
+    async def scenario(world):
+        for engine in world.engines.values():
+            engine.features += ", proof"
+        await asyncio.sleep(5)
+        running, source, target = await start_one_request(world)
+        target.num_resume_steps = 80
+        source.fault = "hung"
+        await asyncio.sleep(world.config.stall_timeout + 10)
+        assert target.running
+        target.fault = "dead"
+        await asyncio.sleep(5)
+        target.fault = None
+        assert (await running).pair.decode.name == target.name
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("stream", [True, False])
+def test_slow_move_goes_on_if_its_source_is_killed(simulate, stream):
+    async def scenario(world):
+        running, source, target = await start_one_request(world, stream)
+        target.num_resume_steps = 80
+        await source.leave(5)
+        await running
+        assert (count(world, "moved"), count(world, "stayed")) == (1, 0)
+
+    simulate(scenario)
+
+
+def test_slow_moves_pause_a_stream_for_less_than_a_load_balancer_allows(simulate):
+    async def scenario(world):
+        running, source, target = await start_one_request(world, tokens=800)
+        [run] = world.cluster.stall_listeners
+        target.num_resume_steps = 400
+        leaving = asyncio.create_task(source.leave())
+        while not running.done():
+            assert run.count_silence() < 50
+            await asyncio.sleep(1)
+        await asyncio.gather(running, leaving)
+        assert count(world, "stayed") >= 3
 
     simulate(scenario)
 

@@ -66,6 +66,7 @@ class Backlog:
             return
         batch = None if self._reading.exception() else self._reading.result()
         if batch is None:  # The source has failed, so the target is now the best hope.
+            move.has_lost_source = True
             await asyncio.wait((move.ended,))
             return
         self._reading = None

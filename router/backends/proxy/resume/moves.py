@@ -29,7 +29,7 @@ __all__ = ["Movable", "Mover", "has_media_url"]
 _QUERY_SECONDS = 2.0
 # How long a target has to take over, during which a stream pauses. It doubles with each try, in case the KV must be recomputed.
 _FIRST_MOVE_SECONDS = 15.0
-_MAX_MOVE_SECONDS = 60.0
+_MAX_MOVE_SECONDS = 40.0  # Load balancers commonly close a stream after 50 or 60 s of silence.
 _FIRST_TAKEOVER_POLL_SECONDS = 0.05
 _MAX_TAKEOVER_POLL_SECONDS = 0.5
 _OFFER_SECONDS = 5.0  # The engine's scheduler answers between two steps.
@@ -167,12 +167,17 @@ class Mover:
         self._reserve(attempt, target)
         with contextlib.suppress(TimeoutError):
             async with running_timeout(move.seconds):
-                if not attempt.is_stream:
-                    await self._poll_target(attempt, target, move)
-                await asyncio.wait((move.ended,))
+                await self._wait_for_end(attempt, target, move)
+        if move.has_lost_source:  # A failover would only repeat the target's work.
+            await self._wait_for_end(attempt, target, move)
         if not move.ended.done():
             run.stay(DeadlineExceededError(f"the target produced no token in {move.seconds:.3g} s"))
         return move
+
+    async def _wait_for_end(self, attempt: Movable, target: str, move: Move) -> None:
+        if not attempt.is_stream:
+            await self._poll_target(attempt, target, move)
+        await asyncio.wait((move.ended,))
 
     async def _poll_target(self, attempt: Movable, target: str, move: Move) -> None:
         """Complete the move of a request that does not stream, once a snapshot shows that its target has produced a token."""
