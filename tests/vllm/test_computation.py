@@ -14,7 +14,7 @@ from tests.fakes.agent_streams import ANSWER, CHAT, FEW_LETTERS, MESSAGES, QUEST
 from tests.fakes.cluster import eventually
 from tests.tiny_models import add_tool_calls, tiny_llama
 from tests.vllm.conftest import IS_OFFICIAL, PYTHON
-from tests.vllm.deployment import Deployment
+from tests.vllm.deployment import Deployment, Instance
 from tests.vllm.fleet import edited_copy, make_adapter
 from tests.vllm.moves import (
     count_computed,
@@ -26,7 +26,8 @@ from tests.vllm.moves import (
     record,
     resume,
 )
-from tests.vllm.servers import managed_config, ready
+from tests.vllm.servers import get_pid, managed_config, ready
+from tests.vllm.test_api_servers import connecting_to_each_server, wait_for_servers
 from tests.vllm.test_managed import start
 
 pytestmark = [
@@ -41,7 +42,7 @@ FLAGS = (
     '--weight-transfer-config={"backend": "file"}',
 )
 OLD_FLAGS = ("--tool-call-parser=hermes", "--max-num-seqs=2")
-NEW_FLAGS = ("--tool-call-parser=pythonic", "--max-model-len=256", "--stream-interval=2")
+NEW_FLAGS = ("--tool-call-parser=pythonic", "--max-model-len=256")
 NEW_DEFAULTS = {"temperature": 0.3, "min_p": 0.2, "repetition_penalty": 1.5, "max_new_tokens": 200, "eos_token_id": [258, 64]}
 LETTERS = build_case(TEXT, 16, **FEW_LETTERS)
 
@@ -263,6 +264,11 @@ async def test_refusals_name_the_difference(pair, path, stream):
         assert await resume(pair.old, case, trail, stream=stream) == difference
 
 
+async def test_stream_interval_may_differ(pair):
+    whole = await record(pair.old, LETTERS)
+    assert await resume(pair.new, LETTERS, whole[: len(whole) // 2], stream_interval=3) == list_tokens(whole)
+
+
 async def test_clients_cannot_order_or_forge_a_proof(pair):
     forged = {"kvferry_proof": json.dumps({"weights": "other", "difference": "weights"})}
     path, body = build_case(TEXT, 2, **FEW_LETTERS)
@@ -292,3 +298,19 @@ async def test_kv_leaves_a_source_with_a_full_batch_and_a_queue(pair):
         for task in others:
             task.cancel()
     assert await count_computed(pair.new.url) - num_computed <= 1
+
+
+@pytest.mark.parametrize("flags", ["--data-parallel-size=2", "--tensor-parallel-size=2 --api-server-count=2"])
+async def test_every_api_server_of_a_parallel_instance_checks_trails(pair, tmp_path, flags):
+    case = build_case(TEXT, 6, n=2, temperature=1, seed=3, **FEW_LETTERS)  # Data parallelism spreads the samples.
+    whole = await record(pair.old, case)
+    trail = cut_after_first_output(whole)
+    async with contextlib.AsyncExitStack() as stack:
+        target = await start(Deployment(tmp_path, stack), "parallel", pair.model, managed_config("kv_consumer"), *flags.split())
+        target.pid = get_pid(target.url)
+        await wait_for_servers(target, 2)
+        servers = [Instance(http) for http in await stack.enter_async_context(connecting_to_each_server(target))]
+        for tokens in await asyncio.gather(*(resume(server, case, trail) for server in servers)):
+            assert sorted(tokens) == sorted(list_tokens(whole))  # The samples' events may interleave in any order.
+        await servers[0].rpc("kvferry_set_weight_version", version="next")
+        assert await asyncio.gather(*(resume(server, case, trail) for server in servers)) == ["weights", "weights"]

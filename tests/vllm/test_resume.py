@@ -150,7 +150,8 @@ async def test_stream_about_an_image_is_cut_at_every_event(vision):
 
 
 @pytest.mark.parametrize(
-    ("seed", "ending"), list(enumerate(["finished", "first sample finished", "other image", "other weights"], 1))
+    ("seed", "ending"),
+    list(enumerate(["finished", "first sample finished", "all samples finished", "other image", "other weights"], 1)),
 )
 async def test_image_of_a_request_that_does_not_run_can_be_sent_again(vision, seed, ending):
     case = build_image_case(seed, 4, n=2 if "sample" in ending else 1, **SAMPLED)
@@ -160,7 +161,8 @@ async def test_image_of_a_request_that_does_not_run_can_be_sent_again(vision, se
         trail = await record(source, build_image_case(0, 4) if ending == "other image" else case)
         if "finished" in ending:
             num_unfinished = sum(each[5:6] != [True] for each in trail)
-            assert len(await resume(target, case, trail[: num_unfinished + 1])) == 4 * case[1]["n"]
+            end = num_unfinished + 1 if "first" in ending else len(trail) - 1  # The last event has the usage.
+            assert len(await resume(target, case, trail[:end])) == 4 * case[1]["n"]
         elif ending == "other image":
             assert await resume(target, case, cut_after_first_output(trail)) == "prompt"
         else:
