@@ -5,9 +5,7 @@ from __future__ import annotations
 import hashlib
 import os
 
-from kvferry.common.protocol.audits import KEY_VARIABLE, PARAM, Order, choose_key
-from kvferry.common.protocol.features import OptionalFeature
-from kvferry.workers.features import report_off
+from kvferry.common.protocol.audits import PARAM, Order, choose_key
 
 __all__ = ["read_key", "read_order"]
 
@@ -16,12 +14,6 @@ def read_key() -> str:
     """Return the engine's audit key, or "" if it has none."""
     admin_key = os.environ.get("KVFERRY_ADMIN_KEY", "").strip()
     return choose_key(os.environ, hashlib.sha256(admin_key.encode(errors="surrogatepass")).digest() if admin_key else None)
-
-
-def report_missing_key() -> None:
-    """Report that audits are off if the engine has no audit key."""
-    if not read_key():
-        report_off(OptionalFeature.AUDITS, f"the engine has neither {KEY_VARIABLE} nor KVFERRY_ADMIN_KEY", is_expected=True)
 
 
 def read_order(params: object) -> Order | None:

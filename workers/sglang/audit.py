@@ -15,9 +15,10 @@ from kvferry.common.protocol.digest import hash_values
 from kvferry.common.protocol.features import OptionalFeature
 from kvferry.errors import ConfigError
 from kvferry.types import Role
+from kvferry.workers.audit.availability import report_missing_key
 from kvferry.workers.audit.host import describe_host, find_port_rate
 from kvferry.workers.audit.keeper import NOT_KEPT, WEIGHTS_CHANGED, Keeper
-from kvferry.workers.audit.orders import read_order, report_missing_key
+from kvferry.workers.audit.orders import read_order
 from kvferry.workers.features import check_needs, report_off
 from kvferry.workers.sglang.compat import needs
 from kvferry.workers.sglang.compat.runtime import gather_stages, get_parallel

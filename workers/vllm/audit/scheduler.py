@@ -12,9 +12,10 @@ from typing import Any
 
 from kvferry.common.protocol.audits import PARAM, Action, Engine, Order, Sketch
 from kvferry.common.protocol.digest import hash_values
+from kvferry.workers.audit.availability import report_missing_key
 from kvferry.workers.audit.host import describe_host, find_port_rate
 from kvferry.workers.audit.keeper import NOT_KEPT, WEIGHTS_CHANGED, Keeper
-from kvferry.workers.audit.orders import read_order, report_missing_key
+from kvferry.workers.audit.orders import read_order
 from kvferry.workers.audit.projection import derive_seed
 from kvferry.workers.vllm.audit.messages import RankSketch, SketchTask
 from kvferry.workers.vllm.compat.audit import describe_settings, evict_prompt, has_token_prompt, lower_priority
