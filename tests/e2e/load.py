@@ -165,7 +165,7 @@ async def _ask(http: httpx.AsyncClient, model: str, rng: random.Random, asks: li
 
 def _tokens(response: httpx.Response) -> tuple[list[int], dict[str, str] | None]:
     """Token ids of a whole event stream, and the error that ended it."""
-    events = [line.removeprefix("data: ") for line in response.text.splitlines() if line]
+    events = [line.removeprefix("data: ") for line in response.text.split("\n") if line]  # Text may contain U+0085.
     assert events[-1] == "[DONE]", events[-3:]
     parts: list[dict[str, Any]] = [json.loads(event) for event in events[:-1]]
     errors = [part["error"] for part in parts if "error" in part]

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import random
 import time
 from collections import Counter
@@ -11,9 +10,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-import httpx
-
 from tests.e2e.chaos.faults import act
+from tests.e2e.chaos.handoffs import HandoffCounts, Sample, take_sample
 from tests.e2e.chaos.plan import Fault, Kind, adapt_to_vllm, plan
 from tests.e2e.chaos.vllm_cluster import VllmClusterProcess
 from tests.e2e.cluster_process import ClusterProcess, children, command_line, started
@@ -29,6 +27,7 @@ CLIENTS = 12
 NODES = ("prefill-0", "prefill-1", "decode-0", "decode-1")
 DEADLINE = 12.0
 _CALM_SECONDS = 2.0
+_SAMPLE_SECONDS = 1.0
 _LONGEST_ROUND_SECONDS = 300.0
 _SHM = Path("/dev/shm")
 # More than a calm cluster has: channels to nodes that came back, pools of threads that grow to their bound; not one a request.
@@ -54,10 +53,12 @@ class Result:
     faults: Counter[str] = field(default_factory=Counter)
     tally: Tally = field(default_factory=Tally)
     handoffs: Counter[str] = field(default_factory=Counter)
+    possible: Counter[str] = field(default_factory=Counter)
 
     def add(self, other: Result) -> None:
         self.faults += other.faults
         self.handoffs += other.handoffs
+        self.possible += other.possible
         self.tally.ends += other.tally.ends
         self.tally.wrong += other.tally.wrong
         self.tally.lateness = max(self.tally.lateness, other.tally.lateness)
@@ -68,11 +69,15 @@ class Result:
         num_injected = num_planned - self.faults["missed"]
         self.tally.check(num_injected >= max(1, num_planned / 2), f"only {num_injected} of {num_planned} faults were injected")
 
+    def describe_handoffs(self) -> str:
+        total = f"{self.handoffs['received']} received, {self.handoffs['lost']} lost and recomputed"
+        return f"{total}; {self.possible['received']} for the {self.possible['prompts']} prompts that could have one"
+
     def __str__(self) -> str:
         done = ", ".join(f"{count} {name}" for name, count in sorted(self.faults.items()))
         ends = ", ".join(f"{count} {name}" for name, count in self.tally.ends.most_common())
         if self.handoffs:
-            ends += f"\nhand-offs: {self.handoffs['received']} received, {self.handoffs['lost']} lost and recomputed"
+            ends += f"\nhand-offs: {self.describe_handoffs()}"
         lateness = f"the slowest client finished {-self.tally.lateness:.2f} s before its deadline"
         if self.tally.lateness > 0:
             lateness = f"the slowest client finished {self.tally.lateness:.2f} s after its deadline"
@@ -126,40 +131,42 @@ def play(round_: Round, folder: Path) -> Result:
 
 async def _run_load(cluster: ClusterProcess, load: Load, faults: Sequence[Fault], seconds: float, result: Result) -> None:
     begun, tally, is_vllm = time.monotonic(), result.tally, isinstance(cluster, VllmClusterProcess)
-    counters: dict[tuple[int, str], int] = {}  # By PID, because a restarted vLLM counts from zero.
-
-    def read_handoffs() -> None:
-        for node in (node for node in NODES if is_vllm and node.startswith("decode")):
-            with contextlib.suppress(LookupError, httpx.HTTPError):
-                pid, metrics = cluster.pid(f"{node}-vllm"), cluster.read_metrics(node)
-                for name in ("received", "lost"):
-                    counters[pid, name] = int(metrics[f"vllm:kvferry_{name}_prompts_total"])
+    acting: set[Fault] = set()
+    recent: set[Fault] = set()  # Those that have acted since the last samples.
 
     async def hit(fault: Fault) -> None:
         await asyncio.sleep(begun + fault.at - time.monotonic())
         if fault.process == "router":
             tally.router_killed = time.monotonic()
         elif is_vllm and fault.kind is Kind.KILL and fault.process.endswith("worker"):
-            await asyncio.to_thread(read_handoffs)
             tally.vllm_killed = time.monotonic()
+        acting.add(fault)
+        recent.add(fault)
         injected = await act(cluster, fault)
+        acting.remove(fault)
         result.faults[fault.kind.value if injected else "missed"] += 1
         print(fault, "" if injected else "missed", flush=True)
 
-    read_handoffs()
-    before = dict(counters)
+    async def take_samples() -> dict[str, Sample]:
+        return {node: await asyncio.to_thread(take_sample, cluster, node) for node in NODES if is_vllm}
+
+    counts = HandoffCounts(await take_samples())
     async with asyncio.TaskGroup() as group:
-        group.create_task(put_under_load(cluster, load, seconds, tally))
-        for fault in faults:
-            group.create_task(hit(fault))
-    read_handoffs()
-    for (pid, name), count in counters.items():
-        result.handoffs[name] += count - before.get((pid, name), 0)
-    if is_vllm:  # A decode instance recomputes what it does not receive, so equal tokens alone prove no transfer.
-        num_received, num_whole = result.handoffs["received"], tally.ends["whole"]
-        tally.check(
-            num_received >= num_whole * (0.25 if faults else 1), f"only {num_received} hand-offs for {num_whole} responses"
-        )
+        running = {group.create_task(hit(fault)) for fault in faults}
+        running.add(group.create_task(put_under_load(cluster, load, seconds, tally)))
+        while running:
+            _, running = await asyncio.wait(running, timeout=_SAMPLE_SECONDS)
+            samples = await take_samples()
+            counts.add(samples, {fault.process.rpartition("-")[0] for fault in recent})
+            recent.intersection_update(acting)
+    result.handoffs += counts.total
+    result.possible += counts.possible
+    # A decode instance recomputes what it does not receive, so equal tokens alone prove no transfer.
+    if is_vllm and faults:
+        tally.check(counts.reaches_floor(CLIENTS), f"too few hand-offs: {result.describe_handoffs()}")
+    elif is_vllm:
+        num_received = counts.total["received"]
+        tally.check(num_received >= tally.ends["whole"], f"only {num_received} hand-offs for {tally.ends['whole']} responses")
 
 
 def _check_calm(cluster: ClusterProcess, load: Load, tally: Tally, when: str) -> None:

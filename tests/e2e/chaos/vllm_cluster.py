@@ -38,7 +38,7 @@ class VllmClusterProcess(ClusterProcess):
         return httpx.URL(f"http://127.0.0.1:{ports[0]}")
 
     def read_metrics(self, node: str) -> dict[str, float]:
-        text = self.http.get(self.get_url(node).join("/metrics"), timeout=5).raise_for_status().text
+        text = self.http.get(self.get_url(node).join("/metrics"), timeout=30).raise_for_status().text
         return {sample.name: sample.value for family in text_string_to_metric_families(text) for sample in family.samples}
 
     def answer_alone(self, node: str, ask: Ask) -> Ask:
