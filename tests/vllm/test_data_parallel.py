@@ -77,4 +77,9 @@ async def test_conversations_stay_on_their_ranks(tmp_path):
                 assert response["usage"]["prompt_tokens_details"]["cached_tokens"] == num_cached
 
         async with router_process([url], [url], extra=["--placement=load"]) as http:  # It leaves the choice to vLLM.
-            assert 0 in (await converse(Server(http), model, "control"))[1]
+            # Each API server takes its own turns, so one round may keep its ranks by chance.
+            for number in range(10):
+                _, second_turns, _ = await converse(Server(http), model, f"control {number}")
+                if 0 in second_turns:
+                    break
+            assert 0 in second_turns
