@@ -16,7 +16,7 @@ import msgspec
 from kvferry.common import tracing
 from kvferry.common.logs import shown
 from kvferry.common.protocol.trails import Offer
-from kvferry.errors import KvferryError, Reason, Stage, Where
+from kvferry.errors import KvferryError, NoWorkersError, Reason, Stage, Where
 from kvferry.handoff import HandoffReport
 from kvferry.router.admission.permit import Permit
 from kvferry.router.backends.base import Attempt, Ending, Request
@@ -45,6 +45,7 @@ T = TypeVar("T")
 _MAX_BUFFERED = 64
 # A stream counts as lost after this much silence if its instance is also down. One that still flows is left to finish.
 _LOST_SECONDS = 2.0
+_FAILOVER_RETRY_SECONDS = 2.0
 # The run's own timeout must come before that of its wait for instances, although timers are only accurate to milliseconds.
 _TIMER_SLACK_SECONDS = 0.05
 # Replaces an ended run's request and attempt. They refer to the run, so only the garbage collector could free their bodies.
@@ -443,14 +444,30 @@ class Run(Generic[T]):
             lookup = self.timeline.begin("lookup", self._now())
             self._demand = await self._request.prepare()
             lookup.end = self._now()
-            avoided = self._failures.find_avoided(self._demand)
             self._demand = await self.permit.acquire(self._demand, self.seconds_left())
-            flight = await self._cluster.acquire(self._demand, avoided, self._expires_at() + _TIMER_SLACK_SECONDS)
-            self.feedback, pair = Feedback(flight, self._now), flight.pair
-            self.timeline.note_choice(self._cluster.registry, flight)
-            self._failures.check_weights(pair.decode)
+            pair = await self._place()
         self._attempt, self.pair = self._request.start(pair), pair
         return steps.Chosen(pair.is_aggregated), None
+
+    async def _place(self) -> Pair:
+        """Choose the instances of the next attempt. A client cannot retry half a stream, so a failover has two last resorts."""
+        while True:
+            avoided = self._failures.find_avoided(self._demand)
+            try:
+                flight = await self._cluster.acquire(self._demand, avoided, self._expires_at() + _TIMER_SLACK_SECONDS)
+                break
+            except NoWorkersError:
+                if pair := self._failures.take_drained_pair():
+                    self.feedback = Feedback(None, self._now)
+                    return pair
+                if self.current_move or not self._failures.may_wait():
+                    raise
+            await asyncio.sleep(_FAILOVER_RETRY_SECONDS)
+            self._failures.forget_recovered()
+        self.feedback = Feedback(flight, self._now)
+        self.timeline.note_choice(self._cluster.registry, flight)
+        self._failures.check_weights(flight.pair.decode)
+        return flight.pair
 
     def _expires_at(self) -> float:
         if self.pair is None:

@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from kvferry.errors import CancelledByCallerError, FingerprintMismatchError, InvalidRequestError, KvferryError, Reason, Stage
 from kvferry.router.fleet.blame import EngineError, RefusedError, Scope, UnexplainedError, find_scope
 from kvferry.router.fleet.cluster import Cluster
-from kvferry.router.fleet.instances import Instance, Pair
+from kvferry.router.fleet.instances import SGLANG, Instance, Pair
 from kvferry.router.request.failover import cannot_continue, explain_failure, has_other_weights
 from kvferry.router.request.steps import Part
 from kvferry.router.request.timeline import Span
@@ -19,15 +19,27 @@ __all__ = ["RequestFailures", "locate_error"]
 _PARTS: dict[Stage | None, Part] = {**{part.stage: part for part in Part}, Stage.HANDOFF: Part.DECODE}
 # After this time, an instance that has refused a request may have got the weights or the adapter that it lacked.
 _REFUSAL_SECONDS = 30.0
+# How long a failover waits for a replacement to become ready, or for an instance to get over a brief failure.
+_MAX_FAILOVER_WAIT_SECONDS = 10.0
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class _Interruption:
-    """A mid-stream failure of ``instance``. ``span`` stays open until the client receives output again."""
+    """A mid-stream failure of ``pair``. ``span`` stays open until the client receives output again.
 
-    instance: Instance
+    Attributes:
+        may_return: Only the connection has failed, so the stream can resume where it was, once, if no other instance fits.
+    """
+
+    pair: Pair
     error: KvferryError
     span: Span
+    noticed_at: float
+    may_return: bool
+
+    @property
+    def instance(self) -> Instance:
+        return self.pair.decode
 
 
 class RequestFailures:
@@ -56,9 +68,35 @@ class RequestFailures:
             doubtful = failures.excluded | self._find_doubtful(origin)
             if demand and has_alternative(self._cluster.registry, demand, {*doubtful, *failures.prefills, *failures.decodes}):
                 failures.excluded = doubtful
-            elif _may_return(self._interruption) and failures.decodes.get(origin.name) is self._interruption.error:
-                del failures.decodes[origin.name]
+            elif self._interruption.may_return and origin.name in self._cluster.registry.records:
+                self._interruption.may_return = False
+                failures.decodes.pop(origin.name, None)
         return failures
+
+    def take_drained_pair(self) -> Pair | None:
+        """Return the stream's own instances if it may return to them. No policy would choose one that has been drained."""
+        interruption = self._interruption
+        if interruption is None or not interruption.may_return:
+            return None
+        interruption.may_return = False
+        origin = interruption.instance
+        return interruption.pair if origin.kv_format.engine == SGLANG else Pair(origin, origin)
+
+    def may_wait(self) -> bool:
+        """Return whether a failover without instances should wait for one. After a refusal, the fleet has moved on."""
+        interruption = self._interruption
+        if interruption is None or not interruption.instance.can_prove or self._refusals:
+            return False
+        return self._cluster.clock.now() - interruption.noticed_at < _MAX_FAILOVER_WAIT_SECONDS
+
+    def forget_recovered(self) -> None:
+        """Allow the instances that have failed the request but are ready now, unless the request may have been the cause."""
+        records = self._cluster.registry.records
+        for failed in (self._failures.prefills, self._failures.decodes):
+            for name, error in list(failed.items()):
+                is_transient = error.reason is Reason.PEER_UNAVAILABLE and not isinstance(error, EngineError)
+                if is_transient and name in records and records[name].is_ready:
+                    del failed[name]
 
     def check_weights(self, decode: Instance) -> None:
         """Raise FingerprintMismatchError if an instance, which may have just joined, cannot resume the stream."""
@@ -109,7 +147,8 @@ class RequestFailures:
 
     def interrupt(self, pair: Pair, error: KvferryError, span: Span) -> None:
         """Begin a failover. Instances that failed earlier in a long stream may have recovered, so they are forgotten."""
-        self._interruption = _Interruption(pair.decode, error, span)
+        may_return = pair.decode.can_prove and type(error) is UnexplainedError
+        self._interruption = _Interruption(pair, error, span, self._cluster.clock.now(), may_return)
         latest = {name: each for name, each in self._failures.decodes.items() if name == pair.decode.name}
         self._failures = Failures({pair.key}, decodes=latest)
         self._refusals = self._list_recent_refusals()
@@ -177,11 +216,6 @@ class RequestFailures:
         """Return the latest description of an instance, whose weights may have changed since the request arrived there."""
         record = self._cluster.registry.records.get(origin.name)
         return record.instance if record else origin
-
-
-def _may_return(interruption: _Interruption) -> bool:
-    """Return whether only the connection has failed, so that the stream can resume where it was if no other instance fits."""
-    return interruption.instance.can_prove and type(interruption.error) is UnexplainedError
 
 
 def locate_error(error: KvferryError, part: Part, pair: Pair | None) -> KvferryError:

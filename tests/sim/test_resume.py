@@ -48,6 +48,8 @@ class Engine(vllm_world.Engine):
         action, _, trail_id = headers.get(ACTION_HEADER, "").partition(" ")
         if not action:
             return super().respond(headers, body)
+        if action == Action.PROMPT:
+            return 200, {}, _yield(b"[0]")
         if action == Action.SNAPSHOT:
             outputs = self.progress.get(trail_id, ())
             snapshot = Record(0, 1, len(outputs), outputs, (), any(each.finish_reason for each in outputs))
@@ -354,13 +356,33 @@ def test_slow_moves_pause_a_stream_for_less_than_a_load_balancer_allows(simulate
     simulate(scenario)
 
 
-def test_cut_stream_resumes_on_its_own_instance_if_no_other_takes_it(simulate):
+@pytest.mark.parametrize("fault", ["dead", "failing"])
+def test_failover_waits_briefly_for_an_instance(simulate, fault):
+    async def scenario(world):
+        for engine in world.engines.values():
+            engine.features += ", proof"
+        await asyncio.sleep(5)
+        running, source, target = await start_one_request(world)
+        source.fault = "dead"
+        target.fault = fault
+        await asyncio.sleep(3)
+        target.fault = None
+        assert (await running).pair.decode.name == target.name
+
+    simulate(scenario)
+
+
+@pytest.mark.parametrize("is_drained", [False, True])
+def test_cut_stream_resumes_on_its_own_instance_if_no_other_takes_it(simulate, is_drained):
     async def scenario(world):
         for engine in world.engines.values():
             engine.features += ", proof"
         await asyncio.sleep(5)
         running, source, other = await start_one_request(world)
         other.refuses_trails = True
+        if is_drained:
+            world.backend._drained.add(source.name)
+            world.cluster.apply_listing((), world.backend)
         source.cuts_next_event = True
         assert (await running).pair.decode.name == source.name
         assert (count(world, "resumed"), world.list_blamed()) == (1, set())
