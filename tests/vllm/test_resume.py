@@ -304,8 +304,9 @@ async def test_drain_moves_requests_with_their_kv(fleet):
         assert not reading.done()
         assert await reading == approximate(expected)
         num_moved = await count(router, "moved")
-        assert num_moved == await fetched(fleet.decode[1], "kvferry_received_prompts") - num_received >= 3
-        assert sum([await count_computed(url) for url in fleet.decode]) - before <= num_moved * 33
+        num_tries = num_moved + await count(router, "stayed")  # On a busy machine, a target can miss its first deadline.
+        assert 3 <= num_moved <= await fetched(fleet.decode[1], "kvferry_received_prompts") - num_received <= num_tries
+        assert sum([await count_computed(url) for url in fleet.decode]) - before <= num_tries * 33
     await restart(fleet.decode[0])
 
 

@@ -253,6 +253,9 @@ class Clients:
         # vLLM's checksums include the padding, so it cannot verify a load of only the last block, with any connector.
         if decode.spec.has_checksums and prefill.has_padded_prefill and not causes:
             return
+        # A kv_producer keeps no staging slots for receiving. Routers move requests only to decode instances.
+        if decode.spec.role == "kv_producer" and causes and "staging pool is full" in causes[0]:
+            return
         if is_withdrawn and causes and ("its prefill was preempted" in causes[0] or "withdrew it" in causes[0]):
             return
         num_computed = len(job.prompt) + len(job.earlier) - decode.first_starts[response.name]
