@@ -94,6 +94,10 @@ def get_identity() -> Identity:
     return Identity()
 
 
+def get_weights_name() -> str:
+    return get_identity().weights_name
+
+
 def describe_draft() -> str:
     """Return what determines a draft model's KV besides the target's fingerprint. It is stored data.
 

@@ -70,9 +70,10 @@ def _start_manager(create: Any, queue: Any, *args: Any) -> Any:
     if not check_needs(OptionalFeature.FAILOVER, needs.RESUME):
         return create(queue, *args)
     from kvferry.workers.sglang.compat import reports, resume
+    from kvferry.workers.sglang.identity import get_weights_name
 
-    resume.install()  # It patches classes, whose methods the manager then wraps on their instances.
-    reports.install(queue.scheduler)
+    resume.install(get_weights_name)  # It patches classes, whose methods the manager then wraps on their instances.
+    reports.install(queue.scheduler, get_weights_name)
     manager = create(queue, *args)
     if manager.role.decodes and check_needs(OptionalFeature.MOVES_WITH_KV, needs.MOVES):
         from kvferry.workers.sglang.pd.moves import Moves

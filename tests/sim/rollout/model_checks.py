@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 
-from kvferry.workers.sglang.resume.reports import Tracker
+from kvferry.workers.sglang.tracker import Tracker
 from kvferry.workers.vllm.identity.timeline import BASE, RankChanges
 from kvferry.workers.vllm.resume.messages import Order, Report, encode, take_report
 from kvferry.workers.vllm.resume.model_check import ModelCheck

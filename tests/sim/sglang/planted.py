@@ -63,7 +63,7 @@ def _skip_later_holds(abort, receiver, load, error):
 _ABORT = "kvferry.workers.handoff.direct.receiver:DirectReceiver.abort"
 _SUSPENSIONS = "kvferry.workers.sglang.compat.moves:Suspensions"
 _COMPAT = "kvferry.workers.sglang.compat"
-_REPORTS = "kvferry.workers.sglang.resume.reports"
+_REPORTS = "kvferry.workers.sglang.tracker"
 PLANTED = {
     "pages_out_of_order": Bug("plain", f"{_PD}.prefill:Sender.send", _send_reversed, re.compile("reads wrong KV")),
     "first_token_lost": Bug("plain", f"{_PD}.rank:Manager.view_aux", _lose_first_token, re.compile("wrong output")),

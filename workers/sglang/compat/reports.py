@@ -13,20 +13,20 @@ from kvferry.common.protocol.trails import REFUSAL_STATUS
 from kvferry.workers.engine_check import intercept
 from kvferry.workers.resume.computation import describe_difference
 from kvferry.workers.sglang.compat.steps import finish_step, run_before_step
-from kvferry.workers.sglang.identity import get_identity
-from kvferry.workers.sglang.resume.reports import TRAIL_KEY, get_tracker
+from kvferry.workers.sglang.tracker import TRAIL_KEY, get_tracker
 
 
-def install(scheduler: Any) -> None:
+def install(scheduler: Any, get_weights: Callable[[], str]) -> None:
+    """``get_weights`` returns the name of the current weights, which is empty if they are unidentified."""
     streamer = type(scheduler.output_streamer)  # Its instances have slots.
     streamer.has_additional_customized_info = True
     intercept(streamer, "build_additional_customized_info", _add_reports)
     intercept(streamer, "stream_output", _hold_earlier_output)
-    run_before_step(scheduler, partial(_check_step, scheduler))
+    run_before_step(scheduler, partial(_check_step, scheduler, get_weights))
 
 
-def _check_step(scheduler: Any, batch: Any) -> None:
-    weights = get_identity().weights_name
+def _check_step(scheduler: Any, get_weights: Callable[[], str], batch: Any) -> None:
+    weights = get_weights()
     for request in batch.reqs:
         if (tracker := get_tracker(request)) is None:
             continue

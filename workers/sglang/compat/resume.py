@@ -9,7 +9,7 @@ from __future__ import annotations
 import copy
 from array import array
 from collections.abc import Callable
-from functools import cache
+from functools import cache, partial
 from itertools import zip_longest
 from typing import Any
 
@@ -24,27 +24,29 @@ from kvferry.workers.engine_check import intercept
 from kvferry.workers.resume.computation import describe_difference
 from kvferry.workers.sglang.compat import runtime
 from kvferry.workers.sglang.constants import EARLIER_OUTPUT
-from kvferry.workers.sglang.identity import get_identity
 from kvferry.workers.sglang.inputs import label_request
-from kvferry.workers.sglang.resume.reports import TRAIL_KEY, Tracker
+from kvferry.workers.sglang.tracker import TRAIL_KEY, Tracker
 
 __all__ = ["install"]
 
 
 @cache
-def install() -> None:
-    intercept(Scheduler, "_add_request_to_queue", _add_request)
+def install(get_weights: Callable[[], str] = lambda: "") -> None:
+    """``get_weights`` returns the name of the current weights, which is empty if they are unidentified."""
+    intercept(Scheduler, "_add_request_to_queue", partial(_add_request, get_weights))
     intercept(DecodePreallocQueue, "_create_receiver_and_enqueue", _receive_output_kv)
 
 
-def _add_request(enqueue: Callable[..., Any], scheduler: Any, /, req: Any, *args: Any, **kwargs: Any) -> Any:
+def _add_request(
+    get_weights: Callable[[], str], enqueue: Callable[..., Any], scheduler: Any, /, req: Any, *args: Any, **kwargs: Any
+) -> Any:
     """SGLang queues a request once its grammar is compiled, and again after a retraction."""
     if TRAIL_KEY in (req.sampling_params.custom_params or ()) and not is_unadmitted_reject(req):
-        _track(scheduler, req)
+        _track(scheduler, req, get_weights())
     return enqueue(scheduler, req, *args, **kwargs)
 
 
-def _track(scheduler: Any, req: Any) -> None:
+def _track(scheduler: Any, req: Any, weights: str) -> None:
     params = dict(req.sampling_params.custom_params)
     earlier = msgspec.json.decode(params.pop(TRAIL_KEY), type=Computation | None)
     encoded = params.pop(EARLIER_OUTPUT, None)
@@ -55,7 +57,7 @@ def _track(scheduler: Any, req: Any) -> None:
     tracker = Tracker(earlier, adapter, req.sampling_params.max_new_tokens, is_stream=req.stream)
     req.kvferry_tracker = tracker
     is_prefill = scheduler.disaggregation_mode.value == "prefill"
-    if tracker.check_arrival(get_identity().weights_name, is_prefill=is_prefill) and encoded:
+    if tracker.check_arrival(weights, is_prefill=is_prefill) and encoded:
         tracker.refuse(_restore_output(scheduler, req, msgspec.json.decode(encoded, type=Output), is_prefill=is_prefill))
     if tracker.report.difference:
         req.set_finish_with_abort(describe_difference(tracker.report.difference))

@@ -41,7 +41,7 @@ from kvferry.workers.sglang.inputs import Inputs, describe_inputs
 from kvferry.workers.sglang.managed import ensure_sidecar
 from kvferry.workers.sglang.pd.pairing import Pairing, Position
 from kvferry.workers.sglang.pools import check_options, check_stages, view_entries, view_layers
-from kvferry.workers.sglang.resume.reports import Tracker, get_tracker
+from kvferry.workers.sglang.tracker import Tracker, get_tracker
 
 __all__ = ["PADDING_PAGE", "IdleWaiter", "Manager", "Transfer", "count_requests"]
 
