@@ -341,6 +341,29 @@ def test_slow_move_goes_on_if_its_source_is_killed(simulate, stream):
     simulate(scenario)
 
 
+@pytest.mark.parametrize("stream", [True, False])
+@pytest.mark.parametrize("fault", ["late", "cut"])
+def test_source_releases_the_kv_of_a_move_whose_response_is_lost(simulate, stream, fault):
+    async def scenario(world):
+        running, source, target = await start_one_request(world, stream)
+        prefill = source._prefill
+
+        async def lose_response(*arguments):
+            [response] = [part async for part in prefill(*arguments)]
+            if fault == "cut":
+                raise vllm_world.create_disconnect(source.name)
+            await asyncio.sleep(10)
+            yield response
+
+        source._prefill = lose_response
+        world.backend.monitors[source.name].note_connector((f"{source.name}:0",))
+        await source.leave()
+        assert (count(world, "moved"), target.fetched, world.kept) == (1, 0, {})
+        await running
+
+    simulate(scenario)
+
+
 def test_slow_moves_pause_a_stream_for_less_than_a_load_balancer_allows(simulate):
     async def scenario(world):
         running, source, target = await start_one_request(world, tokens=800)

@@ -218,6 +218,15 @@ class _Attempt(ProxyAttempt[Monitor]):
             for sample, sending in tasks.items():
                 if not sending.done():
                     self._abandon(sending, is_named=claims[sample] is not None)
+        self._release_unfetched()
+
+    def _release_unfetched(self) -> None:
+        """Release the moving KV that the target is not told about. Its source would otherwise wait for it before it exits."""
+        passed_on = {params.get("remote_request_id") for params in (self._params, *self._other_samples.values()) if params}
+        for sample, params in list(self._moving.items()):
+            if params and params.get("remote_request_id") not in passed_on:
+                del self._moving[sample]
+                self._backend.release(params)
 
     async def _send_to_origin(
         self, origin: Monitor, sample: int, headers: Mapping[str, str], fields: Mapping[str, str], claim: Mapping[str, Any] | None
