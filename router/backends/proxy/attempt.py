@@ -98,7 +98,8 @@ class ProxyAttempt(ABC, Generic[M]):
             return RolloutError("the instance has unloaded the adapter", where=Where(peer=instance.name))
         if self._is_resumed:
             if refusal and isinstance(error, InvalidRequestError):  # The request is valid, because another instance has run it.
-                return _build_refusal(instance.name, _explain_refusal(*refusal[:2]))
+                body, status, _ = refusal
+                return _build_refusal(instance.name, _explain_refusal(status, find_message(body)))
         elif refusal and isinstance(error, InvalidRequestError | EngineError) and self._run.first_token_at is None:
             request.refusal, request.status, request.headers = refusal
         return error
@@ -238,7 +239,7 @@ class ProxyAttempt(ABC, Generic[M]):
                 return (await self._cut_at_failure(withheld.events.encode()))[1]
             return self._build_abort_error()
         if withheld.status < 500:
-            return _build_refusal(self._decode, withheld.message) if self._is_resumed else None
+            return _build_refusal(self._decode, _explain_refusal(withheld.status, withheld.message)) if self._is_resumed else None
         if not (self._has_output or self._is_resumed) and self._find_failure(withheld.events.encode()):
             return None  # It is kept as the engine's response, in case this attempt is the last.
         return self._monitors[self._decode].client.classify_failure(withheld.message, is_internal=withheld.status == 500)
@@ -349,7 +350,8 @@ def _build_refusal(name: str, why: str) -> RefusedError:
     return RefusedError("the instance refused to continue the request", where=Where(peer=name), why=why)
 
 
-def _explain_refusal(body: bytes, status: int) -> str:
+def _explain_refusal(status: int, message: str | None) -> str:
     """Return the plug-in's reason. The engine's own is left out, because it may quote the request and the result is logged."""
-    message = find_message(body) if status == REFUSAL_STATUS else None
-    return message or f"the engine responded with HTTP {status}, so its context length, models or flags differ"
+    if status == REFUSAL_STATUS and message:
+        return message
+    return f"the engine responded with HTTP {status}, so its context length, models or flags differ"
