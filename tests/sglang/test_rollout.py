@@ -235,6 +235,23 @@ async def test_abort_finds_a_request_by_the_id_that_its_client_knows(agents, cau
         await check_abort(rollout, cause, stream, rid)
 
 
+async def test_retry_keeps_the_id_of_its_request(agents):
+    events = []
+    async with roll(agents) as rollout:
+        await rollout.use(*rollout.cutters)
+        cuts = [0]
+        for decode in agents.decodes:
+            rollout.cutters[decode].cuts = cuts
+            rollout.enter_context(slowed(decode, 0.2))
+        reading = await rollout.start(build_case(TEXT, 900, rid="retried", **ENDLESS), events=events)
+        assert not cuts
+        assert events[0]["id"] == "retried"
+        for decode in agents.decodes:
+            decode.post("/abort_request", rid="retried").raise_for_status()
+        response = await asyncio.wait_for(reading, 20)
+    assert response["choices"][0]["finish_reason"] == "abort"
+
+
 async def check_abort(rollout, cause, stream, rid):
     decodes = rollout.old[1], rollout.new[1]
     events = []
