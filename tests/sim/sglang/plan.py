@@ -43,7 +43,7 @@ class Family(NamedTuple):
 
 
 FAMILIES = {
-    "plain": Family(tiny_llama, "", decode=_DECODE_CACHE),
+    "plain": Family(tiny_llama, "", decode=f"{_DECODE_CACHE} --disaggregation-decode-first-token-stream=admission"),
     "stages": Family(tiny_llama, _IN_ORDER, "--pp-size=3", "--pp-size=2"),
     "replicas": Family(tiny_llama, "--kv-cache-dtype=fp8_e4m3", f"--tp-size=2 --attn-cp-size=2 {_IN_ORDER}"),
     "windows": Family(partial(tiny_gemma3, window=40), "--swa-full-tokens-ratio=0.8", "--tp-size=2", _DECODE_CACHE),
