@@ -441,6 +441,23 @@ def test_request_that_does_not_stream_outlasts_the_idle_timeout_on_a_drained_ins
     simulate(scenario)
 
 
+def test_time_out_of_service_is_no_evidence_of_a_hang(simulate):
+    async def scenario(world):
+        monitor = world.backend.monitors["d0"]
+        monitor.note_request()  # The engine rejects it without a step.
+        monitor.note_done(None)
+        world.backend._drained.add("d0")
+        world.cluster.apply_listing((), world.backend)
+        await asyncio.sleep(2 * world.config.stall_timeout)
+        world.backend._drained.clear()
+        world.cluster.apply_listing((), world.backend)
+        world.engines["d0"].fault = "hung"  # Its next step is slow.
+        await asyncio.sleep(5)
+        assert not world.list_unready()
+
+    simulate(scenario)
+
+
 def test_stream_that_cannot_resume_ends_with_a_server_error(simulate):
     async def scenario(world):
         world.engines["d0"].refuses_trails = world.engines["d1"].refuses_trails = True

@@ -100,13 +100,14 @@ class ProxyBackend(ABC, Generic[M]):
             if sidecar and sidecar.draining:
                 self._drained.add(name)
             if name not in self._drained and (name in self._static or (sidecar and (not sidecar.engine or sidecar == known))):
-                self._absent_since.pop(name, None)
+                if self._absent_since.pop(name, None) is not None and name not in self._watches:
+                    monitor.note_return()
                 instances.append(monitor.instance)
             elif name in self._watches:
                 continue
             elif name in self.decoding.values():
                 self._watches[name] = self.cluster.spawn(self._watch_absent(monitor))
-            elif name not in self._static and now - self._absent_since.setdefault(name, now) > _RETENTION_SECONDS:
+            elif now - self._absent_since.setdefault(name, now) > _RETENTION_SECONDS and name not in self._static:
                 self._forget(name)
         self.mover.sweep(self._drained | self._stopping)
         return instances
@@ -211,6 +212,8 @@ class ProxyBackend(ABC, Generic[M]):
                 await asyncio.sleep(_ABSENT_CHECK_SECONDS)
         finally:
             del self._watches[name]
+        if name not in self.cluster.registry.records:
+            self._absent_since.setdefault(name, self.cluster.clock.now())
 
     def _move_requests(self, checked: M) -> None:
         """Go on emptying the instances that are leaving, after a health check has shown whether one is, or has room."""

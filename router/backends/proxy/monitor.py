@@ -83,6 +83,9 @@ class ProxyMonitor:
             models = (worker.model,) if ANY_MODEL in self.instance.models else self.instance.models
             self._update(node=node, role=role, kv_format=kv_format, models=models, rack=node.rack)
 
+    def note_return(self) -> None:
+        """Report that the instance is listed again. It was not checked meanwhile, so that time is no evidence of a hang."""
+
     def close(self) -> None:
         """End any subscriptions to the instance."""
         self._follow_events([])

@@ -77,6 +77,9 @@ class Monitor(ProxyMonitor):
         """The number of data-parallel ranks. Elastic scaling can add some, and not all may have reported their load yet."""
         return max(self._num_initial_ranks, len(self.rank_loads))
 
+    def note_return(self) -> None:
+        self._alive_at = self._cluster.clock.now()
+
     async def check(self) -> None:
         """Run a health check. Raises KvferryError if the instance is down, leaving, hung, misconfigured or unable to hand off."""
         try:

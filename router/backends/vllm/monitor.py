@@ -102,6 +102,9 @@ class Monitor(ProxyMonitor):
         if source is not None:
             self.handoffs.note_start(source)
 
+    def note_return(self) -> None:
+        self._pending_since = max(self._pending_since, self._cluster.clock.now())
+
     def note_done(self, request: object) -> None:
         self._requests.discard(request)
 
