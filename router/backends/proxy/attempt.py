@@ -305,7 +305,7 @@ class ProxyAttempt(ABC, Generic[M]):
         """Send a framed chunk straight to the client, unless its events need rewriting or end the response."""
         if (journal := self._journal) and (journal.prompt_ids or b'token_ids":[' in chunk):
             return journal.forward(self._send, chunk)
-        if not self._backlog.is_empty:
+        if self._run.current_move or not self._backlog.is_empty:  # Not even a silent event may extend a moving trail.
             return False
         is_ordinary = self._has_output and not (self._continuation or self._end.must_see(chunk) or has_final_event(chunk))
         return is_ordinary and (self._trail.forward(self._send, chunk) if self._trail else self._send(chunk))

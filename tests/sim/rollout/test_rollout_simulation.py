@@ -26,8 +26,15 @@ def test_invariants_hold_in_random_plans(first):
         assert re.search(rf"\d\d {outcome}", done.stdout), f"the plans have become too tame: {done.stdout}"
 
 
-def test_failover_waits_until_the_router_has_seen_a_weight_update_on_both_sides():
-    done = simulate("--first=1464", "--seeds=1")
+@pytest.mark.parametrize(
+    "seed",
+    [
+        pytest.param(1464, id="a failover precedes the news of a weight update"),
+        pytest.param(5223, id="a silent event arrives during a move"),
+    ],
+)
+def test_invariants_hold_in_rare_plans(seed):
+    done = simulate(f"--first={seed}", "--seeds=1")
     assert done.returncode == 0, done.stdout
 
 
