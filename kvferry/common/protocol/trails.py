@@ -5,7 +5,7 @@ passed on. To resume, it sends them with the original request. The new engine ta
 builds the same events again, and sends only those that follow. Tokens that produce no event, such as hidden reasoning, reach the
 router in *silent* events, which have only a record.
 
-A trail also names the :class:`Computation` behind its latest tokens. The new engine refuses the request unless it can run the same.
+A trail also names the :class:`Computation` behind its latest tokens. An engine that cannot run the same refuses the trail.
 """
 
 from __future__ import annotations
