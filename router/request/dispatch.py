@@ -455,19 +455,19 @@ class Run(Generic[T]):
             avoided = self._failures.find_avoided(self._demand)
             try:
                 flight = await self._cluster.acquire(self._demand, avoided, self._expires_at() + _TIMER_SLACK_SECONDS)
-                break
             except NoWorkersError:
                 if pair := self._failures.take_drained_pair():
                     self.feedback = Feedback(None, self._now)
                     return pair
                 if self.current_move or not self._failures.may_wait():
                     raise
+            else:
+                self.feedback = Feedback(flight, self._now)
+                self.timeline.note_choice(self._cluster.registry, flight)
+                self._failures.check_weights(flight.pair.decode)
+                return flight.pair
             await asyncio.sleep(_FAILOVER_RETRY_SECONDS)
             self._failures.forget_recovered()
-        self.feedback = Feedback(flight, self._now)
-        self.timeline.note_choice(self._cluster.registry, flight)
-        self._failures.check_weights(flight.pair.decode)
-        return flight.pair
 
     def _expires_at(self) -> float:
         if self.pair is None:
