@@ -53,6 +53,7 @@ _TIMED = re.compile(rb"\nvllm:kvferry_timed_prefill_(tokens|seconds)_total\{.*\}
 _PAUSED = re.compile(rb'"is_paused": ?(true|false)')
 _NUM_BLOCKS = re.compile(rb'\nvllm:cache_config_info\{.*\bnum_gpu_blocks="(\d{1,9})"')
 _USAGE = re.compile(rb"\nvllm:kv_cache_usage_perc\{.*\} (\d[\d.e+-]*)")
+_COUNTED_RANKS = re.compile(rb'\nvllm:request_success_total\{engine="(\d{1,9})",finished_reason="stop"')
 _REQUESTS = re.compile(rb'\nvllm:num_requests_(?:running|waiting)\{(?:.*\bengine="(\d{1,9})")?.*\} (\d{1,9})')
 _HAS_QUEUE = re.compile(rb'\nvllm:num_requests_waiting_by_reason\{.*\breason="capacity".*\} [1-9]')
 _CACHE_CONFIG = re.compile(rb"\nvllm:cache_config_info\{(.*)\}")
@@ -259,7 +260,8 @@ class Monitor(ProxyMonitor):
             cache.block_tokens = int(block_size[1])
         capacity = cache.num_blocks * cache.block_tokens
         self.free_tokens = 0 if _HAS_QUEUE.search(text) else (1 - cache.usage) * capacity if capacity else math.inf
-        loads: Counter[int] = Counter()
+        # With several API servers, a rank has no gauges until its first step. Its counters exist from the start.
+        loads = Counter({int(rank): 0 for rank in _COUNTED_RANKS.findall(text)})
         for rank, num_requests in _REQUESTS.findall(text):
             loads[int(rank or 0)] += int(num_requests)
         self._report_load([loads[rank] for rank in sorted(loads)], capacity)
