@@ -114,7 +114,8 @@ async def test_request_moves_with_its_kv_or_else_through_a_prefill(agents, strea
         cluster.serving([], prefill=(agents.prefill.url,), decode=first + second, engine=Engine.SGLANG) as router,
         contextlib.aclosing(Sdks(router.url)) as sdks,
     ):
-        expected, before = await read(), count_prefilled(agents.prefill)
+        expected = await read()
+        before = count_prefilled(agents.prefill)
         num_prompt_tokens = (expected["usage"][0] if stream else expected["usage"])["prompt_tokens"]
         await eventually(lambda: not any(map(count_held, agents.decodes)), "the instances are empty", 60)
         for each in agents.decodes:

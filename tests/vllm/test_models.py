@@ -110,7 +110,8 @@ async def test_pipeline_stages_and_tensor_parallel_ranks_on_two_nodes(deployment
 
 
 async def test_every_pair_of_data_parallel_ranks_with_expert_parallelism(deployment, tmp_path):
-    model, flags = tiny_moe(tmp_path), "-dp 2 --enable-expert-parallel"
+    model = tiny_moe(tmp_path)
+    flags = "-dp 2 --enable-expert-parallel"
     prefill, decode = await deployment.start_pair(model, flags, flags)
     await check_both_directions(deployment, model, prefill, decode)
     prompts = make_prompts("ranks", 4)

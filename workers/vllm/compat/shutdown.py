@@ -149,7 +149,7 @@ def _run_coordinator(*args: Any, **kwargs: Any) -> None:
     from vllm.v1.engine.coordinator import DPCoordinatorProc
 
     _guard_child()
-    # A spawned process has imported vLLM anew, and a forked one has inherited the patch.
+    # A spawned process has imported vLLM again, and a forked one has inherited the patch.
     original = _coordinator_mains[0] if _coordinator_mains else DPCoordinatorProc.run_coordinator
     original(*args, **kwargs)
 

@@ -127,7 +127,8 @@ def _record(stream: Stream, call: Prompt, result: Any) -> None:
     for each in result.outputs:
         if each.finish_reason in FAILURES:
             stream.fail(0 if each.finish_reason == "abort" else 500, "the engine ended the request")
-        logprobs, num_prompt_tokens = compat.read_logprobs(each.logprobs), 0
+        logprobs = compat.read_logprobs(each.logprobs)
+        num_prompt_tokens = 0
         output = Output([*each.token_ids], "", call.index, each.index, logprobs, each.finish_reason, each.stop_reason)
         if call.cached is None:
             call.cached = output.cached = result.num_cached_tokens, result.num_cache_creation_tokens
