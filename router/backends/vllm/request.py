@@ -1,54 +1,22 @@
-"""Translates the state machine's commands into HTTP requests to vLLM instances."""
+"""Decides whether a request to vLLM can be split, describes it to the scheduler, and creates its attempts."""
 
 from __future__ import annotations
 
-import asyncio
-import contextlib
-import math
-import secrets
-from collections.abc import Mapping
-from typing import Any
-
-from kvferry.common.protocol.audits import PARAM
-from kvferry.common.protocol.trails import AFTER_SAMPLE, OTHER_SAMPLES, Action
-from kvferry.common.waiting import wait_for_event
-from kvferry.errors import InternalError, KvferryError, StaleGrantError, Where
-from kvferry.handoff import HandoffReport
-from kvferry.router.api.bulk import MAX_INLINE_BYTES, Outgoing
-from kvferry.router.api.folds import Folds
-from kvferry.router.backends.base import Ending
-from kvferry.router.backends.proxy.attempt import ProxyAttempt
-from kvferry.router.backends.proxy.bodies import has_final_event, is_batch, measure_prompt
-from kvferry.router.backends.proxy.client import EngineCrashedError
-from kvferry.router.backends.proxy.ranks import RANK_HEADER, RankAssignment
+from kvferry.router.backends.proxy.bodies import is_batch, measure_prompt
+from kvferry.router.backends.proxy.ranks import RANK_HEADER
 from kvferry.router.backends.proxy.request import COMPLETION_PATHS, Call, ProxyRequest
 from kvferry.router.backends.vllm import bodies
-from kvferry.router.backends.vllm.aborts import HIDES_ABORTS, find_abort
+from kvferry.router.backends.vllm.attempt import VllmAttempt
 from kvferry.router.backends.vllm.backend import VllmBackend
-from kvferry.router.backends.vllm.monitor import Monitor
-from kvferry.router.backends.vllm.overlap import DispatchPlan, is_at
 from kvferry.router.backends.vllm.prefetch import QueuedPrefetch
 from kvferry.router.backends.vllm.prefixes import StoredPrefix
-from kvferry.router.backends.vllm.response_ids import build_id
-from kvferry.router.fleet.blame import RolloutError, Scope, StoppingError, find_scope
 from kvferry.router.fleet.instances import Pair
-from kvferry.router.fleet.lag import running_timeout
-from kvferry.router.request import steps
-from kvferry.router.request.steps import Part
 from kvferry.router.scheduling.policy import Demand
 
 __all__ = ["SPLIT_PATHS", "Call", "VllmRequest"]
 
 SPLIT_PATHS = (*COMPLETION_PATHS, "/v1/responses", "/v1/messages", "/inference/v1/generate")
 
-# Under concurrent dispatch, decode's usage can overtake the prefill response that carries the number of cached tokens.
-_USAGE_WAIT_SECONDS = 0.5
-# How long an abandoned prefill may still respond, if nothing else can name the KV that it leaves behind.
-_LINGER_SECONDS = 1.0
-# If the router loses more time during an attempt, the KV may have expired before the decode instance was told about it.
-_MAX_LOST_SECONDS = 5.0
-# The share of a move's time for which it waits for the source, which computes at most a block unless it lacks a prefix cache.
-_FETCH_SHARE = 0.5
 # Each takes a request with the whole prompt to the old instance.
 _MAX_MOVING_SAMPLES = 128
 
@@ -73,7 +41,7 @@ class VllmRequest(ProxyRequest[VllmBackend]):
     def origin_headers(self) -> dict[str, str]:
         """The headers that select the rank on which a moving request runs."""
         move = self.run.current_move
-        if move is None or not isinstance(move.attempt, _Attempt):
+        if move is None or not isinstance(move.attempt, VllmAttempt):
             return {}
         return move.attempt.ranks.get_headers(move.pair.decode.name)
 
@@ -100,12 +68,12 @@ class VllmRequest(ProxyRequest[VllmBackend]):
         self.run.permit.lookahead = QueuedPrefetch(self._backend.prefetcher, look_up)
         return found[0] if found else demand
 
-    def _create_attempt(self, pair: Pair) -> _Attempt:
+    def _create_attempt(self, pair: Pair) -> VllmAttempt:
         had_choice = (flight := self.run.feedback.flight) is not None and flight.had_prefills
         reason = "same_instance" if pair.decode.role.prefills else "local_prefill" if had_choice else "no_prefill_server"
         if not self.run.is_moving:
             self.aggregation_reason = self._unsplittable or (reason if pair.is_aggregated else None)
-        attempt = _Attempt(self, self._backend, pair)
+        attempt = VllmAttempt(self, self._backend, pair)
         # vLLM spreads a batch over its ranks.
         if flight and self._backend.history is not None and self.call.path in SPLIT_PATHS and not is_batch(self.call.body):
             attempt.ranks.assign(flight, self._prefixes, dict.fromkeys(pair.key, self.call.headers.get(RANK_HEADER)))
@@ -113,317 +81,3 @@ class VllmRequest(ProxyRequest[VllmBackend]):
             attempt.ranks.follow(self.call.audit)
         self._ranks = attempt.ranks.ranks
         return attempt
-
-
-class _Attempt(ProxyAttempt[Monitor]):
-    def __init__(self, request: VllmRequest, backend: VllmBackend, pair: Pair) -> None:
-        super().__init__(request, backend, pair)
-        self._backend, self._vllm_request = backend, request
-        self._source = self._monitors[self._prefill]  # The instance that hands the KV off.
-        self.ranks = RankAssignment(backend.cluster, self._monitors)
-        self._params: dict[str, Any] | None = None  # The decode request's kv_transfer_params.
-        self._held: dict[str, Any] | None = None  # Names KV that the prefill instance may still hold for this attempt.
-        self._moving: dict[int, dict[str, Any] | None] = {}  # Likewise for each sample, on the instance that it is leaving.
-        self._other_samples: dict[str, dict[str, Any]] = {}  # Their kv_transfer_params, if several move.
-        self._is_prefilling = self._has_kv = self._has_decoded = self._is_aborted = False
-        self._prefilled = asyncio.Event()
-        self._started = backend.cluster.clock.now()
-        self._decoding_since = math.inf  # Since when the request has depended only on the decode instance.
-        self._num_aborted = self._monitors[self._decode].num_aborted
-
-    async def prefill(self) -> Ending | None:
-        plan = self._plan_concurrent_dispatch()
-        claim = self._held = plan.params if plan else _name_transfer(self._source)
-        self._is_prefilling, monitor = True, self._monitors[self._prefill]
-        monitor.note_request(request=self)
-        try:
-            if plan or not (claim or monitor.has_other_connector):
-                actual = await self._prefill_in_task(plan, claim)
-            else:
-                actual = await self._send_prefill(claim)
-        except EngineCrashedError as crash:
-            raise await self._report_crash(Part.PREFILL, crash) from None
-        finally:
-            self._is_prefilling = False
-            self._prefilled.set()
-            self.ranks.release(self._prefill)
-            if self._feedback.flight:
-                self._backend.overlap.release(self._feedback.flight)
-            monitor.note_done(self)
-        self._has_kv = bool(actual)
-        if self._params is None:
-            self._params, self._request.aggregation_reason = actual, None if actual else "not_kept"
-            return steps.DecodeReady(), None
-        if not is_at(self._params, actual):
-            raise StaleGrantError("the KV is not at the predicted address", why="the prefill instance's connector has changed")
-        self._start_decode_clock()
-        return None
-
-    async def decode(self) -> Ending:
-        await self.reserve()  # An aggregated attempt starts here.
-        origin = self._backend.monitors.get(self._run.origin or "")
-        if origin and self._run.current_move:
-            await self._fetch_from(origin, _FETCH_SHARE * self._run.current_move.seconds)
-        if not self._is_prefilling:
-            self._start_decode_clock()
-        try:
-            return await self._relay_decode(self._build_decode_body())
-        except EngineCrashedError as crash:
-            raise await self._report_crash(Part.DECODE, crash) from None
-
-    async def diagnose(self, part: Part, error: KvferryError) -> KvferryError:
-        if isinstance(error, RolloutError):  # A stream has refused its rank.
-            return error
-        name = self._prefill if part is Part.PREFILL else self._decode
-        if name in self._refusals and (refusal := self.ranks.find_refusal(name, self._refusals[name][0])):
-            return refusal
-        error = await super().diagnose(part, error)
-        if part is Part.PREFILL and find_scope(error) is Scope.INSTANCE:
-            self._backend.overlap.forget(self._prefill)
-        return error
-
-    def abort(self, why: str) -> None:
-        held, self._held, self._moving, self._is_aborted = [self._held, *self._moving.values()], None, {}, True
-        self._monitors[self._decode].note_done(self)
-        self.ranks.release(*self._pair.key)
-        for params in filter(None, held):
-            self._backend.release(params)
-
-    def _get_headers(self, name: str) -> dict[str, str]:
-        return self.ranks.get_headers(name)
-
-    async def _fetch_from(self, origin: Monitor, seconds: float) -> None:
-        """Have the instance that runs a moving request hand its KV off, which it finds in its prefix cache.
-
-        If that fails or takes more than ``seconds``, the target computes the KV again.
-        """
-        assert self._trail is not None  # noqa: S101 - only a request with a trail moves
-        headers = {**self._call.headers, **self._vllm_request.origin_headers, **self._trail.get_headers(Action.PREFILL)}
-        samples = self._trail.split_samples(self._request.num_samples)
-        claims = {sample: _name_transfer(origin) for sample in samples}
-        self._moving |= claims
-        tasks = {
-            sample: asyncio.create_task(self._send_to_origin(origin, sample, headers, fields, claims[sample]))
-            for sample, fields in samples.items()
-        }
-        try:
-            with contextlib.suppress(TimeoutError):
-                async with running_timeout(seconds):
-                    fetched = {sample: await asyncio.shield(sending) for sample, sending in tasks.items()}
-                first = min(fetched, default=0)
-                self._source, self._params = origin, fetched.pop(first, None)
-                common = {**self._get_prompt_params(), AFTER_SAMPLE: first}
-                self._other_samples = {str(sample): params | common for sample, params in fetched.items()}
-        finally:
-            for sample, sending in tasks.items():
-                if not sending.done():
-                    self._abandon(sending, is_named=claims[sample] is not None)
-        self._release_unfetched()
-
-    def _release_unfetched(self) -> None:
-        """Release the moving KV that the target is not told about. Its source would otherwise wait for it before it exits."""
-        passed_on = {params.get("remote_request_id") for params in (self._params, *self._other_samples.values()) if params}
-        for sample, params in list(self._moving.items()):
-            if params and params.get("remote_request_id") not in passed_on:
-                del self._moving[sample]
-                self._backend.release(params)
-
-    async def _send_to_origin(
-        self, origin: Monitor, sample: int, headers: Mapping[str, str], fields: Mapping[str, str], claim: Mapping[str, Any] | None
-    ) -> dict[str, Any]:
-        """Return the transfer parameters of a moving sample, which are empty if its old instance kept no KV."""
-        own_id = f"move-{self._backend.cluster.ids.draw(12)}"  # The request still runs there under the client's.
-        headers = {**headers, "x-request-id": own_id}
-        own_fields = {"request_id": own_id} if "request_id" in self._body else {}
-        body = bodies.for_prefill({**self._body, **fields, **own_fields}, claim, skip_peer_fetch=True)
-        try:
-            _, answer = await origin.client.fetch(self._call.path, headers, body)
-        except KvferryError:
-            return {}
-        params = self._moving[sample] = bodies.read_prefill(await Folds().fold(answer))[0]
-        if params:
-            origin.note_connector(bodies.keepers(params)[1])
-        if self._is_aborted:
-            self.abort("the attempt ended during its move")
-        return params
-
-    async def _prefill_in_task(self, plan: DispatchPlan | None, claim: Mapping[str, Any] | None) -> dict[str, Any]:
-        """Run a prefill that overlaps the decode request, or whose response is still needed if the attempt ends."""
-        sending = asyncio.create_task(self._send_prefill(claim))
-        try:
-            if plan and await self._wait_for_turn(plan, sending):
-                self._params = plan.params
-                await self._run.emit(steps.DecodeReady())
-            return await asyncio.shield(sending)
-        finally:
-            sending.add_done_callback(_retrieve_error)
-            if not sending.done():
-                self._abandon(sending, is_named=claim is not None)
-
-    def _abandon(self, sending: asyncio.Task[dict[str, Any]], *, is_named: bool) -> None:
-        """End a prefill request that has not responded. If decode has managed without it, its instance may be hung."""
-        if self._has_decoded and self._monitors[self._prefill].adopt(sending):
-            return
-        if is_named:
-            sending.cancel()
-        else:
-            _ = self._backend.cluster.spawn(_linger(sending))
-
-    def _start_decode_clock(self) -> None:
-        self._decoding_since = self._backend.cluster.clock.now()
-        self._monitors[self._decode].note_request(self._source.client.name if self._params else None, request=self)
-
-    def _build_decode_body(self) -> Outgoing | None:
-        call, body = self._call, {**self._body, **self._encoded, **self._get_decode_fields()}
-        if call.path == "/v1/responses":
-            # vLLM uses this as the response's ID. The tag lets any router find the instance again, without keeping state.
-            request = self._vllm_request
-            if not self._is_resumed:
-                request.response_id = build_id(secrets.token_hex(16), call.tenant, self._monitors[self._decode].client.tag)
-            body = {"request_id": request.response_id, **body}
-        params = {**(self._params or {}), **self._get_prompt_params()}
-        if self._other_samples:
-            params[OTHER_SAMPLES] = self._other_samples
-        return None if call.method == "GET" else call.form or bodies.for_decode(body, params)
-
-    def _get_prompt_params(self) -> dict[str, Any]:
-        """Return the transfer parameters that rule out reads from other stores, retain or audit KV, or continue a chat."""
-        is_chat = self._call.path == "/v1/chat/completions"
-        params: dict[str, Any] = {} if self._feedback.may_fetch else {"skip_peer_fetch": True}
-        if self._call.retention_seconds is not None:
-            params["retention_seconds"] = self._call.retention_seconds
-        if self._call.audit:
-            params[PARAM] = self._call.audit.fields
-        return {**params, "prompt_token_ids": self._continuation.prompt} if self._continuation and is_chat else params
-
-    def _plan_concurrent_dispatch(self) -> DispatchPlan | None:
-        flight = self._feedback.flight
-        if flight is None or self._call.path not in COMPLETION_PATHS or self._run.attempts > 1:
-            return None
-        return self._backend.overlap.plan(flight, self._backend.cluster.ids.draw(12), self._backend.cluster.clock.now())
-
-    async def _wait_for_turn(self, plan: DispatchPlan, sending: asyncio.Task[dict[str, Any]]) -> bool:
-        """Return True once the decode request is due, or False if it must follow the prefill response instead."""
-        if plan.awaits_start:
-            starting = asyncio.create_task(self._backend.await_start(self._prefill, plan.params))
-            try:
-                await asyncio.wait({sending, starting}, return_when=asyncio.FIRST_COMPLETED)
-            finally:
-                starting.cancel()
-            if sending.done() or not starting.result():
-                return False
-        await asyncio.wait({sending}, timeout=plan.delay)
-        flight, usage = self._feedback.flight, self._monitors[self._decode].cache.usage
-        return not sending.done() and flight is not None and self._backend.overlap.reserve(flight, plan, usage)
-
-    async def _send_prefill(self, claim: Mapping[str, Any] | None) -> dict[str, Any]:
-        """Run the prefill request and return its transfer parameters, which are empty if the instance kept no KV."""
-        fields = {**self._body, **self._encoded, **(self._trail.get_fields() if self._trail and self._prefills_output else {})}
-        with await self._open(self._prefill, bodies.for_prefill(fields, claim, **self._get_prompt_params())) as response:
-            answer = await response.read()
-        if len(answer) > MAX_INLINE_BYTES:  # Its bulk, such as the prompt's token IDs, is not needed.
-            answer = await Folds().fold(answer)
-        params, usage = bodies.read_prefill(answer)
-        self._held = params
-        if params:
-            self._monitors[self._prefill].note_connector(bodies.keepers(params)[1])
-        if self._is_aborted:
-            self.abort("the attempt ended during its prefill")
-            return params
-        self._feedback.note_prefill(answer)
-        self._backend.overlap.note_response(self._prefill, params)
-        if not self._is_resumed:  # Its prompt is longer than the call's.
-            self._request.prefill_usage = usage
-            self._run.cached_tokens = params.get("remote_prefill_cached_tokens")
-            if self._request.misses:
-                self._request.misses.note_prefill(answer, usage)
-        return params
-
-    def _note_handoff(self, report: asyncio.Future[HandoffReport | None] | None) -> None:
-        is_confirmed = report is not None and not report.cancelled() and report.result() is not None
-        if is_confirmed or self._backend.cluster.running.count_lost(self._started) < _MAX_LOST_SECONDS:
-            self._monitors[self._decode].handoffs.note_end(
-                self._source.client.name, is_confirmed=is_confirmed, model=self._request.model
-            )
-
-    async def _cut_at_failure(self, output: bytes) -> tuple[bytes, Exception | None]:
-        monitor, path, is_stream = self._monitors[self._decode], self._call.path, self._request.is_stream
-        offset = find_abort(path, output, is_stream=is_stream) if self._call.needs_prefill else None
-        if offset is None or (path == HIDES_ABORTS and not await monitor.has_aborted_since(self._num_aborted)):
-            return output, None
-        if not await monitor.is_stopping(self._call.headers):
-            return output, None
-        return output[:offset], StoppingError("the vLLM engine is shutting down", where=Where(peer=self._decode))
-
-    def _is_cut_short(self, body: bytes) -> bool:
-        path = self._call.path
-        if path == HIDES_ABORTS and self._monitors[self._decode].num_aborted <= self._num_aborted:
-            return False
-        return find_abort(path, body, is_stream=False) is not None
-
-    def _has_run(self) -> bool:
-        """Return whether a decode request has got through an engine step, so that it is unlikely to have caused a crash.
-
-        The prefill instance ran its first step, unless the request has sampling options that were left out there.
-        """
-        if self._monitors[self._decode].progressed_after >= self._decoding_since:
-            return True
-        sent = bodies.limit_to_one_token(self._body)
-        harmless = ("stream_options", "min_tokens", *(("seed",) if self._body.get("temperature") == 0 else ()))
-        return self._has_kv and all(name in sent or name in harmless or value is None for name, value in self._body.items())
-
-    async def _inspect(self, output: bytes, *, last: bool) -> bytes:
-        if not self._has_output and self._request.is_stream and (refusal := self.ranks.find_refusal(self._decode, output)):
-            raise refusal
-        self._has_decoded = True
-        if self._is_resumed and not self._has_output and self._vllm_request.response_id:
-            self._backend.note_response_owner(self._vllm_request.response_id, self._decode)
-        if not self._has_output and self._params:
-            self._report = self._backend.fetch_report(self._source, self._params)
-            self._feedback.expect_report(self._report)
-            if self._report:
-                self._report.add_done_callback(self._note_handoff)
-            else:
-                self._note_handoff(None)
-        if self._report:
-            await self._collect_report(output, last=last)
-        if self._is_prefilling:
-            if b'"prompt_tokens_details":{' in output or (b'"prompt_tokens"' in output and has_final_event(output)):
-                await wait_for_event(self._prefilled, _USAGE_WAIT_SECONDS)
-                self._is_prefilling = False
-        elif not self._has_output:
-            self._held = None  # Output that starts after prefill has finished shows that decode has dealt with the KV.
-            if not self._other_samples:
-                self._moving.clear()
-        return output
-
-    async def _report_crash(self, part: Part, crash: EngineCrashedError) -> InternalError:
-        where = Where(part.stage, self._prefill if part is Part.PREFILL else self._decode)
-        hint = "The request was not retried, because it may have caused the crash."
-        error = InternalError("the vLLM engine crashed", where=where, why=str(crash), hint=hint)
-        if part is Part.PREFILL:
-            self._backend.overlap.forget(self._prefill)
-        await self._run.emit(steps.Failed(part, error, crashed=True, has_run=part is Part.DECODE and self._has_run()))
-        return error
-
-
-def _name_transfer(monitor: Monitor) -> dict[str, Any] | None:
-    """Return parameters that can release the prompt's KV even if the prefill response is lost, or None if none are known."""
-    addresses = [address for each in monitor.connectors for address in each]
-    if node := monitor.instance.node:
-        addresses = [node.control, *addresses]
-    if not addresses:
-        return None
-    name, (host, _, port) = secrets.token_hex(12), addresses[0].rpartition(":")
-    place = {"remote_host": host, "remote_port": port, "remote_other_ranks": addresses[1:]}
-    return {"transfer_id": name, "remote_request_id": name, **place}
-
-
-async def _linger(sending: asyncio.Task[dict[str, Any]]) -> None:
-    await asyncio.wait({sending}, timeout=_LINGER_SECONDS)
-    sending.cancel()
-
-
-def _retrieve_error(sending: asyncio.Task[dict[str, Any]]) -> None:
-    if not sending.cancelled():
-        sending.exception()
