@@ -115,7 +115,7 @@ async def offer_is_not_withdrawn(original, mover, attempt, name, action, *argume
     return b"" if action == "withdraw" else await original(mover, attempt, name, action, *arguments)
 
 
-@_replaces("router.backends.vllm.request._Attempt._fetch_from", "no KV")
+@_replaces("router.backends.vllm.attempt.VllmAttempt._fetch_from", "no KV")
 async def move_leaves_its_kv_behind(*_):
     pass
 
