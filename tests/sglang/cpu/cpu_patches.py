@@ -24,6 +24,7 @@ def apply():
         multiprocessing.set_start_method("fork", force=True)
         multiprocessing.set_start_method = lambda *_, **__: None
     patch_mla()
+    shorten_attention()
     patch_windows()
     patch_checksums()
     patch_dp_attention()
@@ -85,6 +86,25 @@ def patch_mla():
     from sglang.srt.models.deepseek_common.attention_backend_handler import AttentionBackendRegistry, AttnForwardMethod
 
     AttentionBackendRegistry.register("torch_native", lambda *_: AttnForwardMethod.MLA)
+
+
+def shorten_attention():
+    """With ``KVFERRY_TEST_SHORT_ATTENTION``, a token attends only to itself, so that a benchmark measures the host's work.
+
+    The torch_native backend computes the attention of the whole prompt in every step of a prefill, also of its cached tokens.
+    KV is still computed, cached and transferred in full.
+    """
+    from sglang.srt.layers.attention.torch_native_backend import TorchNativeAttnBackend
+
+    def attend(self, original, query, output, keys, values, slots, rows, lengths, *arguments, **options):
+        if "KVFERRY_TEST_SHORT_ATTENTION" not in os.environ:
+            return original(self, query, output, keys, values, slots, rows, lengths, *arguments, **options)
+        starts = arguments[0] if original.__name__.endswith("extend") else lengths - 1
+        own_slots = np.concatenate([slots[row, start:end] for row, start, end in zip(rows, starts, lengths, strict=True)])
+        return output.copy_(values[own_slots].repeat_interleave(query.shape[1] // values.shape[1], 1))
+
+    for name in ("_run_sdpa_forward_extend", "_run_sdpa_forward_decode"):
+        setattr(TorchNativeAttnBackend, name, partialmethod(attend, getattr(TorchNativeAttnBackend, name)))
 
 
 def patch_windows():
