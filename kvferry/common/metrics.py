@@ -86,8 +86,15 @@ TABLE: tuple[Metric, ...] = (
         "exact_routing_fallbacks",
         Kind.COUNTER,
         ("why",),
-        "vLLM prompts whose cached prefix was estimated because the router could not tokenize them, by cause: timeout, "
-        "unavailable, refused, media, unsupported or too_long.",
+        "vLLM prompts whose cached prefix was estimated instead of looked up, by cause: no_cache_reports, timeout, "
+        "unavailable, refused, media, unsupported, too_long or adapter.",
+    ),
+    Metric(
+        "sequential_dispatches",
+        Kind.COUNTER,
+        ("why",),
+        "vLLM decode requests that were sent only after their prefill response, by cause: new_engine, address_changed, "
+        "other_connector, checksums, unknown_rank, stateful, retry, no_start_report, decode_full or prefill_finished.",
     ),
     Metric(
         "undivided_requests",

@@ -38,6 +38,10 @@ class RankLoads:
             for rank, (foreign, hit) in enumerate(zip(self._foreign, hits, strict=True))
         )[-1]
 
+    def count_requests(self, rank: int) -> int:
+        num_foreign = self._foreign[rank] if rank < len(self._foreign) else 0
+        return self._own[rank] + num_foreign
+
     def acquire(self, rank: int) -> None:
         self._own[rank] += 1
         self._last_chosen[rank] = self._num_chosen = self._num_chosen + 1

@@ -22,7 +22,7 @@ from kvferry.router.backends.base import Ending
 from kvferry.router.backends.proxy.backend import ProxyBackend
 from kvferry.router.backends.proxy.bodies import find_message, find_stream_error, has_final_event, is_json, is_set
 from kvferry.router.backends.proxy.client import quote_response
-from kvferry.router.backends.proxy.endings import EndDetector
+from kvferry.router.backends.proxy.endings import EndDetector, ends_generation, split_opening
 from kvferry.router.backends.proxy.failover.continuation import Continuation
 from kvferry.router.backends.proxy.failover.journal import Journal
 from kvferry.router.backends.proxy.http.response import Response, Source
@@ -69,6 +69,7 @@ class ProxyAttempt(ABC, Generic[M]):
         self._end = EndDetector(self._call.path, has_finished=has_finished)
         self._refusals: dict[str, tuple[bytes, int, Mapping[str, str]]] = {}  # Body, status and headers, by instance.
         self._is_decoding = self._has_output = False
+        self._opening = b""  # Events that wait for the first output.
         self._report: asyncio.Future[HandoffReport | None] | None = None
 
     async def reserve(self) -> None:
@@ -246,6 +247,12 @@ class ProxyAttempt(ABC, Generic[M]):
 
     async def _emit_events(self, response: Response, events: bytes) -> None:
         """Emit a batch up to the failure that it reports, if any, and then raise that."""
+        if not (self._has_output or self._is_resumed or self._pair.is_aggregated):
+            # These precede the hand-off. Once the client had them, a failure of either instance could no longer be retried.
+            opening, events = split_opening(events)
+            self._opening += opening
+            if not events:
+                return
         if not self._has_output and (failure := self._find_failure(events)):
             ending = b"" if events.endswith(sse.DONE) else sse.DONE
             self._refusals[self._decode] = events + ending, response.status, filter_headers(response.headers)
@@ -254,6 +261,8 @@ class ProxyAttempt(ABC, Generic[M]):
         if failure and not events:
             raise failure
         await self._inspect(events, last=False)
+        events = self._opening + events
+        self._opening = b""
         is_first, self._has_output = not self._has_output, True
         if self._continuation:
             await self._emit_spliced(self._continuation, events)
@@ -324,7 +333,7 @@ class ProxyAttempt(ABC, Generic[M]):
 
     async def _collect_report(self, output: bytes, *, last: bool) -> None:
         """Wait briefly for the hand-off report if ``output`` ends the response."""
-        if self._report and (last or has_final_event(output)):
+        if self._report and (last or ends_generation(self._call.path, output)):
             report, self._report = self._report, None
             await asyncio.wait({report}, timeout=_REPORT_WAIT_SECONDS)
             self._run.report = report.result() if report.done() else None

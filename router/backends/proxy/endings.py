@@ -9,6 +9,7 @@ import re
 
 from kvferry.common.protocol.trails import SILENT_HEAD
 from kvferry.router.api import sse
+from kvferry.router.backends.proxy.bodies import has_final_event
 
 __all__ = ["TYPED_EVENT_PATHS", "EndDetector", "has_last_event"]
 
@@ -25,6 +26,22 @@ _LAST_TYPED_EVENT = re.compile(
     rb'^(?:event: |data: \{"type": ?")(?:error|message_stop|response\.(?:completed|incomplete|failed|cancelled))["\n]',
     re.MULTILINE,
 )
+_OPENING_EVENTS = (b"event: response.created\n", b"event: response.in_progress\n")
+
+
+def split_opening(events: bytes) -> tuple[bytes, bytes]:
+    """Return the events that the Responses API sends before its engine has the request, and the rest of a batch."""
+    end = 0
+    while events.startswith(_OPENING_EVENTS, end):
+        end = events.index(b"\n\n", end) + 2
+    return events[:end], events[end:]
+
+
+def ends_generation(path: str, events: bytes) -> bool:
+    """Return whether a batch has a finish reason or the final usage. The first event of the Messages API has usage too."""
+    if path.startswith(TYPED_EVENT_PATHS):
+        return b"event: message_delta\n" in events or has_last_event(path, events)
+    return has_final_event(events)
 
 
 def has_last_event(path: str, events: bytes) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Mapping
 from typing import Any
 
@@ -11,6 +12,8 @@ import msgspec
 __all__ = ["Counts", "adopt_prompt_usage", "count", "find_trailing_usage", "find_usage"]
 
 _MAX_USAGE_BYTES = 4096
+# Quotes inside JSON strings are escaped, so generated text cannot match.
+_CACHE_COUNTS = re.compile(rb'"cache(?:d|_read_input|_creation_input)_tokens": ?\d')
 
 
 class Counts(msgspec.Struct):
@@ -43,6 +46,11 @@ def count(usage: Mapping[str, Any]) -> Counts:
     details = usage.get("prompt_tokens_details") or usage.get("input_tokens_details") or usage
     cached = details.get("cached_tokens", usage.get("cache_read_input_tokens"))
     return Counts(int(prompt), int(usage.get("completion_tokens") or usage.get("output_tokens") or 0), cached)
+
+
+def has_cache_counts(output: bytes) -> bool:
+    """Return whether a response or a batch of events says how much of the prompt was cached."""
+    return _CACHE_COUNTS.search(output) is not None
 
 
 def adopt_prompt_usage(usage: dict[str, Any], prefill: Mapping[str, Any]) -> None:

@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 from kvferry.common.protocol.audits import PARAM
-from kvferry.common.protocol.trails import AFTER_SAMPLE, OTHER_SAMPLES, Action
+from kvferry.common.protocol.trails import AFTER_SAMPLE, OTHER_SAMPLES, Action, Feature
 from kvferry.common.waiting import wait_for_event
 from kvferry.errors import InternalError, KvferryError, StaleGrantError, Where
 from kvferry.handoff import HandoffReport
@@ -18,15 +18,15 @@ from kvferry.router.api.bulk import MAX_INLINE_BYTES, Outgoing
 from kvferry.router.api.folds import Folds
 from kvferry.router.backends.base import Ending
 from kvferry.router.backends.proxy.attempt import ProxyAttempt
-from kvferry.router.backends.proxy.bodies import has_final_event
 from kvferry.router.backends.proxy.client import EngineCrashedError
+from kvferry.router.backends.proxy.endings import ends_generation
 from kvferry.router.backends.proxy.ranks import RankAssignment
-from kvferry.router.backends.proxy.request import COMPLETION_PATHS
+from kvferry.router.backends.proxy.usage import has_cache_counts
 from kvferry.router.backends.vllm import bodies
 from kvferry.router.backends.vllm.aborts import HIDES_ABORTS, find_abort
 from kvferry.router.backends.vllm.backend import VllmBackend
 from kvferry.router.backends.vllm.monitor import Monitor
-from kvferry.router.backends.vllm.overlap import DispatchPlan, is_at
+from kvferry.router.backends.vllm.overlap import DispatchPlan, Obstacle, Route, is_at
 from kvferry.router.backends.vllm.response_ids import build_id
 from kvferry.router.fleet.blame import RolloutError, Scope, StoppingError, find_scope
 from kvferry.router.fleet.instances import Pair
@@ -38,7 +38,8 @@ if TYPE_CHECKING:
     from kvferry.router.backends.vllm.request import VllmRequest
 
 # Under concurrent dispatch, decode's usage can overtake the prefill response that carries the number of cached tokens.
-_USAGE_WAIT_SECONDS = 0.5
+# An API server that renders other long prompts can delay that response by seconds.
+_USAGE_WAIT_SECONDS = 5.0
 # How long an abandoned prefill may still respond, if nothing else can name the KV that it leaves behind.
 _LINGER_SECONDS = 1.0
 # If the router loses more time during an attempt, the KV may have expired before the decode instance was told about it.
@@ -61,12 +62,18 @@ class VllmAttempt(ProxyAttempt[Monitor]):
         self._other_samples: dict[str, dict[str, Any]] = {}  # Their kv_transfer_params, if several move.
         self._is_prefilling = self._has_kv = self._has_decoded = self._is_aborted = False
         self._prefilled = asyncio.Event()
+        self._route = Route()
+        self._obstacle: Obstacle | None = None  # Why the decode request follows the prefill response.
         self._started = backend.cluster.clock.now()
         self._decoding_since = math.inf  # Since when the request has depended only on the decode instance.
         self._num_aborted = self._monitors[self._decode].num_aborted
 
     async def prefill(self) -> Ending | None:
+        self._route = self._find_route()
         plan = self._plan_concurrent_dispatch()
+        if isinstance(plan, Obstacle):
+            self._obstacle = plan
+            plan = None
         claim = self._held = plan.params if plan else _name_transfer(self._source)
         self._is_prefilling, monitor = True, self._monitors[self._prefill]
         monitor.note_request(request=self)
@@ -87,6 +94,8 @@ class VllmAttempt(ProxyAttempt[Monitor]):
         self._has_kv = bool(actual)
         if self._params is None:
             self._params, self._request.aggregation_reason = actual, None if actual else "not_kept"
+            if actual and self._obstacle:
+                self._backend.cluster.metrics.counter("sequential_dispatches").labels(self._obstacle.value).inc()
             return steps.DecodeReady(), None
         if not is_at(self._params, actual):
             raise StaleGrantError("the KV is not at the predicted address", why="the prefill instance's connector has changed")
@@ -185,7 +194,9 @@ class VllmAttempt(ProxyAttempt[Monitor]):
         """Run a prefill that overlaps the decode request, or whose response is still needed if the attempt ends."""
         sending = asyncio.create_task(self._send_prefill(claim))
         try:
-            if plan and await self._wait_for_turn(plan, sending):
+            if plan:
+                self._obstacle = await self._wait_for_turn(plan, sending)
+            if plan and not self._obstacle:
                 self._params = plan.params
                 await self._run.emit(steps.DecodeReady())
             return await asyncio.shield(sending)
@@ -230,25 +241,46 @@ class VllmAttempt(ProxyAttempt[Monitor]):
             params[PARAM] = self._call.audit.fields
         return {**params, "prompt_token_ids": self._continuation.prompt} if self._continuation and is_chat else params
 
-    def _plan_concurrent_dispatch(self) -> DispatchPlan | None:
-        flight = self._feedback.flight
-        if flight is None or self._call.path not in COMPLETION_PATHS or self._run.attempts > 1:
-            return None
-        return self._backend.overlap.plan(flight, self._backend.cluster.ids.draw(12), self._backend.cluster.clock.now())
+    def _find_route(self) -> Route:
+        monitor = self._monitors[self._prefill]
+        if len(monitor.dp_ranks) == 1:
+            return Route(self._call.path, monitor.dp_ranks[0])
+        rank = self.ranks.ranks.get(self._prefill)
+        if rank is None or rank >= len(monitor.dp_ranks):
+            return Route(self._call.path)
+        return Route(self._call.path, monitor.dp_ranks[rank], monitor.rank_loads.count_requests(rank))
 
-    async def _wait_for_turn(self, plan: DispatchPlan, sending: asyncio.Task[dict[str, Any]]) -> bool:
-        """Return True once the decode request is due, or False if it must follow the prefill response instead."""
+    def _plan_concurrent_dispatch(self) -> DispatchPlan | Obstacle | None:
+        """Return None for the router's own requests, such as an audit's, which are sequential and not counted."""
+        if self._run.attempts > 1:
+            return Obstacle.RETRY
+        flight = self._feedback.flight
+        if flight is None:
+            return None
+        # The router cannot correct the cached tokens of a stored response. And after calling a tool, vLLM repeats the transfer
+        # parameters, with which the decode instance would wait for a second prefill.
+        may_have_state = self._call.path == "/v1/responses" and Feature.STATELESS not in self._monitors[self._decode].features
+        if may_have_state and bodies.may_use_server_state(self._body):
+            return Obstacle.STATEFUL
+        cluster = self._backend.cluster
+        return self._backend.overlap.decide(flight, cluster.ids.draw(12), cluster.clock.now(), self._route)
+
+    async def _wait_for_turn(self, plan: DispatchPlan, sending: asyncio.Task[dict[str, Any]]) -> Obstacle | None:
+        """Return None once the decode request is due, or why it must follow the prefill response instead."""
         if plan.awaits_start:
             starting = asyncio.create_task(self._backend.await_start(self._prefill, plan.params))
             try:
                 await asyncio.wait({sending, starting}, return_when=asyncio.FIRST_COMPLETED)
             finally:
                 starting.cancel()
-            if sending.done() or not starting.result():
-                return False
+            if not (sending.done() or starting.result()):
+                return Obstacle.NO_START_REPORT
         await asyncio.wait({sending}, timeout=plan.delay)
-        flight, usage = self._feedback.flight, self._monitors[self._decode].cache.usage
-        return not sending.done() and flight is not None and self._backend.overlap.reserve(flight, plan, usage)
+        if sending.done():
+            return Obstacle.PREFILL_FINISHED
+        flight = self._feedback.flight
+        usage = self._monitors[self._decode].cache.usage
+        return None if flight and self._backend.overlap.reserve(flight, plan, usage) else Obstacle.DECODE_FULL
 
     async def _send_prefill(self, claim: Mapping[str, Any] | None) -> dict[str, Any]:
         """Run the prefill request and return its transfer parameters, which are empty if the instance kept no KV."""
@@ -265,7 +297,7 @@ class VllmAttempt(ProxyAttempt[Monitor]):
             self.abort("the attempt ended during its prefill")
             return params
         self._feedback.note_prefill(answer)
-        self._backend.overlap.note_response(self._prefill, params)
+        self._backend.overlap.note_response(self._prefill, params, self._route)
         if not self._is_resumed:  # Its prompt is longer than the call's.
             self._request.prefill_usage = usage
             self._run.cached_tokens = params.get("remote_prefill_cached_tokens")
@@ -322,7 +354,8 @@ class VllmAttempt(ProxyAttempt[Monitor]):
         if self._report:
             await self._collect_report(output, last=last)
         if self._is_prefilling:
-            if b'"prompt_tokens_details":{' in output or (b'"prompt_tokens"' in output and has_final_event(output)):
+            has_final_usage = b'"usage"' in output and (last or ends_generation(self._call.path, output))
+            if has_final_usage or has_cache_counts(output):
                 await wait_for_event(self._prefilled, _USAGE_WAIT_SECONDS)
                 self._is_prefilling = False
         elif not self._has_output:

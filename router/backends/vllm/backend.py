@@ -70,6 +70,9 @@ class VllmBackend(ProxyBackend[Monitor]):
         is_shared = bool(record and record.backlog.num_foreign)  # A stale count would keep requests away from the instance.
         try:
             await monitor.check(follows_events=self.history is not None, follows_load=self._is_predictive or is_shared)
+        except PeerUnavailableError:
+            self.overlap.forget(pair.decode.name)
+            raise
         finally:
             self._move_requests(monitor)
         if self._mixed_models.intersection(monitor.instance.models):

@@ -8,7 +8,7 @@ from typing import Any
 
 from kvferry.errors import InvalidRequestError
 from kvferry.router.api.spliced import Outgoing
-from kvferry.router.backends.proxy.bodies import is_set, parse, read, serialize_prompt, splice
+from kvferry.router.backends.proxy.bodies import is_set, parse, read, serialize_prompt, splice, write
 from kvferry.router.backends.proxy.failover.dialect import Dialect
 from kvferry.router.backends.proxy.raw import Raw, outline
 from kvferry.router.backends.proxy.usage import find_usage
@@ -46,6 +46,7 @@ DIALECT = Dialect(
 
 _BILLING_HEADER = b':"x-anthropic-billing-header'
 _REST_OF_LINE = re.compile(rb'[^"\\]{0,1024}')
+_SERVER_TOOL = re.compile(rb'"type":"(?:web_search|code_interpreter|container|mcp)')
 
 _PREFILL_PARAMS = {
     "do_remote_decode": True,
@@ -136,6 +137,14 @@ def find_aggregation_reason(body: Mapping[str, Any], *, splits_samples: bool = F
     if echoes_logprobs or body.get("prompt_logprobs") is not None:
         return "prompt_logprobs"
     return "stateful" if is_set(body, "background") or body.get("previous_response_id") else None
+
+
+def may_use_server_state(body: Mapping[str, Any]) -> bool:
+    """Return whether a request to the Responses API lets the server store its response, or call tools itself."""
+    if body.get("store") is None or is_set(body, "store"):
+        return True
+    tools = body.get("tools")
+    return _SERVER_TOOL.search(tools.text if isinstance(tools, Raw) else write(tools)) is not None
 
 
 def for_prefill(body: Mapping[str, Any], early: Mapping[str, Any] | None = None, **params: Any) -> Outgoing:

@@ -67,6 +67,7 @@ class Monitor(ProxyMonitor):
     Attributes:
         connectors: The rank addresses that its recent prefill responses named. One URL may have several engines behind it.
         has_other_connector: Its last prefill response came from a connector whose KV the router cannot release.
+        dp_ranks: vLLM's numbers for its data-parallel engines. Under hybrid load balancing, they need not start at 0.
         num_aborted: The requests that the engine itself has aborted, as last seen.
         progressed_after: The engine is known to have run a step after this time.
     """
@@ -76,6 +77,7 @@ class Monitor(ProxyMonitor):
         self.handoffs = HandoffHealth()
         self.connectors: dict[tuple[str, ...], None] = {}
         self.has_other_connector = False
+        self.dp_ranks: list[int] = []
         self.num_aborted = 0.0
         self.progressed_after = self._scraped_at = -math.inf
         self._requests: set[object] = set()  # Those that wait for this engine alone.
@@ -264,7 +266,8 @@ class Monitor(ProxyMonitor):
         loads = Counter({int(rank): 0 for rank in _COUNTED_RANKS.findall(text)})
         for rank, num_requests in _REQUESTS.findall(text):
             loads[int(rank or 0)] += int(num_requests)
-        self._report_load([loads[rank] for rank in sorted(loads)], capacity)
+        self.dp_ranks = sorted(loads)
+        self._report_load([loads[rank] for rank in self.dp_ranks], capacity)
         # kvferry's connector needs equal block sizes. Other connectors may convert between them.
         settings = (("block_size", block_size[1].decode()),) if handoffs and block_size else ()
         self._update(kv_format=replace(self.instance.kv_format, settings=settings))

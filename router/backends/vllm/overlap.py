@@ -7,8 +7,10 @@ holds blocks which it cannot use yet and never preempts, so a request is sent on
 from __future__ import annotations
 
 import math
+from collections import deque
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
+from enum import StrEnum
 from typing import Any
 
 from kvferry.router.scheduling.flight import Flight
@@ -24,10 +26,46 @@ _MAX_OVERLAP_SECONDS = 10.0
 _MAX_RESERVED_FRACTION = 0.5
 # How long a connector that lacks AwaitStart is not asked again. Its sidecar can be upgraded while the engine runs.
 _UNSUPPORTED_SECONDS = 60.0
-# Consecutive responses that must name the same connector. One URL may balance over several engines.
-_MIN_CONFIRMATIONS = 3
+# Consecutive responses that must name an address after it has changed, and after it has returned to an earlier one. In the second
+# case, the URL balances over several engines.
+_CONFIRMATIONS_AFTER_CHANGE = 3
+_CONFIRMATIONS_AFTER_RETURN = 100
+_MAX_EARLIER_PLACES = 16
 _ADDRESSES = ("remote_host", "remote_port", "remote_other_ranks")
-_PLACE = ("remote_engine_id", *_ADDRESSES, "tp_size", "shares_prompts", "remote_sharding")
+_PLACE = ("remote_engine_id", *_ADDRESSES, "tp_size", "shares_prompts")
+_OPTIONAL_PLACE = ("remote_sharding", "remote_dp_rank")
+
+
+class Obstacle(StrEnum):
+    """Why a decode request follows its prefill response. The values are metric labels."""
+
+    NEW_ENGINE = "new_engine"
+    ADDRESS_CHANGED = "address_changed"
+    OTHER_CONNECTOR = "other_connector"
+    CHECKSUMS = "checksums"
+    UNKNOWN_RANK = "unknown_rank"
+    STATEFUL = "stateful"
+    RETRY = "retry"
+    NO_START_REPORT = "no_start_report"
+    DECODE_FULL = "decode_full"
+    PREFILL_FINISHED = "prefill_finished"
+
+
+@dataclass(frozen=True, slots=True)
+class Route:
+    """Where on its instance a prefill request goes.
+
+    Attributes:
+        dp_rank: vLLM's number for the engine that is to run it, or None if vLLM chooses.
+        num_requests: The requests on that engine, including this one, or None to count those of the whole instance.
+    """
+
+    path: str = ""
+    dp_rank: int | None = None
+    num_requests: int | None = None
+
+
+_ANY_ROUTE = Route()
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,10 +85,34 @@ class DispatchPlan:
 
 @dataclass(slots=True)
 class _Connector:
-    """The connector that the last ``num_responses`` responses of a prefill instance named."""
+    """The connector that an engine's last response named. It is trusted once ``num_unconfirmed`` more have done so."""
 
     place: Mapping[str, Any]
-    num_responses: int = 0
+    num_unconfirmed: int = 0
+    earlier: deque[Mapping[str, Any]] = field(default_factory=lambda: deque(maxlen=_MAX_EARLIER_PLACES))
+
+    def note_place(self, place: Mapping[str, Any]) -> None:
+        if not is_at(self.place, place):
+            has_returned = any(is_at(each, place) for each in self.earlier)
+            self.num_unconfirmed = _CONFIRMATIONS_AFTER_RETURN if has_returned else _CONFIRMATIONS_AFTER_CHANGE
+            self.earlier.append(self.place)
+        self.place = place
+        self.num_unconfirmed = max(0, self.num_unconfirmed - 1)
+
+
+@dataclass(slots=True)
+class _Instance:
+    """What the responses of a prefill instance have shown.
+
+    Attributes:
+        connectors: By data-parallel rank. The only key is None if the instance has one engine.
+        obstacle: What its last response has ruled concurrent dispatch out for, if anything.
+        unranked_paths: The routes on which it has ignored the requested rank, as vLLM 0.32 does on the Responses API.
+    """
+
+    connectors: dict[int | None, _Connector] = field(default_factory=dict)
+    obstacle: Obstacle | None = None
+    unranked_paths: set[str] = field(default_factory=set)
     lacks_start_until: float = -math.inf
 
 
@@ -59,53 +121,61 @@ class Overlap:
 
     def __init__(self, *, splits_prefill: bool = False) -> None:
         self._splits_prefill = splits_prefill
-        self._connectors: dict[str, _Connector] = {}  # By prefill instance.
+        self._instances: dict[str, _Instance] = {}
         self._reserved: dict[str, dict[Flight, float]] = {}  # Tokens, by decode instance.
 
-    def note_response(self, prefill: str, params: Mapping[str, Any]) -> None:
-        """Record the transfer parameters that a prefill instance returned."""
-        known = self._connectors.pop(prefill, None)
-        if "kv_checksums" in params and not params.get("sends_checksums"):  # The decode instance needs each response.
+    def note_response(self, prefill: str, params: Mapping[str, Any], route: Route = _ANY_ROUTE) -> None:
+        """Record the transfer parameters that a prefill instance returned, which are empty if it kept no KV."""
+        instance = self._instances.setdefault(prefill, _Instance())
+        instance.obstacle = _find_obstacle(params)
+        if instance.obstacle:
             return
-        # A data-parallel server may give the next request to any of its engines.
-        if isinstance(params.get("remote_other_ranks"), list) and "remote_dp_rank" not in params:
-            place = {name: params.get(name) for name in _PLACE if name != "remote_sharding" or name in params}
-            connector = self._connectors[prefill] = known if known and known.place == place else _Connector(place)
-            connector.num_responses += 1
+        dp_rank = params.get("remote_dp_rank")
+        if (dp_rank is None) != (None in instance.connectors):  # It has restarted with or without data parallelism.
+            instance.connectors.clear()
+        if dp_rank is not None and route.dp_rank not in (None, dp_rank):
+            instance.unranked_paths.add(route.path)
+        place = {name: params.get(name) for name in _PLACE}
+        place |= {name: params[name] for name in _OPTIONAL_PLACE if name in params}
+        instance.connectors.setdefault(dp_rank, _Connector(place)).note_place(place)
 
     def note_start_unsupported(self, prefill: str, now: float) -> None:
         """Record that an instance cannot report the start of a prefill, so that only requests which find it idle overlap."""
-        if connector := self._connectors.get(prefill):
-            connector.lacks_start_until = now + _UNSUPPORTED_SECONDS
+        if instance := self._instances.get(prefill):
+            instance.lacks_start_until = now + _UNSUPPORTED_SECONDS
 
     def forget(self, prefill: str) -> None:
         """Forget an instance after a failure, because it may restart with another connector address."""
-        self._connectors.pop(prefill, None)
+        self._instances.pop(prefill, None)
 
     def predict_params(self, prefill: str, transfer_id: str) -> dict[str, Any] | None:
         """Return a decode request's ``kv_transfer_params``, or None if the instance's connector is unknown."""
-        connector = self._connectors.get(prefill)
-        if connector is None or connector.num_responses < _MIN_CONFIRMATIONS:
-            return None
-        transfer = {"do_remote_prefill": True, "do_remote_decode": False, "may_share": False}
-        names = {"transfer_id": transfer_id, "remote_request_id": transfer_id}
-        # Without this placeholder vLLM reports every transferred token as cached.
-        return {**connector.place, **transfer, **names, "remote_prefill_cached_tokens": 0}
+        params = self._predict(prefill, transfer_id, _ANY_ROUTE)
+        return None if isinstance(params, Obstacle) else params
 
     def plan(self, flight: Flight, transfer_id: str, now: float) -> DispatchPlan | None:
-        """Plan the decode request of a flight whose prefill is about to be sent. None means to wait for its response.
+        """Do what :meth:`decide` does for an instance with one engine, but return None in place of an obstacle."""
+        plan = self.decide(flight, transfer_id, now, _ANY_ROUTE)
+        return None if isinstance(plan, Obstacle) else plan
 
-        An idle instance starts at once. Not waiting for its report lets both instances tokenize at the same time.
+    def decide(self, flight: Flight, transfer_id: str, now: float, route: Route) -> DispatchPlan | Obstacle:
+        """Plan the decode request of a flight whose prefill is about to be sent, or return why it must wait for the response.
+
+        An idle engine starts at once. Not waiting for its report lets both instances tokenize at the same time.
         """
-        prefill, seconds = flight.pair.prefill.name, flight.prediction.plan.compute
-        if (params := self.predict_params(prefill, transfer_id)) is None:
-            return None
+        prefill = flight.pair.prefill.name
+        seconds = flight.prediction.plan.compute
+        params = self._predict(prefill, transfer_id, route)
+        if isinstance(params, Obstacle):
+            return params
         is_alone = flight.prefill.load == flight.decode.load == 1
-        if self._splits_prefill and is_alone and params["shares_prompts"] and seconds >= _MIN_SPLIT_SECONDS:
+        can_split = self._splits_prefill and params["shares_prompts"] and "remote_dp_rank" not in params
+        if can_split and is_alone and seconds >= _MIN_SPLIT_SECONDS:
             return DispatchPlan({**params, "may_share": True})
-        is_busy = flight.prefill.load + flight.prefill.backlog.num_foreign > 1
-        if is_busy and now < self._connectors[prefill].lacks_start_until:
-            return None
+        num_requests = route.num_requests or flight.prefill.load + flight.prefill.backlog.num_foreign
+        is_busy = num_requests > 1
+        if is_busy and now < self._instances[prefill].lacks_start_until:
+            return Obstacle.NO_START_REPORT
         return DispatchPlan(params, awaits_start=is_busy, delay=max(0.0, seconds - _MAX_OVERLAP_SECONDS))
 
     def reserve(self, flight: Flight, plan: DispatchPlan, usage: float) -> bool:
@@ -129,6 +199,36 @@ class Overlap:
         decode = flight.pair.decode.name
         if self._reserved.get(decode, {}).pop(flight, None) is not None and not self._reserved[decode]:
             del self._reserved[decode]
+
+    def _predict(self, prefill: str, transfer_id: str, route: Route) -> dict[str, Any] | Obstacle:
+        instance = self._instances.get(prefill)
+        if instance is None:
+            return Obstacle.NEW_ENGINE
+        if instance.obstacle:
+            return instance.obstacle
+        has_ranks = None not in instance.connectors
+        if has_ranks and (route.dp_rank is None or route.path in instance.unranked_paths):
+            return Obstacle.UNKNOWN_RANK
+        connector = instance.connectors.get(route.dp_rank if has_ranks else None)
+        if connector is None:
+            return Obstacle.NEW_ENGINE
+        if connector.num_unconfirmed:
+            return Obstacle.ADDRESS_CHANGED
+        transfer = {"do_remote_prefill": True, "do_remote_decode": False, "may_share": False}
+        names = {"transfer_id": transfer_id, "remote_request_id": transfer_id}
+        # Without this placeholder vLLM reports every transferred token as cached.
+        return {**connector.place, **transfer, **names, "remote_prefill_cached_tokens": 0}
+
+
+def _find_obstacle(params: Mapping[str, Any]) -> Obstacle | None:
+    """Return why the next decode request cannot be predicted from these transfer parameters, if it cannot."""
+    if not params:  # An engine keeps no KV while its sidecar is away.
+        return Obstacle.ADDRESS_CHANGED
+    if not isinstance(params.get("remote_other_ranks"), list) or not isinstance(params.get("remote_dp_rank", 0), int):
+        return Obstacle.OTHER_CONNECTOR
+    if "kv_checksums" in params and not params.get("sends_checksums"):  # The decode instance needs each response.
+        return Obstacle.CHECKSUMS
+    return None
 
 
 def is_at(place: Mapping[str, Any], params: Mapping[str, Any]) -> bool:

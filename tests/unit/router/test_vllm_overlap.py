@@ -2,7 +2,7 @@
 
 import pytest
 
-from kvferry.router.backends.vllm.overlap import Overlap, is_at
+from kvferry.router.backends.vllm.overlap import Obstacle, Overlap, Route, is_at
 from tests.unit.router.test_scheduler import Fleet
 
 PLACE = {
@@ -18,8 +18,7 @@ RESPONSE = {**PLACE, "remote_request_id": "r", "remote_block_ids": [3]}
 
 def create_overlap(response=RESPONSE, **options):
     overlap = Overlap(**options)
-    for _ in range(3):
-        overlap.note_response("p0", response)
+    overlap.note_response("p0", response)
     return overlap
 
 
@@ -80,7 +79,7 @@ def test_split_prefill_needs_a_long_prompt_and_idle_instances(obstacle):
 def test_the_address_is_predicted_once_it_is_stable():
     overlap = Overlap()
     assert overlap.predict_params("a", "mine") is None
-    for engine, port in (("e", 1), ("e", 1), ("e", 1), ("e", 2), ("e", 2), ("other", 2), ("e", 2), ("e", 2)):
+    for engine, port in (("e", 1), ("e", 2), ("restarted", 2)):
         overlap.note_response("a", {**RESPONSE, "remote_engine_id": engine, "remote_port": port})
     assert overlap.predict_params("a", "mine") is None, "one URL may have several engines behind it"
     overlap.note_response("a", {**RESPONSE, "remote_port": 2})
@@ -91,6 +90,29 @@ def test_the_address_is_predicted_once_it_is_stable():
     assert params == {**PLACE, "remote_port": 2, **transfer, "may_share": False, "remote_prefill_cached_tokens": 0}
     overlap.forget("a")
     assert overlap.predict_params("a", "mine") is None
+
+
+def decide(overlap, *route):
+    return overlap.decide(Fleet("p0 d0").place(), "t", 0, Route(*route))
+
+
+def test_a_url_that_balances_over_engines_is_not_trusted_after_a_lucky_streak():
+    overlap = create_overlap()
+    for port in (2, *[1] * 20):
+        overlap.note_response("p0", RESPONSE | {"remote_port": port})
+    assert decide(overlap) is Obstacle.ADDRESS_CHANGED
+
+
+def test_each_data_parallel_engine_has_its_own_address_and_queue():
+    overlap = create_overlap(RESPONSE | {"remote_dp_rank": 4})
+    assert decide(overlap, "/chat") is Obstacle.UNKNOWN_RANK
+    assert decide(overlap, "/chat", 5) is Obstacle.NEW_ENGINE
+    other = RESPONSE | {"remote_dp_rank": 5, "remote_host": "other"}
+    overlap.note_response("p0", other, Route("/responses", 4))
+    assert decide(overlap, "/responses", 4) is Obstacle.UNKNOWN_RANK
+    assert is_at(decide(overlap, "/chat", 5).params, other)
+    assert decide(overlap, "/chat", 4).params["remote_host"] == "h"
+    assert [decide(overlap, "/chat", 4, num_requests).awaits_start for num_requests in (1, 2)] == [False, True]
 
 
 def test_other_connectors_are_dispatched_sequentially():
