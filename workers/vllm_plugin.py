@@ -36,15 +36,17 @@ def register() -> None:
 
 
 def _add_middleware(original: Callable[..., None], /, args: Any, app: Any, *rest: Any, **options: Any) -> None:
-    """Put the middleware that resumes streams, and the cache's route, behind vLLM's authentication."""
+    """Put the middleware that resumes streams, and kvferry's routes, behind vLLM's authentication."""
     if getattr(args, "kv_transfer_config", None) is not None and not hasattr(app.state, "kvferry"):
         from kvferry.workers.features.route import add_report_route
         from kvferry.workers.vllm.compat.cache_feed import add_route
         from kvferry.workers.vllm.resume.server import ServerAdapter
         from kvferry.workers.vllm.server.middleware import ServerMiddleware
+        from kvferry.workers.vllm.server.rendering import add_rendering_routes
 
         app.state.kvferry = ServerAdapter(app.state)
         app.add_middleware(ServerMiddleware, outer_app=app, adapter=app.state.kvferry)
         add_route(app)
         add_report_route(app)
+        add_rendering_routes(app)
     original(args, app, *rest, **options)

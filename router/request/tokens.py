@@ -2,15 +2,17 @@
 
 from __future__ import annotations
 
+from array import array
 from collections.abc import Sequence
-from typing import TypeAlias, cast
+from typing import TypeAlias
 
 import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from kvferry.keys import BlockKey, Fingerprint, Namespace, block_keys, hash_root
+from kvferry.keys import BlockKey, Fingerprint, Namespace
 from kvferry.transfer import native
+from kvferry.transfer.prompt_keys import hash_prompt
 
 __all__ = ["HAS_CORE", "Tokens", "hash_keys", "parse_tokens", "to_tokens"]
 
@@ -41,7 +43,4 @@ def hash_keys(
     namespace: Namespace, fingerprint: Fingerprint, block_tokens: int, tokens: Tokens, extra_keys: Sequence[bytes] = ()
 ) -> list[BlockKey]:
     """Return the same keys as :func:`kvferry.keys.block_keys`."""
-    if not HAS_CORE:
-        return block_keys(namespace, fingerprint, block_tokens, tokens.tolist(), extra_keys)
-    root = hash_root(namespace, fingerprint, block_tokens, extra_keys)
-    return cast("list[BlockKey]", native.prompts.chain_keys(root, tokens, block_tokens))
+    return hash_prompt(namespace, fingerprint, block_tokens, array("I", tokens.tobytes()), extra_keys)

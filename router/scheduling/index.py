@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import logging
-import math
 from collections.abc import Awaitable, Mapping, Sequence
 
 from kvferry.clock import Clock
@@ -23,7 +22,11 @@ log = logging.getLogger(__name__)
 # (`kvferry bench directory`).
 _LOOKUP_SECONDS = 0.05
 _LOOKUP_BLOCKS = 512
-_MAX_KEYS = 1024
+# Up to this many keys are all looked up.
+_MAX_KEYS = 256
+# With more, a hit is underestimated by at most these parts of the uncached rest and of the whole prompt.
+_MAX_ERROR_OF_REST = 1 / 16
+_MAX_ERROR_OF_PROMPT = 1 / 64
 _PAUSE_SECONDS = 5.0
 
 
@@ -39,12 +42,12 @@ class Index:
     async def shares(self, keys: Sequence[BlockKey]) -> Mapping[NodeAddress, float]:
         """Return the fraction of ``keys`` that each node caches, omitting nodes that cache none.
 
-        Of a long prompt, only evenly spaced keys up to the last are looked up, because each key stands for its whole prefix.
+        Of a long prompt, only some keys are looked up, because each key stands for its whole prefix.
         """
         if not keys or self._clock.now() < self._paused_until:
             return {}
-        stride = math.ceil(len(keys) / _MAX_KEYS)
-        sample = keys[(len(keys) - 1) % stride :: stride]
+        lengths = _choose_lengths(len(keys))
+        sample = [keys[length - 1] for length in lengths[1:]]
         seconds = _LOOKUP_SECONDS * max(1, len(sample) / _LOOKUP_BLOCKS)
         try:
             lookup = self._directory.locate(sample)
@@ -54,7 +57,7 @@ class Index:
         except KvferryError as error:
             self._pause(redact(str(error)))
         else:
-            return {each.address: (len(keys) - (len(sample) - each.blocks) * stride) / len(keys) for each in replicas}
+            return {each.address: lengths[each.blocks] / len(keys) for each in replicas}
         return {}
 
     def _pause(self, why: str) -> None:
@@ -62,6 +65,19 @@ class Index:
         if now >= self._paused_until:  # Concurrent lookups fail together; log once.
             self._paused_until = now + _PAUSE_SECONDS
             log.warning("prefix lookups are paused; routing by load only: %s", shown(seconds=_PAUSE_SECONDS, directory=why))
+
+
+def _choose_lengths(num_keys: int) -> Sequence[int]:
+    """Return the lengths of the prefixes to look up, from 0 to all. They are dense at the end, where most hits end."""
+    if num_keys <= _MAX_KEYS:
+        return range(num_keys + 1)
+    max_step = int(num_keys * _MAX_ERROR_OF_PROMPT)
+    lengths = []
+    length = num_keys
+    while length > 0:
+        lengths.append(length)
+        length -= min(1 + int((num_keys - length) * _MAX_ERROR_OF_REST), max_step)
+    return [0, *reversed(lengths)]
 
 
 async def _limit(lookup: Awaitable[tuple[Replica, ...]], seconds: float) -> tuple[Replica, ...]:

@@ -17,11 +17,12 @@ OPENAI, ANTHROPIC = "openai", "anthropic"
 _INCIDENTAL = {"new_content", "previous_output", "below_block", "no_state"}
 _TEMPLATE_START = (
     "{% if style %}{{ style }}{% endif %}{% for tool in tools or [] %}{{ tool['function']['description'] or '' }}{% endfor %}"
+    "{% if reasoning_effort == 'low' %}Be brief.{% endif %}"
 )
 
 
 def render_settings(model):
-    """Make a saved model's chat template start with the argument ``style`` and the descriptions of the tools."""
+    """Make a saved model's chat template start with the argument ``style``, the descriptions of the tools and a low effort."""
     path = model / "chat_template.jinja"
     path.write_text(_TEMPLATE_START + path.read_text())
     return model

@@ -10,9 +10,11 @@ import pytest
 import zmq.asyncio
 
 from kvferry.config import Placement
+from kvferry.workers.vllm.cache_log import CacheLog
 from tests.fakes.cluster import eventually, serving
 from tests.fakes.data_parallel import DataParallelVllm
 from tests.fakes.vllm import VllmCluster, listening
+from tests.integration.test_router_cache_feed import store
 from tests.integration.test_router_sglang import serve_pair
 
 TURN, KEY = 256, "an-admin-key-for-the-tests"
@@ -86,6 +88,19 @@ async def test_request_is_retried_if_its_rank_was_removed(is_split, stream):
         for letter in "abc":
             response = await router.ask(prompt=letter, stream=stream)
             assert (response.status_code, "answer" in response.text) == (200, True)
+
+
+async def test_turn_finds_its_rank_before_the_cache_feed_has_reported_the_previous_one(monkeypatch):
+    monkeypatch.setattr("kvferry.router.backends.vllm.prefixes._TOKENIZE_SECONDS", 30)
+    monkeypatch.setattr("kvferry.router.backends.vllm.cache_feed._RECENT_SECONDS", 1e12)
+    cache_log = CacheLog(8)
+    cache_log.apply([store("z" * TURN, 0)])
+    async with start(cache_log=cache_log) as router:
+        [monitor] = router.cluster.router.backend.vllm.monitors.values()
+        await eventually(
+            lambda: monitor.mirror and len(monitor.mirror.ranks) == 4 and monitor.mirror.is_complete, "it has all feeds"
+        )
+        assert await converse(router) == [[turn * TURN] * 5 for turn in range(3)]
 
 
 async def test_kv_events_of_each_rank_override_the_history():

@@ -24,6 +24,7 @@ from tests.tiny_models import add_tool_calls
 from tests.ui.dashboard import open_dashboard
 from tests.vllm.conftest import IS_OFFICIAL, PYTHON
 from tests.vllm.deployment import Deployment, wait_for_handoffs
+from tests.vllm.exact_routing import check_rendering
 from tests.vllm.fleet import edited_copy, expected_tokens, make_prompts
 from tests.vllm.models import CACHING_MAMBA, tiny_hybrid
 from tests.vllm.moves import cut_after_first_output, list_computations, list_tokens, move, read_undisturbed, record, resume
@@ -64,6 +65,12 @@ async def clear_cache(instance):
     """Leave the instance's KV only in its store."""
     await instance.wait_until_free()
     await instance.reset_prefix_cache()
+
+
+@pytest.mark.vllm_ci
+@pytest.mark.skipif(not IS_OFFICIAL, reason="the CPU release does not serve /render in development mode")
+async def test_router_derives_the_tokens_of_each_turn_on_every_api(pair):
+    await check_rendering(pair.prefill.http)
 
 
 @pytest.mark.vllm_ci

@@ -21,6 +21,8 @@ from tests.fakes import cluster
 from tests.fakes.planted_misses import Chat, calling, write_text
 from tests.integration.daemons import all_free, eventually
 from tests.vllm.conftest import PYTHON
+from tests.vllm.exact_routing import check_stored_prefixes
+from tests.vllm.first_tokens import check_first_tokens
 from tests.vllm.fleet import edited_copy, expected_tokens, make_adapter, make_prompts, start_fleet
 
 pytestmark = [
@@ -65,6 +67,10 @@ async def split(prefill, decode, prompts, **fields):
     for prompt in prompts:
         outputs += await decode.generate([prompt], kv_transfer_params=await prefill.prefill(prompt, **fields), **fields)
     return outputs
+
+
+async def test_first_token_comes_from_the_prefill_instance(fleet):
+    await check_first_tokens(*fleet.pair)
 
 
 @pytest.mark.parametrize("length", [1, 31, 32, 33, 700])
@@ -268,6 +274,15 @@ async def test_misses_of_adapters_and_other_instances_are_named_through_the_sdks
                 await caller.expect(chat, first, "routed_elsewhere", "unavailable", None, "last on")
                 await caller.expect(replace(chat, model="planted"), first, "adapter_changed", "model_changed", "model_changed")
     await fleet.prefill.post("/v1/unload_lora_adapter", lora_name="planted")
+
+
+async def test_new_router_finds_stored_prefixes_on_every_api_and_with_an_adapter(fleet, tmp_path):
+    make_adapter(fleet.old, tmp_path / "adapter", seed=4)
+    for server in fleet.pair:
+        await server.post("/v1/load_lora_adapter", lora_name="routed", lora_path=str(tmp_path / "adapter"))
+    await check_stored_prefixes(fleet.pair, fleet.directory, ("tiny", "routed"), ANNOUNCE_SECONDS)
+    for server in fleet.pair:
+        await server.post("/v1/unload_lora_adapter", lora_name="routed")
 
 
 async def test_embeddings_handoff_requires_equal_embeddings(fleet):

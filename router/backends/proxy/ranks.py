@@ -38,17 +38,15 @@ class RankAssignment:
         self._counted: set[str] = set()
 
     def assign(self, flight: Flight, prefixes: Sequence[tuple[int, float]], named: Mapping[str, object]) -> None:
-        """Choose a rank on each instance for which ``named`` has None. The engine refuses a named rank that is invalid.
-
-        As between instances, a hit outweighs load only where the prompt is computed, and elsewhere it breaks ties.
-        """
+        """Choose a rank on each instance for which ``named`` has None. The engine refuses a named rank that is invalid."""
         for name, monitor in self._monitors.items():
             if len(loads := monitor.rank_loads) == 1:
                 continue
             if named[name] is not None:
                 rank = next((each for each in range(len(loads)) if str(each) == str(named[name])), None)
             elif self._cluster.clock.now() >= monitor.refuses_ranks_until:
-                weight = flight.demand.hit_weight if name == flight.pair.prefill.name else 0
+                decode_weight = flight.decode_hit_weight if monitor.has_prefix_cache else 0.0
+                weight = flight.demand.hit_weight if name == flight.pair.prefill.name else decode_weight
                 rank = loads.choose(self._estimate_hits(name, flight.demand, prefixes), weight)
                 self._chosen.add(name)
             else:
@@ -89,7 +87,10 @@ class RankAssignment:
         if (mirror := monitor.mirror) and len(mirror.ranks) == len(hits):
             size = mirror.block_size
             blocks = demand.block_hashes.get(size, ())
+            # If the instance's hit exceeds its mirror's, it has computed the prefix too recently to have reported it.
+            is_recent = round(demand.hit_ratios.get(name, 0.0) * demand.prompt_tokens) > mirror.count_cached(blocks) * size
             for rank, each in enumerate(mirror.ranks) if blocks else ():
                 cached = each.count_cached(blocks) * size / demand.prompt_tokens
-                hits[rank] = cached if each.is_complete else max(cached, hits[rank])
+                is_current = each.is_complete and not (each.is_delayed and is_recent)
+                hits[rank] = cached if is_current else max(cached, hits[rank])
         return [hit if hit >= MIN_HIT_RATIO else 0.0 for hit in hits]

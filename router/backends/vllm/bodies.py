@@ -58,9 +58,15 @@ _PREFILL_PARAMS = {
 }
 # Parameters that both instances receive under concurrent dispatch.
 _COMMON = ("transfer_id", "may_share")
-# The prefill instance's one token is discarded. vLLM refuses the first two fields for one unstreamed token, a grammar would delay
-# it, and a seed that crashes the sampler would cost both instances. All samples of a prompt have the same KV.
-_NOT_FOR_ONE_TOKEN = ("stream_options", "min_tokens", "structured_outputs", "seed", "n")
+RESPONSE_FIELDS = frozenset(
+    {"stream_options", "echo", "include", "enable_response_messages", "output_mode"}
+    | {"return_token_ids", "return_token_offsets", "return_prompt_text"}
+)
+"""The fields that change only what a response shows. Most make it repeat the prompt."""
+_LOGPROB_FIELDS = frozenset({"logprobs", "top_logprobs", "logprob_token_ids"})
+# vLLM refuses a minimum for one token, a grammar would delay it, and a seed that crashes the sampler would cost both instances.
+# All samples of a prompt have the same KV.
+_NOT_FOR_ONE_TOKEN = RESPONSE_FIELDS | _LOGPROB_FIELDS | {"min_tokens", "structured_outputs", "seed", "n"}
 # All that `find_aggregation_reason` looks for.
 _AGGREGATION_FIELDS = frozenset(
     {"sampling_params", "prompt", "prompt_embeds", "n", "best_of", "use_beam_search"}
@@ -98,7 +104,8 @@ def drop_billing_header(prompt: bytes) -> bytes:
     """Return a serialized prompt without the line in which Claude Code sends a hash of each request. vLLM removes it too."""
     if (start := prompt.find(_BILLING_HEADER)) < 0:
         return prompt
-    return prompt[:start] + _REST_OF_LINE.sub(b"", prompt[start + len(_BILLING_HEADER) :], count=1)
+    line = _REST_OF_LINE.match(prompt, start + len(_BILLING_HEADER))
+    return prompt[:start] + memoryview(prompt)[line.end() if line else start :]
 
 
 def drop_cache_ids(body: dict[str, Any]) -> None:

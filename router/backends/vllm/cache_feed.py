@@ -78,7 +78,8 @@ class RecentBlocks:
 
     def add(self, blocks: Sequence[int], now: float) -> None:
         self._expire(now)
-        self._new.update(blocks)
+        num_known = bisect_left(blocks, True, key=lambda each: each not in self._new)
+        self._new.update(blocks[num_known:])
 
     def count_leading(self, blocks: Sequence[int], now: float) -> int:
         self._expire(now)

@@ -1,14 +1,14 @@
 """Remembers the tokens of long prompts, so that only the new end of a conversation needs to be tokenized. Pure.
 
 The engine tokenizes two excerpts that start shortly before the prompts differ, one of each prompt. The difference between their
-tokens is then applied to the known prompt's. A chat template that rewrites earlier messages can make the result wrong. It is used
-only for placement and prefetching, so that costs at most a cache hit.
+tokens is then applied to the known prompt's. A chat template that rewrites messages before the excerpts, but none in them, makes
+the result wrong. It is used only for placement and prefetching, so that costs at most a cache hit.
 """
 
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any
 
 import numpy as np
@@ -25,13 +25,22 @@ _MAX_BYTES = 128 << 20
 # Many prompts are never continued. They get only this part of the memory, which holds the largest prompt and its tokens.
 _MAX_FIRST_TURN_BYTES = 32 << 20
 _MAX_SEEN_PROMPTS = 16384
-# A conversation is tokenized as a whole again after this long, which ends any error.
+# If no cache has confirmed more of its tokens for this long, a conversation is tokenized as a whole again, which ends any error.
 _LIFETIME_SECONDS = 600.0
 _MAX_PER_PREFIX = 4
 _CONTEXT_BYTES = 256
 _NUM_CHECKED_TOKENS = 4
-_ROLES = (b'"role":"user"', b'"role":"assistant"')
+# What a template puts after the last message, and may replace when another follows, has at most this many tokens.
+_MAX_CLOSING_TOKENS = 24
+# A prompt that repeats this much of an earlier one replaces it. Clients move cache hints, so few repeat all of it.
+_MIN_REPEATED_FRACTION = 0.9
+# These mark the items that the model wrote and those that the client wrote. On the Responses API, tool calls have no role.
+_OUTPUT_MARK = re.compile(rb'"(?:role":"assistant|type":"(?:reasoning|function_call|custom_tool_call))"')
+_INPUT_MARK = re.compile(rb'"(?:role":"(?:user|tool)|type":"(?:function|custom_tool)_call_output)"')
+_FIRST_SEARCH_BYTES = 16 << 10
 _OPENING_MESSAGE = b'{"role":"user","content":"."},'  # Many templates refuse a chat that starts with the assistant.
+_TEXT = re.compile(rb'(?P<name>[{,]"(?:content|text|output)":")(?P<text>[^"\\]*(?:\\.[^"\\]*)*)')
+_MAX_ESCAPES = 100_000  # With more, that pattern would stall the event loop.
 _CHARACTER_START = re.compile(rb"(?<=[^\\]{6})[^\x80-\xbf]")  # Neither inside an escape nor inside a UTF-8 sequence.
 
 
@@ -48,6 +57,7 @@ class KnownPrompt:
     prompt: Prompt
     tokens: Tokens
     expires: float
+    num_confirmed: int = 0
 
     @property
     def num_bytes(self) -> int:
@@ -65,6 +75,7 @@ class KnownPrompts:
         self._num_bytes_left = max_bytes
         self._known: dict[KnownPrompt, None] = {}  # Oldest first.
         self._by_prefix: dict[int, tuple[KnownPrompt, ...]] = {}
+        self._by_tokens: dict[int, KnownPrompt] = {}  # By the identity of the array.
         self._first_turns: dict[KnownPrompt, None] = {}  # Oldest first.
         self._num_first_turn_bytes = 0
         self._seen = RecentHashes[bool](_MAX_SEEN_PROMPTS)
@@ -84,13 +95,15 @@ class KnownPrompts:
 
     def add(self, prompt: Prompt, tokens: Tokens, now: float, base: KnownPrompt | None = None) -> None:
         """Remember a prompt. If its tokens were derived from ``base``, it expires with that, and replaces it if it extends it."""
-        if base in self._known and prompt.text.startswith(memoryview(base.prompt.text)[:-1]):
-            self._remove(base)
-        known = KnownPrompt(prompt, tokens, base.expires if base else now + _LIFETIME_SECONDS)
-        self._known[known] = None
-        self._num_bytes_left -= known.num_bytes
-        for key in prompt.prefixes:
-            self._by_prefix[key] = (known, *self._by_prefix.get(key, ()))[:_MAX_PER_PREFIX]
+        if base in self._known:
+            num_repeated = int(_MIN_REPEATED_FRACTION * len(base.prompt.text))
+            if prompt.text.startswith(memoryview(base.prompt.text)[:num_repeated]):
+                self._remove(base)
+        if base is None:
+            known = KnownPrompt(prompt, tokens, now + _LIFETIME_SECONDS)
+        else:
+            known = KnownPrompt(prompt, tokens, base.expires, base.num_confirmed)
+        self._insert(known)
         if base is None and not any(map(self._seen.get, prompt.prefixes)):
             self._first_turns[known] = None
             self._num_first_turn_bytes += known.num_bytes
@@ -102,8 +115,23 @@ class KnownPrompts:
         while self._num_bytes_left < 0:
             self._remove(next(iter(self._known)))
 
+    def confirm(self, tokens: Tokens, num_cached: int, now: float) -> None:
+        """Renew a prompt if a cache has more of its conversation than ever before. A hit cannot grow past a wrong token."""
+        known = self._by_tokens.get(id(tokens))
+        if known is not None and known not in self._first_turns and num_cached > known.num_confirmed:
+            self._remove(known)
+            self._insert(replace(known, expires=now + _LIFETIME_SECONDS, num_confirmed=num_cached))
+
+    def _insert(self, known: KnownPrompt) -> None:
+        self._known[known] = None
+        self._by_tokens[id(known.tokens)] = known
+        self._num_bytes_left -= known.num_bytes
+        for key in known.prompt.prefixes:
+            self._by_prefix[key] = (known, *self._by_prefix.get(key, ()))[:_MAX_PER_PREFIX]
+
     def _remove(self, known: KnownPrompt) -> None:
         del self._known[known]
+        self._by_tokens.pop(id(known.tokens), None)
         self._num_bytes_left += known.num_bytes
         if known in self._first_turns:
             del self._first_turns[known]
@@ -113,28 +141,67 @@ class KnownPrompts:
                 self._by_prefix[key] = others
 
 
-def cut_excerpts(old: bytes, new: bytes, num_common: int) -> tuple[bytes, bytes] | None:
-    """Return both prompts without most of their first ``num_common`` bytes, or None if that would not halve the work."""
-    if not (found := _CHARACTER_START.search(new, max(num_common - _CONTEXT_BYTES, 0), num_common)):
-        return None
-    head, start = b'"', found.start()
+def cut_excerpts(old: bytes, new: bytes, num_common: int, num_omitted_bytes: int = 0) -> tuple[bytes, bytes] | None:
+    """Return both prompts without most of their first ``num_common`` bytes, or None if that would not halve the work.
+
+    ``num_omitted_bytes`` is the size of the tools and the system prompt, as far as only a whole prompt needs them.
+    """
     if new.startswith(b"["):
-        user, assistant = (new.rfind(role, 0, num_common) for role in _ROLES)
-        message = native.prompts.find_item(new, max(user, assistant, 1))
-        head = b"[" + _OPENING_MESSAGE * (assistant > user)
-        # Of a long text just before the difference, keep only the end.
-        if message < (text := new.rfind(b'":"', message, start) + 3) < start - _CONTEXT_BYTES and text > 2:
-            head += new[message:text]
-        else:
-            start = message
-    if 2 * (2 * len(head) + len(old) + len(new) - 2 * start) > len(new):
+        reply = _find_last_reply(new, num_common)
+        position = reply if reply >= 0 else _find_last(_INPUT_MARK, new, num_common)
+        start = native.prompts.find_item(new, max(position, 1))
+        if new.count(b"\\", start, num_common) > _MAX_ESCAPES:
+            return None
+        head = b"[" + _OPENING_MESSAGE * (reply >= 0) + _shorten_texts(new[start:num_common])
+    else:
+        head = b'"' + _keep_end(new[1:num_common])
+    if 2 * (2 * len(head) + len(old) + len(new) - 2 * num_common) > len(new) + num_omitted_bytes:
         return None
-    return head + old[start:], head + new[start:]
+    return head + old[num_common:], head + new[num_common:]
 
 
-def replace_end(tokens: Tokens, old: Tokens, new: Tokens) -> Tokens | None:
-    """Change the end of ``tokens`` as ``old`` changed to ``new``. Return None unless ``tokens`` ends like ``old``."""
-    start = _count_common(old, new) - _NUM_CHECKED_TOKENS
+def _shorten_texts(messages: bytes) -> bytes:
+    """Keep only the end of each long text in JSON that starts with an item and may stop anywhere."""
+    return _TEXT.sub(lambda found: found["name"] + _keep_end(found["text"]), messages)
+
+
+def _keep_end(text: bytes) -> bytes:
+    found = _CHARACTER_START.search(text, len(text) - _CONTEXT_BYTES) if len(text) > 2 * _CONTEXT_BYTES else None
+    return text[found.start() :] if found else text
+
+
+def _find_last_reply(messages: bytes, end: int) -> int:
+    """Return a position in the first item of the model's last reply before ``end``, or -1.
+
+    Excerpts start there, because templates refuse a tool's result without its call, and rewrite a reply if they rewrite anything.
+    """
+    last = _find_last(_OUTPUT_MARK, messages, end)
+    if last < 0:
+        return -1
+    first = _OUTPUT_MARK.search(messages, _find_last(_INPUT_MARK, messages, last) + 1)
+    return first.start() if first else last
+
+
+def _find_last(mark: re.Pattern[bytes], text: bytes, end: int) -> int:
+    """Return the start of the last match before ``end``, or -1. The time depends on its distance from there."""
+    size = _FIRST_SEARCH_BYTES
+    while True:
+        starts = [each.start() for each in mark.finditer(text, max(end - size, 0), end)]
+        if starts or size >= end:
+            return max(starts, default=-1)
+        size *= 4
+
+
+def replace_end(tokens: Tokens, old: Tokens, new: Tokens, num_replaced_bytes: int | None = None) -> Tokens | None:
+    """Change the end of ``tokens`` as ``old`` changed to ``new``. Return None unless ``tokens`` ends like ``old``.
+
+    Also return None if more of ``old`` changed than the last ``num_replaced_bytes`` of its text explain. The template has then
+    rewritten earlier messages, as those do that drop all reasoning before the user's last message.
+    """
+    num_common = _count_common(old, new)
+    if num_replaced_bytes is not None and len(old) - num_common > num_replaced_bytes + _MAX_CLOSING_TOKENS:
+        return None
+    start = num_common - _NUM_CHECKED_TOKENS
     if start < 0 or not np.array_equal(tokens[start - len(old) :], old[start:]):
         return None
     return np.concatenate((tokens[: start - len(old)], new[start:]))

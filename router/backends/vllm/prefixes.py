@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 from collections import ChainMap
-from collections.abc import Container, Mapping
+from collections.abc import Container, Mapping, Sequence
 from dataclasses import replace
-from itertools import islice
-from operator import attrgetter
+from itertools import chain, islice
 from typing import Any, NamedTuple
 
+from kvferry.common.protocol.trails import Feature
 from kvferry.keys import BlockKey, Fingerprint, Namespace
 from kvferry.node import NodeInfo
 from kvferry.router.api.bulk import offload
+from kvferry.router.backends.vllm.adapter_digests import AdapterDigests
 from kvferry.router.backends.vllm.cache_feed import RecentBlocks
 from kvferry.router.backends.vllm.monitor import Monitor
 from kvferry.router.backends.vllm.tokenizing import NotTokenizedError, Tokenizer
@@ -60,6 +61,7 @@ class PrefixFinder:
         self._cluster, self._is_predictive = cluster, is_predictive
         self._index = Index(cluster.directory, cluster.clock)
         self._tokenizer = Tokenizer(cluster.clock)
+        self._adapters = AdapterDigests(cluster.clock)
         self._recent = RecentBlocks()
         self._monitors: dict[str, Monitor] = {}
         self._publishers: dict[str, Monitor] = {}
@@ -97,30 +99,42 @@ class PrefixFinder:
         return found[0] if (found := await self.search(demand, body, headers)) else demand
 
     async def search(
-        self, demand: Demand, body: Mapping[str, Any], headers: Mapping[str, str], *, is_queued: bool = False
+        self, demand: Demand, body: Mapping[str, Any], headers: Mapping[str, str], *, is_queued: bool = False, path: str = ""
     ) -> tuple[Demand, StoredPrefix | None] | None:
         """Return the refined demand and the longest stored prefix, or None if the prompt was not tokenized.
 
         A prompt is tokenized only if placement has a choice, or if the request ``is_queued`` and could prefetch.
+        ``path`` is its API, by default chat or completions.
         """
-        tokenizer = self._choose_tokenizer(demand.model, needs_choice=not (is_queued or self._is_predictive))
-        seconds = _QUEUED_TOKENIZE_SECONDS if is_queued else _TOKENIZE_SECONDS
-        if tokenizer is None:
+        candidates = self._list_candidates(demand.model, needs_choice=not (is_queued or self._is_predictive))
+        if not candidates:
             return None
+        seconds = _QUEUED_TOKENIZE_SECONDS if is_queued else _TOKENIZE_SECONDS
+        tokenizer = self._choose_tokenizer(candidates)
+        if tokenizer is None:
+            self._count_fallback("no_cache_reports", is_queued=is_queued)
+            return None
+        has_plugin = Feature.RENDER in tokenizer.features
         try:
-            tokens = await self._tokenizer.tokenize(tokenizer.client, body, headers, seconds)
+            tokens = await self._tokenizer.tokenize(tokenizer.client, body, headers, seconds, path=path, has_plugin=has_plugin)
         except NotTokenizedError as error:
-            if not is_queued:  # Otherwise it was counted on arrival, or placement has no choice.
-                self._cluster.metrics.counter("exact_routing_fallbacks").labels(str(error)).inc()
+            self._count_fallback(str(error), is_queued=is_queued)
             return None
         adapter = demand.model if demand.model in tokenizer.adapters else None
         salt, hits = body.get("cache_salt") or "", dict(demand.hit_ratios)
-        chains = self._apply_events(hits, tuple(filter(None, (adapter, salt))), tokens)
+        chains, num_cached = self._apply_events(hits, tuple(filter(None, (adapter, salt))), tokens)
         longest, stored_ratios, fetchers = None, demand.stored_ratios, demand.fetchers
-        # Only the engine can compute an adapter's keys.
-        spaces = () if adapter or self._cluster.directory_error else self._stores
-        for space in [each for each in spaces if each.model in tokenizer.instance.models]:
-            keys, stored = await self._find_stored(space, Namespace(salt), tokens)
+        spaces = (
+            [] if self._cluster.directory_error else [each for each in self._stores if each.model in tokenizer.instance.models]
+        )
+        digest = None
+        if adapter and spaces:
+            digest = await self._adapters.find(tokenizer.client, adapter, headers, seconds) if has_plugin else None
+            if digest is None:
+                self._count_fallback("adapter", is_queued=is_queued)
+                spaces = []
+        for space in spaces:
+            keys, stored = await self._find_stored(space, Namespace(salt), tokens, digest)
             for name, ratio in stored.items():
                 # A hand-off skips only what the decode engine itself caches. Without events, its store is the best evidence.
                 if name not in self._publishers or self._publishers[name].instance.role.prefills:
@@ -128,6 +142,8 @@ class PrefixFinder:
             if max(stored.values(), default=0) > max(stored_ratios.values(), default=0):
                 stored_ratios, fetchers = stored, self._find_fetchers(space)
                 longest = StoredPrefix(space, Namespace(salt), tuple(keys))
+        num_stored = round(max(stored_ratios.values(), default=0) * len(tokens))
+        self._tokenizer.confirm(tokens, max(num_cached, num_stored))
         refined = replace(
             demand,
             hit_ratios=hits,
@@ -138,22 +154,39 @@ class PrefixFinder:
         )
         return refined, longest
 
-    def _choose_tokenizer(self, model: str, *, needs_choice: bool) -> Monitor | None:
-        """Return a lightly loaded tracked instance, preferring prefill ones. With ``needs_choice``, its role must have others."""
-        if not self._monitors:
-            return None
+    def _count_fallback(self, cause: str, *, is_queued: bool) -> None:
+        if not is_queued:  # Otherwise it was counted on arrival, or placement has no choice.
+            self._cluster.metrics.counter("exact_routing_fallbacks").labels(cause).inc()
+
+    def _list_candidates(self, model: str, *, needs_choice: bool) -> list[Sequence[str]]:
+        """Return the ready instances of each role, prefill first. With ``needs_choice``, omit a role with only one engine."""
         registry = self._cluster.registry
+        roles: list[Sequence[str]] = []
         for side in (0, 1):
-            if not (names := registry.list_ready(model, VLLM, side)):
-                continue
+            names = registry.list_ready(model, VLLM, side)
+            if names and (
+                not needs_choice or registry.records[names[0]].num_ranks > 1 or any(each != names[0] for each in names)
+            ):
+                roles.append(names)
+        return roles
+
+    def _choose_tokenizer(self, candidates: Sequence[Sequence[str]]) -> Monitor | None:
+        """Return a lightly loaded tracked instance of the first role that has any, if possible one that renders every API."""
+
+        def rank(name: str) -> tuple[bool, float]:
+            return Feature.RENDER not in self._monitors[name].features, self._cluster.registry.records[name].load
+
+        for names in candidates if self._monitors else ():
             start = self._cluster.rng.randrange(len(names))
-            tracked = list(islice(filter(self._monitors.__contains__, names[start:] + names[:start]), _NUM_TOKENIZERS))
-            if tracked and (not needs_choice or registry.records[names[0]].num_ranks > 1 or names.count(names[0]) < len(names)):
-                return self._monitors[min(map(registry.records.__getitem__, tracked), key=attrgetter("load")).instance.name]
+            rotated = chain(names[start:], names[:start])
+            if tracked := list(islice(filter(self._monitors.__contains__, rotated), _NUM_TOKENIZERS)):
+                return self._monitors[min(tracked, key=rank)]
         return None
 
-    def _apply_events(self, hits: dict[str, float], root: tuple[str, ...], tokens: Tokens) -> dict[int, list[int]]:
+    def _apply_events(self, hits: dict[str, float], root: tuple[str, ...], tokens: Tokens) -> tuple[dict[int, list[int]], int]:
+        """Correct ``hits``. Return the prompt's hashes by block size, and the tokens of the longest hit."""
         chains: dict[int, list[int]] = {}
+        max_cached = 0
         num_recent: dict[int, int] = {}  # By block size.
         has_delay = False
         min_ratio = MIN_HIT_RATIO if len(self._publishers) > _MAX_FULL_SEARCHES else 0
@@ -167,16 +200,21 @@ class PrefixFinder:
                         hits[name] = min(expected, num_recent[size] * size / len(tokens))
                 has_delay |= mirror.ranks[0].is_delayed
                 if blocks and blocks[int(min_ratio * len(blocks))] in monitor.cache:
-                    hits[name] = max(hits.get(name, 0.0), mirror.count_cached(blocks) * size / len(tokens))
+                    num_cached = mirror.count_cached(blocks) * size
+                    max_cached = max(max_cached, num_cached)
+                    hits[name] = max(hits.get(name, 0.0), num_cached / len(tokens))
         for blocks in chains.values() if has_delay else ():
             self._recent.add(blocks, self._cluster.clock.now())
-        return chains
+        return chains, max_cached
 
     async def _find_stored(
-        self, space: _KeySpace, namespace: Namespace, tokens: Tokens
+        self, space: _KeySpace, namespace: Namespace, tokens: Tokens, adapter_digest: bytes | None
     ) -> tuple[list[BlockKey], dict[str, float]]:
         """Return the prompt's keys, and the fraction of it that each instance stores."""
-        arguments = namespace, space.fingerprint, space.block_tokens, tokens, [space.salt.encode()] if space.salt else []
+        extra_keys = [space.salt.encode()] if space.salt else []
+        if adapter_digest:
+            extra_keys = [space.salt.encode(), adapter_digest]
+        arguments = namespace, space.fingerprint, space.block_tokens, tokens, extra_keys
         keys = await offload(tokens.nbytes, hash_keys, *arguments)
         found, scale = await self._index.shares(keys), len(keys) * space.block_tokens / len(tokens)
         members = self._stores.get(space, {})  # A store that has moved on to other weights still lists its old blocks.

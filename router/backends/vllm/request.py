@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from kvferry.router.backends.proxy.bodies import is_batch, measure_prompt
 from kvferry.router.backends.proxy.ranks import RANK_HEADER
 from kvferry.router.backends.proxy.request import COMPLETION_PATHS, Call, ProxyRequest
@@ -55,17 +57,16 @@ class VllmRequest(ProxyRequest[VllmBackend]):
             self._unsplittable = None if splits and not self.is_resumed else "several_prompts"
             self.is_movable = splits and 1 < self.num_samples <= _MAX_MOVING_SAMPLES
         demand = self._build_demand(await self._estimate_hits(), aggregated=self._unsplittable is not None)
-        if self._unsplittable is not None or self.call.path not in COMPLETION_PATHS:
+        if self._unsplittable is not None or self._backend.history is None:
             return demand
-        prefixes, prompt = self._backend.prefixes, (demand, self.call.body, self.call.headers)
-        if not prefixes.has_stores:
-            return await prefixes.refine(*prompt)
-        found = await prefixes.search(*prompt)
+        search = partial(self._backend.prefixes.search, demand, self.call.body, self.call.headers, path=self.call.path)
+        found = await search()
 
         async def look_up() -> tuple[Demand, StoredPrefix | None]:
-            return found or await prefixes.search(*prompt, is_queued=True) or (demand, None)
+            return found or await search(is_queued=True) or (demand, None)
 
-        self.run.permit.lookahead = QueuedPrefetch(self._backend.prefetcher, look_up)
+        if self._backend.prefixes.has_stores:
+            self.run.permit.lookahead = QueuedPrefetch(self._backend.prefetcher, look_up)
         return found[0] if found else demand
 
     def _create_attempt(self, pair: Pair) -> VllmAttempt:

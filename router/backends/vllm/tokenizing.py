@@ -1,20 +1,21 @@
-"""Gets a prompt's token IDs from a vLLM instance's ``/tokenize``."""
+"""Gets the token IDs of a request's prompt from a vLLM instance, on any API."""
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Mapping
 from typing import Any
 
 from kvferry.clock import Clock
 from kvferry.errors import PeerUnavailableError
 from kvferry.router.api.bulk import offload
-from kvferry.router.backends.proxy.bodies import splice
+from kvferry.router.backends.proxy.bodies import splice, write
 from kvferry.router.backends.proxy.client import Client
 from kvferry.router.backends.proxy.raw import Raw, outline
 from kvferry.router.backends.vllm.known_prompts import KnownPrompts, Prompt, cut_excerpts, replace_end
+from kvferry.router.backends.vllm.prompt_fields import CONTENT_FIELDS, has_media, hash_scope, shorten_preamble
+from kvferry.router.backends.vllm.renderers import Renderer, TokenizeRenderer
 from kvferry.router.fleet.lag import running_timeout
-from kvferry.router.request.tokens import Tokens, parse_tokens, to_tokens
+from kvferry.router.request.tokens import HAS_CORE, Tokens, parse_tokens, to_tokens
 
 __all__ = ["NotTokenizedError", "Tokenizer"]
 
@@ -22,13 +23,6 @@ __all__ = ["NotTokenizedError", "Tokenizer"]
 _SECONDS_PER_BYTE, _MAX_EXTRA_SECONDS = 2e-6, 10.0
 _MIN_KNOWN_BYTES = 16 << 10
 _MAX_BYTES, _MAX_TOKENS = 8 << 20, 1 << 21
-_TEMPLATE_FIELDS = (
-    *("model", "tools", "chat_template", "chat_template_kwargs"),
-    *("add_generation_prompt", "continue_final_message", "add_special_tokens"),
-)
-# These can change the prompt, but /tokenize does not accept them.
-_UNTOKENIZABLE_FIELDS = ("documents", "reasoning_effort", "truncate_prompt_tokens")
-_TOKENS = b'"tokens":'
 
 
 class NotTokenizedError(Exception):
@@ -42,55 +36,78 @@ class Tokenizer:
         self._clock = clock
         self._known = KnownPrompts()
 
-    async def tokenize(self, client: Client, body: Mapping[str, Any], headers: Mapping[str, str], seconds: float) -> Tokens:
-        """Return a request's token IDs within ``seconds``, or longer for a long text. Raises NotTokenizedError."""
-        if obstacle := _find_obstacle(shape := outline(body)):
-            raise NotTokenizedError(obstacle)
-        if isinstance(shape.get("prompt"), list):
-            return await _read_given(body["prompt"])
-        name = "messages" if "messages" in body else "prompt"
-        fields = {each: body[each] for each in (*_TEMPLATE_FIELDS, name) if each in body}
-        if (size := len(splice(fields))) > _MAX_BYTES:
+    async def tokenize(
+        self,
+        client: Client,
+        body: Mapping[str, Any],
+        headers: Mapping[str, str],
+        seconds: float,
+        *,
+        path: str = "",
+        has_plugin: bool = False,
+    ) -> Tokens:
+        """Return a request's token IDs within ``seconds``, or longer for a long text. Raises NotTokenizedError.
+
+        Args:
+            path: The request's API. The default is chat or completions, whichever the body fits.
+            has_plugin: The instance serves :mod:`kvferry.common.protocol.rendering`.
+        """
+        path = path or ("/v1/chat/completions" if "messages" in body else "/v1/completions")
+        name = CONTENT_FIELDS[path]
+        shape = outline(body)
+        if has_media(shape):
+            raise NotTokenizedError("media")
+        content = shape.get(name)
+        is_truncated = body.get("truncate_prompt_tokens") is not None
+        has_ids = isinstance(content, list) and bool(content) and isinstance(content[0], int)
+        if name == "token_ids" or (has_ids and not is_truncated):
+            return await _read_given(body.get(name))
+        renderer = (Renderer if has_plugin else TokenizeRenderer)(client, path, headers)
+        if not renderer.supports(body):
+            raise NotTokenizedError("unsupported")
+        if (size := len(splice(body))) > _MAX_BYTES:
             raise NotTokenizedError("too_long")
         try:
             async with running_timeout(seconds + min(size * _SECONDS_PER_BYTE, _MAX_EXTRA_SECONDS)):
-                if type(value := fields.get(name)) is Raw and len(value.text) >= _MIN_KNOWN_BYTES:
-                    return await self._tokenize_long(client, headers, fields, name, body.get("cache_salt"))
-                tokens = await _fetch(client, headers, fields)
+                if HAS_CORE and size >= _MIN_KNOWN_BYTES and not is_truncated:
+                    return await self._tokenize_long(renderer, body, size)
+                return await _render_whole(renderer, body)
         except TimeoutError:
             raise NotTokenizedError("timeout") from None
         except PeerUnavailableError:
             raise NotTokenizedError("unavailable") from None
-        return _require(tokens, "refused")
 
-    async def _tokenize_long(
-        self, client: Client, headers: Mapping[str, str], fields: Mapping[str, Any], name: str, salt: object
-    ) -> Tokens:
-        scope = hashlib.sha256(bytes(splice({**fields, name: salt}))).digest()
-        prompt, now = Prompt(scope, bytes(fields[name].text)), self._clock.now()
+    def confirm(self, tokens: Tokens, num_cached: int) -> None:
+        """Record that an engine has cached the first ``num_cached`` of the tokens that :meth:`tokenize` returned."""
+        self._known.confirm(tokens, num_cached, self._clock.now())
+
+    async def _tokenize_long(self, renderer: Renderer, body: Mapping[str, Any], size: int) -> Tokens:
+        name = CONTENT_FIELDS[renderer.path]
+        content = body.get(name)
+        text = bytes(content.text) if type(content) is Raw else write(content)
+        prompt = Prompt(hash_scope(renderer.path, body), text)
+        now = self._clock.now()
         if found := self._known.find(prompt, now):
             base, num_common = found
-            if num_common == len(prompt.text):
+            if num_common == len(text):
                 return base.tokens
-            if excerpts := cut_excerpts(base.prompt.text, prompt.text, num_common):
-                options = {each: value for each, value in fields.items() if each != "tools"}  # They precede the excerpts.
-                old, new = [await _fetch(client, headers, {**options, name: Raw(memoryview(each))}) for each in excerpts]
-                if old is not None and new is not None and (tokens := replace_end(base.tokens, old, new)) is not None:
+            short = shorten_preamble(body)
+            excerpts = cut_excerpts(base.prompt.text, text, num_common, num_omitted_bytes=size - len(splice(short)))
+            requests = [{**short, name: Raw(memoryview(each))} for each in excerpts or ()]
+            if requests and (rendered := await renderer.render(*requests)):
+                old, new = rendered
+                tokens = replace_end(base.tokens, old, new, num_replaced_bytes=len(base.prompt.text) - num_common)
+                if tokens is not None:
                     self._known.add(prompt, tokens, now, base)
                     return tokens
-        whole = _require(await _fetch(client, headers, fields), "refused")
+        whole = await _render_whole(renderer, body)
         self._known.add(prompt, whole, now)
         return whole
 
 
-def _find_obstacle(body: Mapping[str, Any]) -> str | None:
-    try:
-        contents = [each["content"] for each in body.get("messages", ()) if isinstance(each.get("content"), list)]
-        if any(part["type"] != "text" for parts in contents for part in parts):
-            return "media"
-    except (LookupError, TypeError, AttributeError):
-        return "unsupported"
-    return "unsupported" if any(map(body.get, _UNTOKENIZABLE_FIELDS)) else None
+async def _render_whole(renderer: Renderer, body: Mapping[str, Any]) -> Tokens:
+    rendered = await renderer.render(body)
+    return _require(rendered[0] if rendered else None, "refused")
 
 
 async def _read_given(prompt: object) -> Tokens:
@@ -99,14 +116,6 @@ async def _read_given(prompt: object) -> Tokens:
     if prompt.num_tokens > _MAX_TOKENS:
         raise NotTokenizedError("too_long")
     return _require(await offload(len(prompt.text), parse_tokens, prompt.text) if prompt.num_tokens else None, "unsupported")
-
-
-async def _fetch(client: Client, headers: Mapping[str, str], fields: Mapping[str, Any]) -> Tokens | None:
-    status, response = await client.fetch("/tokenize", headers, splice(fields))
-    if status != 200 or (start := response.find(_TOKENS)) < 0:
-        return None
-    text = memoryview(response)[start + len(_TOKENS) : response.find(b"]", start) + 1]
-    return await offload(len(text), parse_tokens, text)
 
 
 def _require(tokens: Tokens | None, cause: str) -> Tokens:

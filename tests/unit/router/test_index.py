@@ -55,13 +55,13 @@ async def test_a_directory_in_trouble_is_left_alone_for_a_while(trouble: str) ->
     assert await index.shares(KEYS)
 
 
-@pytest.mark.parametrize("num_stored", [10, 5000, 10_000, 10_001])
+@pytest.mark.parametrize("num_stored", [10, 5000, 9875, 10_000, 10_001])
 async def test_long_prompt_is_looked_up_by_a_sample_of_its_keys(num_stored: int) -> None:
     class Stores(EmbeddedDirectory):
         async def locate(self, keys: Sequence[BlockKey]) -> tuple[Replica, ...]:
-            assert len(keys) <= 1024
+            assert len(keys) <= 160
             return (Replica(ONE, sum(int.from_bytes(key) < num_stored for key in keys)),)
 
     clock, keys = ManualClock(), [BlockKey(number.to_bytes(16)) for number in range(10_001)]
     num_found = round((await Index(Stores(clock), clock).shares(keys))[ONE] * len(keys))
-    assert num_stored - (1 if num_stored == len(keys) else 10) < num_found <= num_stored
+    assert 0 <= num_stored - num_found <= min((len(keys) - num_stored) / 16, len(keys) / 64)

@@ -80,8 +80,8 @@ async def test_known_text_is_used_only_by_its_tenant_and_template_until_it_expir
 async def test_excerpt_that_tokenizes_differently_is_not_trusted():
     engine = Engine()
     engine.numbers_turns = True
-    await engine.check(messages=build_chat(DOCUMENT, "a", "b"))
-    assert await engine.check(messages=build_chat(DOCUMENT, "a", "b", "c", "d")) > len(DOCUMENT)
+    await engine.check(messages=build_chat(DOCUMENT, *"abcd"))
+    assert await engine.check(messages=build_chat(DOCUMENT, *"abcdef")) > len(DOCUMENT)
 
 
 async def test_time_limit_grows_with_the_text():

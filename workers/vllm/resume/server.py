@@ -18,6 +18,7 @@ from kvferry.workers.resume.middleware import CURRENT, ResumeMiddleware
 from kvferry.workers.resume.stream import Stream
 from kvferry.workers.vllm.compat import resume as compat
 from kvferry.workers.vllm.compat.cache_feed import has_feed
+from kvferry.workers.vllm.compat.rendering import can_generate, find_render_obstacle
 from kvferry.workers.vllm.compat.runtime import fail_calls_on_exit, find_handoff_sibling
 from kvferry.workers.vllm.resume.generation import FAILURES, Generation, Prompt, Sample, follow
 from kvferry.workers.vllm.resume.messages import Order, encode, take_report
@@ -49,6 +50,13 @@ class ServerAdapter:
         transfer = engine.kv_transfer_config
         has_sibling = transfer.kv_connector == "MultiConnector" and find_handoff_sibling(transfer)
         features = (set() if has_sibling else {Feature.SAMPLES}) | ({Feature.CACHE} if has_feed(engine) else set())
+        responses = getattr(self._state, "openai_serving_responses", None)
+        if self.can_record(_RESPONSES) and not getattr(responses, "enable_store", True):
+            features.add(Feature.STATELESS)
+        if why := find_render_obstacle(self._state):
+            report_off(OptionalFeature.RENDERING, why, is_expected=not can_generate(self._state))
+        else:
+            features.add(Feature.RENDER)
         if why := compat.find_server_obstacle(engine):
             report_off(OptionalFeature.FAILOVER, why, is_expected=compat.find_setting_obstacle(engine) is not None)
             return features
