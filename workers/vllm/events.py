@@ -39,10 +39,13 @@ def list_stored_blocks(
     names: Sequence[bytes], token_ids: tuple[int, ...], size: int, namespace: Namespace
 ) -> tuple[StoredBlock, ...]:
     """Return the events for a prompt's blocks of ``size`` tokens. The last ones may lack vLLM's hashes, ``names``."""
-    return tuple(
-        StoredBlock(name, parent, token_ids[index * size : (index + 1) * size], namespace)
-        for index, (name, parent) in enumerate(zip(names, (None, *names), strict=False))
-    )
+    return tuple(describe_block(names, token_ids, size, namespace, index) for index in range(len(names)))
+
+
+def describe_block(names: Sequence[bytes], token_ids: Sequence[int], size: int, namespace: Namespace, index: int) -> StoredBlock:
+    """Return the event at ``index`` of :func:`list_stored_blocks`."""
+    parent = names[index - 1] if index else None
+    return StoredBlock(names[index], parent, tuple(token_ids[index * size : (index + 1) * size]), namespace)
 
 
 class RankBlockTracker:
@@ -51,6 +54,11 @@ class RankBlockTracker:
     def __init__(self) -> None:
         self._names: dict[BlockKey, bytes] = {}
         self._changes: list[Change] = []
+
+    def find_untracked(self, keys: Sequence[BlockKey], first: int, end: int) -> list[int]:
+        """Return the indices in [first, end) of the keys that :meth:`stored` would report."""
+        names = self._names
+        return [index for index in range(first, end) if keys[index] not in names]
 
     def stored(self, keys: Iterable[BlockKey], blocks: Iterable[StoredBlock]) -> None:
         """Record blocks that are stored and held for a request."""

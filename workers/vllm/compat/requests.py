@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import re
+from array import array
 
+from kvferry.transfer.prompt_keys import pack_tokens
 from kvferry.workers.audit.orders import read_order
 from kvferry.workers.vllm.compat.types import BlockPool, Request, Step
 from kvferry.workers.vllm.metadata import Adapter
@@ -55,6 +57,11 @@ def may_reuse_kv(request: Request) -> bool:
     if hasattr(request, "skip_reading_external_kv"):
         return not request.skip_reading_external_kv
     return not request.skip_reading_prefix_cache
+
+
+def copy_tokens(request: Request, num_tokens: int) -> array[int]:
+    """Return the first tokens of a request's prompt and output. Slicing vLLM's public view would create an object per token."""
+    return pack_tokens(getattr(request, "_all_token_ids", request.all_token_ids))[:num_tokens]
 
 
 def truncate_prompt(request: Request, tokens: int) -> None:

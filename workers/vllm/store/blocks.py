@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from kvferry.types import BlockId
 from kvferry.workers.vllm.compat.types import BlockPool, KVCacheBlock
@@ -16,6 +16,27 @@ class Noted(NamedTuple):
 
     block: KVCacheBlock
     hash: object
+
+
+class _NotedBlocks(Sequence[Noted]):
+    """Keeps blocks and their hashes in two lists, because the store usually has all but the last few of a long chain."""
+
+    def __init__(self, blocks: list[KVCacheBlock], hashes: list[object]) -> None:
+        self.blocks = blocks
+        self.hashes = hashes
+
+    def __len__(self) -> int:
+        return len(self.blocks)
+
+    def __getitem__(self, index: int | slice) -> Any:
+        if isinstance(index, slice):
+            return list(map(Noted, self.blocks[index], self.hashes[index]))
+        return Noted(self.blocks[index], self.hashes[index])
+
+
+def _list_held(noted: Iterable[Noted]) -> list[KVCacheBlock]:
+    pairs = zip(noted.blocks, noted.hashes, strict=True) if isinstance(noted, _NotedBlocks) else noted
+    return [block for block, hash_ in pairs if hash_ is None]
 
 
 class EngineBlocks:
@@ -34,20 +55,25 @@ class EngineBlocks:
         block = self._pool.blocks[table[position]] if position < len(table) else None
         return None if block is None or block.is_null else block
 
+    def get_all(self, ids: Iterable[int]) -> list[KVCacheBlock | None]:
+        """Return the blocks with these IDs, and None for each that has left its window."""
+        return [None if block.is_null else block for block in map(self._pool.blocks.__getitem__, ids)]
+
     def find_cached(self, hashes: Sequence[object], num_tokens: int, group: int) -> KVCacheBlock | None:
         """Return a group's block that ends after ``num_tokens`` tokens of a request with ``hashes``, if vLLM has cached it."""
         count, rest = divmod(num_tokens, self._pool.hash_block_size)
         found = self._pool.get_cached_block(hashes[count - 1], [group]) if not rest and 0 < count <= len(hashes) else None
         return found[0] if found else None
 
-    def note(self, blocks: Iterable[KVCacheBlock | None]) -> list[Noted]:
+    def note(self, blocks: Iterable[KVCacheBlock | None]) -> Sequence[Noted]:
         """Remember complete blocks until :meth:`claim` or :meth:`forget`. None stands for one that has left its window."""
-        noted = [Noted(block, b"" if block is None else block.block_hash) for block in blocks]
-        self.hold([each.block for each in noted if each.hash is None])
+        listed = list(blocks)
+        noted = _NotedBlocks(listed, [b"" if block is None else block.block_hash for block in listed])
+        self.hold(_list_held(noted))
         return noted
 
     def forget(self, noted: Iterable[Noted]) -> None:
-        self.release([each.block for each in noted if each.hash is None])
+        self.release(_list_held(noted))
 
     def claim(self, noted: Sequence[Noted], first: int) -> list[KVCacheBlock]:
         """Hold and return the noted blocks from index ``first`` up to the first that is gone, and forget them all."""

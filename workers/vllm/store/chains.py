@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterable, Sequence
+from functools import lru_cache
 from hashlib import blake2b
 from math import lcm
 from typing import NamedTuple
@@ -20,6 +21,10 @@ from kvferry.keys import KEY_BYTES, BlockKey
 from kvferry.workers.vllm.groups import Groups
 
 __all__ = ["Chains", "Entry"]
+
+# Derived keys are remembered for a conversation's next turn, in at most 20 MB.
+_CHUNK_KEYS = 64
+_MAX_CHUNKS = 4096
 
 
 class Entry(NamedTuple):
@@ -40,12 +45,14 @@ class Chains:
         self.stored = tuple(number for number, group in enumerate(members) if group.is_cached and not group.is_ring)
         self.unit_tokens = lcm(*(group.block_tokens for group in members if not group.is_ring))
         full = [number for number in self.stored if not (members[number].window or members[number].chunk)]
+        self.has_full_attention = bool(full)
         # Peers are found by the chain, so without full attention one window is stored whole.
         chained = full or [number for number in self.stored if not members[number].is_state][:1]
         self.tailed = tuple(number for number in self.stored if number not in chained)
         self._has_all_tokens = groups.has_all_tokens
         self._per_unit = [self.unit_tokens // group.block_tokens for group in members]
         self._unit = [Entry(number, offset) for number in chained for offset in range(self._per_unit[number])]
+        self._recall_chunk = lru_cache(_MAX_CHUNKS)(self._derive_chunk)
 
     @property
     def blocks_per_unit(self) -> int:
@@ -60,6 +67,19 @@ class Chains:
         """Return the blocks at the indices [first, end) of the chain."""
         places = (divmod(index, len(self._unit)) for index in range(first, end))
         return [Entry(group, unit * self._per_unit[group] + at) for unit, place in places for group, at in (self._unit[place],)]
+
+    def list_chain_ids(self, tables: Sequence[Sequence[int]], first: int, end: int) -> list[int]:
+        """Return the engine's block IDs for the chain between two boundaries, up to the first that ``tables`` lack."""
+        stride = len(self._unit)
+        ids = [0] * ((end - first) * stride)
+        num_found = len(ids)
+        for place, (group, offset) in enumerate(self._unit):
+            step = self._per_unit[group]
+            column = tables[group][first * step + offset : end * step : step]
+            stop = place + len(column) * stride
+            ids[place:stop:stride] = column
+            num_found = min(num_found, stop)
+        return ids[:num_found]
 
     def list_tail(self, boundaries: Iterable[int]) -> list[Entry]:
         """Return the tails of ``boundaries`` in token order, so that a later tail starts with what an earlier one has stored."""
@@ -85,7 +105,11 @@ class Chains:
         """Return the chain's keys, given the units' keys."""
         if len(self._unit) == 1:
             return tuple(units)
-        return self.derive_keys(units, self.list_chain(0, len(units) * len(self._unit)))
+        keys: list[BlockKey] = []
+        step = max(1, _CHUNK_KEYS // max(1, len(self._unit)))
+        for first in range(0, len(units), step):
+            keys += self._recall_chunk(tuple(units[first : first + step]))
+        return tuple(keys)
 
     def derive_keys(self, units: Sequence[BlockKey], entries: Iterable[Entry]) -> tuple[BlockKey, ...]:
         """Return the keys of some blocks. A unit's last block in the chain has the unit's key, which routers look for."""
@@ -103,10 +127,10 @@ class Chains:
         """Return the chain's key from which the tail of ``boundary`` hangs, or None if there is no chain."""
         return units[boundary - 1] if self._unit else None
 
-    def list_markers(self, max_boundary: int) -> list[Entry]:
-        """Return one block of the tail of each boundary from 1 on. A boundary whose marker is missing has no tail."""
+    def list_markers(self, max_boundary: int, min_boundary: int = 1) -> list[Entry]:
+        """Return one block of the tail of each boundary in a range. A boundary whose marker is missing has no tail."""
         number = max(self.tailed, key=lambda each: (self.groups[each].is_state, bool(self.groups[each].window)))
-        return [Entry(number, boundary * self._per_unit[number] - 1) for boundary in range(1, max_boundary + 1)]
+        return [Entry(number, boundary * self._per_unit[number] - 1) for boundary in range(min_boundary, max_boundary + 1)]
 
     def list_edges(self, boundary: int) -> list[Entry]:
         """Return the blocks of the tails of ``boundary`` and of the one before that leave their windows before the next."""
@@ -116,3 +140,7 @@ class Chains:
                 first, end = (group.find_needed(max(0, boundary + step) * self.unit_tokens).start for step in (-1, 1))
                 edges += [Entry(number, position) for position in range(first, min(end, boundary * self._per_unit[number]))]
         return edges
+
+    def _derive_chunk(self, units: tuple[BlockKey, ...]) -> tuple[BlockKey, ...]:
+        """Return the chain's keys for consecutive units. They depend on the units' keys, but not on their positions."""
+        return self.derive_keys(units, self.list_chain(0, len(units) * len(self._unit)))

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import struct
 import threading
-from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
+from itertools import compress
 from typing import Any, TypeVar
 
 import grpc.aio
@@ -22,13 +22,14 @@ from kvferry import control
 from kvferry.common import logs, tracing
 from kvferry.common.protocol.features import OptionalFeature
 from kvferry.errors import DeadlineExceededError, KvferryError, PeerUnavailableError
-from kvferry.keys import BlockKey, block_keys
+from kvferry.keys import BlockKey
 from kvferry.proto.codec import api, rpc
 from kvferry.proto.codec.framed import FramedChannel
+from kvferry.transfer.prompt_keys import hash_prompt, pack_tokens
 from kvferry.types import BlockId, OwnerId, RequestId, member_owner
 from kvferry.workers.features import report_off, report_on
 from kvferry.workers.session.tasks import Tasks
-from kvferry.workers.vllm.events import RankBlockTracker, StoredBlock, list_stored_blocks
+from kvferry.workers.vllm.events import RankBlockTracker, describe_block
 from kvferry.workers.vllm.store.chains import Chains
 from kvferry.workers.vllm.store.messages import CHAIN, HIT_TAIL, Answer, Find, Order, Reserve, Seal, StoreAccess, StoreReport
 
@@ -47,6 +48,8 @@ _MAX_SHARD_TOKENS = 1 << 19
 _NUM_REMOTE_TAILS = 2
 # A marker says little about a window that begins before the stored part, so several may have to be tried.
 _MAX_LOCAL_TAILS = 4
+# A conversation's last turn left a tail near the end of the stored chain, so these boundaries are probed before all others.
+_NUM_NEAR_BOUNDARIES = 16
 
 HashAdapter = Callable[[str], str | None]
 """Returns the digest of the adapter at a path, or None if it is unknown."""
@@ -63,12 +66,11 @@ class _Part:
 
 @dataclass(slots=True)
 class _Prompt:
-    """``units`` are the keys of its units, ``events`` those of its chain, and ``last`` is the task of its latest order."""
+    """``units`` are the keys of its units, and ``last`` is the task of its latest order."""
 
     find: Find
     units: Sequence[BlockKey] = ()
     parts: dict[int, _Part] = field(default_factory=dict)
-    events: Sequence[StoredBlock] = ()
     last: asyncio.Task[None] | None = None
 
 
@@ -229,7 +231,7 @@ class _Index:
                 return None
             extra_keys, digest = [inputs.weights, hashed], hashed
         root = inputs.namespace, access.fingerprint, chains.unit_tokens
-        prompt.units = block_keys(*root, inputs.token_ids, [*map(str.encode, extra_keys)], inputs.media)
+        prompt.units = hash_prompt(*root, inputs.token_ids, [*map(str.encode, extra_keys)], inputs.media)
         chain = self._add_part(prompt, CHAIN, chains.derive_chain_keys(prompt.units))
         hit, tail = chains.find_max_hit(len(inputs.token_ids)), tuple[BlockId, ...]()
         restored = tuple[int, ...]()
@@ -237,7 +239,6 @@ class _Index:
             restored = (await self._acquire(prompt, chain, skip_restore=find.skip_restore)).restored
             hit = min(hit, chain.num_sealed // chains.blocks_per_unit)
         if find.names:
-            prompt.events = list_stored_blocks(find.names, inputs.token_ids, chains.unit_tokens, inputs.namespace)
             self._publish(prompt, 0)
         if chains.tailed and hit:
             hit, tail = (0, ()) if find.skip_restore else await self._find_tail(prompt, hit)
@@ -245,11 +246,27 @@ class _Index:
 
     async def _find_tail(self, prompt: _Prompt, max_hit: int) -> tuple[int, tuple[BlockId, ...]]:
         """Hold the last tail up to the boundary ``max_hit``, and return its boundary and blocks."""
-        chains, find = self._chains, prompt.find
-        stored = await self._calls.call(api.PROBE_BLOCKS, chains.derive_keys(prompt.units, chains.list_markers(max_hit)))
-        local = [boundary for boundary in range(max_hit, 0, -1) if stored[boundary - 1]][:_MAX_LOCAL_TAILS]
-        remote = range(max_hit, 0, -1)[: 0 if find.skip_peer_fetch else _NUM_REMOTE_TAILS]
-        for boundary in sorted({*local, *remote}, reverse=True):
+        remote = range(max_hit, 0, -1)[: 0 if prompt.find.skip_peer_fetch else _NUM_REMOTE_TAILS]
+        num_left = _MAX_LOCAL_TAILS
+        first_near = max(1, max_hit + 1 - _NUM_NEAR_BOUNDARIES)
+        for boundaries in (range(first_near, max_hit + 1), range(1, first_near)):
+            if not (boundaries and num_left):
+                break
+            markers = self._chains.list_markers(boundaries[-1], boundaries[0])
+            stored = await self._calls.call(api.PROBE_BLOCKS, self._chains.derive_keys(prompt.units, markers))
+            local = list(compress(boundaries, stored))[-num_left:]
+            num_left -= len(local)
+            candidates = {*local, *(boundary for boundary in remote if boundary in boundaries)}
+            boundary, slots = await self._lease_last_tail(prompt, candidates)
+            if boundary:
+                return boundary, slots
+        return 0, ()
+
+    async def _lease_last_tail(self, prompt: _Prompt, boundaries: Collection[int]) -> tuple[int, tuple[BlockId, ...]]:
+        """Hold the last complete tail among ``boundaries``. The boundary that is returned is 0 if there is none."""
+        chains = self._chains
+        find = prompt.find
+        for boundary in sorted(boundaries, reverse=True):
             if not (keys := chains.derive_keys(prompt.units, chains.list_tail([boundary]))):  # A chunk has just ended.
                 return boundary, ()
             owner, after = self._add_part(prompt, HIT_TAIL, keys).owner, chains.get_anchor(prompt.units, boundary)
@@ -288,11 +305,11 @@ class _Index:
             len(part.keys),
             inputs.namespace,
             inputs.weights,
-            tuple(name[-8:] for name in find.names),
+            tuple([name[-8:] for name in find.names]),
             skip_restore,
             find.skip_peer_fetch,
             find.retention_seconds,
-            struct.pack(f"<{len(tokens)}I", *tokens),
+            pack_tokens(tokens).tobytes(),
         )
         acquired = await self._calls.call(api.ACQUIRE, request)
         part.slots, part.num_sealed = acquired.blocks, acquired.cached_blocks
@@ -304,7 +321,7 @@ class _Index:
             seal = control.Seal(part.owner, part.slots[first : order.end], part.keys[first : order.end], part.after)
             await self._calls.call(api.SEAL, seal)
             part.num_sealed = order.end
-            if prompt.events:
+            if prompt.find.names:
                 self._publish(prompt, first)
 
     async def _release(self, prompt: _Prompt) -> None:
@@ -327,7 +344,10 @@ class _Index:
             self._tracker, self._generation = RankBlockTracker(), prompt.find.generation
         if prompt.find.generation == self._generation and not self._following.done():
             chain = prompt.parts[CHAIN]
-            self._tracker.stored(chain.keys[first : chain.num_sealed], prompt.events[first : chain.num_sealed])
+            find = prompt.find
+            new = self._tracker.find_untracked(chain.keys, first, min(chain.num_sealed, len(find.names)))
+            describe = partial(describe_block, find.names, find.inputs.token_ids, self._chains.unit_tokens, find.inputs.namespace)
+            self._tracker.stored([chain.keys[index] for index in new], map(describe, new))
             self._post_changes()
 
     async def _follow_evictions(self) -> None:
@@ -336,7 +356,8 @@ class _Index:
                 async with aclosing(await self._calls.stream(api.AWAIT_EVICTIONS, control.Empty())) as evictions:
                     async for keys in evictions:  # The empty first batch means that any block that is not held may be gone.
                         report_on(OptionalFeature.STORE_EVENTS)
-                        self._tracker.evicted(keys or self._tracker.keys, set(self._list_held()))
+                        evicted = keys or self._tracker.keys
+                        self._tracker.evicted(evicted, self._select_held(set(evicted)))
                         self._post_changes()
                 await asyncio.sleep(_FOLLOW_AGAIN_SECONDS)
         except KvferryError as error:
@@ -345,9 +366,12 @@ class _Index:
             self._tracker.lost()
             self._post_changes()
 
-    def _list_held(self) -> Iterable[BlockKey]:
-        chains = (prompt.parts[CHAIN] for prompt in self._prompts.values() if prompt.events)
-        return (key for chain in chains for key in chain.keys[: chain.num_sealed])
+    def _select_held(self, keys: set[BlockKey]) -> set[BlockKey]:
+        held: set[BlockKey] = set()
+        for prompt in self._prompts.values():
+            if prompt.find.names and (chain := prompt.parts.get(CHAIN)):
+                held |= keys.intersection(chain.keys[: chain.num_sealed])
+        return held
 
     def _post_changes(self) -> None:
         if changes := self._tracker.take():

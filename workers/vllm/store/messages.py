@@ -5,7 +5,7 @@ A prompt's blocks in a pool are held in numbered *parts*: its chain, the tail of
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -74,7 +74,7 @@ class Inputs:
     """
 
     namespace: Namespace
-    token_ids: tuple[int, ...]
+    token_ids: Sequence[int]
     weights: str = ""
     media: Mapping[int, bytes] = field(default_factory=dict)
     adapter: Adapter | None = None

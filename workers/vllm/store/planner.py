@@ -7,14 +7,15 @@ reported it, and a prompt is released only when none of its copies is running. A
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import accumulate, count, pairwise
+from typing import cast
 
 from kvferry.types import BlockId, RequestId
 from kvferry.workers.vllm.compat.types import KVCacheBlock
 from kvferry.workers.vllm.store.blocks import EngineBlocks, Noted
-from kvferry.workers.vllm.store.chains import Chains
+from kvferry.workers.vllm.store.chains import Chains, Entry
 from kvferry.workers.vllm.store.messages import (
     CHAIN,
     HIT_TAIL,
@@ -51,7 +52,7 @@ class _Prompt:
     find: Find
     pools: Collection[str]
     answers: dict[int, dict[str, Answer]] = field(default_factory=dict)
-    waiting: dict[int, list[Noted]] = field(default_factory=dict)
+    waiting: dict[int, Sequence[Noted]] = field(default_factory=dict)
     hit: int | None = None
     num_written: int = 0
     num_tails: int = 0
@@ -168,11 +169,25 @@ class StorePlanner:
             self._reads.append(Copy(0, request, (), {}))
             return
         first, end = num_cached // chains.unit_tokens * chains.blocks_per_unit, boundary * chains.blocks_per_unit
-        entries = chains.list_chain(first, end) + chains.list_tail([boundary])
-        missing = chains.select_missing(entries, num_cached, num_tokens)
-        held = {pool: (*(answer.slots or ())[first:end], *answer.tail) for pool, answer in prompt.answers[CHAIN].items()}
-        slots = {pool: tuple(map(each.__getitem__, missing)) for pool, each in held.items()}
-        blocks = tuple(BlockId(tables[group][position]) for group, position in map(entries.__getitem__, missing))
+        answers = prompt.answers[CHAIN]
+        # With full attention, only the unit in which vLLM's own prefix ends can have blocks that are not needed.
+        first_whole = min(-(-num_cached // chains.unit_tokens), boundary) if chains.has_full_attention else boundary
+        middle = first_whole * chains.blocks_per_unit
+        ids: list[int] = []
+        slots: dict[str, tuple[BlockId, ...]] = dict.fromkeys(answers, ())
+
+        def add_missing(entries: Sequence[Entry], get_slots: Callable[[Answer], Sequence[BlockId]]) -> None:
+            missing = chains.select_missing(entries, num_cached, num_tokens)
+            ids.extend(tables[group][position] for group, position in map(entries.__getitem__, missing))
+            for pool, answer in answers.items():
+                slots[pool] += tuple(map(get_slots(answer).__getitem__, missing))
+
+        add_missing(chains.list_chain(first, middle), lambda answer: (answer.slots or ())[first:middle])
+        ids += chains.list_chain_ids(tables, first_whole, boundary)
+        for pool, answer in answers.items():
+            slots[pool] += (answer.slots or ())[middle:end]
+        add_missing(chains.list_tail([boundary]), lambda answer: answer.tail)
+        blocks = cast("tuple[BlockId, ...]", tuple(ids))
         self._reads.append(self._start(_Running(prompt, self._num_ranks), blocks, slots))
 
     def write_chain(self, request: RequestId, num_tokens: int, tables: Tables) -> None:

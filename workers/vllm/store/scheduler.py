@@ -13,7 +13,7 @@ from itertools import count
 from kvferry.keys import Namespace
 from kvferry.types import RequestId
 from kvferry.workers.vllm.compat.hints import read_retention_seconds
-from kvferry.workers.vllm.compat.requests import can_store, disable_cascade_attention, get_adapter
+from kvferry.workers.vllm.compat.requests import can_store, copy_tokens, disable_cascade_attention, get_adapter
 from kvferry.workers.vllm.compat.types import BlockPool, Request, Step
 from kvferry.workers.vllm.events import Change, EventAggregator
 from kvferry.workers.vllm.groups import Groups
@@ -30,6 +30,9 @@ __all__ = ["StoreScheduler"]
 
 # How long a step waits for answers, which take 1 ms for a short prompt. A request that misses a step waits for all of it.
 _WAIT_SECONDS = 0.005
+# A long prompt's lookup takes longer, and so does vLLM's search of its own cache, which it repeats for a postponed request.
+_WAIT_SECONDS_PER_TOKEN = 1e-7
+_MAX_WAIT_SECONDS = 0.025
 _STOP_SECONDS = 2.0
 
 
@@ -138,6 +141,9 @@ class StoreScheduler:
         skips = (request.kv_transfer_params or {}).get("skip_peer_fetch") is True
         if find := self._describe(RequestId(request.request_id), request, request.num_prompt_tokens, weights, skips=skips):
             self._planner.look_up(find)
+            if self._max_wait_seconds:
+                extra_seconds = request.num_prompt_tokens * _WAIT_SECONDS_PER_TOKEN
+                self._wait_seconds = min(self._wait_seconds + extra_seconds, _MAX_WAIT_SECONDS)
             self._send_orders()
 
     def follow_prompt(self, request: Request) -> None:
@@ -188,8 +194,7 @@ class StoreScheduler:
         if weights is not None and boundary > num_covered:
             find = self._describe(next(self._outputs), request, boundary * chains.unit_tokens, weights, skips=None)
             if find is not None and (find.inputs.adapter is None or find.inputs.adapter_digest):
-                chain = chains.list_chain(0, boundary * chains.blocks_per_unit)
-                self._planner.look_up(find, [self._blocks.get(tables[group], position) for group, position in chain])
+                self._planner.look_up(find, self._blocks.get_all(chains.list_chain_ids(tables, 0, boundary)))
                 self._tails.store_response(find.request, request, boundary, tables)
         self._tails.forget(name)
         self._offered.pop(name, None)
@@ -240,9 +245,7 @@ class StoreScheduler:
         digest = self._adapters.get(adapter.id, "") if adapter else ""
         if media is None or digest is None:
             return None
-        inputs = Inputs(
-            Namespace(request.cache_salt or ""), tuple(request.all_token_ids[:num_tokens]), weights, media, adapter, digest
-        )
+        inputs = Inputs(Namespace(request.cache_salt or ""), copy_tokens(request, num_tokens), weights, media, adapter, digest)
         names = tuple(request.block_hashes[: num_tokens // unit]) if self._has_events and not (adapter or media) else ()
         retention = read_retention_seconds(request)
         return Find(name, inputs, names, skips is None, bool(skips), retention, self._generation, next(self._lookups))
