@@ -30,6 +30,7 @@ class Block:
         stored_at: Time at which the block was sealed.
         used_at: Time of the latest release.
         retained_until: Time until which the block is protected from eviction, or 0.
+        may_be_sampled: False once the hit predictor has found that it does not follow this key.
     """
 
     id: BlockId
@@ -48,6 +49,7 @@ class Block:
     used_at: float = 0.0
     hits: int = 0
     retained_until: float = 0.0
+    may_be_sampled: bool = True
 
     def judged(self) -> BlockState:
         """Return the state that the writer and the reference counts imply."""
@@ -66,7 +68,7 @@ class Hold:
         since: Time of acquisition.
         shared: Number of leading blocks that came from the prefix cache and are read-only.
         blocks: Block IDs in token order.
-        places: Index of each block in ``blocks``.
+        places: Index in ``blocks`` of each block that is not shared.
         keys: Key of each block, or None until it is sealed.
         after: Parent key of the first block, if the hold does not start at the first token.
         retention_seconds: How long the stored blocks are protected from eviction after their release.
@@ -86,6 +88,10 @@ class Hold:
     is_unlinked: bool = False
     is_joint: bool = False
 
+    def index_blocks(self) -> dict[BlockId, int]:
+        """Return the index of each block, including the shared ones."""
+        return dict(zip(self.blocks, count()))
+
     def parent(self, place: int) -> BlockKey | None:
         """Return the parent key of the block at index ``place``."""
         return self.keys[place - 1] if place else self.after
@@ -98,9 +104,8 @@ def check(blocks: Sequence[Block], holds: dict[OwnerId, Hold], counts: Counter[B
     """
     held, quarantined, written = [0] * len(blocks), [0] * len(blocks), [False] * len(blocks)
     for owner, hold in holds.items():
-        if not len(hold.places) == len(hold.blocks) == len(hold.keys) >= hold.shared or hold.places != dict(
-            zip(hold.blocks, count())
-        ):
+        places = dict(zip(hold.blocks[hold.shared :], count(hold.shared)))
+        if not len(set(hold.blocks)) == len(hold.blocks) == len(hold.keys) >= hold.shared or hold.places != places:
             raise AssertionError(f"{owner}: the hold's blocks, places and keys disagree: {hold}")
         is_quarantined = hold.state is HoldState.QUARANTINE
         for block in hold.blocks:
@@ -132,7 +137,7 @@ def check(blocks: Sequence[Block], holds: dict[OwnerId, Hold], counts: Counter[B
 def _describe_mismatch(blocks: Sequence[Block], holds: dict[OwnerId, Hold]) -> str:
     """Describe the first block whose record disagrees with the holds."""
     for index, entry in enumerate(blocks):
-        owners = [owner for owner, hold in holds.items() if index in hold.places]
+        owners = [owner for owner, hold in holds.items() if index in hold.blocks]
         quarantined = sum(holds[owner].state is HoldState.QUARANTINE for owner in owners)
         valid = (index, len(owners), quarantined) == (entry.id, entry.holders, entry.quarantined)
         valid = valid and (entry.writer is None or entry.writer in owners) and (len(owners) < 2 or entry.key is not None)

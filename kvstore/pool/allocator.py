@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import contextlib
 from collections import Counter
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from types import MappingProxyType
 
 from kvferry.common.protocol.block_tables import to_mask
@@ -34,6 +34,7 @@ from kvferry.kvstore.pool.cache import Cache
 from kvferry.kvstore.pool.deadlines import Deadlines
 from kvferry.kvstore.pool.free_runs import FreeRuns
 from kvferry.kvstore.pool.journal import Changes, Removal
+from kvferry.kvstore.pool.prefixes import Prefix
 from kvferry.kvstore.pool.quotas import Quotas
 from kvferry.kvstore.pool.tree import Tree
 from kvferry.node import Holding, ranges_of
@@ -194,6 +195,7 @@ class BlockPool:
         namespace: Namespace = NO_NAMESPACE,
         *,
         counts: bool = True,
+        replaces: OwnerId | None = None,
     ) -> Acquired:
         """Give a new owner the longest stored prefix of ``keys``, followed by newly allocated blocks.
 
@@ -201,6 +203,7 @@ class BlockPool:
             blocks: Total number of blocks, including the shared prefix.
             deadline: When the hold expires. With None, it lasts as long as the attached worker.
             counts: Whether the eviction policy counts this as a cache hit. Pass False for background work.
+            replaces: A lease on the start of ``keys``, whose blocks pass to the owner. Any other hold is left alone.
 
         Raises:
             OutOfBlocksError: Too few blocks are free.
@@ -209,15 +212,13 @@ class BlockPool:
         state = self._get_initial_state(owner, deadline)
         if blocks < 1:
             raise ProtocolError(f"{owner} requested {blocks} blocks", why="an allocation needs at least one block")
-        if len(set(keys)) != len(keys):
-            raise ProtocolError(f"{owner} passed the same block key twice", why="the keys of a prefix must be distinct")
-        self.pass_time(now)
-        prefix = self._cache.prefix(keys[:blocks])
+        found = self._find_prefix(owner, keys, now)
+        prefix = found.blocks[:blocks]
         new = blocks - len(prefix)
-        free, hard = BlockState.FREE, Pin.HARD
-        needed = new + len([entry for entry in prefix if entry.state is free and entry.pin is not hard])
-        self._require_free(owner, needed, blocks)
-        hold = self._create_hold(owner, state, prefix, keys, deadline, now, counts=counts)
+        if blocks > self.available:
+            num_cached = len([entry for entry in prefix if not entry.holders and entry.pin is not Pin.HARD])
+            self._require_free(owner, new + num_cached, blocks)
+        hold = self._create_hold(owner, state, prefix, found.ids, keys, deadline, now, counts=counts, replaces=replaces)
         if namespace:
             self._quotas.claim(namespace, prefix)
         hold.namespace = prefix[0].namespace if prefix else namespace
@@ -231,7 +232,8 @@ class BlockPool:
             ProtocolError: The owner already holds blocks, or ``first`` holds none.
         """
         state, theirs = self._get_initial_state(owner, None), self._step(first, Event.USED)
-        hold = self._create_hold(owner, state, [self._blocks[block] for block in theirs.blocks], (), None, now, counts=False)
+        entries = [self._blocks[block] for block in theirs.blocks]
+        hold = self._create_hold(owner, state, entries, theirs.blocks, (), None, now, counts=False)
         hold.keys, hold.namespace = list(theirs.keys), theirs.namespace
         hold.is_joint = theirs.is_joint = True
 
@@ -263,24 +265,30 @@ class BlockPool:
         namespace: Namespace = NO_NAMESPACE,
         *,
         counts: bool = True,
+        extends: bool = False,
     ) -> tuple[BlockId, ...]:
         """Hold the longest stored prefix of ``keys`` for reading until ``deadline``, and return its blocks.
 
         A cache miss creates no hold. :meth:`renew` extends the lease. ``counts`` has the same meaning as in :meth:`acquire`.
+        With ``extends``, the owner may already have a lease on the start of ``keys``.
 
         Raises:
             ProtocolError: The owner already holds blocks, or ``keys`` has duplicates.
         """
-        state = self._get_initial_state(owner, deadline)
-        if len(set(keys)) != len(keys):
-            raise ProtocolError(f"{owner} passed the same block key twice", why="the keys of a prefix must be distinct")
-        self.pass_time(now)
-        prefix = self._cache.prefix(keys)
+        found = self._find_prefix(owner, keys, now)
+        prefix = found.blocks
+        is_extension = extends and self._count_leased(owner, found.ids) > 0
+        state = HoldState.TIMED if is_extension else self._get_initial_state(owner, deadline)
         if namespace:
             self._quotas.claim(namespace, prefix)
         if prefix:
-            self._create_hold(owner, state, prefix, keys, deadline, now, counts=counts).namespace = prefix[0].namespace
-        return tuple(entry.id for entry in prefix)
+            hold = self._create_hold(owner, state, prefix, found.ids, keys, deadline, now, counts=counts, replaces=owner)
+            hold.namespace = prefix[0].namespace
+        return tuple(found.ids)
+
+    def count_prefix(self, keys: Sequence[BlockKey]) -> int:
+        """Return the length of the longest stored prefix of ``keys``."""
+        return len(self._cache.find_prefix(keys).blocks)
 
     def find(self, keys: Sequence[BlockKey]) -> tuple[BlockId | None, ...]:
         """Return the block stored under each key, or None. The blocks are not held, so any later call may evict them."""
@@ -293,7 +301,8 @@ class BlockPool:
 
     def count_lookup(self, keys: Sequence[BlockKey]) -> None:
         """Tell :attr:`predictor` that a request asks for the prefix ``keys``."""
-        self.predictor.count_lookup(keys, len(self._cache.prefix(keys)), self._now)
+        found = self._cache.find_prefix(keys).blocks
+        self.predictor.count_lookup(keys, len(found), self._now, found)
 
     def renew(self, owner: OwnerId, deadline: float) -> None:
         """Set a new deadline for the owner's hold. Raises ProtocolError unless it has a hold with a deadline."""
@@ -334,7 +343,8 @@ class BlockPool:
             raise ProtocolError(
                 f"{owner} cannot seal {len(blocks)} blocks with {len(keys)} keys", why="each block needs exactly one distinct key"
             )
-        places = [hold.places.get(block, -1) for block in blocks]
+        place_of = hold.places if all(map(hold.places.__contains__, blocks)) else hold.index_blocks()
+        places = [place_of.get(block, -1) for block in blocks]
         known, now = hold.keys, self._now
         for place, block, key in zip(places, blocks, keys, strict=True):
             if place < 0 or (known[place] != key and (known[place] is not None or place < hold.shared)):
@@ -391,6 +401,7 @@ class BlockPool:
         hold = self._step(owner, Event.QUIESCED)
         for block in hold.blocks:
             self._blocks[block].quarantined -= 1
+            self._update_state(self._blocks[block])
         self._drop(owner, hold)
 
     def expire(self, now: float, touched: Collection[OwnerId] = ()) -> tuple[OwnerId, ...]:
@@ -448,14 +459,14 @@ class BlockPool:
 
         The blocks stay in quarantine, but lookups no longer find them. Hard-pinned blocks are skipped.
         """
-        holds = [self._holds[owner] for owner in owners]
+        holds = {self._holds[owner]: self._holds[owner].index_blocks() for owner in owners}
         found = [
             entry
             for entry in (reversed(self.tree.find_descendants(keys).values()) if holds else ())
-            if entry.pin is not Pin.HARD and 0 < entry.holders == sum(entry.id in hold.places for hold in holds)
+            if entry.pin is not Pin.HARD and 0 < entry.holders == sum(entry.id in places for places in holds.values())
         ]
-        for hold in holds:
-            for place in (hold.places[entry.id] for entry in found if entry.id in hold.places):
+        for hold, places in holds.items():
+            for place in (places[entry.id] for entry in found if entry.id in places):
                 hold.keys[place], hold.is_unlinked = None, True
         self._cache.unlink(found)
         return len(found)
@@ -512,6 +523,19 @@ class BlockPool:
         if len(timed) != len(self._deadlines) or any(self._deadlines.get(owner) is None for owner in timed):
             raise AssertionError("exactly the TIMED holds must have deadlines")
 
+    def _find_prefix(self, owner: OwnerId, keys: Sequence[BlockKey], now: float) -> Prefix:
+        """Return the prefix of ``keys`` that is stored at ``now``. Raises ProtocolError if they have duplicates."""
+        chain = tuple(keys)
+        if not self._cache.find_prefix(chain).is_distinct:
+            raise ProtocolError(f"{owner} passed the same block key twice", why="the keys of a prefix must be distinct")
+        self.pass_time(now)
+        return self._cache.find_prefix(chain)
+
+    def _count_leased(self, owner: OwnerId, blocks: Sequence[BlockId]) -> int:
+        """Return the length of the owner's hold if that is a lease on the start of ``blocks``, and otherwise 0."""
+        hold = self._holds.get(owner, _NO_HOLD)
+        return hold.shared if hold.state is HoldState.TIMED and hold.blocks == blocks[: hold.shared] else 0
+
     def _require_free(self, owner: OwnerId, needed: int, total: int) -> None:
         free = self.available
         if total > len(self._blocks):
@@ -554,29 +578,63 @@ class BlockPool:
         owner: OwnerId,
         state: HoldState,
         prefix: Sequence[Block],
+        ids: Sequence[BlockId],
         keys: Sequence[BlockKey],
         deadline: float | None,
         now: float,
         *,
         counts: bool = True,
+        replaces: OwnerId | None = None,
     ) -> Hold:
-        """Create a hold on a stored prefix."""
-        self._cache.use(prefix, counts=counts)
-        blocks = [entry.id for entry in prefix]
-        places = dict(zip(blocks, range(len(blocks)), strict=True))
-        hold = self._holds[owner] = Hold(now, len(prefix), blocks, places, list(keys[: len(prefix)]), state)
-        cached, free, leased = 0, BlockState.FREE, BlockState.LEASED
-        for entry in prefix:
-            entry.holders += 1
-            if entry.state is free:
-                entry.state = leased
-                cached += 1
-            else:
-                self._update_state(entry)
-        self._move_count(cached, BlockState.FREE, BlockState.LEASED)
+        """Create a hold on a stored prefix. ``ids`` and ``keys`` start with those of its blocks."""
+        blocks = list(ids[: len(prefix)])
+        num_leased = 0
+        if replaces is not None and (num_leased := self._count_leased(replaces, blocks)):
+            del self._holds[replaces]
+            self._deadlines.drop(replaces)
+        self._add_reader(prefix[num_leased:])
+        if counts:
+            self._cache.count_hits(prefix)
+        hold = self._holds[owner] = Hold(now, len(prefix), blocks, {}, list(keys[: len(prefix)]), state)
         if deadline is not None:
             self._deadlines.set(owner, deadline)
         return hold
+
+    def _add_reader(self, entries: Sequence[Block]) -> None:
+        """Count a new holder of shared blocks, and exempt those that were cached from eviction."""
+        leased = BlockState.LEASED
+        cached = []
+        for entry in entries:
+            if not entry.holders:
+                entry.holders = 1
+                entry.state = leased
+                cached.append(entry)
+                continue
+            entry.holders += 1
+            if entry.state is not leased:
+                self._update_state(entry)
+        self._cache.dequeue(cached)
+        self._move_count(len(cached), BlockState.FREE, leased)
+
+    def _remove_reader(self, blocks: Iterable[BlockId]) -> list[Block]:
+        """Undo :meth:`_add_reader` for stored blocks and a holder outside quarantine. Return the blocks that have no other."""
+        entries = self._blocks
+        free = BlockState.FREE
+        now = self._now
+        cached = []
+        for block in blocks:
+            entry = entries[block]
+            if entry.holders == 1:
+                entry.holders = 0
+                entry.state = free
+                entry.used_at = now
+                cached.append(entry)
+                continue
+            entry.holders -= 1
+            if entry.quarantined or entry.writer is not None:
+                self._update_state(entry)
+        self._move_count(len(cached), BlockState.LEASED, free)
+        return cached
 
     def _allocate(self, owner: OwnerId, hold: Hold, count: int) -> tuple[BlockId, ...]:
         """Allocate ``count`` blocks in few contiguous runs, because each run transfers as one copy.
@@ -617,7 +675,7 @@ class BlockPool:
     def _drop(self, owner: OwnerId, hold: Hold, *, wanted: bool = False) -> None:
         del self._holds[owner]
         self._deadlines.drop(owner)
-        if hold.keys.count(None) == len(hold.keys) and not (hold.is_unlinked or hold.is_joint):
+        if not hold.shared and hold.keys.count(None) == len(hold.keys) and not (hold.is_unlinked or hold.is_joint):
             self._free_unsealed(hold)
         else:
             self._return_to_cache(hold)
@@ -637,15 +695,19 @@ class BlockPool:
 
     def _return_to_cache(self, hold: Hold) -> None:
         """Release blocks from the last one backwards, so that the cache receives children before parents."""
-        entries, keys, now = [self._blocks[block] for block in hold.blocks], hold.keys, self._now
+        num_stored = 0 if hold.is_joint or hold.is_unlinked else hold.shared  # These leading blocks all have their keys.
+        entries = [self._blocks[block] for block in hold.blocks[num_stored:]]
+        keys = hold.keys
+        now = self._now
         free, leased, owned = BlockState.FREE, BlockState.LEASED, BlockState.OWNED
         num_leased = num_owned = 0
         empty: list[BlockId] = []
         cached: dict[Block, None] = {}
-        duplicates = {entry: place for place, entry in enumerate(entries) if entry.key is None and keys[place] is not None}
+        placed = enumerate(entries, num_stored)
+        duplicates = {entry: place for place, entry in placed if entry.key is None and keys[place] is not None}
         for entry, place in duplicates.items():
             self._cache.store_copied(entry, hold, place)
-        for entry in entries[hold.shared :]:
+        for entry in entries[hold.shared - num_stored :]:
             entry.writer = None
         for entry in reversed(entries):
             if duplicates and entry in duplicates:
@@ -656,10 +718,8 @@ class BlockPool:
                 continue
             if entry.state is leased:
                 num_leased += 1
-            elif entry.state is owned:
-                num_owned += 1
             else:
-                self._move_count(1, entry.state, free)
+                num_owned += 1
             entry.state = free
             if entry.key is None:
                 empty.append(entry.id)
@@ -668,14 +728,15 @@ class BlockPool:
                 cached[entry] = None
         self._move_count(num_leased, leased, free)
         self._move_count(num_owned, owned, free)
+        released = [*cached, *self._remove_reader(reversed(hold.blocks[:num_stored]))]
         if hold.retention_seconds:
             stored, deadline = self._cache.stored, now + hold.retention_seconds
             for entry in map(stored.__getitem__, filter(None, keys)):
                 entry.retained_until = max(entry.retained_until, deadline)
         self._empty.add(empty)
-        self._cache.let_go(cached, now)
+        self._cache.let_go(released, now)
         self._quotas.give_back(hold.namespace, len(empty))
-        self._requeue(cached)
+        self._requeue(released)
 
     def _enforce_quota(self, namespace: Namespace, more: int) -> None:
         """Evict the namespace's own cached blocks until ``more`` new ones fit within its quota."""

@@ -17,6 +17,7 @@ from kvferry.kvstore.holds import Block, Hold, holds_true
 from kvferry.kvstore.pool import chains
 from kvferry.kvstore.pool.journal import Changes, Removal, Stored
 from kvferry.kvstore.pool.prediction import HitPredictor
+from kvferry.kvstore.pool.prefixes import Prefix, Prefixes
 from kvferry.kvstore.pool.retention import MAX_RETAINED_FRACTION, Retained
 from kvferry.kvstore.pool.tree import Tree
 from kvferry.types import BlockState, Pin
@@ -39,6 +40,7 @@ class Cache:
         self.predictor = HitPredictor(blocks, policy)
         self.tree = Tree()
         self._stored = self.tree.stored
+        self._prefixes = Prefixes(self._stored, blocks)
         self.retained = Retained()
         """The cached blocks without a pin whose retention has not ended."""
         self._pinned: dict[Pin, OrderedDict[Block, None]] = {pin: OrderedDict() for pin in Pin}  # Cached blocks only.
@@ -79,7 +81,11 @@ class Cache:
 
     def prefix(self, keys: Iterable[BlockKey]) -> list[Block]:
         """Return the blocks of the longest stored prefix of ``keys``."""
-        return chains.stored_prefix(self._stored, keys)
+        return list(self.find_prefix(keys).blocks)
+
+    def find_prefix(self, keys: Iterable[BlockKey]) -> Prefix:
+        """Return the longest stored prefix of ``keys``. Asking again for the same tuple is O(1) until the cache changes."""
+        return self._prefixes.find(keys, self._journal.position)
 
     def store(self, block: Block, key: BlockKey, parent: BlockKey | None, place: int) -> None:
         """Store a held block under ``key``, unless another block has that key. ``place`` is its index in the owner's hold."""
@@ -87,8 +93,29 @@ class Cache:
 
     def use(self, blocks: Collection[Block], *, counts: bool = True) -> None:
         """Exempt blocks from eviction as an owner takes them, and record a hit if ``counts``. Call before their state changes."""
-        self._dequeue([block for block in blocks if block.state is _FREE])
-        for block in blocks if counts else ():
+        self.dequeue([block for block in blocks if block.state is _FREE])
+        if counts:
+            self.count_hits(blocks)
+
+    def dequeue(self, blocks: Sequence[Block]) -> None:
+        """Remove cached blocks from the eviction policy, the retention queue or their pin queue."""
+        if not self.num_protected:
+            self._policy.remove(blocks)
+            return
+        plain, retained = [], []
+        for block in blocks:
+            if block.pin is not None:
+                del self._pinned[block.pin][block]
+            elif block.retained_until:
+                retained.append(block)
+            else:
+                plain.append(block)
+        self.retained.remove(retained)
+        self._policy.remove(plain)
+
+    def count_hits(self, blocks: Iterable[Block]) -> None:
+        """Record a hit on blocks that are exempt from eviction."""
+        for block in blocks:
             block.hits += 1
             if block.uses < _MAX_USES:
                 block.uses += 1
@@ -131,7 +158,9 @@ class Cache:
             block.let_go = sequence
             if block.pin is not None:
                 self._pinned[block.pin][block] = None
-            elif block.retained_until and block.retained_until > now:
+            elif not block.retained_until:
+                plain.append(block)
+            elif block.retained_until > now:
                 retained.append(block)
             else:
                 block.retained_until = 0.0
@@ -210,7 +239,7 @@ class Cache:
         """Evict and return the cached blocks among ``keys`` and their descendants, except those with a hard pin."""
         found = self.tree.find_descendants(keys).values()
         evicted = [block for block in reversed(found) if block.state is BlockState.FREE and block.pin is not Pin.HARD]
-        self._dequeue(evicted)
+        self.dequeue(evicted)
         return self._remove(evicted, why)
 
     def unlink(self, blocks: list[Block]) -> None:
@@ -226,7 +255,7 @@ class Cache:
         keys = {block.key for block in blocks if block.key is not None}
         if sum(map(len, map(self.tree.get_children, keys))) > sum(block.parent in keys for block in blocks):
             return self.evict_from(keys, Removal.QUOTA)
-        self._dequeue(blocks)
+        self.dequeue(blocks)
         return self._remove(blocks, Removal.QUOTA)
 
     def give_up_retained(self, count: int, tenant: Namespace) -> list[Block]:
@@ -239,7 +268,7 @@ class Cache:
         found = list(islice(chains.loose(self._stored, self.num_children, may_go, leaves), count))
         if len(found) < count:
             return []
-        self._dequeue(found)
+        self.dequeue(found)
         return self._remove(found)
 
     def prompts(self, known: Container[BlockKey]) -> tuple[tuple[BlockKey, ...], ...]:
@@ -281,6 +310,7 @@ class Cache:
         pinned = [block for block in keyed if block.pin is not None]
         cached = len([block for block in keyed if block.state is BlockState.FREE])
         self.tree.check_invariants(keyed)
+        self._prefixes.check_invariants()
         for pin, queue in self._pinned.items():
             expected = {block for block in pinned if block.pin is pin and block.state is BlockState.FREE}
             holds_true(queue.keys() == expected, "each pin queue must hold the cached blocks with that pin")
@@ -300,26 +330,15 @@ class Cache:
         self._policy.add(blocks, now)
         self.predictor.add(blocks, self.num_protected)
 
-    def _dequeue(self, blocks: Sequence[Block]) -> None:
-        """Remove cached blocks from the eviction policy, the retention queue or their pin queue."""
-        plain, retained = [], []
-        for block in blocks:
-            if block.pin is not None:
-                del self._pinned[block.pin][block]
-            elif block.retained_until:
-                retained.append(block)
-            else:
-                plain.append(block)
-        self.retained.remove(retained)
-        self._policy.remove(plain)
-
     def _remove(self, blocks: list[Block], why: Removal = Removal.NEEDED) -> list[Block]:
+        self._prefixes.forget(blocks)
         self._forget_pins(keys := self.tree.remove(blocks, why))
         if why is not Removal.NEEDED:
             self.predictor.forget(keys)
         for block in blocks:
             block.pin = None
             block.uses = block.hits = 0
+            block.may_be_sampled = True
             block.retained_until = 0.0
         return blocks
 
@@ -336,7 +355,7 @@ class Cache:
     def _set_pin(self, blocks: Sequence[Block], pin: Pin | None, now: float) -> None:
         """Change the pin of ``blocks``, which must list children before parents."""
         cached = [block for block in blocks if block.state is BlockState.FREE]
-        self._dequeue(cached)
+        self.dequeue(cached)
         for block in blocks:
             block.pin = pin
         self.let_go(cached, now)

@@ -73,10 +73,10 @@ class Misses:
 
         ``stored`` has one flag per key. A stored block after a gap is unusable and inherits the reason of the gap.
         """
-        found = len(keys) if all(stored) else stored.index(False)
+        found = [*stored, False].index(False)
         parts = [LookupPart(0, found)] if found else []
         first, cause = found, _UNKNOWN
-        for place in () if self._causes.keys().isdisjoint(keys) else range(found, len(keys)):
+        for place in () if self._causes.keys().isdisjoint(keys[found:]) else range(found, len(keys)):
             latest = cause if stored[place] else self._causes.get(keys[place], _UNKNOWN)
             if latest is not cause and latest != cause and place > first:
                 parts.append(_make_part(first, place, cause, now))

@@ -59,7 +59,7 @@ class HitPredictor:
 
     def add(self, blocks: Sequence[Block], num_protected: int) -> None:
         """Follow blocks that the policy has just received. ``num_protected`` other blocks are pinned or retained."""
-        if not (sampled := [blocks[index] for index in self._select(map(_get_key, blocks))[-self._size :]]):
+        if not (sampled := self._select_blocks(blocks)[-self._size :]):
             return
         rows = np.array(list(map(self._find_row, map(_get_key, sampled))))
         self._num_pending += int(np.count_nonzero(self._levels[rows]))
@@ -74,13 +74,15 @@ class HitPredictor:
         """Stop following blocks whose presence does not depend on the pool's size, such as pinned and deleted ones."""
         self._drop_rows([self._row_of[key] for key in keys if key in self._row_of])
 
-    def count_lookup(self, keys: Sequence[BlockKey], num_found: int, now: float) -> None:
-        """Record a lookup, of which the real pool has the first ``num_found`` keys."""
+    def count_lookup(self, keys: Sequence[BlockKey], num_found: int, now: float, found: Sequence[Block] = ()) -> None:
+        """Record a lookup, of which the real pool has the first ``num_found`` keys. Passing the ``found`` blocks is faster."""
         weight = 0.5 ** (max(now - self._counted_at, 0.0) / self.half_life_seconds)
         self._counted_at = now
         self._num_asked = weight * self._num_asked + len(keys)
         self._num_found = weight * self._num_found + num_found
-        rows = [self._row_of.get(keys[index], -1) for index in self._select(keys)]
+        sampled = list(map(_get_key, self._select_blocks(found)))
+        sampled += [key for key in keys[len(found) :] if crc32(key) <= self._max_hash]
+        rows = [self._row_of.get(key, -1) for key in sampled]
         self._num_found_by_level *= weight
         self._num_found_by_level += np.bincount(self._levels[rows], minlength=_ABSENT + 1)
 
@@ -92,10 +94,13 @@ class HitPredictor:
         ratios = ((self._num_found + found - found[_ACTUAL]) / self._num_asked).clip(0, 1)
         return tuple(map(PredictedHitRatio, SIZE_FACTORS, ratios.tolist()))
 
-    def _select(self, keys: Iterable[BlockKey]) -> list[int]:
-        """Return the indices of the sampled keys."""
-        indices: list[int] = (np.fromiter(map(crc32, keys), np.int64) <= self._max_hash).nonzero()[0].tolist()
-        return indices
+    def _select_blocks(self, blocks: Iterable[Block]) -> list[Block]:
+        """Return the stored blocks whose keys are sampled. The other keys are hashed only once."""
+        candidates = [block for block in blocks if block.may_be_sampled]
+        max_hash = self._max_hash
+        for block in candidates:
+            block.may_be_sampled = crc32(block.key or b"") <= max_hash
+        return [block for block in candidates if block.may_be_sampled]
 
     def _find_row(self, key: BlockKey) -> int:
         """Return the row of a key, which gets an empty one if it is new."""

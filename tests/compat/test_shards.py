@@ -232,7 +232,7 @@ async def test_shards_that_miss_heads_are_ignored(tmp_path, caplog):
 
 
 async def test_miss_without_old_data_costs_one_run_of_hashes_and_one_lookup(tmp_path, monkeypatch):
-    hashed, lookups = record_calls(monkeypatch, chains, "block_keys"), record_calls(monkeypatch, bucket.Bucket, "has")
+    hashed, lookups = record_calls(monkeypatch, chains, "hash_prompt"), record_calls(monkeypatch, bucket.Bucket, "has")
     async with run_engine(tmp_path, REPLICATED) as engine:
         assert await engine.count_hits(skip_peer_fetch=True) == 0
         assert (hashed, lookups) == ([], [])

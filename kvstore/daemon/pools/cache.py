@@ -100,9 +100,10 @@ class CachePool(BasePool):
         namespace: Namespace = NO_NAMESPACE,
         *,
         counts: bool = True,
+        extends: bool = False,
     ) -> tuple[BlockId, ...]:
         """Lease the cached prefix of ``keys`` for ``seconds``."""
-        blocks = self.last_generation.store.lease(owner, keys, seconds, namespace, counts=counts)
+        blocks = self.last_generation.store.lease(owner, keys, seconds, namespace, counts=counts, extends=extends)
         self._sweep_within(seconds)
         return blocks
 

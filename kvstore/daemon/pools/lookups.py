@@ -71,8 +71,9 @@ class Lookups:
         request = request_of(owner)
         if self._store is None or not keys or is_probe(request):
             return
-        is_stored = self._store.ask(lambda pool, _: [*map(pool.stored().__contains__, keys)])
-        if not all(is_stored):
+        num_found = self._store.count_prefix(keys)
+        is_stored = [True] * num_found + [block is not None for block in self._store.find(keys[num_found:])]
+        if num_found < len(keys):
             self._apply_journal(self._store)
         now = self._clock.now()
         parts = self.misses.explain(keys, is_stored, now)

@@ -34,7 +34,6 @@ from kvferry.keys import NO_NAMESPACE, BlockKey, Fingerprint, Namespace
 from kvferry.kvstore.daemon.pools.ledger import GrantLedger, GrantNumbers, Windows
 from kvferry.kvstore.eviction import Policy
 from kvferry.kvstore.pool import BlockPool
-from kvferry.kvstore.pool.chains import stored_prefix
 from kvferry.kvstore.pool.journal import Changes
 from kvferry.layout import Layout
 from kvferry.node import Holding
@@ -118,14 +117,22 @@ class Store:
 
     # Blocks held by the worker.
 
-    def acquire(self, owner: OwnerId, keys: Sequence[BlockKey], blocks: int, namespace: Namespace = NO_NAMESPACE) -> Acquired:
+    def acquire(
+        self,
+        owner: OwnerId,
+        keys: Sequence[BlockKey],
+        blocks: int,
+        namespace: Namespace = NO_NAMESPACE,
+        *,
+        replaces: OwnerId | None = None,
+    ) -> Acquired:
         """Allocate blocks without a deadline, reusing the cached prefix. Repeated failures may preempt a deadlocked grant."""
         done: list[GrantId] = []
         try:
             with self._lock:
                 now = self._clock.now()
                 try:
-                    acquired = self._pool.acquire(owner, keys, blocks, None, now, namespace)
+                    acquired = self._pool.acquire(owner, keys, blocks, None, now, namespace, replaces=replaces)
                 except OutOfBlocksError:
                     self.num_refusals += 1
                     done = self._ledger.break_deadlock(owner, blocks, now)
@@ -262,7 +269,7 @@ class Store:
     def count_prefix(self, keys: Sequence[BlockKey]) -> int:
         """Return the length of the stored prefix of ``keys``."""
         with self._lock:
-            return len(stored_prefix(self._pool.stored(), keys))
+            return self._pool.count_prefix(keys)
 
     def lease(
         self,
@@ -272,11 +279,12 @@ class Store:
         namespace: Namespace = NO_NAMESPACE,
         *,
         counts: bool = True,
+        extends: bool = False,
     ) -> tuple[BlockId, ...]:
         """Lease the cached prefix of ``keys`` for ``seconds``. ``counts`` makes it a use for the eviction policy."""
         with self._lock:
             now = self._clock.now()
-            return self._pool.lease(owner, keys, now + seconds, now, namespace, counts=counts)
+            return self._pool.lease(owner, keys, now + seconds, now, namespace, counts=counts, extends=extends)
 
     def renew(self, owner: OwnerId, seconds: float) -> None:
         """Extend a lease until ``seconds`` from now."""

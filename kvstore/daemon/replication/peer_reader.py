@@ -25,7 +25,7 @@ from kvferry.kvstore.daemon.replication.copying import count_missing, receiving
 from kvferry.kvstore.daemon.replication.peers import Offer, Stripe, plan_stripes, rank_sources
 from kvferry.kvstore.daemon.tiers.costs import READ_OVERHEAD_SECONDS
 from kvferry.kvstore.daemon.tiers.restorer import RESTORE_SECONDS
-from kvferry.kvstore.directory import Directory
+from kvferry.kvstore.directory import Directory, Replica
 from kvferry.node import NodeInfo
 from kvferry.proto.codec import api, rpc
 from kvferry.proto.codec.channels import Channels
@@ -190,7 +190,8 @@ class PeerReader:
             return []
         try:
             async with asyncio.timeout(_LOCATE_SECONDS):
-                replicas = [each for each in await self._directory.locate(keys) if each.blocks > stored]
+                # A pool evicts a block before its ancestors, so a peer that has the missing blocks has the others too.
+                replicas = [Replica(each.address, stored + each.blocks) for each in await self._directory.locate(keys[stored:])]
                 await self._refresh_listing([replica.address for replica in replicas], now)
         except (TimeoutError, KvferryError) as error:
             timeout = DeadlineExceededError("the directory lookup timed out")

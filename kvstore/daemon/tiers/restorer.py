@@ -19,7 +19,6 @@ from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
 from kvferry.kvstore.daemon.pools.cache import CachePool
 from kvferry.kvstore.daemon.tiers.shards.chains import Named
 from kvferry.kvstore.daemon.tiers.shards.source import ShardSource
-from kvferry.kvstore.pool.chains import stored_prefix
 from kvferry.types import OwnerId, request_of
 
 __all__ = ["RESTORE_SECONDS", "Restorer", "Source"]
@@ -76,13 +75,13 @@ class Restorer:
         store, owner = self._node.generation.store, request.owner
 
         def count_hits() -> int:
-            return len(store.ask(lambda pool, _: stored_prefix(pool.stored(), request.keys)))
+            return store.ask(lambda pool, _: pool.count_prefix(request.keys))
 
-        def take() -> Acquired:
+        def take(lease: OwnerId | None = None) -> Acquired:
             num_blocks = count_hits() if hits_only else request.blocks
             if hits_only and not num_blocks:
                 return Acquired((), 0)
-            return store.acquire(owner, request.keys, num_blocks, request.namespace)
+            return store.acquire(owner, request.keys, num_blocks, request.namespace, replaces=lease)
 
         def would_find_more() -> bool:
             if not waits or (num_hits := count_hits()) == len(request.keys):
@@ -115,7 +114,7 @@ class Restorer:
                 raise CancelledByCallerError(f"{owner} was cancelled", where=Where(stage=Stage.PREFILL))
             if would_find_more():
                 raise _make_busy_error()
-            return replace(take(), restored=tuple(self._restored.get(lease, ())))
+            return replace(take(lease), restored=tuple(self._restored.get(lease, ())))
         finally:
             self._restored.pop(lease, None)
             self._timeouts.pop(lease, None)
@@ -171,12 +170,12 @@ class Restorer:
             done.cancel()
 
     def _hold(self, lease: OwnerId, keys: Sequence[BlockKey]) -> int:
-        """Atomically replace the lease with one on the cached prefix of ``keys``, and return its length.
+        """Extend the lease over the cached prefix of ``keys``, and return its length.
 
         The lease does not count as a cache hit. The request's own acquisition does.
         """
-        self._node.generation.store.release(lease, wanted=True)
-        return len(self._node.lease(lease, keys, _LEASE_SECONDS, counts=False))
+        _ = self._node.generation  # This raises if the worker has left.
+        return len(self._node.lease(lease, keys, _LEASE_SECONDS, counts=False, extends=True))
 
     def _should_restore(self, request: Acquire, stored: int, *, hits_only: bool) -> bool:
         """Return whether blocks are missing, unless the request also needs new blocks and the pool lacks room for those."""

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from itertools import compress, count, pairwise, repeat
 from operator import attrgetter, ne
+from typing import cast
 
 import numpy as np
 from numpy.typing import NDArray
@@ -28,12 +29,17 @@ _TIE_BREAK = 1e-13  # relative value that a run gains for each release before it
 
 @dataclass(slots=True, eq=False)
 class _Run:
-    """Cached blocks of one visit, parents first. ``anchors`` are the keys of their parents outside the run."""
+    """Cached blocks of one visit, parents first. ``anchors`` are the keys of their parents outside the run.
+
+    Once a request has acquired them all, ``acquired`` lists them, for as long as none has joined another run. The next turn of a
+    conversation can then continue the run without updating each block.
+    """
 
     visit: Visit
     blocks: list[Block]
     anchors: Sequence[BlockKey | None]
     row: int
+    acquired: Sequence[Block] = ()
 
 
 class Adaptive(Policy):
@@ -46,7 +52,8 @@ class Adaptive(Policy):
 
     def __init__(self, blocks: int) -> None:
         self._history = History(blocks)
-        self._run_of: dict[Block, _Run] = {}
+        self._run_of: dict[Block, _Run] = {}  # the latest run, also of blocks that are no longer cached
+        self._num_blocks = 0
         self._num_anchored: Counter[BlockKey | None] = Counter()  # the runs below each key
         self._runs: list[_Run] = []
         # One row per run.
@@ -68,7 +75,9 @@ class Adaptive(Policy):
         if not (listed := list(blocks)[::-1]):
             return
         self._now = max(self._now + _MIN_TICK_SECONDS, now)
-        keys, parents = list(map(_get_key, listed)), [block.parent for block in listed[1:]]
+        self._num_blocks += len(listed)
+        keys = cast("list[BlockKey]", [block.key for block in listed])
+        parents = [block.parent for block in listed[1:]]
         breaks = () if parents == keys[:-1] else compress(count(1), map(ne, parents, keys))
         for first, end in pairwise((0, *breaks, len(listed))):
             chain = listed[first:end]
@@ -76,16 +85,14 @@ class Adaptive(Policy):
                 self._add_run(visit, chain[part])
 
     def remove(self, blocks: Iterable[Block]) -> None:
-        run_of = self._run_of
-        for run, num_removed in Counter(map(run_of.pop, blocks)).items():
-            run.visit.acquired_at = self._now
-            run.blocks = list(filter(run_of.__contains__, run.blocks)) if num_removed < len(run.blocks) else []
-            if run.blocks:
-                self._release_anchors(run)
-                run.anchors = list(set(map(_get_parent, run.blocks)).difference(map(_get_key, run.blocks)))
-                self._num_anchored.update(run.anchors)
-            else:
-                self._drop_run(run)
+        listed = list(blocks)
+        self._num_blocks -= len(listed)
+        first = 0
+        while first < len(listed) and (num_removed := self._remove_leading(listed, first)):
+            first += num_removed
+        removed = set(listed[first:])
+        for run in dict.fromkeys(map(self._run_of.__getitem__, listed[first:])):
+            self._shrink_run(run, [block for block in run.blocks if block not in removed])
 
     def evict(self, count: int) -> list[Block]:
         self._follow_evictions(count)
@@ -100,7 +107,7 @@ class Adaptive(Policy):
         return evicted
 
     def __len__(self) -> int:
-        return len(self._run_of)
+        return self._num_blocks
 
     def find_class(self, key: BlockKey) -> int:
         return self._history.find_class(key)
@@ -150,17 +157,52 @@ class Adaptive(Policy):
         """Remove and return the last blocks of a run, children first."""
         taken = run.blocks[: -1 - num_blocks : -1]
         del run.blocks[len(run.blocks) - num_blocks :]
-        for block in taken:
-            del self._run_of[block]
+        self._num_blocks -= len(taken)
         if not run.blocks:
             self._drop_run(run)
         return taken
 
+    def _remove_leading(self, blocks: list[Block], first: int) -> int:
+        """Remove ``blocks`` from ``first`` on as far as they are a whole run, or most of its start. Return their number."""
+        run = self._run_of[blocks[first]]
+        leading = blocks[first : first + len(run.blocks)]
+        if 2 * len(leading) < len(run.blocks) or leading != run.blocks[: len(leading)]:
+            return 0
+        rest = self._runs[run.row] = _Run(run.visit, [], run.anchors, run.row)
+        self._shrink_run(rest, run.blocks[len(leading) :])
+        self._run_of.update(zip(rest.blocks, repeat(rest)))
+        run.blocks = []
+        run.acquired = leading
+        return len(leading)
+
+    def _shrink_run(self, run: _Run, remaining: list[Block]) -> None:
+        run.visit.acquired_at = self._now
+        run.blocks = remaining
+        if remaining:
+            self._release_anchors(run)
+            run.anchors = list(set(map(_get_parent, remaining)).difference(map(_get_key, remaining)))
+            self._num_anchored.update(run.anchors)
+        else:
+            self._drop_run(run)
+
     def _add_run(self, visit: Visit, blocks: list[Block]) -> None:
-        run = _Run(visit, blocks, (blocks[0].parent,), row := len(self._runs))
+        row = len(self._runs)
+        run = self._run_of.get(blocks[0])
+        if run is not None and run.acquired and run.acquired == blocks[: len(run.acquired)]:
+            new = blocks[len(run.acquired) :]
+            run.visit = visit
+            run.blocks = blocks
+            run.anchors = (blocks[0].parent,)
+            run.row = row
+            run.acquired = ()
+        else:
+            new = blocks
+            run = _Run(visit, blocks, (blocks[0].parent,), row)
+        for earlier in filter(None, set(map(self._run_of.get, new))):
+            earlier.acquired = ()
         self._runs.append(run)
         self._classes[row], self._times[row], self._releases[row] = visit.class_, visit.released_at, visit.release
-        self._run_of.update(zip(blocks, repeat(run)))
+        self._run_of.update(zip(new, repeat(run)))
         self._num_anchored[blocks[0].parent] += 1
 
     def _drop_run(self, run: _Run) -> None:

@@ -10,9 +10,10 @@ from typing import NamedTuple
 import numpy as np
 
 from kvferry.control import Acquire
-from kvferry.keys import NAMED_SALT, BlockKey, Fingerprint, block_keys, hash_names
+from kvferry.keys import NAMED_SALT, BlockKey, Fingerprint, hash_names
 from kvferry.kvstore.daemon.threads import in_own_thread
 from kvferry.node import ShardFormat
+from kvferry.transfer.prompt_keys import hash_prompt
 
 __all__ = ["Chains", "Named", "NamedChains"]
 
@@ -63,7 +64,7 @@ class Chains:
         request, num_tokens = self._request, num_blocks * self._block_tokens
         tokens = np.frombuffer(request.token_ids, _TOKEN, num_tokens).astype(np.uint32, copy=False).data
         salt = [request.key_salt.encode()] if request.key_salt else []
-        work = partial(block_keys, request.namespace, fingerprint, self._block_tokens, tokens, salt)
+        work = partial(hash_prompt, request.namespace, fingerprint, self._block_tokens, tokens, salt)
         return work() if num_tokens <= _MAX_INLINE_TOKENS else await in_own_thread(work)
 
 

@@ -1,0 +1,108 @@
+"""Finds the stored prefix of a chain of keys. Pure.
+
+An agent's prompt has thousands of keys, nearly all of which its last turn had too. The blocks of recently found keys are
+therefore remembered in *segments*, each of which a lookup matches with one comparison.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from typing import NamedTuple
+
+from kvferry.keys import BlockKey
+from kvferry.kvstore.holds import Block, holds_true
+from kvferry.kvstore.pool.chains import stored_prefix
+from kvferry.types import BlockId
+
+_SEGMENT_BLOCKS = 64
+
+
+class Prefix(NamedTuple):
+    """The stored blocks of a chain's leading keys. ``is_distinct`` is False if the whole chain repeats a key."""
+
+    blocks: Sequence[Block]
+    ids: Sequence[BlockId]
+    is_distinct: bool
+
+
+class _Segment(NamedTuple):
+    """Consecutive, distinct keys of a chain, with their blocks."""
+
+    keys: tuple[BlockKey, ...]
+    blocks: list[Block]
+    ids: list[BlockId]
+
+
+class Prefixes:
+    """Looks up chains in ``stored``, the blocks of a pool of ``num_blocks``. A block belongs to at most one segment."""
+
+    def __init__(self, stored: Mapping[BlockKey, Block], num_blocks: int) -> None:
+        self._stored = stored
+        self._segment_of: list[_Segment | None] = [None] * num_blocks
+        self._latest: tuple[tuple[BlockKey, ...], int, Prefix] | None = None
+
+    def find(self, keys: Iterable[BlockKey], position: int) -> Prefix:
+        """Return the longest stored prefix. ``position`` is that of the pool's journal, which moves with every change."""
+        chain = tuple(keys)
+        # One request asks several times.
+        if self._latest is None or self._latest[0] is not chain or self._latest[1] != position:
+            self._latest = chain, position, self._match(chain)
+        return self._latest[2]
+
+    def forget(self, blocks: Iterable[Block]) -> None:
+        """Drop the segments of blocks that lose their keys."""
+        segment_of = self._segment_of
+        for block in blocks:
+            if (segment := segment_of[block.id]) is not None:
+                for member in segment.ids:
+                    segment_of[member] = None
+
+    def check_invariants(self) -> None:
+        """Raise AssertionError if a segment is stale."""
+        for segment in {id(each): each for each in filter(None, self._segment_of)}.values():
+            holds_true(stored_prefix(self._stored, segment.keys) == segment.blocks, "a segment must list the blocks of its keys")
+
+    def _match(self, keys: tuple[BlockKey, ...]) -> Prefix:
+        blocks: list[Block] = []
+        ids: list[BlockId] = []
+        matched: set[int] = set()  # the first block of each matched segment
+        unmatched: list[BlockKey] = []
+        gaps: list[int] = []
+        # Conversations that share a system prompt branch within a segment, so matching continues behind one that differs.
+        for first in range(0, len(keys), _SEGMENT_BLOCKS):
+            part = keys[first : first + _SEGMENT_BLOCKS]
+            segment = self._find_segment(part)
+            if segment is not None and segment.ids[0] not in matched:
+                matched.add(segment.ids[0])
+                blocks += segment.blocks
+                ids += segment.ids
+                continue
+            found = stored_prefix(self._stored, part)
+            blocks += found
+            ids += [block.id for block in found]
+            if len(found) < _SEGMENT_BLOCKS:
+                unmatched += keys[first:]
+                break
+            unmatched += part
+            gaps.append(first)
+        is_distinct = len(set(unmatched)) == len(unmatched) and not (matched and self._overlaps(unmatched, matched))
+        for first in gaps if is_distinct else ():
+            self._add_segment(blocks[first : first + _SEGMENT_BLOCKS], ids[first : first + _SEGMENT_BLOCKS])
+        return Prefix(blocks, ids, is_distinct)
+
+    def _find_segment(self, keys: tuple[BlockKey, ...]) -> _Segment | None:
+        block = self._stored.get(keys[0])
+        segment = None if block is None else self._segment_of[block.id]
+        return segment if segment is not None and segment.keys == keys else None
+
+    def _overlaps(self, keys: Iterable[BlockKey], firsts: set[int]) -> bool:
+        """Return whether one of ``keys`` is in a segment that starts with one of the blocks ``firsts``."""
+        segments = [self._segment_of[block.id] for block in filter(None, map(self._stored.get, keys))]
+        return any(segment.ids[0] in firsts for segment in filter(None, segments))
+
+    def _add_segment(self, blocks: list[Block], ids: list[BlockId]) -> None:
+        self.forget(blocks)
+        keys = [block.key for block in blocks if block.key is not None]  # The request's own keys would take further memory.
+        segment = _Segment(tuple(keys), blocks, ids)
+        for member in ids:
+            self._segment_of[member] = segment
