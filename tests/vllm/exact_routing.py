@@ -8,8 +8,10 @@ from unittest import mock
 
 from kvferry.clock import ManualClock
 from kvferry.config import Placement
+from kvferry.node import EngineInfo
 from kvferry.router.backends.proxy.bodies import read
 from kvferry.router.backends.vllm.tokenizing import Tokenizer
+from kvferry.types import Role
 from tests.fakes import cluster
 from tests.fakes.conversations import PATHS, Conversation
 
@@ -56,9 +58,12 @@ async def check_stored_prefixes(servers, directory, models, announce_seconds):
     urls = {each.sidecar.name: str(each.http.base_url).rstrip("/") for each in servers}
     async with cluster.serving([], wait_ready=False, placement=Placement.JOINT) as router:
         router.directory.locate = directory.locate
-        for node in await directory.nodes():
+        nodes = await directory.nodes()
+        worker = next(node.worker for node in nodes if node.sidecar in urls and node.worker)
+        for node in nodes:  # These sidecars do not know the URLs of their engines.
             if node.address.node in urls:
-                await router.directory.announce(replace(node, engine=replace(node.engine, url=urls[node.address.node])), 600)
+                engine = EngineInfo("vllm", urls[node.address.node], 1, replace(worker, model=models[0], role=Role.BOTH))
+                await router.directory.announce(replace(node, worker=None, engine=engine), 600)
             elif node.sidecar in urls:
                 await router.directory.announce(node, 600)
         records = router.router.cluster.registry.records
