@@ -35,6 +35,7 @@ class Flight:
     Attributes:
         fetch: Whether the prefill may read a prefix from another instance's store.
         had_prefills: Whether prefill instances were available, so that a local prefill was the policy's choice.
+        decode_hit_weight: The number of requests in flight that a full hit on the receiver of the hand-off outweighs.
         times: When each kind of progress was reported.
         holds_prefill: Whether it counts as load on the prefill side.
     """
@@ -55,6 +56,7 @@ class Flight:
         self.pair = Pair(self.prefill.instance, self.decode.instance)
         self.reason, self.had_prefills = reason, had_prefills
         self.num_tokens = forecast.num_tokens
+        self.decode_hit_weight = forecast.weigh_decode_hit()
         self.times: dict[Progress, float] = {}
         self.holds_prefill = not self.pair.is_aggregated
         self._profile, self._network, self._observe = forecast.profile, forecast.network, observe

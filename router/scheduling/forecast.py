@@ -12,6 +12,10 @@ from kvferry.router.scheduling.estimates.stalls import predict_end
 
 __all__ = ["Forecast", "Prediction", "PrefillPlan"]
 
+# Sending the KV of this many tokens to a decode instance costs as much as one more request in its batch.
+_TOKENS_PER_REQUEST = 16_000
+_MAX_DECODE_HIT_WEIGHT = 8.0
+
 
 class PrefillPlan(NamedTuple):
     """How an instance would obtain a prompt's KV. Times are in seconds.
@@ -83,6 +87,13 @@ class Forecast:
     def count_sent(self, decode: Record) -> int:
         """Return the prompt tokens whose KV a hand-off to an instance would carry."""
         return self._count_rest(self.get_hit_ratio(decode) * self.profile.decode_reuse.value)
+
+    def weigh_decode_hit(self) -> float:
+        """Return the number of requests in flight that a full hit on the receiver of a hand-off outweighs.
+
+        It grows with the prompt, so a long conversation stays on its instance, while a shared system prompt soon reaches all.
+        """
+        return min(self.num_tokens / _TOKENS_PER_REQUEST, _MAX_DECODE_HIT_WEIGHT) * self.profile.decode_reuse.value
 
     def plan_prefill(self, record: Record) -> PrefillPlan:
         """Predict a prefill that recomputes whatever the instance does not cache."""

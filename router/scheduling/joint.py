@@ -54,6 +54,8 @@ class Joint(PlacementPolicy):
         num_warmup_requests: The choice is left to the ``prefix`` rule for this many requests, and until some were timed.
         claim_weight: Cost of a second's worth of new prefix on a prefill instance that has been fully busy. Later requests
             follow the prefix there, so an empty queue alone would give every prefix to the instance that seems fastest.
+        decode_copy_seconds: Cost of sending a prefix that another decode instance caches, per request that it outweighs under the
+            ``prefix`` rule. The copy evicts other conversations, and its time on the wire is unknown without hand-off reports.
     """
 
     tpot_objective: float = 0.0
@@ -68,6 +70,7 @@ class Joint(PlacementPolicy):
     prefills_on_decodes: bool = True
     num_warmup_requests: int = 0
     claim_weight: float = 6.0
+    decode_copy_seconds: float = 0.08
 
     def choose(self, demand: Demand, candidates: Candidates, forecast: Forecast, now: float, rng: Rng) -> Choice | None:
         if not self.is_warm(forecast):
@@ -118,9 +121,10 @@ class Joint(PlacementPolicy):
             takes_any = self.prefills_on_decodes or not senders
             hosts = receivers if takes_any else [each for each in receivers if each.instance.role.prefills]
         prices = self._price_prefixes(senders or receivers, hosts, forecast, now)
+        warmest = max(map(forecast.get_hit_ratio, receivers))
         options: list[_Option] = []
         for each in hosts:
-            options += self._evaluate(self._plan(each, forecast, 0.0)[1], (each,), prices[each], candidates, forecast)
+            options += self._evaluate(self._plan(each, forecast, 0.0)[1], (each,), prices[each], warmest, candidates, forecast)
         ranked, max_rank = sorted([self._plan(each, forecast, prices[each]) for each in senders], key=_FIRST), math.inf
         for index, (rank, plan) in enumerate(ranked):
             if index > 1 and rank > max_rank:  # The second plan is always kept, as a runner-up.
@@ -128,7 +132,7 @@ class Joint(PlacementPolicy):
             record = plan.record
             near = [each for each in candidates.decodes if each.instance.rack == rack] if (rack := record.instance.rack) else ()
             decodes = dict.fromkeys(receivers + sorted(near, key=get_batch)[:_NUM_NEAR]) if near else receivers
-            if found := self._evaluate(plan, decodes, prices[record], candidates, forecast):
+            if found := self._evaluate(plan, decodes, prices[record], warmest, candidates, forecast):
                 options += found
                 best = min(found, key=_FIRST)[1]
                 receivers = [best.decode]  # Outside its own rack, every sender has about the same best receiver.
@@ -177,13 +181,23 @@ class Joint(PlacementPolicy):
         return [(cost + _BOUND_SECONDS * (each.tpot > self.tpot_objective), each) for cost, each in options]
 
     def _evaluate(
-        self, plan: PrefillPlan, decodes: Iterable[Record], price: float, candidates: Candidates, forecast: Forecast
+        self,
+        plan: PrefillPlan,
+        decodes: Iterable[Record],
+        price: float,
+        warmest: float,
+        candidates: Candidates,
+        forecast: Forecast,
     ) -> list[_Option]:
-        """Return the allowed options that continue a plan on ``decodes``. ``price`` is that of the prefix."""
+        """Return the allowed options that continue a plan on ``decodes``.
+
+        ``price`` is that of the prefix, and ``warmest`` is the best hit ratio of any decode instance.
+        """
         record, queue, fetch, compute, _, _ = plan
         sender, objective, num_outputs = record.instance, self.tpot_objective, forecast.profile.output_tokens.value
         if objective and sender.role.decodes:
             price += self._price_misses(plan, forecast)
+        copy_price = self.decode_copy_seconds * forecast.weigh_decode_hit() if warmest >= MIN_HIT_RATIO else 0.0
         options = []
         for decode in decodes:
             if not candidates.allows(record, decode):
@@ -192,6 +206,7 @@ class Joint(PlacementPolicy):
             ttft = queue + fetch + compute + transfer + first_step
             cost = ttft + self.compute_weight * compute + self.wire_weight * (wire + fetch)
             cost += self.decode_weight * tpot * num_outputs
+            cost += copy_price * (warmest - forecast.get_hit_ratio(decode))
             if sender.name == forecast.demand.prefetched_at:
                 cost -= _PREFETCH_BONUS * ttft
             if record is decode:

@@ -24,7 +24,7 @@ _RANK, _LAST_CHOSEN = itemgetter(0, 1, 2), attrgetter("last_chosen")
 
 
 class LeastLoad(PlacementPolicy):
-    """A pair costs its requests in flight per rank, minus the weighted prefill hit ratio, plus a penalty for a degraded path.
+    """A pair costs its requests in flight per rank, minus the weighted hit ratios, plus a penalty for a degraded path.
 
     Ties go to the decode instance with the larger hit, which needs a smaller transfer, and then to the least recently chosen.
     """
@@ -38,7 +38,7 @@ class LeastLoad(PlacementPolicy):
             record = next(_rank(candidates.decodes, prefill_hits, demand.hit_weight))[-1]
             return Choice(record, record)
         best, best_rank, num_degraded = None, (math.inf, 0.0, 0, 0), 0
-        ranked, decodes = tee(_rank(candidates.decodes, hits, 0))
+        ranked, decodes = tee(_rank(candidates.decodes, hits, forecast.weigh_decode_hit()))
         first = next(decodes)
         for prefill_cost, _, turn, prefill in _rank(candidates.prefills, prefill_hits, demand.hit_weight):
             if (prefill_cost + first[0], first[1], turn, first[2]) >= best_rank or num_degraded >= _MAX_DEGRADED:

@@ -214,7 +214,12 @@ class ProxyRequest(ABC, Generic[B]):
     async def _estimate_hits(self) -> dict[str, float]:
         """Refresh the model lists if necessary, and return the hit ratios that the routing history predicts."""
         await self._backend.refresh_models(self._model, self.call.headers)
-        return self._backend.history.match(self._prefixes) if self._backend.history else {}
+        hits = self._backend.history.match(self._prefixes) if self._backend.history else {}
+        for name in list(hits):
+            monitor = self._backend.monitors.get(name)
+            if monitor and not (monitor.has_prefix_cache or monitor.instance.role.prefills):  # SGLang's default for decode.
+                del hits[name]
+        return hits
 
     def _build_demand(self, hits: Mapping[str, float], *, aggregated: bool) -> Demand:
         engine, owner = self._backend.engine, self.call.owner
