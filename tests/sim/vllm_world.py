@@ -56,6 +56,7 @@ class Engine:
         self.max_wait_seconds = math.inf  # For KV, after which it computes the prompt itself.
         self.prefilling, self.started = asyncio.Lock(), defaultdict(asyncio.Event)
         self.kv_tokens, self.features, self.cached = 32_000, "", set()
+        self.dp_ranks = ()
         self._transfers = count()
         self.waited_seconds = []  # How long each load waited for its prefill.
 
@@ -169,6 +170,8 @@ class World:
         async def describe():
             if path == "/metrics" and engine.has_metrics:
                 yield format_metrics(engine.steps, block_size=1, num_blocks=engine.kv_tokens).encode()
+                for rank in engine.dp_ranks:
+                    yield b'vllm:num_requests_running{engine="%d"} 0\n' % rank
             else:
                 yield json.dumps({"data": [{"id": each, "parent": each != "m"} for each in engine.models]}).encode()
 

@@ -65,6 +65,8 @@ OTHER_SAMPLES, AFTER_SAMPLE = "other_samples", "after_sample"
 The parameters are those of the first unfinished sample. The first key has those of the others, by index. In each, the second key
 has the first sample's index. They wait for that one, and then find the prompt in the prefix cache.
 """
+DISCARDS_OUTPUT = "discards_output"
+"""Is true in a vLLM prefill request's ``kv_transfer_params`` if the router needs neither its text nor its block IDs."""
 
 MIN_LOGPROB = -9999.0
 """JSON has no infinity, and vLLM's responses have no lower value than this."""

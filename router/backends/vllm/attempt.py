@@ -10,7 +10,7 @@ from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 from kvferry.common.protocol.audits import PARAM
-from kvferry.common.protocol.trails import AFTER_SAMPLE, OTHER_SAMPLES, Action, Feature
+from kvferry.common.protocol.trails import AFTER_SAMPLE, DISCARDS_OUTPUT, OTHER_SAMPLES, Action, Feature
 from kvferry.common.waiting import wait_for_event
 from kvferry.errors import InternalError, KvferryError, StaleGrantError, Where
 from kvferry.handoff import HandoffReport
@@ -285,7 +285,10 @@ class VllmAttempt(ProxyAttempt[Monitor]):
     async def _send_prefill(self, claim: Mapping[str, Any] | None) -> dict[str, Any]:
         """Run the prefill request and return its transfer parameters, which are empty if the instance kept no KV."""
         fields = {**self._body, **self._encoded, **(self._trail.get_fields() if self._trail and self._prefills_output else {})}
-        with await self._open(self._prefill, bodies.for_prefill(fields, claim, **self._get_prompt_params())) as response:
+        prompt_params = self._get_prompt_params()
+        if claim:  # The instance is known to have kvferry's connector.
+            prompt_params[DISCARDS_OUTPUT] = True
+        with await self._open(self._prefill, bodies.for_prefill(fields, claim, **prompt_params)) as response:
             answer = await response.read()
         if len(answer) > MAX_INLINE_BYTES:  # Its bulk, such as the prompt's token IDs, is not needed.
             answer = await Folds().fold(answer)
@@ -335,7 +338,7 @@ class VllmAttempt(ProxyAttempt[Monitor]):
         if self._monitors[self._decode].progressed_after >= self._decoding_since:
             return True
         sent = bodies.limit_to_one_token(self._body)
-        harmless = ("stream_options", "min_tokens", *(("seed",) if self._body.get("temperature") == 0 else ()))
+        harmless = (*bodies.RESPONSE_FIELDS, "min_tokens", *(("seed",) if self._body.get("temperature") == 0 else ()))
         return self._has_kv and all(name in sent or name in harmless or value is None for name, value in self._body.items())
 
     async def _inspect(self, output: bytes, *, last: bool) -> bytes:

@@ -17,12 +17,15 @@ def test_a_prefill_server_gets_what_may_change_the_prompt_and_not_what_costs_tim
         "chat_template_kwargs": {"enable_thinking": False},
         "truncate_prompt_tokens": 9,
         "cache_salt": "s",
-        "logprobs": True,
+        "logit_bias": {"5": 1},
         "a_future_field": [1],
     }
     answer = {
         "structured_outputs": {"regex": "a+"},
         "seed": 1,
+        "logprobs": True,
+        "top_logprobs": 2,
+        "return_token_ids": True,
         "min_tokens": 3,
         "stream_options": {"include_usage": True},
     }

@@ -1,0 +1,41 @@
+"""Spares vLLM's API server the work on a prefill response of which the router reads only the usage and transfer parameters."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+from kvferry.common.protocol.features import OptionalFeature
+from kvferry.common.protocol.trails import DISCARDS_OUTPUT
+from kvferry.workers.engine_check import Need, intercept
+from kvferry.workers.features import check_needs
+from kvferry.workers.vllm.compat.resume import find_api_request
+
+_NAMES = (
+    "vllm.v1.engine.async_llm:AsyncLLM.generate(prompt, sampling_params)",
+    "vllm.sampling_params:SamplingParams.detokenize",
+    "vllm.sampling_params:SamplingParams.stop",
+)
+
+
+def skip_discarded_output(client: Any) -> None:
+    """Patch an ``AsyncLLM``. Only marked requests change, because other routers may use a prefill response's text."""
+    if check_needs(OptionalFeature.BARE_PREFILLS, (Need(name, "to skip a prefill's output") for name in _NAMES)):
+        intercept(client, "generate", _generate)
+
+
+def _generate(original: Callable[..., Any], /, prompt: Any, sampling_params: Any, *args: Any, **options: Any) -> Any:
+    params = (sampling_params.extra_args or {}).get("kv_transfer_params")
+    if isinstance(params, dict) and params.get("do_remote_decode") and params.get(DISCARDS_OUTPUT):
+        sampling_params.detokenize = False  # vLLM 0.32 decodes the whole prompt to find the first token's text.
+        sampling_params.stop = []  # The engine core refuses stop strings without a detokenizer.
+        _drop_echoes(find_api_request())
+    return original(prompt, sampling_params, *args, **options)
+
+
+def _drop_echoes(request: Any) -> None:
+    """Remove what the Responses API would repeat. The prompt and the sampling parameters have already been built."""
+    if hasattr(request, "instructions") and hasattr(request, "tools"):
+        request.instructions = None
+        request.tools = []
+        request.tool_choice = "none"
