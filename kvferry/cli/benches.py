@@ -21,6 +21,7 @@ from kvferry.bench.security.config import BenchSecurityConfig
 from kvferry.bench.sglang.config import BenchSglangConfig
 from kvferry.bench.store.config import BenchStoreConfig
 from kvferry.bench.transfer.config import BenchConfig
+from kvferry.bench.turns.config import BenchTurnsConfig
 from kvferry.bench.vllm.config import BenchVllmConfig
 from kvferry.bench.weights.config import BenchWeightsConfig
 from kvferry.common.options import parse
@@ -48,6 +49,12 @@ _BENCHES = {
         BenchConfig,
         ("--peer nixl,mooncake --baseline --plot throughput.svg", "--paths rdma --perftest --json"),
         ("--paths", "--sizes", "--peer", "--sweep", "--plot", "--json"),
+    ),
+    "turns": _Benchmark(
+        "TTFT of an agent's turns, beside one engine and NIXL or Mooncake.",
+        BenchTurnsConfig,
+        ("--model ~/models/my-llama --fastokens", "--engine sglang --model ~/models/my-llama --apis chat --cached-tokens 100k"),
+        ("--engine", "--model", "--against", "--apis", "--cached-tokens", "--fastokens", "--json-file"),
     ),
     "handoff": _Benchmark(
         "Whole hand-offs through both sidecars, and the software ceiling.",

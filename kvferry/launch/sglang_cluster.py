@@ -38,9 +38,7 @@ def build_sglang_processes(config: UpConfig, run_dir: Path, model_dir: Path, por
         tp_size = options.prefill_tp_size if role.prefills else options.decode_tp_size
         flags = ["--disaggregation-transfer-backend=kvferry", f"--tp-size={tp_size}"]
         if sidecar.store_bytes:
-            store = json.dumps(_STORE | {"interface_v1": 1, "socket_dir": str(sidecar.socket_dir)})
-            flags += ["--enable-hierarchical-cache", "--hicache-storage-backend=dynamic"]
-            flags += [f"--hicache-storage-backend-extra-config={store}"]
+            flags += list_store_flags(socket_dir=str(sidecar.socket_dir))
         if sidecar.store_bytes and role.prefills:  # Like HiCache, events make SGLang compile its hash extension.
             # The dashboard maps SGLang's cache from its events. They contain token IDs, so they stay off the network.
             events = {"publisher": "zmq", "endpoint": f"ipc://{run_dir}/{sidecar.node}.events"}
@@ -53,6 +51,12 @@ def build_sglang_processes(config: UpConfig, run_dir: Path, model_dir: Path, por
     return specs
 
 
+def list_store_flags(**settings: str) -> list[str]:
+    """Return the flags that make the sidecar's store the storage tier of HiCache."""
+    store = json.dumps({**_STORE, "interface_v1": 1, **settings})
+    return ["--enable-hierarchical-cache", "--hicache-storage-backend=dynamic", f"--hicache-storage-backend-extra-config={store}"]
+
+
 def require_sglang(feature: str) -> None:
     if find_spec("sglang") is None:
         raise ConfigError(f"{feature} needs SGLang", hint="Install kvferry into SGLang's environment: see docs/start/sglang.md.")
@@ -61,16 +65,17 @@ def require_sglang(feature: str) -> None:
 def build_sglang_server(
     config: UpConfig, node: str, role: Role, model_dir: Path, port: int, flags: Sequence[str], **environment: str
 ) -> ProcessSpec:
-    """Return a prefill or decode server. ``flags`` name its transfer backend and override the defaults."""
+    """Return a prefill, decode or aggregated server. ``flags`` name its transfer backend and override the defaults."""
     arguments = [
         *(f"--model-path={model_dir}", f"--served-model-name={name_of(model_dir)}", f"--dtype={config.dtype}"),
         *(f"--host={HOST}", f"--port={port}", "--sleep-on-idle", f"--page-size={_PAGE_SIZE}"),
         f"--max-total-tokens={config.pool_bytes // _estimate_token_bytes(model_dir, config.dtype)}",
-        *(f"--disaggregation-mode={role.value}", f"--disaggregation-bootstrap-port={free_port(HOST, 0)}"),
     ]
+    if role is not Role.BOTH:
+        arguments += [f"--disaggregation-mode={role.value}", f"--disaggregation-bootstrap-port={free_port(HOST, 0)}"]
     if config.context:
         arguments.append(f"--context-length={config.context}")
-    if role.decodes and os.environ.get("SGLANG_USE_CPU_ENGINE") == "1":
+    if role is Role.DECODE and os.environ.get("SGLANG_USE_CPU_ENGINE") == "1":
         arguments.append("--disaggregation-decode-retraction-backup=cpu_tensor")  # The default needs CUDA.
     variables = (("SGLANG_HOST_IP", HOST), *environment.items())
     return ProcessSpec(f"{node}-sglang", (*arguments, *flags), "kvferry.cli.sglang_server", variables)

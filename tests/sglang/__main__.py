@@ -1,4 +1,4 @@
-"""``python -m tests.sglang COMMAND ...`` runs ``kvferry up`` or ``kvferry bench sglang`` with SGLang on the CPU.
+"""``python -m tests.sglang COMMAND ...`` runs ``kvferry up`` or ``kvferry bench`` with SGLang on the CPU.
 
 The command ``sim`` runs :mod:`tests.sim.sglang`.
 """
@@ -13,5 +13,10 @@ HICACHE_ARGUMENTS = ("--hicache-ratio=2", "--hicache-io-backend=direct", "--hica
 
 if sys.argv[1:2] == ["sim"]:
     os.execve(PYTHON, [PYTHON, "-m", "tests.sim.sglang", *sys.argv[2:]], os.environ | CPU_ENVIRONMENT)  # noqa: S606
-flags = shlex.join((*CPU_ARGUMENTS, *HICACHE_ARGUMENTS, "--max-running-requests=8"))
+arguments = [*CPU_ARGUMENTS, *HICACHE_ARGUMENTS, "--max-running-requests=8"]
+if sys.argv[1:3] == ["bench", "turns"]:
+    os.environ["KVFERRY_TEST_SHORT_ATTENTION"] = "1"
+    arguments.remove("--disable-overlap-schedule")
+    arguments.append("--chunked-prefill-size=8192")
+flags = shlex.join(arguments)
 os.execve(PYTHON, [PYTHON, "-m", "kvferry.cli", *sys.argv[1:], f"--sglang-args={flags}"], os.environ | CPU_ENVIRONMENT)  # noqa: S606

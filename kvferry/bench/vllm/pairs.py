@@ -89,9 +89,9 @@ def show_comparisons(comparisons: Sequence[Comparison]) -> None:
     """Print the columns that have values."""
     reference = _find_reference([each.setup for each in comparisons])
     columns = {
-        f"TTFT, {reference} / setup": [_format(each.ttft_ratio, 1, 3) for each in comparisons],
-        f"TPOT, {reference} / setup": [_format(each.tpot_ratio, 1, 3) for each in comparisons],
-        "TTFT added to single, ms": [_format(each.added_ttft, 1e3, 1) for each in comparisons],
+        f"TTFT, {reference} / setup": [format_estimate(each.ttft_ratio, 1, 3) for each in comparisons],
+        f"TPOT, {reference} / setup": [format_estimate(each.tpot_ratio, 1, 3) for each in comparisons],
+        "TTFT added to single, ms": [format_estimate(each.added_ttft, 1e3, 1) for each in comparisons],
         f"added, {reference} / setup": [
             "" if each.added_ttft_ratio is None else f"{each.added_ttft_ratio:.2f}" for each in comparisons
         ],
@@ -108,7 +108,7 @@ def _find_reference(names: Sequence[str]) -> str:
     return next((name for name in _REFERENCES if name in names), _REFERENCES[0])
 
 
-def _format(estimate: Estimate | None, scale: float, digits: int) -> str:
+def format_estimate(estimate: Estimate | None, scale: float, digits: int) -> str:
     if estimate is None:
         return ""
     middle, *bounds = (f"{scale * value:.{digits}f}" for value in (estimate.median, *(estimate.interval or ())))

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from kvferry.bench.vllm.config import BenchVllmConfig, VllmSetup
 from kvferry.common.options import environment_of_children
-from kvferry.config import SharePrompts
+from kvferry.config import SharePrompts, UpConfig
 from kvferry.errors import ConfigError
 from kvferry.launch.cluster import ProcessSpec, free_port
 from kvferry.launch.gpus import place_on_gpus
@@ -41,6 +41,11 @@ class _StockConnector:
     server_module: str
     variables: Mapping[str, str] = field(default_factory=dict)
     cpu_config: Mapping[str, object] = field(default_factory=dict)
+
+    def build_server(self, config: UpConfig, name: str, model_dir: Path, port: int, *, has_gpus: bool) -> ProcessSpec:
+        connector = {**self.transfer_config, **({} if has_gpus else self.cpu_config)}
+        variables = {self.port_variable: str(free_port(HOST, 0)), **self.variables}
+        return vllm_server(config, name, model_dir, port, connector, self.server_module, **variables)
 
 
 _TUNED_UCX = {"UCX_MM_ERROR_HANDLING": "y"}  # Otherwise UCX rules out shared memory, because NIXL asks for error handling.
@@ -123,16 +128,18 @@ def build_processes(
     return place_on_gpus(specs, config, gpus)
 
 
+def build_tuned_nixl_server(config: UpConfig, name: str, model_dir: Path, port: int, *, has_gpus: bool) -> ProcessSpec:
+    return _STOCK_CONNECTORS[VllmSetup.NIXL_TUNED].build_server(config, name, model_dir, port, has_gpus=has_gpus)
+
+
 def _build_stock_processes(
     stock: _StockConnector, config: BenchVllmConfig, model_dir: Path, port: int, *, has_gpus: bool
 ) -> list[ProcessSpec]:
-    connector = {**stock.transfer_config, **({} if has_gpus else stock.cpu_config)}
     prefill, decode = ([free_port(HOST, 0) for _ in range(count)] for count in (config.prefill, config.decode))
     specs = [router_over(config, port, prefill, decode)]
     for role, ports in ((Role.PREFILL, prefill), (Role.DECODE, decode)):
         for index, engine_port in enumerate(ports):
-            name, variables = f"{role.value}-{index}-vllm", {stock.port_variable: str(free_port(HOST, 0)), **stock.variables}
-            server = vllm_server(config, name, model_dir, engine_port, connector, stock.server_module, **variables)
+            server = stock.build_server(config, f"{role.value}-{index}-vllm", model_dir, engine_port, has_gpus=has_gpus)
             specs.append(replace(server, arguments=(*server.arguments, *list_parallel_flags(config, role))))
     return specs
 

@@ -89,10 +89,10 @@ def patch_mla():
 
 
 def shorten_attention():
-    """With ``KVFERRY_TEST_SHORT_ATTENTION``, a token attends only to itself, so that a benchmark measures the host's work.
+    """With ``KVFERRY_TEST_SHORT_ATTENTION``, a token attends to three tokens, so that a benchmark measures the host's work.
 
     The torch_native backend computes the attention of the whole prompt in every step of a prefill, also of its cached tokens.
-    KV is still computed, cached and transferred in full.
+    KV is still computed, cached and transferred in full, and the output depends on both old and recent pages.
     """
     from sglang.srt.layers.attention.torch_native_backend import TorchNativeAttnBackend
 
@@ -100,8 +100,12 @@ def shorten_attention():
         if "KVFERRY_TEST_SHORT_ATTENTION" not in os.environ:
             return original(self, query, output, keys, values, slots, rows, lengths, *arguments, **options)
         starts = arguments[0] if original.__name__.endswith("extend") else lengths - 1
-        own_slots = np.concatenate([slots[row, start:end] for row, start, end in zip(rows, starts, lengths, strict=True)])
-        return output.copy_(values[own_slots].repeat_interleave(query.shape[1] // values.shape[1], 1))
+        attended = []
+        for row, start, end in zip(rows, starts, lengths, strict=True):
+            positions = np.arange(int(start), int(end))
+            attended.append(slots[row].numpy()[np.stack([positions, np.maximum(positions - 100, 0), positions // 2])])
+        mixed = values[np.concatenate(attended, axis=1)].mean(0)
+        return output.copy_(mixed.repeat_interleave(query.shape[1] // values.shape[1], 1))
 
     for name in ("_run_sdpa_forward_extend", "_run_sdpa_forward_decode"):
         setattr(TorchNativeAttnBackend, name, partialmethod(attend, getattr(TorchNativeAttnBackend, name)))

@@ -1,0 +1,1 @@
+"""The benchmark of agent turns: a few new tokens after a long cached conversation."""

@@ -1,0 +1,139 @@
+"""Summarizes turns, and compares the setups turn by turn. Pure; all times are in seconds."""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from statistics import median
+
+from kvferry.bench.turns.config import Api, DecodeCache, Setup
+from kvferry.bench.turns.counters import Counters
+from kvferry.bench.vllm.pairs import Estimate, estimate_median
+
+
+@dataclass(frozen=True, slots=True)
+class Case:
+    cached_tokens: int
+    api: Api
+    decode_cache: DecodeCache
+
+    def __str__(self) -> str:
+        return f"{self.cached_tokens:,} {self.api.value} {self.decode_cache.value}"
+
+
+@dataclass(frozen=True, slots=True)
+class Turn:
+    """One request to one setup.
+
+    Attributes:
+        flaw: Why the turn does not count, or "".
+        cpu_seconds: The CPU time of each part, from the request until the setup was idle again.
+        cpu_seconds_between_turns: The CPU time since the setup's previous turn, which periodic and postponed work takes.
+        prefill: The increases of the prefill instance's counters. ``decode`` has those of the decode instance.
+    """
+
+    text: str
+    token_seconds: Sequence[float]
+    flaw: str
+    cpu_seconds: Counters
+    cpu_seconds_between_turns: Counters
+    stage_seconds: Counters
+    prefill: Counters
+    decode: Counters
+
+    @property
+    def ttft(self) -> float:
+        return self.token_seconds[0]
+
+    @property
+    def tpot(self) -> float:
+        """The mean time per token after the second, which may still wait for the hand-off. It is 0 if there is none."""
+        return (self.token_seconds[-1] - self.token_seconds[1]) / max(1, len(self.token_seconds) - 2)
+
+
+Turns = Mapping[Setup, Sequence[Turn]]
+"""Each setup's turns. Those at the same index had the same request."""
+
+
+@dataclass(frozen=True, slots=True)
+class Row:
+    """One setup's turns that count in one case. Token times are medians. Stages and CPU times are means, so that they add up.
+
+    Attributes:
+        flaws: The number of turns that were left out, by reason.
+        num_different: The number of turns whose text differs from that of the first setup.
+        ttft_ratio: The TTFT divided by the single engine's. ``added_ttft`` is their difference.
+    """
+
+    setup: Setup
+    num_turns: int
+    flaws: Mapping[str, int]
+    num_different: int
+    first_token: float | None
+    second_token: float | None
+    tpot: float | None
+    ttft_ratio: Estimate | None
+    added_ttft: Estimate | None
+    stage_seconds: Counters
+    cpu_seconds: Counters
+
+
+@dataclass(frozen=True, slots=True)
+class CaseResult:
+    """A case's rows. ``tpot_ratio`` is kvferry's TPOT divided by the peer's, and ``added_tpot`` their difference."""
+
+    case: Case
+    rows: Sequence[Row]
+    tpot_ratio: Estimate | None
+    added_tpot: Estimate | None
+    turns: Turns
+
+
+def summarize_case(case: Case, turns: Turns) -> CaseResult:
+    pairs = [(ours, peer) for ours, peer in _pair(turns, Setup.KVFERRY, Setup.PEER) if ours.tpot and peer.tpot]
+    return CaseResult(
+        case=case,
+        rows=[_summarize_setup(setup, turns) for setup in turns],
+        tpot_ratio=_estimate(pairs, lambda ours, peer: ours.tpot / peer.tpot),
+        added_tpot=_estimate(pairs, lambda ours, peer: ours.tpot - peer.tpot),
+        turns=turns,
+    )
+
+
+def _summarize_setup(setup: Setup, turns: Turns) -> Row:
+    counted = [turn for turn in turns[setup] if not turn.flaw]
+    with_single = _pair(turns, setup, Setup.SINGLE)
+    with_first = _pair(turns, setup, next(iter(turns)))
+    return Row(
+        setup=setup,
+        num_turns=len(counted),
+        flaws=dict(Counter(turn.flaw for turn in turns[setup] if turn.flaw)),
+        num_different=sum(turn.text != first.text for turn, first in with_first),
+        first_token=median(turn.ttft for turn in counted) if counted else None,
+        second_token=median(turn.token_seconds[1] for turn in counted) if counted else None,
+        tpot=median(turn.tpot for turn in counted) if counted else None,
+        ttft_ratio=_estimate(with_single, lambda turn, single: turn.ttft / single.ttft),
+        added_ttft=_estimate(with_single, lambda turn, single: turn.ttft - single.ttft),
+        stage_seconds=_average([turn.stage_seconds for turn in counted]),
+        cpu_seconds=_average([turn.cpu_seconds for turn in counted]),
+    )
+
+
+def _pair(turns: Turns, setup: Setup, other: Setup) -> list[tuple[Turn, Turn]]:
+    """Return the turns that count for both of two setups."""
+    if setup is other or setup not in turns or other not in turns:
+        return []
+    return [(left, right) for left, right in zip(turns[setup], turns[other], strict=True) if not left.flaw and not right.flaw]
+
+
+def _estimate(pairs: Sequence[tuple[Turn, Turn]], compare: Callable[[Turn, Turn], float]) -> Estimate | None:
+    return estimate_median(compare(*pair) for pair in pairs) if pairs else None
+
+
+def _average(samples: Sequence[Counters]) -> dict[str, float]:
+    means: dict[str, float] = defaultdict(float)
+    for sample in samples:
+        for name, value in sample.items():
+            means[name] += value / len(samples)
+    return dict(means)

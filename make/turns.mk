@@ -1,0 +1,21 @@
+# `kvferry bench turns` on the CPU. With 256 new tokens, the one-layer model takes about as long as GPUs take for a real turn.
+TURNS_MODEL := build/turns
+TURNS_FLAGS := --model $(TURNS_MODEL) --fastokens --new-tokens 256 --pool-bytes 128MiB
+
+ifneq ($(filter sglang SGLang SGLANG,$(ENGINE)),)
+TURNS_ENGINE := $(SGLANG_VENV)/.linked
+TURNS_COMMAND := $(SGLANG_RUN) $(BIN)/python -m tests.sglang bench turns --engine sglang
+PACKAGES.bench-turns := $(PACKAGES.setup-sglang)
+else
+TURNS_ENGINE := .venv-vllm-$(CPU_VLLM)/bin/kvferry
+TURNS_COMMAND := OMP_NUM_THREADS=1 $(TURNS_ENGINE) bench turns --vllm-args=--enforce-eager
+PACKAGES.bench-turns := $(PACKAGES.setup-vllm)
+endif
+
+.PHONY: bench-turns
+
+bench-turns: setup $(TURNS_ENGINE) $(TURNS_MODEL)/config.json ## time an agent's turns on real vLLM, or with ENGINE=sglang; ARGS goes to `kvferry bench turns`
+	$(TURNS_COMMAND) $(TURNS_FLAGS) $(ARGS)
+
+$(TURNS_MODEL)/config.json: tests/bench/turns_model.py | $(READY)
+	$(BIN)/python -m tests.bench.turns_model $(@D)
