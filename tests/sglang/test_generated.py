@@ -16,13 +16,13 @@ def simulate(*flags):
 
 
 @pytest.mark.sglang_ci
-def test_seeds_pass_with_fp8_and_context_parallelism():
-    assert "passed" in simulate("--seeds=4", "--family=replicas")
+def test_seeds_pass_with_fp8_context_parallelism_and_a_store():
+    assert "'early loaded prefix'" in simulate("--seeds=3", "--family=stored_replicas")
 
 
 @pytest.mark.extended
 @pytest.mark.timeout(3600)
 def test_seeds_pass_in_all_families_and_find_the_planted_bugs():
     output = simulate("--seeds=30", "--planted")
-    assert output.count("found by seed") == 13
+    assert output.count("found by seed") == 15
     assert "'moved'" in output

@@ -6,12 +6,15 @@ and sampling settings. The scheduler compares the weights and the adapter, becau
 
 from __future__ import annotations
 
-import hashlib
+from array import array
 from collections.abc import Iterable, Sequence
 
 import msgspec
+import numpy as np
+import xxhash
 
 from kvferry.common.protocol.trails import Computation, Difference
+from kvferry.transfer.prompt_keys import pack_tokens
 
 _EXPLANATIONS: dict[str, str] = {
     Difference.WEIGHTS: "the instance has other weights than produced the response, or cannot identify them",
@@ -24,8 +27,22 @@ _EXPLANATIONS: dict[str, str] = {
 
 def digest_prompt(tokens: Sequence[int], media: Iterable[str] = ()) -> str:
     """Return the value of ``Computation.prompt``. ``media`` identifies the content that the tokens do not describe."""
-    encoded = msgspec.msgpack.encode((list(tokens), list(media)))
-    return hashlib.sha256(encoded).hexdigest()[:32]
+    state = xxhash.xxh3_128(msgspec.msgpack.encode(list(media)))
+    state.update(pack_prompt(tokens))
+    return state.hexdigest()
+
+
+def pack_prompt(tokens: Sequence[int]) -> array[int]:
+    """Return token IDs as an array of int64, which is ``tokens`` itself if that is one. Raises OverflowError."""
+    if isinstance(tokens, array) and tokens.typecode == "q":
+        return tokens
+    try:
+        packed = pack_tokens(tokens)
+    except OverflowError:  # The placeholders of media can have any ID.
+        return array("q", tokens)
+    wide = array("q", [0]) * len(packed)
+    np.asarray(wide)[:] = packed
+    return wide
 
 
 def find_request_difference(earlier: Computation, own: Computation, max_output_tokens: int, *, is_prefill: bool) -> str | None:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import hashlib
 import uuid
-from array import array
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
@@ -16,6 +15,8 @@ from weakref import WeakKeyDictionary
 
 import torch
 import xxhash
+
+from kvferry.workers.resume.computation import pack_prompt
 
 __all__ = ["Inputs", "describe_inputs", "label_request"]
 
@@ -81,7 +82,9 @@ def describe_inputs(request: Any, num_tokens: int | None = None) -> Inputs:
     adapter = request.kvferry_adapter
     digests = {"adapter": adapter.digest if adapter else ""}
     if request.multimodal_inputs is None:  # The IDs of media placeholders can depend on the instance.
-        tokens = array("q", request.origin_input_ids) + array("q", request.output_ids[:-1])
+        tokens = pack_prompt(request.origin_input_ids)
+        if output := request.output_ids[:-1]:
+            tokens = tokens + pack_prompt(output)
         digests["tokens"] = xxhash.xxh3_128_hexdigest(tokens if num_tokens is None else tokens[:num_tokens])
     return Inputs(digests, adapter)
 

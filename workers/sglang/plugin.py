@@ -10,6 +10,8 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from typing import Any
 
+import numpy as np
+
 from kvferry.common.protocol.features import OptionalFeature
 from kvferry.workers.engine_check import find_missing
 from kvferry.workers.features import check_needs, report_off
@@ -34,6 +36,7 @@ def register() -> None:
     hooks.observe_other_backends(BACKEND, _audit_other_backend)
     hooks.add_weight_handler(BACKEND, _fetch_weights)
     hooks.validate_token_ids(BACKEND, _check_token_ids)
+    hooks.stream_first_token_at_once(BACKEND, partial(check_needs, OptionalFeature.FIRST_TOKEN, needs.FIRST_TOKEN))
     hooks.set_disconnect_interval(BACKEND, _DISCONNECT_SECONDS)
     hooks.add_model_info(BACKEND, _describe_weights)
     hooks.run_in_any_api_server(_add_report_route)
@@ -141,7 +144,8 @@ def _check_token_ids(input_ids: Sequence[int], vocab_size: int) -> None:
 
     It would crash the scheduler, and that of each instance on which a router retries.
     """
-    for token in min(input_ids), max(input_ids):
+    tokens = np.asarray(input_ids)
+    for token in tokens.min(), tokens.max():
         if not 0 <= token < vocab_size:
             raise ValueError(f"token ID {token} is outside the vocabulary of {vocab_size} tokens")
 

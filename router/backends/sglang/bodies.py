@@ -21,6 +21,12 @@ _ID_FIELDS = ("rid", "request_id")
 _UNSALTED_FIELDS = (*_ID_FIELDS, "mm_hashes", "mm_content_hashes", "session_id")
 _STATEFUL_FIELDS = ("background", "previous_response_id", "session_params")
 
+DECODE_ONLY_FIELDS = frozenset(
+    {"stream", "stream_options", "return_token_ids", "return_prompt_token_ids"}
+    | {"return_input_ids_in_sglext", "return_output_ids_in_sglext"}
+)
+"""These only shape a response, and the decode instance has all that they ask for."""
+
 DIALECT = Dialect(
     paths=("/v1/completions", "/v1/chat/completions"),
     neutral={
@@ -69,5 +75,7 @@ def build_pair(
     """
     common = {name: value for name, value in body.items() if not (is_retry and name in _ID_FIELDS)}
     common |= {"bootstrap_host": host, "bootstrap_port": port, "bootstrap_room": room}
-    unstreamed = {name: value for name, value in common.items() if name not in ("stream", "stream_options")}
-    return splice(unstreamed), splice({**common, **(decode_fields or {})})
+    prefill = {name: value for name, value in common.items() if name not in DECODE_ONLY_FIELDS}
+    if not prefill.get("logprobs"):  # Otherwise it asks for the prompt's logprobs.
+        prefill.pop("echo", None)
+    return splice(prefill), splice({**common, **(decode_fields or {})})

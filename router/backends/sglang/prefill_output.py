@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from kvferry.router.backends.proxy.bodies import edit_events, is_set, parse, write
+from kvferry.router.backends.sglang.bodies import DECODE_ONLY_FIELDS
 from kvferry.router.backends.sglang.token_outputs import HIDDEN_STATES, make_refusal
 
 __all__ = ["PrefillOutput", "build_aborted", "is_aborted", "is_needed"]
@@ -23,7 +24,7 @@ _ABORTED = re.compile(rb'"finish_reason": ?(?:"abort"|\{"type": ?"abort")')
 
 def is_needed(body: Mapping[str, Any]) -> bool:
     """Return whether a request asks for details that may concern the prompt or the first token."""
-    details = (value for name, value in body.items() if name.startswith("return_") and name != "return_token_ids")
+    details = (value for name, value in body.items() if name.startswith("return_") and name not in DECODE_ONLY_FIELDS)
     return any(details) or bool(is_set(body, "echo") and body.get("logprobs"))
 
 

@@ -45,7 +45,7 @@ def find_planted(world, family, seeds):
             concerned = (seed for seed in count(seeds.start) if any(map(bug.concerns, draw_plan(seed).requests)))
             tried = islice(concerned, len(seeds))
             with planted.plant(name):
-                found = next((seed for seed in tried if any(map(bug.symptom.search, world.run(draw_plan(seed))))), None)
+                found = next((seed for seed in tried if any(map(bug.symptom.search, run_seed(world, family, seed)))), None)
             print(f"{name}: {'not found' if found is None else f'found by seed {found}'}", flush=True)
             has_missed |= found is None
     return has_missed

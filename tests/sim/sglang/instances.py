@@ -99,6 +99,7 @@ def _take_control(connection, violations, frozen_from):
     from kvferry.workers.sglang.compat import moves
     from kvferry.workers.sglang.tracker import TRAIL_KEY
     from tests.sim.sglang.model import Model
+    from tests.sim.sglang.prefixes import EarlyPrefixes
     from tests.sim.sglang.stalls import StalledReads
 
     import_module("kvferry.workers.sglang.pd.moves")._OFFER_SECONDS = 40  # A plan can pause an instance for many slow ticks.
@@ -161,6 +162,8 @@ def _take_control(connection, violations, frozen_from):
             return connection.recv()
 
         scheduler.run_batch, scheduler.tp_worker.model_runner.model.forward = run_with_prompts, model.forward
+        if scheduler.disaggregation_mode.value == "prefill":
+            EarlyPrefixes(scheduler, model, violations.put, lambda name: outputs.append((name, [], None)))
         if is_first:
             type(scheduler.request_receiver)._pull_raw_reqs = pull
         run_event_loop(scheduler)

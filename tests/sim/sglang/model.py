@@ -47,13 +47,25 @@ class Model:
             return LogitsProcessorOutput(next_token_logits=logits)
         return PPProxyTensors({name: torch.zeros(len(input_ids), 1) for name in ("hidden_states", "residual")})
 
+    def invert(self, slots):
+        """Invert the bits of the KV in ``slots``, in the layers with full attention."""
+        for layer, is_window in self._list_layers().items():
+            for cache in () if is_window else self._list_caches(layer):
+                cache.view(torch.uint8)[slots] ^= 255
+
+    def _list_layers(self):
+        """Return whether each attention layer has a sliding window."""
+        pool = self._pool
+        if mapping := getattr(pool, "layers_mapping", None):
+            return {layer: is_window for layer, (_, is_window) in mapping.items()}
+        return dict.fromkeys(pool.full_attention_layer_id_mapping if hasattr(pool, "mamba_pool") else pool.model_layer_ids, False)
+
     def _attend(self, row, hashes, start):
         """Check the KV before ``start``, and write the rest."""
         pool, parallel, slots = self._pool, get_parallel(), self._requests.req_to_token[row, : len(hashes)].long()
-        windows = {layer: is_window for layer, (_, is_window) in getattr(pool, "layers_mapping", {}).items()}
-        layers = windows or (pool.full_attention_layer_id_mapping if hasattr(pool, "mamba_pool") else pool.model_layer_ids)
+        windows = self._list_layers()
         first_head = parallel.attn_tp_rank * self._scheduler.model_config.get_total_num_kv_heads() // parallel.attn_tp_size
-        for layer in layers:
+        for layer in windows:
             first = max(0, start - self._scheduler.sliding_window_size) if windows.get(layer) else 0
             places = pool.translate_loc_from_full_to_swa(slots[first:]).long() if windows.get(layer) else slots
             for kind, cache in enumerate(each.view(torch.uint8) for each in self._list_caches(layer)):

@@ -15,6 +15,8 @@ FREEZES = "freeze", "freeze after the pages"
 OBSTACLES = "weights", "adapter", "context length", "withdrawal"
 
 _DECODE_CACHE = "--disaggregation-decode-enable-radix-cache"
+_FP8 = "--kv-cache-dtype=fp8_e4m3"
+_HOLDS_BACK = "--disaggregation-decode-first-token-stream=first_decode"
 _INDEXER = '--json-model-override-args={"index_head_dim":128}'
 _IN_ORDER = "--disable-overlap-schedule"
 _STATES = f"--page-size=1 {_IN_ORDER} --max-mamba-cache-size=32"
@@ -43,16 +45,20 @@ class Family(NamedTuple):
 
 
 FAMILIES = {
-    "plain": Family(tiny_llama, "", decode=f"{_DECODE_CACHE} --disaggregation-decode-first-token-stream=admission"),
+    "plain": Family(tiny_llama, "", decode=_DECODE_CACHE),
     "stages": Family(tiny_llama, _IN_ORDER, "--pp-size=3", "--pp-size=2"),
-    "replicas": Family(tiny_llama, "--kv-cache-dtype=fp8_e4m3", f"--tp-size=2 --attn-cp-size=2 {_IN_ORDER}"),
+    "stored": Family(tiny_llama, "", decode=_DECODE_CACHE, has_store=True),
+    "stored_buffers": Family(tiny_llama, "", "--hicache-host-memory-mode=buffer_only", _HOLDS_BACK, has_store=True),
+    "stored_windows": Family(partial(tiny_gemma3, window=40), "--swa-full-tokens-ratio=0.8", device_path="nixl", has_store=True),
+    "optimistic": Family(tiny_llama, "", "--optimistic-prefill-attempts=1", _DECODE_CACHE, has_store=True),
+    "replicas": Family(tiny_llama, _FP8, f"--tp-size=2 --attn-cp-size=2 {_IN_ORDER}"),
     "windows": Family(partial(tiny_gemma3, window=40), "--swa-full-tokens-ratio=0.8", "--tp-size=2", _DECODE_CACHE),
     "states": Family(tiny_qwen3_5, _STATES, "--pp-size=2", "--tp-size=2"),
     "overlapped_states": Family(tiny_qwen3_5, "--disable-radix-cache --max-mamba-cache-size=32"),
     "sparse": Family(_write_deepseek, f"{_INDEXER} --dtype=bfloat16 --page-size=64 --max-total-tokens=2048"),
     "stages_without_kv": Family(tiny_qwen3_5, _STATES, "--pp-size=4", "--pp-size=2"),
     "stored_stages": Family(tiny_qwen3_5, _STATES, "--pp-size=2 --tp-size=2", has_store=True),
-    "stored_replicas": Family(tiny_llama, _IN_ORDER, "--tp-size=2 --attn-cp-size=2", has_store=True),
+    "stored_replicas": Family(tiny_llama, _FP8, f"--tp-size=2 --attn-cp-size=2 {_IN_ORDER}", has_store=True),
     "direct": Family(partial(tiny_gemma3, window=40), "--swa-full-tokens-ratio=0.8", decode=_DECODE_CACHE, device_path="nixl"),
     "direct_states": Family(tiny_qwen3_5, _STATES, "--pp-size=2", device_path="nixl"),
     "direct_stages": Family(tiny_qwen3_5, _STATES, "--tp-size=2", "--pp-size=2 --tp-size=2", device_path="nixl"),
@@ -134,7 +140,10 @@ def draw_plan(seed):
         events += [(start, rng.choice(FREEZES), DECODE), (start + rng.choice([5, 40, 80]), "thaw", DECODE)]
     movable = [index for index, each in enumerate(requests) if each.num_tokens > 5 and len(each.prompt) < 100]
     for index in movable[:2]:  # The copies run on the same instance, which must have room for them.
-        requests[index] = requests[index]._replace(move=Move(rng.randint(2, 17), rng.choice([0, 0, 1]), rng.random() < 0.5))
+        move = Move(rng.randint(2, 17), rng.choice([0, 0, 1]), rng.random() < 0.5)
+        if move.num_tokens % 4 == 0:  # The first token is streamed before the request's first step.
+            move = move._replace(num_tokens=1, num_behind=0)
+        requests[index] = requests[index]._replace(move=move)
     for index in movable[:2]:
         if rng.random() < 0.4:
             move = requests[index].move._replace(obstacle=rng.choice(OBSTACLES))

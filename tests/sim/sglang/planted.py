@@ -63,6 +63,7 @@ def _skip_later_holds(abort, receiver, load, error):
 _ABORT = "kvferry.workers.handoff.direct.receiver:DirectReceiver.abort"
 _SUSPENSIONS = "kvferry.workers.sglang.compat.moves:Suspensions"
 _COMPAT = "kvferry.workers.sglang.compat"
+_LOADS = f"{_COMPAT}.early_sends:list_load_events"
 _REPORTS = "kvferry.workers.sglang.tracker"
 PLANTED = {
     "pages_out_of_order": Bug("plain", f"{_PD}.prefill:Sender.send", _send_reversed, re.compile("reads wrong KV")),
@@ -95,6 +96,8 @@ PLANTED = {
     "withdrawal_ignored": Bug(
         "plain", f"{_PD}.moves:Moves._withdraw", lambda *_: None, re.compile("obstacle withdrawal"), _has_move("withdrawal")
     ),
+    "load_not_awaited": Bug("stored", _LOADS, lambda *_: [], re.compile("reads wrong KV")),
+    "loaded_prefix_sent_late": Bug("stored", _LOADS, lambda *_: None, re.compile("has not offered")),
     "window_freed_early": Bug("direct", _ABORT, _skip_later_holds, re.compile("is freed while")),
 }
 

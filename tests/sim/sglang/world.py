@@ -127,6 +127,7 @@ class World(ExitStack):
         # SGLang's decode stages deadlock in a flush: the first waits for their vote, and the next for its queue consensus.
         self._unflushed = DECODE if self._has_decode_stages else None
         self._is_direct = family.device_path != "staged"
+        self._holds_first_token = "first_decode" in family.decode
         model = family.write_model(directory / "model")
         for side in SIDES:
             flags = [
@@ -167,6 +168,8 @@ class World(ExitStack):
         for flight in flights:
             found += flight.check_computation()
             flight.may_fail |= bool(flight.resumption) and self._was_short  # A shortage of memory ends offers.
+            if flight.tokens and 1 not in flight.reports and not (flight.resumption or self._holds_first_token):
+                found.append(f"the first token of {flight.name} waits for the second")
             request = flight.request
             tokens = continue_prompt(request.prompt, plan.versions[DECODE])[0][len(request.prompt) :][: request.num_tokens]
             if flight.tokens != (tokens[: len(flight.tokens)] if flight.has_failed or DECODE not in flight.ends else tokens):
@@ -296,7 +299,7 @@ class World(ExitStack):
             self.trace.append(f"{tick} {side} reports {name} {tokens} {reason or ''}")
             if name == "offer":
                 self._move(flights, reason, tick)
-            if name in ("store hit", "memory shortage"):
+            if name in ("store hit", "memory shortage", "early prefix", "early loaded prefix"):
                 self.counts[name] += 1
                 self._was_short |= name == "memory shortage"
             if name == "report" and side == DECODE and tokens in flights:

@@ -10,6 +10,7 @@ def test_sglang_is_imported_only_in_compat_and_only_by_checked_names():
     groups = (
         needs.HANDOFFS,
         needs.CHAT_IDS,
+        needs.FIRST_TOKEN,
         needs.RESUME,
         needs.MOVES,
         needs.STATE_MOVES,

@@ -76,7 +76,7 @@ def test_messages_of_the_previous_release_are_unchanged():
     assert unpack_metadata(b'"1"\nx', "1", 1, {"adapter": "a"}) == b"x"
 
 
-@pytest.mark.parametrize("token", [-1, 260])
+@pytest.mark.parametrize("token", [-1, 260, 2**70])
 def test_tokens_outside_the_vocabulary_are_refused(token):
     with pytest.raises(ValueError, match=f"token ID {token} is outside"):
         plugin._check_token_ids([1, token, 2], 260)

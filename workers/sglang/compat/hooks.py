@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from contextvars import ContextVar
 from enum import Enum
 from typing import Any
@@ -72,13 +73,50 @@ def add_weight_handler(name: str, handler: Callable[..., Any]) -> None:
 
 
 def validate_token_ids(backend: str, check: Callable[[Sequence[int], int], None]) -> None:
-    """With ``backend``, call ``check(input_ids, vocab_size)`` for each prompt without media, whose placeholders have any ID."""
+    """With ``backend``, call ``check(input_ids, vocab_size)`` for each prompt without media, whose placeholders have any ID.
 
-    def validate(manager: Any, _: object, input_ids: Sequence[int] | None, *, is_multimodal: bool = False, **__: object) -> None:
-        if _uses(backend) and input_ids and not is_multimodal:
+    The IDs are converted to an array once, for both the check and SGLang, whose own conversion is several times slower.
+    """
+
+    def create(
+        original: Callable[..., Any],
+        manager: Any,
+        obj: Any,
+        input_text: str | None,
+        input_ids: Sequence[int] | None,
+        input_embeds: object = None,
+        mm_inputs: object = None,
+        *args: object,
+        **kwargs: object,
+    ) -> Any:
+        has_media = mm_inputs is not None or getattr(obj, "need_wait_for_mm_inputs", False)
+        if _uses(backend) and input_ids and not has_media:
+            from kvferry.workers.resume.computation import pack_prompt
+
+            with suppress(OverflowError):  # The check names such a token.
+                input_ids = pack_prompt(input_ids)
             check(input_ids, manager.model_config.vocab_size)
+        return original(manager, obj, input_text, input_ids, input_embeds, mm_inputs, *args, **kwargs)
 
-    HookRegistry.register(f"{_TOKENIZER}._validate_one_request", validate, HookType.BEFORE)
+    HookRegistry.register(f"{_TOKENIZER}._create_tokenized_object", create, HookType.AROUND)
+
+
+def stream_first_token_at_once(backend: str, is_supported: Callable[[], bool]) -> None:
+    """With ``backend``, have a decode instance stream the prefill's token when the KV arrives, unless the operator has chosen.
+
+    By default SGLang holds that token back for a decode step.
+    """
+
+    def set_default(server_args: Any) -> None:
+        if server_args.disaggregation_transfer_backend != backend or not is_supported():
+            return
+        from sglang.srt.arg_groups.model_override_base import resolving_view
+        from sglang.srt.arg_groups.overrides import declare_resolution
+
+        if resolving_view(server_args).disaggregation_decode_first_token_stream is None:
+            declare_resolution(server_args, backend, disaggregation_decode_first_token_stream="admission")  # noqa: S106
+
+    HookRegistry.register("sglang.srt.arg_groups.pd_disaggregation_hook.handle_pd_disaggregation", set_default, HookType.BEFORE)
 
 
 def set_disconnect_interval(backend: str, seconds: float) -> None:

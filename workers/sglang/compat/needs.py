@@ -171,9 +171,31 @@ HANDOFFS = (
         "to sleep while hand-offs are pending",
         {_SCHEDULER: "on_idle idle_sleeper enable_hierarchical_cache", _DISAGGREGATION: "disaggregation_decode_polling_interval"},
     ),
-    *_list_needs("to refuse unknown token IDs", {_TOKENIZER: "TokenizerManager._validate_one_request(input_ids,is_multimodal)"}),
+    *_list_needs(
+        "to refuse unknown token IDs",
+        {_TOKENIZER: "TokenizerManager._create_tokenized_object(obj,input_text,input_ids,input_embeds,mm_inputs)"},
+    ),
     *_list_needs("to free KV when a client leaves", {_TOKENIZER: "_REQUEST_STATE_WAIT_TIMEOUT"}),
     *_list_needs("to report unidentified weights", {"entrypoints.server_utils:": "build_model_info_fields"}),
+)
+
+FIRST_TOKEN = _list_needs(
+    "to stream the first token without waiting for the second",
+    {
+        "arg_groups.": "pd_disaggregation_hook:handle_pd_disaggregation(server_args) overrides:declare_resolution "
+        "model_override_base:resolving_view",
+        _DISAGGREGATION: "disaggregation_decode_first_token_stream",
+    },
+)
+
+EARLY_SENDS = _list_needs(
+    "to send a prefix from HiCache during the forward pass",
+    {
+        _SCHEDULER: "maybe_send_cached_prefix(req,allow_send) tree_cache",
+        _REQUEST: "host_hit_length",
+        "mem_cache.unified_radix_cache:UnifiedRadixCache.": "cache_controller linker",
+        "managers.cache_controller:": "HiCacheController.load_queue HiCacheController.ack_load_queue HiCacheAck.finish_event",
+    },
 )
 
 STATES = _list_needs(
@@ -216,6 +238,11 @@ CHAT_IDS = _list_needs(
         "entrypoints.openai.chat_encoding_adapters:": "OPENAI_CHAT_WIRE OpenAIChatWire.observe(index,content)",
         "managers.io_struct:GenerateReqInput.": "return_prompt_token_ids sampling_params",
     },
+)
+
+RENDERING = _list_needs(
+    "to give routers the tokens of a request",
+    {f"{_TOKENIZER}TokenizerManager.": "generate_request(obj,request) _tokenize_texts(texts)"},
 )
 
 MODEL_NAMES = _list_needs(

@@ -10,11 +10,14 @@ from concurrent.futures import Future
 from itertools import count
 from typing import Any, NoReturn
 
+from kvferry.common.protocol.features import OptionalFeature
 from kvferry.errors import InvalidRequestError, KvferryError
 from kvferry.types import Role
 from kvferry.workers.client import OutgoingHandoff
 from kvferry.workers.device.base import Event
 from kvferry.workers.device.pages import Indices
+from kvferry.workers.features import check_needs
+from kvferry.workers.handoff.sender import join_events
 from kvferry.workers.sglang.compat import needs
 from kvferry.workers.sglang.compat.disaggregation import (
     BaseKVSender,
@@ -25,6 +28,7 @@ from kvferry.workers.sglang.compat.disaggregation import (
     envs,
     get_disagg,
 )
+from kvferry.workers.sglang.compat.early_sends import send_loaded_prefixes
 from kvferry.workers.sglang.compat.runtime import get_parallel, get_serving
 from kvferry.workers.sglang.constants import BACKEND
 from kvferry.workers.sglang.pd import bootstrap
@@ -89,6 +93,8 @@ class PrefillManager(Manager):
         if parallel.pp_size > 1:
             needs.require(needs.PIPELINE)
             self.stages = StageStates(parallel)
+        if self._queue.scheduler.enable_hierarchical_cache and check_needs(OptionalFeature.EARLY_SENDS, needs.EARLY_SENDS):
+            send_loaded_prefixes(self._queue.scheduler)
         threading.Thread(target=self._keep_registered, name="kvferry-bootstrap", daemon=True).start()
 
     def _keep_registered(self) -> None:
@@ -119,6 +125,7 @@ class Sender(Transfer, BaseKVSender):
         super().__init__(bootstrap_room)
         self.kv_mgr = mgr
         self._next_send_wait_event: Event | None = None  # SGLang sets it if another stream computes the next chunk.
+        self.load_events: Sequence[Event] = ()  # Set during a send whose pages HiCache may still be loading.
         self._note: Note | None = None
         self._outgoing: OutgoingHandoff | None = None
         self._publishing: Future[bytes] | None = None
@@ -160,6 +167,8 @@ class Sender(Transfer, BaseKVSender):
 
     def send(self, kv_indices: Indices, state_indices: Sequence[Any] | None = None, *_: object, **__: object) -> None:
         event, self._next_send_wait_event = self._next_send_wait_event, None
+        if self.load_events:  # The current stream needs no event, because SGLang has just read the page IDs on it.
+            event = join_events(self.load_events if event is None else [event, *self.load_events])
         self._num_unsent -= len(kv_indices)
         self._is_written = self._num_unsent <= 0
         self._report()

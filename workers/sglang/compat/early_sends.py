@@ -1,0 +1,43 @@
+"""Patches a prefill scheduler to send a prefix that HiCache loads while the rest of the prompt is computed.
+
+SGLang sends a cached prefix ahead of the forward pass only if it was already on the device, and only if no other request of the
+batch loads one, because its senders cannot wait for a load. Ours start to copy once the load's event has completed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from kvferry.workers.device.base import Event
+from kvferry.workers.engine_check import intercept
+
+
+def send_loaded_prefixes(scheduler: Any) -> None:
+    """Send such prefixes early. A sender that has ``load_events`` must wait for those before it reads the pages of a send."""
+    intercept(scheduler, "maybe_send_cached_prefix", partial(_send_prefix, scheduler))
+
+
+def list_load_events(tree: Any) -> list[Event] | None:
+    """Return the ends of all loads that may still write the device's pages, or None if they are not all known."""
+    controller = getattr(tree, "cache_controller", None)
+    if controller is None or controller.load_queue or getattr(tree, "linker", None) is not None:
+        return None
+    return [each.finish_event for each in controller.ack_load_queue]
+
+
+def _send_prefix(scheduler: Any, send: Callable[..., None], /, req: Any, allow_send: bool = True) -> None:
+    sender = req.disagg_kv_sender
+    events = list_load_events(scheduler.tree_cache)
+    if events is None or not hasattr(sender, "load_events"):  # Health checks get SGLang's fake sender.
+        send(req, allow_send=allow_send)
+        return
+    host_hit_length = req.host_hit_length
+    req.host_hit_length = 0  # SGLang leaves out that many tokens of the prefix.
+    sender.load_events = events
+    try:
+        send(req, allow_send=True)
+    finally:
+        req.host_hit_length = host_hit_length
+        sender.load_events = ()
