@@ -179,6 +179,9 @@ MOVED_MODULES: dict[str, str] = {
     "kvferry.kvstore.daemon.tiers.fill": "kvferry.kvstore.daemon.tiers.slots",
     "kvferry.kvstore.daemon.tiers.slot_buffer": "kvferry.kvstore.daemon.tiers.slots",
     # kvferry.router
+    "kvferry.router.backends.vllm.known_prompts": "kvferry.router.backends.proxy.prefixes.known_prompts",
+    "kvferry.router.backends.vllm.prefixes": "kvferry.router.backends.proxy.prefixes.finder",
+    "kvferry.router.backends.vllm.tokenizing": "kvferry.router.backends.proxy.prefixes.tokenizing",
     "kvferry.router.blame": "kvferry.router.fleet.blame",
     "kvferry.router.cluster": "kvferry.router.fleet.cluster",
     "kvferry.router.dispatch": "kvferry.router.request.dispatch",
@@ -511,6 +514,12 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
     "kvferry.router.admin": {"readiness": "kvferry.router.admin.views:readiness"},
     "kvferry.router.backends.proxy.client": {"open_session": "kvferry.router.backends.proxy.http.session:Session"},
     "kvferry.router.backends.proxy.request": {"ProxyAttempt": "kvferry.router.backends.proxy.attempt:ProxyAttempt"},
+    "kvferry.router.backends.vllm.bodies": {
+        "drop_billing_header": "kvferry.router.backends.proxy.prefixes.prompt_fields:drop_billing_header"
+    },
+    "kvferry.router.backends.vllm.cache_feed": {
+        "RecentBlocks": "kvferry.router.backends.proxy.prefixes.recent_blocks:RecentBlocks"
+    },
     "kvferry.router.dispatch": {"Job": "kvferry.router.backends.reference.jobs:Job"},
     "kvferry.router.fronting.relay": {"passed_on": "kvferry.router.backends.proxy.client:filter_headers"},
     "kvferry.router.jobs": {"NAMESPACE_HEADER": "kvferry.router.api.tenants:NAMESPACE_HEADER"},

@@ -75,9 +75,9 @@ def test_hashes_are_the_same_in_every_process_with_or_without_the_core(monkeypat
 
 
 async def test_a_new_router_routes_by_blocks_from_before_its_start_and_sees_evictions(monkeypatch):
-    monkeypatch.setattr("kvferry.router.backends.vllm.prefixes._TOKENIZE_SECONDS", 30)
+    monkeypatch.setattr("kvferry.router.backends.proxy.prefixes.finder._TOKENIZE_SECONDS", 30)
     monkeypatch.setattr("kvferry.router.backends.vllm.cache_feed._POLL_SECONDS", 0.02)
-    monkeypatch.setattr("kvferry.router.backends.vllm.cache_feed._RECENT_SECONDS", 1e-6)
+    monkeypatch.setattr("kvferry.router.backends.proxy.prefixes.recent_blocks._RECENT_SECONDS", 1e-6)
     logs, events = [CacheLog(64), CacheLog(64)], [store(PROMPT, index) for index in range(8)]
     logs[1].apply(events)
     async with vllm_cluster([{"cache_log": each} for each in logs], [{}]) as router:
@@ -95,5 +95,5 @@ async def test_a_new_router_routes_by_blocks_from_before_its_start_and_sees_evic
         await eventually(lambda: [*map(len, caches)] == [4, 1], "the router has read the changes")
         assert await route(PROMPT) == {urls[0]}
 
-        monkeypatch.setattr("kvferry.router.backends.vllm.cache_feed._RECENT_SECONDS", 1e12)
+        monkeypatch.setattr("kvferry.router.backends.proxy.prefixes.recent_blocks._RECENT_SECONDS", 1e12)
         assert len(await route("new " * 64)) == 1, "the history counts until the engine has had time to report"

@@ -65,7 +65,7 @@ async def route(router, count=4, side="prefill", **fields):
 
 @pytest.fixture(autouse=True)
 def _generous_lookups(monkeypatch):
-    monkeypatch.setattr("kvferry.router.backends.vllm.prefixes._TOKENIZE_SECONDS", 30)
+    monkeypatch.setattr("kvferry.router.backends.proxy.prefixes.finder._TOKENIZE_SECONDS", 30)
     monkeypatch.setattr("kvferry.router.scheduling.index._LOOKUP_SECONDS", 30)
 
 
@@ -285,3 +285,10 @@ async def test_search_does_not_ask_for_a_model_before_any_is_served(fleet, model
     query = pb.LocatePrefixRequest(prefix=pb.PrefixQuery(text="x", model=model))
     with pytest.raises(KvferryError, match="Retry when an instance is ready"):
         await fleet.cluster.router.admin.call("LocatePrefix", query, Principal("test", KeyRole.ADMIN), "local")
+
+
+async def test_further_ranks_of_a_healthy_engine_do_not_count_as_not_ready(fleet):
+    await fleet.add("d")
+    await fleet.start_node("d/rank1")
+    await fleet.announce("d/rank1", worker=None, sidecar="d")
+    assert 'state="not_ready"' not in await fleet.cluster.metrics()

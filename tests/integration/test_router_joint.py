@@ -17,7 +17,7 @@ from tests.integration.test_router_sglang import serve_pair
 
 @pytest.fixture(autouse=True)
 def _generous_lookups(monkeypatch):
-    monkeypatch.setattr("kvferry.router.backends.vllm.prefixes._TOKENIZE_SECONDS", 30)
+    monkeypatch.setattr("kvferry.router.backends.proxy.prefixes.finder._TOKENIZE_SECONDS", 30)
     monkeypatch.setattr("kvferry.router.scheduling.index._LOOKUP_SECONDS", 30)
 
 

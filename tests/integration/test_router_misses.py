@@ -82,7 +82,7 @@ async def get_largest_miss(fleet):
 
 
 async def test_prefix_that_a_store_has_but_did_not_deliver(tmp_path, monkeypatch):
-    monkeypatch.setattr("kvferry.router.backends.vllm.prefixes._TOKENIZE_SECONDS", 30)
+    monkeypatch.setattr("kvferry.router.backends.proxy.prefixes.finder._TOKENIZE_SECONDS", 30)
     monkeypatch.setattr("kvferry.router.scheduling.index._LOOKUP_SECONDS", 30)
     async with store_fleet(tmp_path) as fleet:
         await asyncio.gather(fleet.add("p0"), fleet.add("p1"), fleet.add("d", has_store=False))

@@ -21,7 +21,7 @@ ONE_AT_A_TIME = {"max_requests": 1, "max_queue": 16}
 
 @pytest.fixture(autouse=True)
 def _short_waits(monkeypatch):
-    monkeypatch.setattr("kvferry.router.backends.vllm.prefixes._TOKENIZE_SECONDS", 30)
+    monkeypatch.setattr("kvferry.router.backends.proxy.prefixes.finder._TOKENIZE_SECONDS", 30)
     monkeypatch.setattr("kvferry.router.backends.vllm.prefetch._CALL_SECONDS", 30)
     monkeypatch.setattr("kvferry.router.scheduling.index._LOOKUP_SECONDS", 30)
     monkeypatch.setattr("kvferry.router.fleet.cluster._POLL_SECONDS", 0.02)

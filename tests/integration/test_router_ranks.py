@@ -91,8 +91,8 @@ async def test_request_is_retried_if_its_rank_was_removed(is_split, stream):
 
 
 async def test_turn_finds_its_rank_before_the_cache_feed_has_reported_the_previous_one(monkeypatch):
-    monkeypatch.setattr("kvferry.router.backends.vllm.prefixes._TOKENIZE_SECONDS", 30)
-    monkeypatch.setattr("kvferry.router.backends.vllm.cache_feed._RECENT_SECONDS", 1e12)
+    monkeypatch.setattr("kvferry.router.backends.proxy.prefixes.finder._TOKENIZE_SECONDS", 30)
+    monkeypatch.setattr("kvferry.router.backends.proxy.prefixes.recent_blocks._RECENT_SECONDS", 1e12)
     cache_log = CacheLog(8)
     cache_log.apply([store("z" * TURN, 0)])
     async with start(cache_log=cache_log) as router:

@@ -173,3 +173,31 @@ async def test_routed_experts_are_refused_if_only_one_instance_returns_them():
         response = await cluster.http.post("/generate", json={"text": "a", "return_routed_experts": True})
         assert (response.status_code, "--enable-return-routed-experts" in response.text) == (400, True)
         assert not decode.bodies
+
+
+@pytest.mark.parametrize("logprobs", [None, 1])
+async def test_prefill_is_not_asked_to_repeat_the_prompt(logprobs):
+    fields = {"echo": True, "return_token_ids": True, "return_prompt_token_ids": True}
+    async with serve_pair() as (cluster, prefill, decode):
+        (await cluster.http.post("/v1/completions", json={"prompt": "a", "logprobs": logprobs, **fields})).raise_for_status()
+        await eventually(lambda: prefill.bodies, "prefill has the request")
+    assert fields.items() <= decode.bodies[0].items()
+    assert fields.keys() & prefill.bodies[0].keys() == ({"echo"} if logprobs else set())
+
+
+@pytest.mark.parametrize(
+    ("info", "fields", "cause"),
+    [
+        ({}, {}, "no_cache_reports"),
+        ({}, {"image_data": "AAAA"}, "media"),
+        ({"disable_radix_cache": True}, {}, None),
+    ],
+)
+async def test_prompt_that_is_routed_by_estimate_is_counted(info, fields, cause, tmp_path):
+    if cause == "media":
+        info = {"kv_events_config": json.dumps({"publisher": "zmq", "endpoint": f"ipc://{tmp_path}/e"})}
+    async with serve_pair(num_ranks=(2, 1), prefill_info=info) as (cluster, _, _):
+        (await cluster.http.post("/generate", json={"text": "a", **fields})).raise_for_status()
+        lines = (await cluster.http.get("/metrics")).text.splitlines()
+    counted = [line for line in lines if line.startswith("kvferry_exact_routing_fallbacks_total") and line.endswith(" 1.0")]
+    assert [line.split('"')[1] for line in counted] == ([cause] if cause else [])

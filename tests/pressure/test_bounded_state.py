@@ -19,7 +19,7 @@ from kvferry.kvstore.daemon.tiers.keeper import Keeper
 from kvferry.kvstore.eviction.adaptive import Adaptive
 from kvferry.kvstore.pool import BlockPool
 from kvferry.kvstore.pool.misses import Misses
-from kvferry.router.backends.vllm.known_prompts import KnownPrompts
+from kvferry.router.backends.proxy.prefixes.known_prompts import KnownPrompts
 from kvferry.router.misses.memory import PromptMemory
 from kvferry.router.scheduling.history import RoutingHistory
 from kvferry.router.scheduling.recent import RecentHashes
@@ -90,9 +90,9 @@ async def test_a_router_keeps_nothing_beyond_its_histories(tmp_path, monkeypatch
         "scheduling.estimates.fits._NUM_KEPT": 2,
         "backends.proxy.backend.RoutingHistory": partial(RoutingHistory, 100),
         "backends.proxy.miss_tracking.PromptMemory": partial(PromptMemory, 100),
-        "backends.vllm.tokenizing.KnownPrompts": partial(KnownPrompts, 200_000),
-        "backends.vllm.known_prompts._MAX_SEEN_PROMPTS": 4,
-        "backends.vllm.prefixes._TOKENIZE_SECONDS": 30,
+        "backends.proxy.prefixes.tokenizing.KnownPrompts": partial(KnownPrompts, 200_000),
+        "backends.proxy.prefixes.known_prompts._MAX_SEEN_PROMPTS": 4,
+        "backends.proxy.prefixes.finder._TOKENIZE_SECONDS": 30,
         "fleet.lag._MAX_STALLS": 4,
     }.items():
         monkeypatch.setattr(f"kvferry.router.{name}", value)

@@ -1,5 +1,6 @@
 """Tests against real SGLang on the CPU. ``make test-sglang`` runs them."""
 
+import json
 import shutil
 from types import SimpleNamespace
 
@@ -73,15 +74,17 @@ def agents(tmp_path_factory):
 def moe(tmp_path_factory):
     """A router over a pair that returns every per-token output. It combines features, so that CI starts only these two servers.
 
-    The prefill instance has two DP ranks, a store and small chunks. The decode instance has a prefix cache, and retracts a
-    request from each batch of several as if it were out of memory. Both use the overlap scheduler. Tests leave the pair healthy.
+    The prefill instance has two DP ranks, a store, KV events and small chunks. The decode instance has a prefix cache, and
+    retracts a request from each batch of several as if it were out of memory. Both use the overlap scheduler.
+    Tests leave the pair healthy.
     """
     with Servers(tmp_path_factory.mktemp("moe"), tiny_moe(tmp_path_factory.mktemp("qwen3-moe"))) as servers:
         router = servers.start_router("router", f"--admin-key={ADMIN_KEY}")
         flags = "--enable-return-routed-experts", "--enable-return-hidden-states"
         options = {"router": router, "overlaps": True, "SGLANG_ENABLE_DISAGG_SAMPLING_MASK": "1", **servers.audit_options}
+        events = json.dumps({"publisher": "zmq", "endpoint": f"ipc://{servers.directory}/events"})
         prefill = servers.start_instance(
-            *("prefill", "prefill", *flags, "--dp-size=2", "--chunked-prefill-size=128"),
+            *("prefill", "prefill", *flags, "--dp-size=2", "--chunked-prefill-size=128", f"--kv-events-config={events}"),
             has_store=True,
             SGLANG_CPU_OMP_THREADS_BIND="0|1",
             **options,

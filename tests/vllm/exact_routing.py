@@ -10,7 +10,7 @@ from kvferry.clock import ManualClock
 from kvferry.config import Placement
 from kvferry.node import EngineInfo
 from kvferry.router.backends.proxy.bodies import read
-from kvferry.router.backends.vllm.tokenizing import Tokenizer
+from kvferry.router.backends.proxy.prefixes.tokenizing import Tokenizer
 from kvferry.types import Role
 from tests.fakes import cluster
 from tests.fakes.conversations import PATHS, Conversation
@@ -42,7 +42,7 @@ async def check_rendering(http):
     assert batch_sizes == [1, 2, 2, 2, 2] * len(PATHS), "only each first turn is rendered as a whole"
 
 
-@mock.patch("kvferry.router.backends.vllm.prefixes._TOKENIZE_SECONDS", 60)
+@mock.patch("kvferry.router.backends.proxy.prefixes.finder._TOKENIZE_SECONDS", 60)
 async def check_stored_prefixes(servers, directory, models, announce_seconds):
     """Prompts go to ``servers`` directly. A router that starts later must send each to the one whose store has it."""
     rng = random.Random(0)

@@ -1,4 +1,4 @@
-"""The routes on which a vLLM API server with kvferry's plug-in tells a router what a request's KV is cached under. Pure."""
+"""The routes on which an API server with kvferry's plug-in tells a router what a request's KV is cached under. Pure."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ RENDER_PATH = "/v1/kvferry/render"
 """Renders requests as the API at ``?path=`` would, without running them.
 
 The body is a JSON array of at most ``MAX_REQUESTS`` requests. The response is a MessagePack array with the prompt of each as
-little-endian 32-bit token IDs, which are empty for a request that vLLM refuses.
+little-endian 32-bit token IDs, which are empty for a request that the engine refuses.
 """
 MAX_REQUESTS = 2
 

@@ -10,6 +10,7 @@ from kvferry.router.audit.marks import Mark
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
 from kvferry.router.fleet.blame import RolloutError
 from kvferry.router.fleet.cluster import Cluster
+from kvferry.router.fleet.instances import SGLANG
 from kvferry.router.scheduling.policy import MIN_HIT_RATIO, Demand, Flight
 
 __all__ = ["RANK_HEADER", "RankAssignment"]
@@ -91,6 +92,6 @@ class RankAssignment:
             is_recent = round(demand.hit_ratios.get(name, 0.0) * demand.prompt_tokens) > mirror.count_cached(blocks) * size
             for rank, each in enumerate(mirror.ranks) if blocks else ():
                 cached = each.count_cached(blocks) * size / demand.prompt_tokens
-                is_current = each.is_complete and not (each.is_delayed and is_recent)
+                is_current = each.is_complete and not (is_recent and (each.is_delayed or demand.engine == SGLANG))
                 hits[rank] = cached if is_current else max(cached, hits[rank])
         return [hit if hit >= MIN_HIT_RATIO else 0.0 for hit in hits]

@@ -4,9 +4,13 @@ from __future__ import annotations
 
 import asyncio
 
+from kvferry.config import RouterConfig
 from kvferry.router.backends.proxy.backend import ProxyBackend
 from kvferry.router.backends.proxy.client import Client
+from kvferry.router.backends.proxy.http.session import Session
+from kvferry.router.backends.proxy.prefixes.finder import PrefixFinder
 from kvferry.router.backends.sglang.monitor import Monitor
+from kvferry.router.fleet.cluster import Cluster
 from kvferry.router.fleet.instances import SGLANG, Pair
 from kvferry.types import Role
 
@@ -20,6 +24,11 @@ class SglangBackend(ProxyBackend[Monitor]):
 
     engine = SGLANG
 
+    def __init__(self, cluster: Cluster, config: RouterConfig, session: Session) -> None:
+        super().__init__(cluster, config, session)
+        # Every request is handed off, so no policy has a choice with one instance per role.
+        self.prefixes = PrefixFinder(cluster, is_predictive=False, engine=SGLANG)
+
     async def probe(self, pair: Pair) -> None:
         """Check one instance's health, or let requests prefer other pairs for a while after a failed hand-off."""
         monitor = self.monitors[pair.decode.name]
@@ -27,6 +36,8 @@ class SglangBackend(ProxyBackend[Monitor]):
             await (monitor.check() if pair.is_aggregated else asyncio.sleep(_SUSPENSION_SECONDS))
         finally:
             self._move_requests(monitor)
+        if pair.is_aggregated:
+            self.prefixes.update(monitor)
         self._check_suspension(pair)
 
     def resolve_model(self, name: str) -> str:
@@ -37,6 +48,10 @@ class SglangBackend(ProxyBackend[Monitor]):
         if base and self.cluster.registry.serves(base, SGLANG):
             return adapter or base
         return super().resolve_model("" if name == "default" else name)
+
+    def _forget(self, name: str) -> None:
+        super()._forget(name)
+        self.prefixes.forget(name)
 
     def _create_monitor(self, client: Client, role: Role) -> Monitor:
         return Monitor(client, role, self.cluster, self._stall_seconds)

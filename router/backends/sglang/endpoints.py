@@ -47,7 +47,10 @@ async def _proxy(backend: SglangBackend, path: str, exchange: Exchange, raw: byt
     def create_request(index: int) -> SglangRequest:
         # A sample that had to wait for others gets the whole idle timeout.
         id_, arrived = (f"{exchange.id}.{index}", backend.cluster.clock.now()) if index else (exchange.id, exchange.arrived)
-        return SglangRequest(id_, replace(call, body=divided[index]), backend, arrived, exchange.deadline, exchange.idle_seconds)
+        own_call = replace(call, body=divided[index])
+        request = SglangRequest(id_, own_call, backend, arrived, exchange.deadline, exchange.idle_seconds)
+        request.is_sample = len(divided) > 1
+        return request
 
     try:
         if len(divided) > 1:

@@ -20,7 +20,7 @@ from kvferry.router.backends.proxy.bodies import find_stream_error, is_set, seri
 from kvferry.router.backends.proxy.http.response import Response
 from kvferry.router.backends.proxy.ranks import RankAssignment
 from kvferry.router.backends.proxy.request import COMPLETION_PATHS, ProxyRequest
-from kvferry.router.backends.sglang import bodies, named_ranks, token_outputs
+from kvferry.router.backends.sglang import bodies, named_ranks, prefixes, token_outputs
 from kvferry.router.backends.sglang.backend import SglangBackend
 from kvferry.router.backends.sglang.monitor import Monitor
 from kvferry.router.backends.sglang.named_ranks import PREFILL_RANK, RANK
@@ -53,6 +53,7 @@ class SglangRequest(ProxyRequest[SglangBackend]):
     Attributes:
         prefill_output: What completes the output of the current attempt, if the request needs that.
         bootstrap: The host and port of the latest prefill instance's bootstrap server.
+        is_sample: It is one of several samples of a prompt. They follow the history, so that not each is tokenized.
         visited: The instances that have received an attempt, and may therefore still know the request's ID.
     """
 
@@ -60,6 +61,7 @@ class SglangRequest(ProxyRequest[SglangBackend]):
     dialect = bodies.DIALECT
     prefill_output: PrefillOutput | None = None
     bootstrap = ("", 0)
+    is_sample = False
     visited: frozenset[str] = frozenset()
 
     @property
@@ -84,7 +86,10 @@ class SglangRequest(ProxyRequest[SglangBackend]):
             known = {model for each in self._backend.monitors.values() for model in each.instance.models}
             if known.isdisjoint((self._model, ANY_MODEL)) and self._model != ANY_MODEL:
                 raise UnknownModelError(f"model: {self._model[:200]!r} does not exist", hint="See /v1/models.", field="model")
-        return replace(self._build_demand(hits, aggregated=not splits), needs_handoff=splits)
+        demand = replace(self._build_demand(hits, aggregated=not splits), needs_handoff=splits)
+        if not splits or self._backend.history is None or self.is_sample or self.is_resumed:
+            return demand
+        return await prefixes.refine(self._backend.prefixes, demand, self.call)
 
     def _find_trail_obstacle(self) -> str | None:
         if name := next((each for each in _UNRECORDED_OUTPUTS if is_set(self.call.body, each)), None):

@@ -18,11 +18,11 @@ from kvferry.proto.codec import api, rpc
 from kvferry.router.backends.proxy.backend import ProxyBackend
 from kvferry.router.backends.proxy.client import Client
 from kvferry.router.backends.proxy.http.session import Session
+from kvferry.router.backends.proxy.prefixes.finder import PrefixFinder
 from kvferry.router.backends.vllm.bodies import keepers
 from kvferry.router.backends.vllm.monitor import Monitor
 from kvferry.router.backends.vllm.overlap import Overlap
 from kvferry.router.backends.vllm.prefetch import Prefetcher
-from kvferry.router.backends.vllm.prefixes import PrefixFinder
 from kvferry.router.fleet.blame import RolloutError, recast
 from kvferry.router.fleet.cluster import Cluster
 from kvferry.router.fleet.instances import VLLM, Instance, Pair

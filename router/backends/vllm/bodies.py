@@ -16,7 +16,6 @@ from kvferry.types import RequestId
 
 __all__ = [
     "DIALECT",
-    "drop_billing_header",
     "drop_cache_ids",
     "drop_transfer_params",
     "find_aggregation_reason",
@@ -44,8 +43,6 @@ DIALECT = Dialect(
     holds_back_text=True,
 )
 
-_BILLING_HEADER = b':"x-anthropic-billing-header'
-_REST_OF_LINE = re.compile(rb'[^"\\]{0,1024}')
 _SERVER_TOOL = re.compile(rb'"type":"(?:web_search|code_interpreter|container|mcp)')
 
 _PREFILL_PARAMS = {
@@ -98,14 +95,6 @@ def drop_transfer_params(body: dict[str, Any]) -> None:
     for fields in (*holders, *bags):
         for name in [*filter(is_transfer_field, fields)] if isinstance(fields, dict) else ():
             del fields[name]
-
-
-def drop_billing_header(prompt: bytes) -> bytes:
-    """Return a serialized prompt without the line in which Claude Code sends a hash of each request. vLLM removes it too."""
-    if (start := prompt.find(_BILLING_HEADER)) < 0:
-        return prompt
-    line = _REST_OF_LINE.match(prompt, start + len(_BILLING_HEADER))
-    return prompt[:start] + memoryview(prompt)[line.end() if line else start :]
 
 
 def drop_cache_ids(body: dict[str, Any]) -> None:

@@ -5,8 +5,6 @@ from __future__ import annotations
 import asyncio
 import math
 import time
-from bisect import bisect_left
-from collections.abc import Sequence
 
 import msgspec
 
@@ -17,11 +15,9 @@ from kvferry.router.backends.proxy.client import Client
 from kvferry.router.backends.proxy.kv_events import CacheMirror
 from kvferry.router.fleet.engine_cache import EngineCache
 
-__all__ = ["PolledMirror", "RecentBlocks", "list_endpoints"]
+__all__ = ["PolledMirror", "list_endpoints"]
 
 _POLL_SECONDS = 2.0
-# This covers a poll, and a prefill that started a little after its request was routed.
-_RECENT_SECONDS = 5.0
 # The engine responds between two steps.
 _TIMEOUT_SECONDS = 60.0
 
@@ -67,24 +63,3 @@ class PolledMirror(CacheMirror):
         cache.remove(changes.removed)
         for blocks, namespace in ((changes.stored, NO_NAMESPACE), (changes.salted, None)):
             cache.add([*blocks], [*blocks.values()], namespace, now)
-
-
-class RecentBlocks:
-    """The blocks of the prompts that were looked up in the last ``_RECENT_SECONDS``, and some that are up to twice as old."""
-
-    def __init__(self) -> None:
-        self._new, self._old = set[int](), set[int]()
-        self._period = -math.inf
-
-    def add(self, blocks: Sequence[int], now: float) -> None:
-        self._expire(now)
-        num_known = bisect_left(blocks, True, key=lambda each: each not in self._new)
-        self._new.update(blocks[num_known:])
-
-    def count_leading(self, blocks: Sequence[int], now: float) -> int:
-        self._expire(now)
-        return bisect_left(blocks, True, key=lambda each: each not in self._new and each not in self._old)
-
-    def _expire(self, now: float) -> None:
-        if (period := now // _RECENT_SECONDS) != self._period:
-            self._new, self._old, self._period = set(), self._new if period == self._period + 1 else set(), period

@@ -5,13 +5,14 @@ from __future__ import annotations
 from functools import partial
 
 from kvferry.router.backends.proxy.bodies import is_batch, measure_prompt
+from kvferry.router.backends.proxy.prefixes.finder import StoredPrefix
+from kvferry.router.backends.proxy.prefixes.prompt_fields import drop_billing_header
 from kvferry.router.backends.proxy.ranks import RANK_HEADER
 from kvferry.router.backends.proxy.request import COMPLETION_PATHS, Call, ProxyRequest
 from kvferry.router.backends.vllm import bodies
 from kvferry.router.backends.vllm.attempt import VllmAttempt
 from kvferry.router.backends.vllm.backend import VllmBackend
 from kvferry.router.backends.vllm.prefetch import QueuedPrefetch
-from kvferry.router.backends.vllm.prefixes import StoredPrefix
 from kvferry.router.fleet.instances import Pair
 from kvferry.router.scheduling.policy import Demand
 
@@ -50,7 +51,7 @@ class VllmRequest(ProxyRequest[VllmBackend]):
     async def prepare(self) -> Demand:
         if self._backend.history is not None and self.call.path in SPLIT_PATHS and self._prompt_size is None:
             text = bodies.serialize_prompt({**self.call.body, **self.encoded})
-            self._hash_prompt(bodies.drop_billing_header(text))
+            self._hash_prompt(drop_billing_header(text))
             self._prompt_size = measure_prompt(self.call.body, text)
         if self._has_samples:  # Once they have different output, they need different KV.
             splits = self._backend.splits_samples(self.model)

@@ -10,8 +10,8 @@ import pytest
 
 from kvferry.clock import ManualClock
 from kvferry.router.backends.proxy.bodies import read
-from kvferry.router.backends.vllm.adapter_digests import AdapterDigests
-from kvferry.router.backends.vllm.tokenizing import NotTokenizedError, Tokenizer
+from kvferry.router.backends.proxy.prefixes.adapter_digests import AdapterDigests
+from kvferry.router.backends.proxy.prefixes.tokenizing import NotTokenizedError, Tokenizer
 from kvferry.transfer import native
 from tests.fakes.conversations import PATHS, Conversation, list_parts
 

@@ -1,7 +1,8 @@
-"""Knows which fields of a request determine its prompt, on each of vLLM's APIs. Pure."""
+"""Knows which fields of a request determine its prompt, on each API. Pure."""
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from typing import Any
 
@@ -9,7 +10,6 @@ from xxhash import xxh3_128_digest
 
 from kvferry.router.backends.proxy.bodies import MESSAGE_FIELDS, splice
 from kvferry.router.backends.proxy.raw import Raw
-from kvferry.router.backends.vllm.bodies import drop_billing_header
 from kvferry.router.misses.prompts import OPTION_FIELDS
 from kvferry.transfer import native
 
@@ -21,7 +21,11 @@ CONTENT_FIELDS = {
     "/inference/v1/generate": "token_ids",
 }
 """The field that grows with each turn of a conversation, by API."""
+MEDIA_FIELDS = ("features", "content_parts", "image_data", "video_data", "audio_data")
+"""The media that the engines' own APIs take beside the prompt."""
 
+_BILLING_HEADER = b':"x-anthropic-billing-header'
+_REST_OF_LINE = re.compile(rb'[^"\\]{0,1024}')
 _SYSTEM_FIELDS = ("system", "instructions")
 _SCOPE_FIELDS = (*_SYSTEM_FIELDS, "tools", "model", "add_generation_prompt", "continue_final_message", *sorted(OPTION_FIELDS))
 # The types of the content parts that hold no media. To render any other, the engine might download and process a file.
@@ -33,7 +37,7 @@ _TEXT_TYPES = frozenset(
 
 def has_media(shape: Mapping[str, Any]) -> bool:
     """Return whether a request's prompt has anything but text, given the request's ``outline``."""
-    if shape.get("features") or shape.get("content_parts"):
+    if any(map(shape.get, MEDIA_FIELDS)):
         return True
     parts: list[Any] = []
     for name in MESSAGE_FIELDS:
@@ -47,6 +51,14 @@ def has_media(shape: Mapping[str, Any]) -> bool:
             return True
         parts += _list_objects(part.get("content"))
     return False
+
+
+def drop_billing_header(prompt: bytes) -> bytes:
+    """Return a serialized prompt without the line in which Claude Code sends a hash of each request. vLLM removes it too."""
+    if (start := prompt.find(_BILLING_HEADER)) < 0:
+        return prompt
+    line = _REST_OF_LINE.match(prompt, start + len(_BILLING_HEADER))
+    return prompt[:start] + memoryview(prompt)[line.end() if line else start :]
 
 
 def hash_scope(path: str, body: Mapping[str, Any]) -> bytes:

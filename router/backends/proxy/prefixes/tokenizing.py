@@ -1,4 +1,4 @@
-"""Gets the token IDs of a request's prompt from a vLLM instance, on any API."""
+"""Gets the token IDs of a request's prompt from an instance, on any API."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ from kvferry.errors import PeerUnavailableError
 from kvferry.router.api.bulk import offload
 from kvferry.router.backends.proxy.bodies import splice, write
 from kvferry.router.backends.proxy.client import Client
+from kvferry.router.backends.proxy.prefixes.known_prompts import KnownPrompts, Prompt, cut_excerpts, replace_end
+from kvferry.router.backends.proxy.prefixes.prompt_fields import CONTENT_FIELDS, has_media, hash_scope, shorten_preamble
+from kvferry.router.backends.proxy.prefixes.renderers import Renderer, TokenizeRenderer
 from kvferry.router.backends.proxy.raw import Raw, outline
-from kvferry.router.backends.vllm.known_prompts import KnownPrompts, Prompt, cut_excerpts, replace_end
-from kvferry.router.backends.vllm.prompt_fields import CONTENT_FIELDS, has_media, hash_scope, shorten_preamble
-from kvferry.router.backends.vllm.renderers import Renderer, TokenizeRenderer
 from kvferry.router.fleet.lag import running_timeout
 from kvferry.router.request.tokens import HAS_CORE, Tokens, parse_tokens, to_tokens
 

@@ -1,4 +1,4 @@
-"""Finds exact cached prefixes of vLLM prompts, from KV events and from the directory entries of KV stores."""
+"""Finds exact cached prefixes of prompts, from KV events and from the directory entries of KV stores."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from kvferry.common.protocol.trails import Feature
 from kvferry.keys import BlockKey, Fingerprint, Namespace
 from kvferry.node import NodeInfo
 from kvferry.router.api.bulk import offload
-from kvferry.router.backends.vllm.adapter_digests import AdapterDigests
-from kvferry.router.backends.vllm.cache_feed import RecentBlocks
-from kvferry.router.backends.vllm.monitor import Monitor
-from kvferry.router.backends.vllm.tokenizing import NotTokenizedError, Tokenizer
+from kvferry.router.backends.proxy.monitor import ProxyMonitor
+from kvferry.router.backends.proxy.prefixes.adapter_digests import AdapterDigests
+from kvferry.router.backends.proxy.prefixes.recent_blocks import RecentBlocks
+from kvferry.router.backends.proxy.prefixes.tokenizing import NotTokenizedError, Tokenizer
 from kvferry.router.fleet.cluster import Cluster
 from kvferry.router.fleet.engine_cache import hash_blocks
 from kvferry.router.fleet.instances import VLLM
@@ -55,16 +55,19 @@ class PrefixFinder:
 
     Args:
         is_predictive: The policy has options even with one instance per role, so a lookup is always worth its cost.
+        engine: The kind of the instances. Only the stores of vLLM are searched.
     """
 
-    def __init__(self, cluster: Cluster, *, is_predictive: bool) -> None:
+    def __init__(self, cluster: Cluster, *, is_predictive: bool, engine: str = VLLM) -> None:
+        self._engine = engine
         self._cluster, self._is_predictive = cluster, is_predictive
         self._index = Index(cluster.directory, cluster.clock)
         self._tokenizer = Tokenizer(cluster.clock)
         self._adapters = AdapterDigests(cluster.clock)
         self._recent = RecentBlocks()
-        self._monitors: dict[str, Monitor] = {}
-        self._publishers: dict[str, Monitor] = {}
+        self._monitors: dict[str, ProxyMonitor] = {}
+        self._publishers: dict[str, ProxyMonitor] = {}
+        self._without_cache: set[str] = set()
         self._stores: dict[_KeySpace, dict[str, NodeAddress]] = {}  # By instance name.
         self._owners: dict[NodeAddress, str] = {}
 
@@ -76,11 +79,13 @@ class PrefixFinder:
         """Return an instance's store, if that can hold ``prefix``."""
         return self._monitors[name].store if name in self._find_fetchers(prefix.space) else None
 
-    def update(self, monitor: Monitor) -> None:
+    def update(self, monitor: ProxyMonitor) -> None:
         self.forget(name := monitor.client.name)
         if monitor.mirror:
             self._monitors[name] = self._publishers[name] = monitor
-        if (store := monitor.store) and (worker := store.worker):
+        if not (monitor.has_prefix_cache or monitor.store):
+            self._without_cache.add(name)
+        if self._engine == VLLM and (store := monitor.store) and (worker := store.worker):
             self._monitors[name], self._owners[store.address] = monitor, name
             space = _KeySpace(monitor.instance.models[0], worker.fingerprint, worker.layout.block_tokens, store.key_salt)
             self._stores.setdefault(space, {})[name] = store.address
@@ -88,6 +93,7 @@ class PrefixFinder:
     def forget(self, name: str) -> None:
         self._monitors.pop(name, None)
         self._publishers.pop(name, None)
+        self._without_cache.discard(name)
         for space, members in list(self._stores.items()):
             if name in members:
                 self._owners.pop(members.pop(name), None)
@@ -163,14 +169,16 @@ class PrefixFinder:
         registry = self._cluster.registry
         roles: list[Sequence[str]] = []
         for side in (0, 1):
-            names = registry.list_ready(model, VLLM, side)
+            names = registry.list_ready(model, self._engine, side)
+            if self._without_cache.issuperset(names):  # That is the default of SGLang's decode instances.
+                continue
             if names and (
                 not needs_choice or registry.records[names[0]].num_ranks > 1 or any(each != names[0] for each in names)
             ):
                 roles.append(names)
         return roles
 
-    def _choose_tokenizer(self, candidates: Sequence[Sequence[str]]) -> Monitor | None:
+    def _choose_tokenizer(self, candidates: Sequence[Sequence[str]]) -> ProxyMonitor | None:
         """Return a lightly loaded tracked instance of the first role that has any, if possible one that renders every API."""
 
         def rank(name: str) -> tuple[bool, float]:

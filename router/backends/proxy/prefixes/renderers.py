@@ -1,4 +1,4 @@
-"""The calls that have a vLLM instance turn requests into prompt tokens without running them."""
+"""The calls that have an instance turn requests into prompt tokens without running them."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ class Renderer:
 
 
 class TokenizeRenderer(Renderer):
-    """Uses vLLM's ``/tokenize``, for an instance without the plug-in. It knows only plain completions and chats."""
+    """Uses the engine's ``/tokenize``, for an instance without the plug-in. It knows only plain completions and chats."""
 
     def supports(self, body: Mapping[str, Any]) -> bool:
         return self.path in _TOKENIZE_PATHS and not any(map(body.get, _UNTOKENIZABLE_FIELDS))

@@ -1,0 +1,42 @@
+"""Finds the cached prefixes of SGLang prompts in the instances' KV events, which also show what other routers have sent."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from typing import Any
+
+from kvferry.router.backends.proxy.bodies import is_batch
+from kvferry.router.backends.proxy.prefixes.finder import PrefixFinder
+from kvferry.router.backends.proxy.prefixes.prompt_fields import MEDIA_FIELDS
+from kvferry.router.backends.proxy.request import Call
+from kvferry.router.scheduling.policy import Demand
+
+_KEPT_FIELDS = ("cache_salt", *MEDIA_FIELDS)
+
+
+async def refine(finder: PrefixFinder, demand: Demand, call: Call) -> Demand:
+    """Return the demand with its exact length and hits, or unchanged if the prompt was not tokenized.
+
+    The history's estimates remain as lower bounds. The router's mirror lacks the prefixes that HiCache keeps only in host
+    memory, and those of requests that are still queued, such as the other samples of an RL group.
+    """
+    if is_batch(call.body) or not isinstance(call.body.get("cache_salt") or "", str):
+        return demand
+    path, body = _translate(call.path, call.body)
+    found = await finder.search(demand, body, call.headers, path=path)
+    if found is None:
+        return demand
+    exact = found[0]
+    hits = dict(exact.hit_ratios)
+    for name, ratio in demand.hit_ratios.items():
+        hits[name] = max(ratio, hits.get(name, 0.0))
+    return replace(exact, hit_ratios=hits)
+
+
+def _translate(path: str, body: Mapping[str, Any]) -> tuple[str, Mapping[str, Any]]:
+    """Return a completion request in place of one that gives its prompt in SGLang's own fields."""
+    if path != "/generate" and not body.get("input_ids"):
+        return path, body
+    kept = {name: body[name] for name in _KEPT_FIELDS if name in body}
+    return "/v1/completions", {"prompt": body.get("input_ids") or body.get("text"), **kept}

@@ -1,0 +1,104 @@
+"""The next turn of a conversation, on every API: its answer, its first token, its rank and the KV that moves."""
+
+import json
+import math
+from concurrent.futures import ThreadPoolExecutor
+
+import msgspec
+import numpy as np
+import pytest
+
+from kvferry.common.protocol.rendering import RENDER_PATH
+from tests.parity import Case
+from tests.sglang.checks import assert_idle, count_sent_bytes, open_room
+from tests.sglang.servers import PAGE_SIZE, http, wait_until
+from tests.sglang.test_parity import PATHS, STREAM, VERSIONS
+
+pytestmark = pytest.mark.sglang_ci
+
+MESSAGES = [
+    {"role": "user", "content": "The quick brown fox jumps over the lazy dog. " * 4},
+    {"role": "assistant", "content": "It does."},
+    {"role": "user", "content": "Why?"},
+]
+
+
+def build_turn(path, num_messages, topic):
+    """Return a request with the first messages of a conversation that no other topic or API shares a page with."""
+    first = {"role": "user", "content": f"{topic}{PATHS.index(path)}: {MESSAGES[0]['content']}"}
+    messages = [first, *MESSAGES[1:num_messages]]
+    text = "\n".join(each["content"] for each in messages)
+    common = {"model": "tiny", "temperature": 0}
+    return {
+        "/generate": {"text": text, "sampling_params": {"temperature": 0, "max_new_tokens": 4}},
+        "/v1/completions": common | {"prompt": text, "max_tokens": 4, "echo": True, "return_token_ids": True},
+        "/v1/chat/completions": common | {"messages": messages, "max_tokens": 4, "reasoning_effort": "low"},
+        "/v1/messages": common | {"messages": messages, "max_tokens": 4},
+        "/v1/responses": common | {"input": messages, "max_output_tokens": 6},
+    }[path]
+
+
+def render(instance, path, body):
+    if path == "/generate":
+        return render(instance, "/v1/completions", {"prompt": body["text"]})
+    response = http.post(instance.url + RENDER_PATH, params={"path": path}, json=[body]).raise_for_status()
+    [prompt] = msgspec.msgpack.decode(response.content)
+    return np.frombuffer(prompt, np.uint32).tolist()
+
+
+@pytest.mark.parametrize("path", PATHS)
+def test_turns_have_the_tokens_usage_and_events_of_a_single_server(fleet, path):
+    stream = STREAM if "completions" in path else {"stream": True}
+    ids = {"return_input_ids_in_sglext": True, "return_output_ids_in_sglext": True} if "chat" in path else {}
+    salt = {"cache_salt": f"turns {PATHS.index(path)}"}
+    for num_messages, mode in ((1, {}), (3, stream)):
+        body = build_turn(path, num_messages, "a") | mode | ids | salt
+        Case(path, body, ignored=VERSIONS).compare(fleet.single.url, fleet.router.url)
+
+
+def test_decode_streams_the_first_token_at_admission_by_default(fleet):
+    assert fleet.decode.get("/server_info").json()["disaggregation_decode_first_token_stream"] == "admission"  # noqa: S105
+
+
+@pytest.mark.parametrize("path", PATHS)
+def test_turn_follows_a_prefix_that_the_router_has_not_sent_and_moves_only_new_pages(moe, path):
+    def count_computed():
+        return {each["dp_rank"]: each["total_prefill_uncached_tokens"] for each in moe.prefill.get("/v1/loads").json()["loads"]}
+
+    def is_mirrored(tokens):
+        return '"engine"' in json.dumps(moe.router.post("/admin/api/LocatePrefix", prefix={"token_ids": tokens}).json())
+
+    def send(call):
+        """Return the bytes of KV that a call moves, and the prefill ranks that compute for it."""
+        num_sent = count_sent_bytes(moe.prefill)
+        computed = count_computed()
+        call().raise_for_status()
+        assert_idle(moe.prefill, moe.decode)
+        wait_until(lambda: count_sent_bytes(moe.prefill) > num_sent, "the hand-off is counted", 30)
+        ranks = wait_until(lambda: [rank for rank, n in count_computed().items() if n > computed[rank]], "a rank reports", 30)
+        return count_sent_bytes(moe.prefill) - num_sent, ranks
+
+    def send_directly():
+        fields = open_room(moe.prefill) | {"disagg_prefill_dp_rank": 1}
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(moe.prefill.post, path, **first, **fields, routed_dp_rank=1)
+            return moe.decode.post(path, **first, **fields)
+
+    # All cases use rank 1, which neither taking turns nor the lowest idle rank would give them.
+    first = build_turn(path, 1, "b")
+    second = build_turn(path, 3, "b")
+    old = render(moe.prefill, path, first)
+    new = render(moe.prefill, path, second)
+    assert_idle(moe.prefill, moe.decode)
+    num_first_bytes, _ = send(send_directly)
+    wait_until(lambda: is_mirrored(old), "the router has the events", 30)
+    num_second_bytes, ranks = send(lambda: moe.router.post(path, **second))
+    assert ranks == [1]
+    page_bytes = num_first_bytes / math.ceil(len(old) / PAGE_SIZE)
+    assert num_second_bytes == page_bytes * (math.ceil(len(new) / PAGE_SIZE) - len(old) // PAGE_SIZE)
+
+
+def test_rendering_gives_no_tokens_for_a_request_that_sglang_refuses(fleet):
+    for body in ({"model": "tiny", "messages": []}, {"messages": 3}, "text"):
+        assert render(fleet.prefill, "/v1/chat/completions", body) == []
+    assert http.post(fleet.prefill.url + RENDER_PATH, params={"path": "/flush_cache"}, json=[{}]).status_code == 400

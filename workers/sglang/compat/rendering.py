@@ -1,0 +1,67 @@
+"""Turns a request into its prompt's tokens, by running its own route up to the point where SGLang would submit it."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import AsyncGenerator, Callable, Sequence
+from contextvars import ContextVar
+from typing import Any
+
+from kvferry.workers.engine_check import intercept
+from kvferry.workers.resume.asgi import Message
+
+PATHS = ("/v1/completions", "/v1/chat/completions", "/v1/messages", "/v1/responses")
+
+# A stream is submitted only after its response has started, and the IDs may be those of a running request.
+_OMITTED_FIELDS = ("stream", "stream_options", "background", "rid", "request_id")
+
+_is_rendering = ContextVar("is_rendering", default=False)
+
+
+class _Rendered(BaseException):
+    """Ends a route. SGLang would log an ``Exception``, and turn it into a response."""
+
+    def __init__(self, tokens: Sequence[int]) -> None:
+        self.tokens = tokens
+
+
+class Renderer:
+    """Renders requests with the routes of SGLang's FastAPI ``app``, whose ``TokenizerManager`` is ``manager``."""
+
+    def __init__(self, app: Any, manager: Any) -> None:
+        self._route = app.router.app
+        self._manager = manager
+        intercept(manager, "generate_request", self._generate)
+
+    async def render(self, scope: Message, path: str, body: Any) -> Sequence[int]:
+        """Return the tokens of a request to ``path``, or none if SGLang refuses it. ``scope`` is that of the router's call."""
+        fields = {name: value for name, value in body.items() if name not in _OMITTED_FIELDS}
+        messages: asyncio.Queue[Message] = asyncio.Queue()
+        messages.put_nowait({"type": "http.request", "body": json.dumps(fields).encode()})
+        request = {**scope, "path": path, "query_string": b"", "headers": [(b"content-type", b"application/json")]}
+        token = _is_rendering.set(True)
+        try:
+            await self._route(request, messages.get, _discard)
+        except _Rendered as rendered:
+            return rendered.tokens
+        finally:
+            _is_rendering.reset(token)
+        return ()
+
+    def _generate(self, original: Callable[..., Any], /, obj: Any, request: Any = None) -> Any:
+        return self._end_route(obj) if _is_rendering.get() else original(obj, request)
+
+    async def _end_route(self, obj: Any) -> AsyncGenerator[None, None]:
+        yield await self._raise_tokens(obj)
+
+    async def _raise_tokens(self, obj: Any) -> Any:
+        tokens = obj.input_ids
+        if tokens is None:
+            tokens, *_ = await self._manager._tokenize_texts(obj.text)
+        is_batch_of_one = len(tokens) == 1 and isinstance(tokens[0], list)
+        raise _Rendered(tokens[0] if is_batch_of_one else tokens)
+
+
+async def _discard(_: Message) -> None:
+    """Drop a refusal. The request itself will report it."""
