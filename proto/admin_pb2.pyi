@@ -1054,24 +1054,184 @@ class GetTimeSeriesResponse(_message.Message):
 
     SAMPLES_FIELD_NUMBER: _builtins.int
     STEP_SECONDS_FIELD_NUMBER: _builtins.int
+    ROUTER_FIELD_NUMBER: _builtins.int
+    LATENCY_FIELD_NUMBER: _builtins.int
+    SLOW_PATHS_FIELD_NUMBER: _builtins.int
+    ADVICE_FIELD_NUMBER: _builtins.int
     step_seconds: _builtins.float
+    """Steps start at multiples of this in Unix time, so the samples of several routers line up."""
+    router: _builtins.str
+    """The host name of this router, whose requests these are."""
     @_builtins.property
     def samples(self) -> _containers.RepeatedCompositeFieldContainer[Global___TimeSample]:
         """Oldest first, at most 60, and none from before the router started."""
+
+    @_builtins.property
+    def latency(self) -> Global___LatencyTotals:
+        """The whole window."""
+
+    @_builtins.property
+    def slow_paths(self) -> _containers.RepeatedCompositeFieldContainer[Global___SlowPath]:
+        """The whole window, most frequent first. A request can take several."""
+
+    @_builtins.property
+    def advice(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """What would lower the TTFT of this window."""
 
     def __init__(
         self,
         *,
         samples: _abc.Iterable[Global___TimeSample] | None = ...,
         step_seconds: _builtins.float = ...,
+        router: _builtins.str = ...,
+        latency: Global___LatencyTotals | None = ...,
+        slow_paths: _abc.Iterable[Global___SlowPath] | None = ...,
+        advice: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["latency", b"latency"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["samples", b"samples", "step_seconds", b"step_seconds"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["advice", b"advice", "latency", b"latency", "router", b"router", "samples", b"samples", "slow_paths", b"slow_paths", "step_seconds", b"step_seconds"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___GetTimeSeriesResponse: _TypeAlias = GetTimeSeriesResponse  # noqa: Y015
+
+@_typing.final
+class LatencyTotals(_message.Message):
+    """The latencies of streamed requests. All fields can be added up over steps and over routers."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class TtftStageSecondsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.float
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.float = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    TTFT_FIELD_NUMBER: _builtins.int
+    TPOT_FIELD_NUMBER: _builtins.int
+    TTFT_STAGE_SECONDS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def ttft(self) -> Global___LatencyHistogram: ...
+    @_builtins.property
+    def tpot(self) -> Global___LatencyHistogram:
+        """Of each request's mean."""
+
+    @_builtins.property
+    def ttft_stage_seconds(self) -> _containers.ScalarMap[_builtins.str, _builtins.float]:
+        """The parts of ttft.sum_seconds, as in RequestRecord."""
+
+    def __init__(
+        self,
+        *,
+        ttft: Global___LatencyHistogram | None = ...,
+        tpot: Global___LatencyHistogram | None = ...,
+        ttft_stage_seconds: _abc.Mapping[_builtins.str, _builtins.float] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["tpot", b"tpot", "ttft", b"ttft"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["tpot", b"tpot", "ttft", b"ttft", "ttft_stage_seconds", b"ttft_stage_seconds"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LatencyTotals: _TypeAlias = LatencyTotals  # noqa: Y015
+
+@_typing.final
+class LatencyHistogram(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class BucketsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        value: _builtins.int
+        def __init__(
+            self,
+            *,
+            key: _builtins.int = ...,
+            value: _builtins.int = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    COUNT_FIELD_NUMBER: _builtins.int
+    SUM_SECONDS_FIELD_NUMBER: _builtins.int
+    BUCKETS_FIELD_NUMBER: _builtins.int
+    count: _builtins.int
+    sum_seconds: _builtins.float
+    @_builtins.property
+    def buckets(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:
+        """The key k counts the values that are nearest to 1.05^k seconds."""
+
+    def __init__(
+        self,
+        *,
+        count: _builtins.int = ...,
+        sum_seconds: _builtins.float = ...,
+        buckets: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["buckets", b"buckets", "count", b"count", "sum_seconds", b"sum_seconds"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LatencyHistogram: _TypeAlias = LatencyHistogram  # noqa: Y015
+
+@_typing.final
+class SlowPath(_message.Message):
+    """Requests that missed an optimization for one cause."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    METRIC_FIELD_NUMBER: _builtins.int
+    CAUSE_FIELD_NUMBER: _builtins.int
+    NUM_REQUESTS_FIELD_NUMBER: _builtins.int
+    TITLE_FIELD_NUMBER: _builtins.int
+    DESCRIPTION_FIELD_NUMBER: _builtins.int
+    metric: _builtins.str
+    """The counter, such as "exact_routing_fallbacks"."""
+    cause: _builtins.str
+    num_requests: _builtins.int
+    title: _builtins.str
+    description: _builtins.str
+    """A clause that can follow "because"."""
+    def __init__(
+        self,
+        *,
+        metric: _builtins.str = ...,
+        cause: _builtins.str = ...,
+        num_requests: _builtins.int = ...,
+        title: _builtins.str = ...,
+        description: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "description", b"description", "metric", b"metric", "num_requests", b"num_requests", "title", b"title"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SlowPath: _TypeAlias = SlowPath  # noqa: Y015
 
 @_typing.final
 class TimeSample(_message.Message):
@@ -1090,6 +1250,7 @@ class TimeSample(_message.Message):
     TTFT_P99_SECONDS_FIELD_NUMBER: _builtins.int
     TPOT_P50_SECONDS_FIELD_NUMBER: _builtins.int
     TPOT_P99_SECONDS_FIELD_NUMBER: _builtins.int
+    LATENCY_FIELD_NUMBER: _builtins.int
     time: _builtins.float
     requests_per_second: _builtins.float
     errors_per_second: _builtins.float
@@ -1102,6 +1263,8 @@ class TimeSample(_message.Message):
     ttft_p99_seconds: _builtins.float
     tpot_p50_seconds: _builtins.float
     tpot_p99_seconds: _builtins.float
+    @_builtins.property
+    def latency(self) -> Global___LatencyTotals: ...
     def __init__(
         self,
         *,
@@ -1116,10 +1279,11 @@ class TimeSample(_message.Message):
         ttft_p99_seconds: _builtins.float | None = ...,
         tpot_p50_seconds: _builtins.float | None = ...,
         tpot_p99_seconds: _builtins.float | None = ...,
+        latency: Global___LatencyTotals | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_hit_ratio", b"_hit_ratio", "_tpot_p50_seconds", b"_tpot_p50_seconds", "_tpot_p99_seconds", b"_tpot_p99_seconds", "_ttft_p50_seconds", b"_ttft_p50_seconds", "_ttft_p99_seconds", b"_ttft_p99_seconds", "hit_ratio", b"hit_ratio", "tpot_p50_seconds", b"tpot_p50_seconds", "tpot_p99_seconds", b"tpot_p99_seconds", "ttft_p50_seconds", b"ttft_p50_seconds", "ttft_p99_seconds", b"ttft_p99_seconds"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_hit_ratio", b"_hit_ratio", "_tpot_p50_seconds", b"_tpot_p50_seconds", "_tpot_p99_seconds", b"_tpot_p99_seconds", "_ttft_p50_seconds", b"_ttft_p50_seconds", "_ttft_p99_seconds", b"_ttft_p99_seconds", "hit_ratio", b"hit_ratio", "latency", b"latency", "tpot_p50_seconds", b"tpot_p50_seconds", "tpot_p99_seconds", b"tpot_p99_seconds", "ttft_p50_seconds", b"ttft_p50_seconds", "ttft_p99_seconds", b"ttft_p99_seconds"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_hit_ratio", b"_hit_ratio", "_tpot_p50_seconds", b"_tpot_p50_seconds", "_tpot_p99_seconds", b"_tpot_p99_seconds", "_ttft_p50_seconds", b"_ttft_p50_seconds", "_ttft_p99_seconds", b"_ttft_p99_seconds", "errors_per_second", b"errors_per_second", "hit_ratio", b"hit_ratio", "output_tokens_per_second", b"output_tokens_per_second", "prompt_tokens_per_second", b"prompt_tokens_per_second", "requests_per_second", b"requests_per_second", "time", b"time", "tpot_p50_seconds", b"tpot_p50_seconds", "tpot_p99_seconds", b"tpot_p99_seconds", "transfer_bytes_per_second", b"transfer_bytes_per_second", "ttft_p50_seconds", b"ttft_p50_seconds", "ttft_p99_seconds", b"ttft_p99_seconds"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_hit_ratio", b"_hit_ratio", "_tpot_p50_seconds", b"_tpot_p50_seconds", "_tpot_p99_seconds", b"_tpot_p99_seconds", "_ttft_p50_seconds", b"_ttft_p50_seconds", "_ttft_p99_seconds", b"_ttft_p99_seconds", "errors_per_second", b"errors_per_second", "hit_ratio", b"hit_ratio", "latency", b"latency", "output_tokens_per_second", b"output_tokens_per_second", "prompt_tokens_per_second", b"prompt_tokens_per_second", "requests_per_second", b"requests_per_second", "time", b"time", "tpot_p50_seconds", b"tpot_p50_seconds", "tpot_p99_seconds", b"tpot_p99_seconds", "transfer_bytes_per_second", b"transfer_bytes_per_second", "ttft_p50_seconds", b"ttft_p50_seconds", "ttft_p99_seconds", b"ttft_p99_seconds"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__hit_ratio: _TypeAlias = _typing.Literal["hit_ratio"]  # noqa: Y015
     _WhichOneofArgType__hit_ratio: _TypeAlias = _typing.Literal["_hit_ratio", b"_hit_ratio"]  # noqa: Y015
@@ -1824,6 +1988,26 @@ Global___ListRequestsResponse: _TypeAlias = ListRequestsResponse  # noqa: Y015
 class RequestRecord(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
+    @_typing.final
+    class TtftStageSecondsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.float
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.float = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
     ID_FIELD_NUMBER: _builtins.int
     TIME_FIELD_NUMBER: _builtins.int
     ENDPOINT_FIELD_NUMBER: _builtins.int
@@ -1843,6 +2027,7 @@ class RequestRecord(_message.Message):
     STAGES_FIELD_NUMBER: _builtins.int
     ROUTING_FIELD_NUMBER: _builtins.int
     MISSES_FIELD_NUMBER: _builtins.int
+    TTFT_STAGE_SECONDS_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     time: _builtins.float
     """Of its arrival."""
@@ -1871,6 +2056,10 @@ class RequestRecord(_message.Message):
     def misses(self) -> _containers.RepeatedCompositeFieldContainer[Global___RequestMiss]:
         """Why the prompt tokens that were not cached missed. Empty if the engine did not report its cached tokens."""
 
+    @_builtins.property
+    def ttft_stage_seconds(self) -> _containers.ScalarMap[_builtins.str, _builtins.float]:
+        """The parts of ttft_seconds, if that is known: "parse", "lookup", "queue", "retry", "tokenize", "prefill", "transfer" and "decode"."""
+
     def __init__(
         self,
         *,
@@ -1893,10 +2082,11 @@ class RequestRecord(_message.Message):
         stages: _abc.Iterable[Global___RequestStage] | None = ...,
         routing: Global___Routing | None = ...,
         misses: _abc.Iterable[Global___RequestMiss] | None = ...,
+        ttft_stage_seconds: _abc.Mapping[_builtins.str, _builtins.float] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_num_cached_tokens", b"_num_cached_tokens", "_ttft_seconds", b"_ttft_seconds", "num_cached_tokens", b"num_cached_tokens", "routing", b"routing", "ttft_seconds", b"ttft_seconds"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_num_cached_tokens", b"_num_cached_tokens", "_ttft_seconds", b"_ttft_seconds", "decode", b"decode", "duration_seconds", b"duration_seconds", "endpoint", b"endpoint", "id", b"id", "misses", b"misses", "model", b"model", "num_attempts", b"num_attempts", "num_cached_tokens", b"num_cached_tokens", "num_output_tokens", b"num_output_tokens", "num_prompt_tokens", b"num_prompt_tokens", "outcome", b"outcome", "path", b"path", "prefill", b"prefill", "routing", b"routing", "stages", b"stages", "tenant", b"tenant", "time", b"time", "transfer_bytes", b"transfer_bytes", "ttft_seconds", b"ttft_seconds"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_num_cached_tokens", b"_num_cached_tokens", "_ttft_seconds", b"_ttft_seconds", "decode", b"decode", "duration_seconds", b"duration_seconds", "endpoint", b"endpoint", "id", b"id", "misses", b"misses", "model", b"model", "num_attempts", b"num_attempts", "num_cached_tokens", b"num_cached_tokens", "num_output_tokens", b"num_output_tokens", "num_prompt_tokens", b"num_prompt_tokens", "outcome", b"outcome", "path", b"path", "prefill", b"prefill", "routing", b"routing", "stages", b"stages", "tenant", b"tenant", "time", b"time", "transfer_bytes", b"transfer_bytes", "ttft_seconds", b"ttft_seconds", "ttft_stage_seconds", b"ttft_stage_seconds"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__num_cached_tokens: _TypeAlias = _typing.Literal["num_cached_tokens"]  # noqa: Y015
     _WhichOneofArgType__num_cached_tokens: _TypeAlias = _typing.Literal["_num_cached_tokens", b"_num_cached_tokens"]  # noqa: Y015

@@ -36,6 +36,7 @@ class Metric:
 
 
 _SECONDS = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 120)
+_LIFETIME = Metric("certificate_lifetime_seconds", Kind.GAUGE, (), "Validity period of the mTLS certificate. 0 without mTLS.")
 _EXPIRY = Metric("certificate_expiry_timestamp_seconds", Kind.GAUGE, (), "Expiry of the mTLS certificate. +Inf without mTLS.")
 _RELOAD_FAILED = Metric(
     "reload_failed",
@@ -81,12 +82,13 @@ TABLE: tuple[Metric, ...] = (
         "unsupported or failed. Also the requests of a leaving instance that have moved, or have stayed because that failed or "
         "they finished first. Either is cancelled if the client leaves meanwhile.",
     ),
+    Metric("directory_up", Kind.GAUGE, (), "0 if the router's last attempt to list the directory's nodes failed, otherwise 1."),
     Metric("inflight_bytes", Kind.GAUGE, (), "Size of the bodies that the router holds for the requests in flight."),
     Metric(
         "exact_routing_fallbacks",
         Kind.COUNTER,
         ("why",),
-        "vLLM prompts whose cached prefix was estimated instead of looked up, by cause: no_cache_reports, timeout, "
+        "Prompts whose cached prefix was estimated instead of looked up, by cause: no_cache_reports, timeout, "
         "unavailable, refused, media, unsupported, too_long or adapter.",
     ),
     Metric(
@@ -104,6 +106,12 @@ TABLE: tuple[Metric, ...] = (
         "prompt_logprobs, local_prefill, same_instance, stateful or endpoint.",
     ),
     Metric("ttft_seconds", Kind.HISTOGRAM, (), "Time to first token (TTFT), from the arrival of the request.", _SECONDS),
+    Metric(
+        "ttft_stage_seconds",
+        Kind.COUNTER,
+        ("stage",),
+        "The sum of TTFT, by stage: parse, lookup, queue, retry, tokenize, prefill, transfer or decode.",
+    ),
     Metric("tpot_seconds", Kind.HISTOGRAM, (), "Mean time per output token (TPOT) of a request, after the first.", _SECONDS),
     Metric("tokens", Kind.COUNTER, ("kind",), "Prompt and completion tokens of finished requests."),
     Metric("missed_tokens", Kind.COUNTER, ("model", "cause"), "Prompt tokens that no cache had, by the cause of the miss."),
@@ -200,6 +208,7 @@ TABLE: tuple[Metric, ...] = (
     Metric("rail_sent_bytes", Kind.COUNTER, ("node", "port"), "KV bytes sent over RDMA, by local RDMA port."),
     Metric("replicas", Kind.COUNTER, ("node",), "Replicas of a node's hot prefixes that peers have stored."),
     _EXPIRY,
+    _LIFETIME,
     _RELOAD_FAILED,
 )
 
@@ -271,6 +280,7 @@ SIDECAR_TABLE: tuple[Metric, ...] = (
     Metric("max_send_bytes_per_second", Kind.GAUGE, (), "The value of --max-send-rate. 0 without a cap."),
     Metric("send_throttled_seconds", Kind.COUNTER, (), "Time during which --max-send-rate delayed at least one transfer."),
     _EXPIRY,
+    _LIFETIME,
     _RELOAD_FAILED,
     *(replace(row, labels=tuple(_SIDECAR_LABELS.get(label, label) for label in row.labels)) for row in _NODE_TABLE),
 )
@@ -279,6 +289,13 @@ SIDECAR_TABLE: tuple[Metric, ...] = (
 def _get_certificate_expiry() -> float:
     credentials = get_credentials()
     return math.inf if credentials is None else credentials.get().expires_at
+
+
+def _get_certificate_lifetime() -> float:
+    if (credentials := get_credentials()) is None:
+        return 0.0
+    bundle = credentials.get()
+    return bundle.expires_at - bundle.valid_from
 
 
 class Metrics:
@@ -301,6 +318,8 @@ class Metrics:
                         name, row.help, row.labels, buckets=row.buckets, registry=self.registry
                     )
         self.gauge(_EXPIRY.name).set_function(_get_certificate_expiry)
+        if _LIFETIME.name in self._gauges:
+            self.gauge(_LIFETIME.name).set_function(_get_certificate_lifetime)
         self._reloaded_files: list[Reloading[Any]] = []
         if credentials := get_credentials():
             self.watch_reloads("mtls", credentials)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import math
 import time
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 
 import msgspec
 from msgspec.structs import replace
@@ -14,10 +14,12 @@ from kvferry.errors import InvalidRequestError
 from kvferry.handoff import HandoffReport
 from kvferry.proto import admin_pb2 as pb
 from kvferry.router.admin.control.paging import take_page
+from kvferry.router.admin.slow_paths import SLOW_PATHS
 from kvferry.router.api.exchange import Exchange
 from kvferry.router.fleet.instances import Pair
 from kvferry.router.misses.causes import Miss
 from kvferry.router.request.timeline import Span, Timeline
+from kvferry.router.request.ttft import TtftStage
 
 __all__ = ["FinishedRequest", "RequestLog"]
 
@@ -26,16 +28,7 @@ _ORDERS: dict[str, Callable[[FinishedRequest], float]] = {
     "duration": lambda each: each.seconds,
     "ttft": lambda each: each.ttft or 0,
 }
-_AGGREGATION_REASONS = {
-    "no_prefill_server": "no prefill instance was available",
-    "not_kept": "the prefill instance did not keep the KV",
-    "several_prompts": "the request has several prompts",
-    "prompt_logprobs": "the request asks for the log probabilities of its prompt",
-    "local_prefill": "a local prefill was expected to be faster",
-    "same_instance": "one instance was chosen for both phases",
-    "stateful": "the request needs state that the decode instance has",
-    "endpoint": "this endpoint cannot be disaggregated",
-}
+_AGGREGATION_REASONS = SLOW_PATHS["undivided_requests"].causes
 
 
 class FinishedRequest(msgspec.Struct):
@@ -61,6 +54,7 @@ class FinishedRequest(msgspec.Struct):
     tpot: float | None = None
     misses: Sequence[Miss] = ()
     response_id: str = ""
+    ttft_stages: Mapping[TtftStage, float] = {}
 
     @staticmethod
     def from_exchange(exchange: Exchange, endpoint: str, now: float) -> FinishedRequest:
@@ -81,6 +75,7 @@ class FinishedRequest(msgspec.Struct):
             summary.pair, summary.report, summary.timeline = run.pair, run.report, run.timeline
             summary.num_attempts, summary.ttft, summary.misses = run.attempts, run.ttft_seconds, run.misses
             summary.response_id = run.response_id
+            summary.ttft_stages = exchange.ttft_stages
             summary.prompt_tokens, summary.output_tokens = run.prompt_tokens, run.completion_tokens
             summary.cached_tokens = run.cached_tokens if isinstance(run.cached_tokens, int) else None  # An engine supplied it.
             if run.first_token_at is not None and run.completion_tokens > 1:
@@ -150,6 +145,7 @@ def _describe(request: FinishedRequest) -> pb.RequestRecord:
         num_cached_tokens=request.cached_tokens,
         duration_seconds=request.seconds,
         ttft_seconds=request.ttft,
+        ttft_stage_seconds={stage.value: seconds for stage, seconds in request.ttft_stages.items()},
         path=report.path.value if report else "",
         transfer_bytes=report.bytes if report else 0,
         misses=[pb.RequestMiss(**each._asdict()) for each in request.misses],

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import socket
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -35,6 +36,7 @@ from kvferry.router.admin.privacy import conceal, needs_admin
 from kvferry.router.admin.requests import FinishedRequest, RequestLog
 from kvferry.router.admin.savings import Savings
 from kvferry.router.admin.series import TimeSeries
+from kvferry.router.admin.slow_paths import read_slow_paths
 from kvferry.router.api.auth import KeyRole, Principal, list_http_warnings
 from kvferry.router.api.exchange import Admission, Exchange
 from kvferry.router.audit.auditor import Auditor
@@ -116,9 +118,10 @@ class AdminService:
         admission.on_finish = self._record_request
 
     async def run(self) -> None:
-        """Track the instances' health until cancelled. This calls no sidecar."""
+        """Track the instances' health and the slow paths until cancelled. This calls no sidecar."""
         while True:
             self._track_health()
+            self._track_slow_paths()
             await asyncio.sleep(max(_TRACK_SECONDS, _TRACK_SECONDS_PER_INSTANCE * len(self._health.instances)))
 
     async def close(self) -> None:
@@ -163,7 +166,7 @@ class AdminService:
             case "AuditPrompt":
                 response = await audit_prompt(self._auditor, request)
             case "GetTimeSeries":
-                response = self._series.sample(request.window_seconds, time.time())
+                response = self._sample_series(request.window_seconds)
             case "GetSavings":
                 self.update_savings(members := await self.fleet.select())
                 response = self._savings.describe(members, is_admin=is_admin)
@@ -227,6 +230,15 @@ class AdminService:
         instances = overview.describe_instances(members, self._health.instances, with_gone=not request.instance)
         response.instances.extend(take_page(instances, request, response))
         return response
+
+    def _sample_series(self, window_seconds: int) -> pb.GetTimeSeriesResponse:
+        self._track_slow_paths()
+        response = self._series.sample(window_seconds, time.time())
+        response.router = socket.gethostname()
+        return response
+
+    def _track_slow_paths(self) -> None:
+        self._series.update_slow_paths(read_slow_paths(self._cluster.metrics), time.time())
 
     def _track_health(self) -> None:
         if self._config.engine_api_key_file:

@@ -40,6 +40,7 @@ from kvferry.router.api.tenants import NAMESPACE_HEADER, Tenant
 from kvferry.router.fleet.cluster import Cluster
 from kvferry.router.fleet.lag import Countdowns
 from kvferry.router.request.dispatch import Run
+from kvferry.router.request.ttft import TtftStage, split_ttft
 
 __all__ = ["DONE", "Admission", "Endpoint", "Exchange", "get_idle_seconds"]
 
@@ -100,6 +101,10 @@ class Admission:
         tokens = self.cluster.metrics.counter("tokens")
         return tokens.labels("prompt"), tokens.labels("completion")
 
+    @cached_property
+    def stage_counters(self) -> dict[TtftStage, Counter]:
+        return {stage: self.cluster.metrics.counter("ttft_stage_seconds").labels(stage.value) for stage in TtftStage}
+
     def get_request_metrics(self, endpoint: str, outcome: str) -> tuple[Counter, Histogram]:
         """Return the count and the duration of such requests. They are kept because resolving labels is slow."""
         if (found := self._request_metrics.get(labels := (endpoint, outcome))) is None:
@@ -148,6 +153,7 @@ class Exchange:
         folds: The parts that were cut from a large response, which :meth:`respond` and :meth:`send` put back.
         outcome: The metric label: "ok", "refused" or an error reason.
         log_fields: Additional fields for the access log. They must not contain unchecked client input.
+        ttft_stages: The seconds of each stage of the TTFT after :meth:`record`, if the router has seen a first token.
     """
 
     def __init__(self, admission: Admission, endpoint: Endpoint, request: web.Request) -> None:
@@ -169,6 +175,7 @@ class Exchange:
         self.request = request
         self.tenant = ""
         self.run: Run[Any] | None = None
+        self.ttft_stages: Mapping[TtftStage, float] = {}
         self._timeout = asyncio.timeout(admission.total_seconds if admission.total_seconds < math.inf else None)
         self._is_serving = self._is_aborted = False
         self._sending: Outgoing = b""  # The events of a send() that has not finished.
@@ -314,8 +321,11 @@ class Exchange:
                 prompt, completion = self._admission.token_counters
                 prompt.inc(run.prompt_tokens)
                 completion.inc(run.completion_tokens)
-            if run.first_token_at is not None:
+            if run.first_token_at is not None and run.pair:
                 metrics.histogram("ttft_seconds").observe(run.first_token_at - self.arrived)
+                self.ttft_stages = split_ttft(run.timeline, self.arrived, run.first_token_at, run.pair, run.report)
+                for stage, counter in self._admission.stage_counters.items():
+                    counter.inc(self.ttft_stages[stage])
                 if run.completion_tokens > 1:
                     metrics.histogram("tpot_seconds").observe(
                         (run.last_token_at - run.first_token_at) / (run.completion_tokens - 1)

@@ -90,6 +90,7 @@ class Run(Generic[T]):
         self.cached_tokens: int | None = None
         self.misses: Sequence[Miss] = ()
         self.response_id = ""  # What the client sees on the Responses and Messages APIs.
+        self.has_output = False  # A stream may open before its first token.
         self.first_token_at: float | None = None
         self.last_token_at = self._arrived = arrived
         self.recall: Callable[[], None] = lambda: None
@@ -214,8 +215,8 @@ class Run(Generic[T]):
             await self._drained.wait()
 
     def keep_alive(self, output: T) -> None:
-        """Pass on output that is not progress. It is dropped before the first token, so that the request can still be retried."""
-        if self.first_token_at is not None and len(self._outputs) < _MAX_BUFFERED and self._steps.is_in_step():
+        """Pass on output that is not progress. It is dropped before any other, so that the request can still be retried."""
+        if self.has_output and len(self._outputs) < _MAX_BUFFERED and self._steps.is_in_step():
             self._outputs.append(output)
             self._readable.set()
 
@@ -278,7 +279,8 @@ class Run(Generic[T]):
         self.feedback.note_event(event, output, self.cached_tokens, self.report)
         if output is not None:
             self.last_token_at = self._now()
-            if self.first_token_at is None:
+            self.has_output = True
+            if self.first_token_at is None and (not isinstance(event, steps.Decoded) or event.has_token):
                 self.first_token_at = self.last_token_at
             self._may_bypass = True
             if not self._has_decoded and isinstance(event, steps.Decoded):
@@ -564,6 +566,7 @@ class Run(Generic[T]):
         if not self.num_failovers:
             self.cached_tokens, self.completion_tokens = None, 0
         if not self._rules.streams:  # A streaming client keeps its first token.
+            self.has_output = False
             self.first_token_at = None
             self._outputs.clear()
 

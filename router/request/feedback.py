@@ -14,7 +14,9 @@ __all__ = ["Feedback"]
 
 # Quotes inside JSON strings are escaped, so generated text cannot match.
 _PROMPT_TOKENS = re.compile(rb'"(?:prompt|input)_tokens": ?(\d{1,9})')
-_CACHED_TOKENS = re.compile(rb'"(?:remote_prefill_)?cached_tokens": ?(\d{1,9})')
+_CACHED_TOKENS = re.compile(rb'"(?:cached|remote_prefill_cached|cache_read_input)_tokens": ?(\d{1,9})')
+# The Messages API leaves these out of its input tokens.
+_CACHE_INPUT_TOKENS = re.compile(rb'"cache_(?:read|creation)_input_tokens": ?(\d{1,9})')
 _OUTPUT_TOKENS = re.compile(rb'"(?:completion|output)_tokens": ?(\d{1,9})')
 
 
@@ -29,6 +31,7 @@ class Feedback:
         self.flight = flight
         self.num_outputs = 0
         self._now = now
+        self._has_token = False
 
     @property
     def may_fetch(self) -> bool:
@@ -47,7 +50,8 @@ class Feedback:
             return
         match event:
             case steps.Decoded():
-                if not self.num_outputs and flight.demand.streams:
+                if not self._has_token and event.has_token and flight.demand.streams:
+                    self._has_token = True
                     flight.first_token(self._now())
                 if isinstance(output, bytes):
                     self.num_outputs = _find_count(_OUTPUT_TOKENS, output) or self.num_outputs + output.count(b"data: {")
@@ -66,9 +70,9 @@ class Feedback:
     def note_prefill(self, response: bytes) -> bytes:
         """Report the body of a proxied prefill response, and return it."""
         if self.flight:
-            self.flight.prefill_done(
-                self._now(), _find_count(_PROMPT_TOKENS, response) or 0, _find_count(_CACHED_TOKENS, response)
-            )
+            num_tokens = _find_count(_PROMPT_TOKENS, response) or 0
+            num_tokens += sum(map(int, _CACHE_INPUT_TOKENS.findall(response)))
+            self.flight.prefill_done(self._now(), num_tokens, _find_count(_CACHED_TOKENS, response))
         return response
 
     def expect_report(self, report: asyncio.Future[HandoffReport | None] | None) -> None:

@@ -79,9 +79,13 @@ class FirstToken(msgspec.Struct, frozen=True):
 
 
 class Decoded(msgspec.Struct, frozen=True):
-    """Decode produced output. If ``last`` is set, it ends the response."""
+    """Decode produced output. If ``last`` is set, it ends the response.
+
+    ``has_token`` is False for as long as the attempt's events have only opened a stream, such as with a role.
+    """
 
     last: bool
+    has_token: bool = True
 
 
 class Reported(msgspec.Struct, frozen=True):

@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from kvferry.common.protocol.timing import TokenizeTime
 from kvferry.router.fleet.registry import Registry
 from kvferry.router.scheduling.forecast import Prediction
 from kvferry.router.scheduling.policy import MIN_HIT_RATIO, Flight, Progress
@@ -56,10 +57,24 @@ class Timeline(msgspec.Struct):
     _predictions: tuple[Prediction, ...] = ()
     _times: dict[Progress, float] = msgspec.field(default_factory=dict)
     _reason: str = ""
+    _tokenizing: list[Span] = msgspec.field(default_factory=list)
+    lacks_fastokens: bool = False
 
     def begin(self, name: str, now: float) -> Span:
         self.spans.append(span := Span(name, now))
         return span
+
+    def note_tokenized(self, name: str, sent_at: float, reported: TokenizeTime) -> None:
+        """Record what an engine has reported about the request that it was sent during the span ``name``."""
+        self._tokenizing.append(Span(name, sent_at, sent_at + reported.seconds))
+        self.lacks_fastokens |= not reported.has_fastokens
+
+    def find_tokenized_at(self, call: Span | None) -> float:
+        """Return when the engine had tokenized the request of a span, or minus infinity if it has not reported that."""
+        for span in self._tokenizing:
+            if call and span.name == call.name and call.start <= span.start <= call.end:
+                return span.end
+        return -math.inf
 
     def note_choice(self, registry: Registry, flight: Flight) -> None:
         """Record the chosen pair, whose load already includes this request, some other instances, and the best cache hits."""
@@ -74,7 +89,10 @@ class Timeline(msgspec.Struct):
         ready = next(registry.find_ready(demand.model, demand.engine), ((), ()))
         best = sorted(hits, key=hits.__getitem__)[-_MAX_ALTERNATIVES:]
         warm = [each for each in map(registry.records.get, best) if each and each.is_ready and each.instance.role.prefills]
-        sides = [("prefill", chosen[0], warm, ready[0], demand.hit_weight), ("decode", chosen[1], [], ready[1], 0.0)]
+        sides = [
+            ("prefill", chosen[0], warm, ready[0], demand.hit_weight),
+            ("decode", chosen[1], [], ready[1], flight.decode_hit_weight),
+        ]
         if chosen[0] is chosen[1] and chosen[1].instance.standalone:
             sides = [("decode", chosen[1], [], ready[1], demand.hit_weight)]
         for role, winner, preferred, others, weight in sides:

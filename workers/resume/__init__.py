@@ -2,4 +2,5 @@
 
 ``middleware`` handles the router's headers. Each request that has them gets a ``stream``, to which the engine's adapter reports
 its outputs, and whose ``events`` are numbered, compared with the earlier ones and given the IDs that the client knows.
+``timing`` is a second middleware, which reports how long tokenizing took.
 """

@@ -12,6 +12,7 @@ from functools import partial
 from typing import Any, Generic, TypeVar
 
 from kvferry.common import tracing
+from kvferry.common.protocol.timing import TOKENIZE_HEADER, TokenizeTime
 from kvferry.common.protocol.trails import ACTION_HEADER, REFUSAL_STATUS, Action, Withheld
 from kvferry.errors import InvalidRequestError, KvferryError, PeerUnavailableError, Stage, Where
 from kvferry.handoff import HandoffReport
@@ -27,6 +28,7 @@ from kvferry.router.backends.proxy.failover.continuation import Continuation
 from kvferry.router.backends.proxy.failover.journal import Journal
 from kvferry.router.backends.proxy.http.response import Response, Source
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
+from kvferry.router.backends.proxy.openings import has_token
 from kvferry.router.backends.proxy.request import ProxyRequest
 from kvferry.router.backends.proxy.resume import trail as trails
 from kvferry.router.backends.proxy.resume.backlog import Backlog
@@ -69,6 +71,8 @@ class ProxyAttempt(ABC, Generic[M]):
         self._end = EndDetector(self._call.path, has_finished=has_finished)
         self._refusals: dict[str, tuple[bytes, int, Mapping[str, str]]] = {}  # Body, status and headers, by instance.
         self._is_decoding = self._has_output = False
+        self._has_token = False  # Until then no event bypasses the run, which times the first token.
+        self._now = backend.cluster.clock.now
         self._opening = b""  # Events that wait for the first output.
         self._report: asyncio.Future[HandoffReport | None] | None = None
 
@@ -101,7 +105,7 @@ class ProxyAttempt(ABC, Generic[M]):
             if refusal and isinstance(error, InvalidRequestError):  # The request is valid, because another instance has run it.
                 body, status, _ = refusal
                 return _build_refusal(instance.name, _explain_refusal(status, find_message(body)))
-        elif refusal and isinstance(error, InvalidRequestError | EngineError) and self._run.first_token_at is None:
+        elif refusal and isinstance(error, InvalidRequestError | EngineError) and not self._run.has_output:
             request.refusal, request.status, request.headers = refusal
         return error
 
@@ -137,7 +141,8 @@ class ProxyAttempt(ABC, Generic[M]):
             raise failure
         if not request.is_stream and self._is_arriving() and self._is_cut_short(output):
             raise self._build_abort_error()
-        return steps.Decoded(last=True), await self._inspect(output, last=True)
+        ending = steps.Decoded(last=True, has_token=self._has_token or not request.is_stream)
+        return ending, await self._inspect(output, last=True)
 
     def _allow_moves(self) -> None:
         request, call = self._request, self._call
@@ -264,6 +269,7 @@ class ProxyAttempt(ABC, Generic[M]):
         events = self._opening + events
         self._opening = b""
         is_first, self._has_output = not self._has_output, True
+        self._has_token = self._has_token or has_token(events)
         if self._continuation:
             await self._emit_spliced(self._continuation, events)
             if self._continuation.has_stopped:
@@ -271,7 +277,7 @@ class ProxyAttempt(ABC, Generic[M]):
         elif journal := self._trail or self._journal:
             await self._emit_recorded(journal, events, is_first=is_first)
         else:
-            await self._run.emit(steps.Decoded(last=False), events)
+            await self._run.emit(steps.Decoded(last=False, has_token=self._has_token), events)
         if failure:
             raise failure
 
@@ -279,6 +285,7 @@ class ProxyAttempt(ABC, Generic[M]):
         """Record and emit events with no suspension in between, so that the journal has exactly what the client gets.
 
         A resumed stream may start with silent events. They are emitted as empty output, which completes its move or failover.
+        So is a silent first token of a stream that has opened, for the run to time it.
         """
         if self._run.find_hold():  # A move has started since these were read. Only the end of a response waits in between.
             self._run.stay()
@@ -287,8 +294,9 @@ class ProxyAttempt(ABC, Generic[M]):
             if journal.is_started and (failure := self._find_failure(event)):
                 break
             output.append(journal.record(event))
-        if any(output) or (output and is_first and self._is_resumed):
-            await self._run.emit(steps.Decoded(last=False), b"".join(output))
+        is_awaited = (is_first and self._is_resumed) or (self._run.has_output and self._run.first_token_at is None)
+        if any(output) or (output and is_awaited):
+            await self._run.emit(steps.Decoded(last=False, has_token=self._has_token), b"".join(output))
         if failure:
             raise failure
 
@@ -297,7 +305,7 @@ class ProxyAttempt(ABC, Generic[M]):
             if failure := self._find_failure(event):
                 raise failure
             if output := await continuation.splice(event):
-                await self._run.emit(steps.Decoded(last=False), output)
+                await self._run.emit(steps.Decoded(last=False, has_token=self._has_token), output)
             if continuation.has_stopped:
                 return
 
@@ -316,11 +324,11 @@ class ProxyAttempt(ABC, Generic[M]):
             return journal.forward(self._send, chunk)
         if self._run.current_move or not self._backlog.is_empty:  # Not even a silent event may extend a moving trail.
             return False
-        is_ordinary = self._has_output and not (self._continuation or self._end.must_see(chunk) or has_final_event(chunk))
+        is_ordinary = self._has_token and not (self._continuation or self._end.must_see(chunk) or has_final_event(chunk))
         return is_ordinary and (self._trail.forward(self._send, chunk) if self._trail else self._send(chunk))
 
     def _lend(self, connection: Source) -> bool:
-        if self._request.native is None or not self._backlog.is_empty:
+        if self._request.native is None or not self._has_token or not self._backlog.is_empty:
             return True
         return self._request.native.lend(connection, self._trail or self._journal)
 
@@ -344,8 +352,11 @@ class ProxyAttempt(ABC, Generic[M]):
         if self._trail and (name == self._decode or self._prefills_output):
             headers |= self._trail.get_headers(None if name == self._decode else Action.PREFILL, self._offer)
         client = self._monitors[name].client
+        sent_at = self._now()
         response = await client.open(self._call.path, headers, body, allowed=(500, 501))
         if response.status < 400:
+            if reported := TokenizeTime.decode(response.headers.get(TOKENIZE_HEADER, "")):
+                self._run.timeline.note_tokenized("decode" if name == self._decode else "prefill", sent_at, reported)
             return response
         with response:
             refusal = await response.read()

@@ -16,11 +16,12 @@ from kvferry.common.protocol.features import OptionalFeature
 from kvferry.common.protocol.retries import RETRY_HEADER
 from kvferry.common.protocol.trails import Action, Feature, Offer, Output, Record
 from kvferry.workers.engine_check import find_missing, intercept
-from kvferry.workers.features import report_off
+from kvferry.workers.features import check_needs, report_off
 from kvferry.workers.resume.middleware import CURRENT, ResumeMiddleware
 from kvferry.workers.resume.server_sockets import connect_servers
 from kvferry.workers.resume.stream import Stream
-from kvferry.workers.sglang.compat import needs
+from kvferry.workers.resume.timing import TokenizeTimer
+from kvferry.workers.sglang.compat import needs, rendering
 from kvferry.workers.sglang.resume.aliases import draw_alias, extend_aborts, resolve_alias
 from kvferry.workers.sglang.resume.proof import Proof, drop_forged_params
 from kvferry.workers.sglang.resume.results import Results, read_logprobs
@@ -41,9 +42,21 @@ def install(manager: Any, make_offer: _MakeOffer | None = None, withdraw: Callab
     server = sys.modules.get("sglang.srt.entrypoints.http_server")  # An offline engine has none.
     adapter = ServerAdapter(manager, server and server.app.state, make_offer, withdraw)
     if server:
+        adapter.can_render = _add_rendering(server.app, manager)
         app = extend_aborts(server.app.router.middleware_stack, manager)
+        app = TokenizeTimer(app, manager, "_send_one_request")
         servers = connect_servers(manager.config_value("tokenizer_worker_num"))
         server.app.router.middleware_stack = ResumeMiddleware(app, adapter, servers)
+
+
+def _add_rendering(app: Any, manager: Any) -> bool:
+    """Let routers ask for the tokens of a request, and return whether they can."""
+    if not check_needs(OptionalFeature.RENDERING, needs.RENDERING):
+        return False
+    from kvferry.workers.rendering import add_render_route  # It needs Starlette.
+
+    add_render_route(app, rendering.PATHS, rendering.Renderer(app, manager).render)
+    return True
 
 
 @dataclass(slots=True)
@@ -61,6 +74,7 @@ class ServerAdapter:
     def __init__(self, manager: Any, state: Any, make_offer: _MakeOffer | None, withdraw: Callable[[str], None]) -> None:
         self._manager, self._state, self._make_offer = manager, state, make_offer
         self._withdraw = withdraw
+        self.can_render = False
         self._settings = Settings(manager)
         self._is_incremental = bool(manager.config_value("incremental_streaming_output"))
         self._requests: dict[Stream, _Request] = {}
@@ -74,6 +88,8 @@ class ServerAdapter:
             report_off(OptionalFeature.FAILOVER, reason, is_expected=True)
         self._keep_model_name()
         features = {Feature.RESUME, Feature.PROOF}
+        if self.can_render:
+            features.add(Feature.RENDER)
         return features | {Feature.OFFERS} if self._make_offer else features
 
     def list_conditions(self) -> list[Feature]:

@@ -11,6 +11,8 @@ from kvferry.workers.features import report_off
 from kvferry.workers.resume.asgi import App, Message, Receive, Send
 from kvferry.workers.resume.middleware import Adapter, ResumeMiddleware
 from kvferry.workers.resume.server_sockets import connect_servers
+from kvferry.workers.resume.timing import TokenizeTimer
+from kvferry.workers.vllm.compat.discarding import skip_discarded_output
 from kvferry.workers.vllm.compat.resume import list_connectors
 from kvferry.workers.vllm.compat.server import use_vllm_log_handlers
 from kvferry.workers.vllm.server.relaying import Relay
@@ -39,9 +41,11 @@ class ServerMiddleware:
         client = _find_client(state)
         num_servers = getattr(getattr(client, "engine_core", None), "client_count", 1)
         servers = connect_servers(num_servers)
-        resume = ResumeMiddleware(self._app, self._adapter, servers)
+        app = self._app if client is None else TokenizeTimer(self._app, client, "generate")
+        resume = ResumeMiddleware(app, self._adapter, servers)
         if client is None:
             return resume
+        skip_discarded_output(client)
         # vLLM's own launcher sets `server`, and has installed its signal handlers by now.
         if hasattr(state, "server") and threading.current_thread() is threading.main_thread():
             self._holding = delay_shutdown(client, resume.departure, num_servers)

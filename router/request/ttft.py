@@ -1,0 +1,99 @@
+"""Splits a request's time to first token into stages that add up to it. Pure.
+
+Each moment belongs to the one stage that the first token was waiting for. Work that runs beside the prefill, such as the decode
+instance's tokenizing or the transfer of earlier chunks, therefore counts only for as long as it outlasts the prefill.
+"""
+
+from __future__ import annotations
+
+import math
+from enum import StrEnum
+
+from kvferry.handoff import HandoffReport
+from kvferry.router.fleet.instances import SGLANG, Pair
+from kvferry.router.request.timeline import Span, Timeline
+
+
+class TtftStage(StrEnum):
+    """The values are metric labels and JSON keys."""
+
+    PARSE = "parse"
+    """The router receives and parses the body."""
+    LOOKUP = "lookup"
+    """The router finds the instances that have the prefix."""
+    QUEUE = "queue"
+    """The request waits in the router for admission or for an instance."""
+    RETRY = "retry"
+    """From the dispatch of the first attempt to that of the one that produced the token."""
+    TOKENIZE = "tokenize"
+    """The engines' API servers parse, template and tokenize the prompt."""
+    PREFILL = "prefill"
+    """The request waits in the engine, which loads stored KV and computes the rest."""
+    TRANSFER = "transfer"
+    """KV is on the wire."""
+    DECODE = "decode"
+    """The decode instance schedules the request, copies the KV in and responds."""
+
+
+# A stage, and the time until which it lasts.
+_Boundary = tuple[TtftStage, float]
+_NO_SECONDS = dict.fromkeys(TtftStage, 0.0)
+
+
+def split_ttft(
+    timeline: Timeline, arrived: float, first_token_at: float, pair: Pair, report: HandoffReport | None
+) -> dict[TtftStage, float]:
+    """Return the seconds of every stage. ``pair`` and ``report`` are those of the request's last attempt."""
+    spans = [span for span in timeline.spans if span.start <= first_token_at]
+    if any(span.name == "failover" and span.end > first_token_at for span in timeline.spans):
+        report = None  # It describes a later hand-off.
+    seconds = _NO_SECONDS.copy()
+    position = arrived
+    for stage, boundary in _list_boundaries(timeline, spans, first_token_at, pair, report):
+        end = min(boundary, first_token_at)
+        if end > position:
+            seconds[stage] += end - position
+            position = end
+    return seconds
+
+
+def _list_boundaries(
+    timeline: Timeline, spans: list[Span], first_token_at: float, pair: Pair, report: HandoffReport | None
+) -> list[_Boundary]:
+    boundaries: list[_Boundary] = []
+    calls: dict[str, Span] = {}  # Those of the latest attempt.
+    waiting = TtftStage.QUEUE
+    for span in spans:
+        if span.name == "lookup":
+            calls.clear()
+            if not boundaries:
+                boundaries += [(TtftStage.PARSE, span.start), (TtftStage.LOOKUP, span.end)]
+        elif span.name != "failover":
+            if not calls:
+                boundaries.append((waiting, span.start))
+                waiting = TtftStage.RETRY
+            calls.setdefault(span.name, span)
+
+    prefill = calls.get("prefill")
+    decode_ready = timeline.find_tokenized_at(calls.get("decode"))
+    if prefill is None or not pair.decode.standalone:  # The instance that prefills sends the first token.
+        return [*boundaries, (TtftStage.TOKENIZE, decode_ready), (TtftStage.PREFILL, math.inf)]
+
+    prefill_ready = timeline.find_tokenized_at(prefill)
+    busy = report.transfer_seconds if report else 0.0
+    tail = report.tail_seconds if report else 0.0
+    if pair.decode.kv_format.engine == SGLANG:  # It starts once decode has the request, and responds after the transfer.
+        prefill_ready = max(prefill_ready, decode_ready)
+        prefilled = min(prefill.end, first_token_at) - tail
+    else:
+        prefilled = min(prefill.end, first_token_at - tail)
+    # The sidecar reports only durations. The transfer cannot have started before the decode instance had the tokens.
+    transferred = max(prefilled + tail, decode_ready + busy)
+    return [
+        *boundaries,
+        (TtftStage.TOKENIZE, prefill_ready),
+        (TtftStage.PREFILL, prefilled),
+        (TtftStage.TOKENIZE, decode_ready),
+        (TtftStage.TRANSFER, transferred),
+        (TtftStage.DECODE, math.inf),
+    ]
