@@ -1,5 +1,6 @@
 import { useLayoutEffect, useRef, useState } from "preact/hooks";
 import uPlot from "uplot";
+import { sum } from "../lib/collections";
 import { formatTime, MISSING } from "../lib/format";
 import { useStore } from "../lib/store";
 import { resolveColor, theme } from "../lib/theme";
@@ -7,16 +8,44 @@ import { useWidth } from "../lib/useWidth";
 import { Swatch } from "./basics";
 
 const HEIGHT = 122;
+const MAX_BAR_WIDTH = 40;
 const MIN_SPAN_SECONDS = 60;
+const MIN_STEP_SECONDS = 5;
 const BINARY_STEPS = Array.from({ length: 50 }, (_, power) => 2 ** power);
 
 export interface ChartSpec<Sample> {
   title: string;
   /** `read` returns undefined for an interval without observations, which leaves a gap. */
-  series: { label: string; read: (sample: Sample) => number | undefined }[];
+  series: { label: string; color?: string; read: (sample: Sample) => number | undefined }[];
   format: (value: number) => string;
   max?: number;
   isBytes?: boolean;
+  /** Draws the series as the parts of one bar for each sample, the first at the bottom. */
+  isStacked?: boolean;
+  height?: number;
+}
+
+const getColor = <Sample,>(spec: ChartSpec<Sample>, index: number): string => spec.series[index]?.color ?? `category-${index}`;
+
+function createSeries<Sample>(spec: ChartSpec<Sample>): uPlot.Series[] {
+  const colors = spec.series.map((_, index) => resolveColor(getColor(spec, index)));
+  if (spec.isStacked) {
+    const paths = uPlot.paths.bars?.({ size: [0.85, MAX_BAR_WIDTH] });
+    return colors.reverse().map((fill) => ({ fill, paths, width: 0, points: { show: false } }));
+  }
+  return colors.map((stroke, index) => ({
+    stroke,
+    width: 1.5,
+    fill: index === 0 ? `${stroke}1f` : undefined,
+    points: { show: false, fill: stroke, size: 4, filter: findIsolatedPoints },
+  }));
+}
+
+/** Returns the values of each series. A stack is drawn as running totals, of which each covers the next larger one. */
+function readValues<Sample>({ series, isStacked }: ChartSpec<Sample>, samples: Sample[]): (number | null)[][] {
+  if (!isStacked) return series.map(({ read }) => samples.map((each) => read(each) ?? null));
+  const readTotal = (sample: Sample, count: number) => sum(series.slice(0, count), ({ read }) => read(sample) ?? 0) || null;
+  return series.map((_, index) => samples.map((each) => readTotal(each, series.length - index)));
 }
 
 /** Returns the points that have no neighbor, and that a line would therefore not show. */
@@ -33,16 +62,18 @@ function createOptions<Sample>(spec: ChartSpec<Sample>, width: number, onHover: 
   };
   return {
     width,
-    height: HEIGHT,
+    height: spec.height ?? HEIGHT,
     padding: [8, 26, 0, 0],
     legend: { show: false },
-    cursor: { y: false, sync: { key: "time" }, drag: { x: false } },
+    cursor: { y: false, sync: { key: "time" }, drag: { x: false }, ...(spec.isStacked && { points: { show: false } }) },
     hooks: { setCursor: [(plot) => onHover(plot.cursor.idx ?? null)] },
     scales: {
       x: {
         range: (plot) => {
           const end = plot.data[0].at(-1) ?? Date.now() / 1000;
-          return [Math.min(plot.data[0][0] ?? end, end - MIN_SPAN_SECONDS), end];
+          const start = Math.min(plot.data[0][0] ?? end, end - MIN_SPAN_SECONDS);
+          const margin = spec.isStacked ? (end - (plot.data[0].at(-2) ?? end - MIN_STEP_SECONDS)) / 2 : 0;
+          return [start - margin, end + margin];
         },
       },
       y: { range: (_plot, _min, max) => [0, spec.max ?? (max * 1.15 || 1)] },
@@ -58,23 +89,20 @@ function createOptions<Sample>(spec: ChartSpec<Sample>, width: number, onHover: 
         values: (_plot, ticks) => ticks.map(spec.format),
       },
     ],
-    series: [
-      {},
-      ...spec.series.map((_, index) => {
-        const stroke = resolveColor(`category-${index}`);
-        return {
-          stroke,
-          width: 1.5,
-          fill: index === 0 ? `${stroke}1f` : undefined,
-          points: { show: false, fill: stroke, size: 4, filter: findIsolatedPoints },
-        };
-      }),
-    ],
+    series: [{}, ...createSeries(spec)],
   };
 }
 
-/** Plots samples over time. The caption shows the latest values, or those under the pointer. `spec` must be a constant. */
-export function Chart<Sample extends { time: number }>({ spec, samples }: { spec: ChartSpec<Sample>; samples: Sample[] }) {
+interface Props<Sample> {
+  /** It must be a constant. */
+  spec: ChartSpec<Sample>;
+  samples: Sample[];
+  /** What the caption shows while no sample is under the pointer. The default is the latest sample. */
+  summary?: Sample;
+}
+
+/** Plots samples over time. */
+export function Chart<Sample extends { time: number }>({ spec, samples, summary }: Props<Sample>) {
   const [container, width] = useWidth<HTMLDivElement>();
   const plot = useRef<uPlot | null>(null);
   const [hovered, setHovered] = useState<number | null>(null);
@@ -90,28 +118,29 @@ export function Chart<Sample extends { time: number }>({ spec, samples }: { spec
   }, [spec, width, themeName]);
 
   useLayoutEffect(() => {
-    plot.current?.setData([
-      samples.map(({ time }) => time),
-      ...spec.series.map(({ read }) => samples.map((each) => read(each) ?? null)),
-    ]);
+    plot.current?.setData([samples.map(({ time }) => time), ...readValues(spec, samples)]);
   }, [samples, spec, width, themeName]);
 
-  const sample = samples.at(hovered ?? -1);
+  const sample = hovered === null ? (summary ?? samples.at(-1)) : samples[hovered];
+  const total = spec.isStacked && sample ? sum(spec.series, ({ read }) => read(sample) ?? 0) : 0;
   return (
-    <figure class="panel chart">
+    <figure class="panel chart" aria-label={spec.title}>
       <figcaption>
-        <h2>{spec.title}</h2>
+        <h2>
+          {spec.title}
+          {total > 0 && ` ${spec.format(total)}`}
+        </h2>
         {spec.series.map(({ label, read }, index) => {
           const value = sample && read(sample);
           return (
             <span key={label}>
-              <Swatch color={`category-${index}`} />
+              <Swatch color={getColor(spec, index)} />
               <span class="muted">{label}</span> <strong>{value === undefined ? MISSING : spec.format(value)}</strong>
             </span>
           );
         })}
       </figcaption>
-      <div ref={container} style={{ height: `${HEIGHT}px` }} />
+      <div ref={container} style={{ height: `${spec.height ?? HEIGHT}px` }} />
     </figure>
   );
 }

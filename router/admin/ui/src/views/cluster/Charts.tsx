@@ -1,15 +1,13 @@
-import { useQuery } from "../../api/queries";
 import type { TimeSample } from "../../api/schema";
 import { Empty } from "../../components/basics";
 import { Chart, type ChartSpec } from "../../components/Chart";
-import { Segmented } from "../../components/controls";
-import { Loaded } from "../../components/status";
 import { formatCompact, formatDuration, formatPercent, formatRate } from "../../lib/format";
-import { parseOption, useParams } from "../../lib/route";
+import { TimeWindow } from "../TimeWindow";
 
-const WINDOWS = { "300": "5 min", "900": "15 min", "3600": "1 h" };
-
-const plot = (label: string, field: keyof TimeSample) => ({ label, read: (sample: TimeSample) => sample[field] });
+const plot = (label: string, field: Exclude<keyof TimeSample, "latency">) => ({
+  label,
+  read: (sample: TimeSample) => sample[field],
+});
 
 const CHARTS: ChartSpec<TimeSample>[] = [
   { title: "Cache hit ratio", series: [plot("of prompt tokens", "hitRatio")], format: formatPercent, max: 1 },
@@ -25,34 +23,24 @@ const CHARTS: ChartSpec<TimeSample>[] = [
 ];
 
 export function Charts() {
-  const seconds = parseOption(useParams().window, WINDOWS, "300");
-  const query = useQuery("GetTimeSeries", { windowSeconds: Number(seconds) }, { keepPrevious: true });
   return (
-    <>
-      <div class="row">
-        <h2>Traffic through this router</h2>
-        <div class="tools">
-          <Segmented label="Time window" param="window" options={WINDOWS} value={seconds} />
-        </div>
-      </div>
-      <Loaded query={query}>
-        {({ samples }) =>
-          samples.every((each) => each.requestsPerSecond === 0) ? (
-            <div class="panel">
-              <Empty title={`No requests finished in the last ${WINDOWS[seconds]}`}>
-                Hit ratio, latency and throughput appear here once there is traffic. Requests that another router carries are not
-                counted.
-              </Empty>
-            </div>
-          ) : (
-            <div class="charts">
-              {CHARTS.map((spec) => (
-                <Chart key={spec.title} spec={spec} samples={samples} />
-              ))}
-            </div>
-          )
-        }
-      </Loaded>
-    </>
+    <TimeWindow title="Traffic through this router">
+      {({ samples }, windowLabel) =>
+        samples.every((each) => each.requestsPerSecond === 0) ? (
+          <div class="panel">
+            <Empty title={`No requests finished in the last ${windowLabel}`}>
+              Hit ratio, latency and throughput appear here once there is traffic. Requests that another router carries are not
+              counted.
+            </Empty>
+          </div>
+        ) : (
+          <div class="charts">
+            {CHARTS.map((spec) => (
+              <Chart key={spec.title} spec={spec} samples={samples} />
+            ))}
+          </div>
+        )
+      }
+    </TimeWindow>
   );
 }

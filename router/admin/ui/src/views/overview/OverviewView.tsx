@@ -7,6 +7,7 @@ import { Loaded } from "../../components/status";
 import { formatCompact, formatPercent, pluralize } from "../../lib/format";
 import { parseOption, useParams } from "../../lib/route";
 import { NoInstances } from "../NoInstances";
+import { Latency } from "./Latency";
 import { countTokens, formatTotalTime, Shares } from "./Shares";
 import { SizePlot } from "./SizePlot";
 
@@ -78,6 +79,7 @@ export function OverviewView() {
       {(savings) => (
         <>
           <Headline savings={savings} />
+          <Latency />
           <div class="halves">
             <Panel title="Saved by caches" note="Whichever router sent the requests">
               <Shares

@@ -1,16 +1,10 @@
 import type { RequestRecord, RequestStage } from "../../api/schema";
 import { sum, unique } from "../../lib/collections";
 import { formatDuration } from "../../lib/format";
+import { TTFT_STAGES } from "../../lib/stages";
 
-const COLORS: Record<string, string> = {
-  queue: "other",
-  lookup: "category-3",
-  restore: "category-5",
-  prefill: "category-0",
-  transfer: "category-1",
-  decode: "category-2",
-  failover: "category-4",
-};
+const { queue, lookup, prefill, transfer, decode, retry } = TTFT_STAGES;
+const COLORS: Record<string, string> = { queue, lookup, restore: "category-5", prefill, transfer, decode, failover: retry };
 export const STAGE_LEGEND = Object.entries(COLORS).map(([label, color]) => ({ label, color }));
 
 const getSeconds = (stage: RequestStage): number => stage.endSeconds - stage.startSeconds;
@@ -37,6 +31,11 @@ export function Timeline({ stages, seconds, firstToken }: { stages: RequestStage
   );
 }
 
+function describeTtft({ ttftStageSeconds = {} }: RequestRecord): string {
+  const names = Object.keys(TTFT_STAGES).filter((name) => ttftStageSeconds[name]);
+  return names.map((name) => `${name} ${formatDuration(ttftStageSeconds[name] ?? 0)}`).join(" + ");
+}
+
 export function Waterfall({ request }: { request: RequestRecord }) {
   return (
     <ul class="waterfall" aria-label="Stages">
@@ -56,6 +55,7 @@ export function Waterfall({ request }: { request: RequestRecord }) {
         <li>
           first token <Timeline stages={[]} seconds={request.durationSeconds} firstToken={request.ttftSeconds} />
           <span>at {formatDuration(request.ttftSeconds)}</span>
+          <small class="muted">{describeTtft(request)}</small>
         </li>
       )}
     </ul>
