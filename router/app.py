@@ -39,6 +39,8 @@ log = logging.getLogger(__name__)
 
 # Without --request-timeout, streams from a worker that is no longer announced get this long to finish.
 _UNLISTED_CHANNEL_SECONDS = 3600.0
+# How long aborted requests may take to send their errors.
+_ABORT_SECONDS = 1.0
 
 
 class Router:
@@ -93,16 +95,18 @@ class Router:
 
     async def serve(self, listener: socket.socket) -> None:
         """Serve HTTP until :meth:`stop` is called and the requests in flight have finished or used up their grace period."""
-        runner = web.AppRunner(self.application, handler_cancellation=True, shutdown_timeout=self._stop_seconds + 1)
+        runner = web.AppRunner(self.application, handler_cancellation=True, shutdown_timeout=_ABORT_SECONDS)
         await runner.setup()
+        site = ClientSite(runner, listener, self._tls)
         async with asyncio.TaskGroup() as tasks:
             watching = tasks.create_task(self.watch_cluster())
             try:
-                await ClientSite(runner, listener, self._tls).start()
+                await site.start()
                 log.info("serving on %s://%s:%s", "https" if self._tls else "http", *listener.getsockname()[:2])
                 await self._stopping.wait()
             finally:
                 grace = asyncio.get_running_loop().call_later(self._stop_seconds, self._admission.abort_all)
+                await site.drain(self._stop_seconds + _ABORT_SECONDS)
                 await runner.cleanup()
                 grace.cancel()
                 watching.cancel()

@@ -76,13 +76,29 @@ class ClientSite(web.BaseSite):
         self._loop.add_reader(self._listener, self._accept)
 
     async def stop(self) -> None:
+        if self._resume is not None:
+            self._resume.cancel()
         self._loop.remove_reader(self._listener)
         self._listener.close()
-        for pending in (self._resume, *self._handshakes):
-            if pending is not None:
-                pending.cancel()
+        await asyncio.sleep(0)  # A handshake that is cancelled before it starts would leave its socket open.
+        for handshake in self._handshakes:
+            handshake.cancel()
         await asyncio.gather(*self._handshakes, return_exceptions=True)
         await super().stop()
+
+    async def drain(self, seconds: float) -> None:
+        """Stop, and wait up to ``seconds`` for the requests in progress. Each connection closes once it is idle.
+
+        aiohttp's own shutdown stops reading at once, which would cut off a request's body and a WebSocket's messages.
+        """
+        await self.stop()
+        self._pool.is_draining = True
+        await asyncio.sleep(0)  # Requests that have just been parsed start now.
+        for connection in list(self._pool.idle_since):
+            connection.force_close()
+        deadline = self._loop.time() + seconds
+        while self._pool.has_requests and self._loop.time() < deadline:  # noqa: ASYNC110 - An event would cost every request.
+            await asyncio.sleep(_PAUSE_SECONDS)
 
     def _handle(
         self, handler: Callable[[web.BaseRequest], Awaitable[web.StreamResponse]], request: web.BaseRequest
@@ -133,12 +149,17 @@ class _Pool:
     def __init__(self, max_kept_alive: int) -> None:
         self.sockets: dict[web.RequestHandler, socket.socket] = {}
         self.idle_since: dict[web.RequestHandler, float] = {}
+        self.is_draining = False
         self._max_kept_alive = max_kept_alive
         self._now = asyncio.get_running_loop().time
 
     @property
     def is_crowded(self) -> bool:
         return len(self.sockets) > self._max_kept_alive
+
+    @property
+    def has_requests(self) -> bool:
+        return len(self.sockets) > len(self.idle_since)
 
     def add(self, connection: web.RequestHandler, sock: socket.socket) -> None:
         self.sockets[connection] = sock
@@ -194,7 +215,7 @@ class ClientConnection(web.RequestHandler):
     async def finish_response(
         self, request: web.BaseRequest, resp: web.StreamResponse, start_time: float | None
     ) -> tuple[web.StreamResponse, bool]:
-        if self._pool.is_crowded and not resp.prepared:
+        if self._pool.is_draining or (self._pool.is_crowded and not resp.prepared):
             resp.force_close()
         try:
             return await super().finish_response(request, resp, start_time)
