@@ -34,6 +34,7 @@ _KEYS = (
     "{kvferry}:inventories:version",
     "{kvferry}:format",
 )
+_EPOCH_KEY = "{kvferry}:epoch"
 
 # Starts every script. If the data has another format version, it returns that version and changes nothing; no script returns an
 # integer otherwise. A missing format key means version 1.
@@ -60,10 +61,12 @@ redis.call('ZADD', KEYS[2], now + ARGV[3], ARGV[1])
 """
 )
 _WITHDRAW = _PRUNE + "forget(ARGV[1])"
+# Returns the epoch, and then each member with its announcement. Listing still works if Redis refuses to store a new epoch.
 _NODES = (
     _PRUNE
     + """
-local found = {}
+redis.pcall('SET', KEYS[6], time[1] .. ' ' .. time[2], 'NX', 'EX', 86400)
+local found = {redis.call('GET', KEYS[6]) or ''}
 for _, member in ipairs(redis.call('ZRANGE', KEYS[2], 0, -1)) do
   found[#found + 1] = member
   found[#found + 1] = redis.call('HGET', KEYS[1], member) or ''
@@ -95,10 +98,14 @@ class RedisDirectory:
     """A :class:`~kvferry.kvstore.directory.Directory` in Redis. It connects on first use and reconnects as needed.
 
     Calls raise VersionMismatchError while Redis holds data in a newer format.
+
+    Attributes:
+        epoch: Identifies the data that :meth:`nodes` last read. It changes when Redis has lost its data, and once a day.
     """
 
     def __init__(self, url: str) -> None:
         """Take a URL as described for :class:`RedisLink`. Raises ConfigError if it is invalid."""
+        self.epoch = b""
         self._link = RedisLink(url)
         self._invalid_members: frozenset[str] = frozenset()
         # Cached owner of each inventory tag. Redis sends the table again only when its version has changed.
@@ -114,7 +121,7 @@ class RedisDirectory:
 
     async def nodes(self) -> tuple[NodeInfo, ...]:
         """Return the live nodes. An invalid announcement is skipped and logged once."""
-        entries: list[bytes] = (await self._run(Script(_NODES, _KEYS)))[0]
+        self.epoch, *entries = (await self._run(Script(_NODES, (*_KEYS, _EPOCH_KEY))))[0]
         found: list[NodeInfo] = []
         invalid: dict[str, str] = {}
         for member, text in zip(entries[::2], entries[1::2], strict=True):

@@ -35,6 +35,7 @@ from kvferry.router.fleet.coverage import assess_models
 from kvferry.router.fleet.ids import IdSource
 from kvferry.router.fleet.instances import Pair
 from kvferry.router.fleet.lag import RunningClock
+from kvferry.router.fleet.listings import Listings
 from kvferry.router.fleet.registry import PairState, Registry
 from kvferry.router.links.health import LinkHealth
 from kvferry.router.request.evidence import Evidence
@@ -93,6 +94,7 @@ class Cluster:
         self._logged_stall_at = -math.inf
         self.ids = IdSource()
         self.rng = Random()
+        metrics.gauge("directory_up").set_function(lambda: self.directory_error is None)
 
     async def run(self, backend: Backend) -> None:
         """Poll and probe until cancelled. A slow directory does not delay probes."""
@@ -249,11 +251,13 @@ class Cluster:
         return NoWorkersError(what, where=Where(stage=Stage.ADMISSION), why=why, hint=hint)
 
     async def _poll(self, backend: Backend, tasks: asyncio.TaskGroup) -> None:
+        listings = Listings()
         while True:
             started = self.clock.now()
             try:
                 listing = await self.directory.nodes()
             except KvferryError as error:  # The directory is soft state, so known instances keep serving.
+                listings.note_outage()
                 if self.is_own_fault(error, started):
                     continue
                 if self.directory_error is None:
@@ -263,6 +267,8 @@ class Cluster:
                 if self.directory_error is not None:
                     log.info("the directory is reachable again")
                 self.directory_error = None
+                epoch = getattr(self.directory, "epoch", b"")  # Only Redis can lose its data without an outage.
+                listing = listings.complete(listing, epoch, self.clock.now())
                 if listing != self._listing or self.clock.now() - self._listed_at >= _REAPPLY_SECONDS:
                     self.apply_listing(listing, backend)
                     self._start_probes(backend, tasks)

@@ -79,9 +79,11 @@ async def eventually(condition: Callable[[], Any], what: str, seconds: float = 1
 
 
 @contextlib.asynccontextmanager
-async def serving(nodes: Sequence[FakeNode], *, wait_ready: bool = True, **options: Any) -> AsyncIterator[FakeCluster]:
+async def serving(
+    nodes: Sequence[FakeNode], *, wait_ready: bool = True, listed_in: Any = None, **options: Any
+) -> AsyncIterator[FakeCluster]:
     """Start ``nodes`` and a router with ``RouterConfig(**options)``, and stop all of them on exit."""
-    directory = EmbeddedDirectory(SystemClock())
+    directory = listed_in or EmbeddedDirectory(SystemClock())
     for node in nodes:
         await node.start(directory)
     router = Router(RouterConfig(**{"stop_seconds": 1, **https.get_router_options(), **options}), directory)
