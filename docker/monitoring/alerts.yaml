@@ -22,6 +22,15 @@ groups:
           summary: "The router {{ $labels.instance }} has no ready decode instance."
           description: The router's /ready gives the cause.
 
+      - alert: KvferryDirectoryUnreachable
+        expr: avg_over_time(kvferry_directory_up[5m]) < 0.5
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "The router {{ $labels.instance }} cannot reach the directory."
+          description: Known instances keep serving, but new ones, drains and stored prefixes go unnoticed. /ready gives the cause.
+
       - alert: KvferryRequestErrors
         expr: |
           sum by (namespace, job) (rate(kvferry_requests_total{
@@ -173,13 +182,15 @@ groups:
 
       - alert: KvferryCertificateExpiring
         expr: |
-          (kvferry_certificate_expiry_timestamp_seconds or kvferry_sidecar_certificate_expiry_timestamp_seconds)
-            - time() < 6 * 3600
+          (kvferry_certificate_expiry_timestamp_seconds or kvferry_sidecar_certificate_expiry_timestamp_seconds) - time()
+            < (kvferry_certificate_lifetime_seconds or kvferry_sidecar_certificate_lifetime_seconds) / 10
+          or (kvferry_certificate_expiry_timestamp_seconds or kvferry_sidecar_certificate_expiry_timestamp_seconds) - time()
+            < 6 * 3600
         for: 5m
         labels:
           severity: warning
         annotations:
-          summary: "The cluster certificate of {{ $labels.instance }} has less than 6 hours left."
+          summary: "The cluster certificate of {{ $labels.instance }} has {{ $value | humanizeDuration }} left."
           description: Renew the certificate files.
 
       - alert: KvferryReloadFailing

@@ -74,9 +74,12 @@ def state(
 
 def count_nodes(registry: Registry, metrics: Metrics) -> None:
     """Set the gauge that counts daemons and statically configured instances by role and readiness."""
-    rows = [
-        (worker.role.value if (worker := _get_worker(node)) else "none", _is_ready(registry, node)) for node in registry.nodes()
-    ]
+    rows = []
+    for node in registry.nodes():
+        if worker := _get_worker(node):
+            rows.append((worker.role.value, _is_ready(registry, node)))
+        elif not node.sidecar:  # The pools of an engine's further ranks have no state of their own.
+            rows.append(("none", False))
     rows += [(each.instance.role.value, each.is_ready) for each in registry.records.values() if each.instance.node is None]
     metrics.gauge("nodes").clear()
     for role, is_ready in rows:

@@ -27,6 +27,16 @@ tests:
         eval_time: 35m
         exp_samples: [{labels: '{alertname="KvferryNoDecodeInstance", job="bad"}', value: 1}]
 
+  - name: KvferryDirectoryUnreachable
+    interval: 1m
+    input_series:
+      - {series: 'kvferry_directory_up{job="bad"}', values: "1x25 0x15"}
+      - {series: 'kvferry_directory_up{job="good"}', values: "1x32 0 1x6"}
+    promql_expr_test:
+      - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
+        eval_time: 35m
+        exp_samples: [{labels: '{alertname="KvferryDirectoryUnreachable", job="bad"}', value: 1}]
+
   - name: KvferryRequestErrors
     interval: 1m
     input_series:
@@ -212,10 +222,13 @@ tests:
     input_series:
       - {series: 'kvferry_sidecar_certificate_expiry_timestamp_seconds{job="bad"}', values: "7200x40"}
       - {series: 'kvferry_sidecar_certificate_expiry_timestamp_seconds{job="good"}', values: "86400x40"}
+      - {series: 'kvferry_sidecar_certificate_lifetime_seconds{job="good"}', values: "172800x40"}
+      - {series: 'kvferry_certificate_expiry_timestamp_seconds{job="bad", instance="yearly"}', values: "2592000x40"}
+      - {series: 'kvferry_certificate_lifetime_seconds{job="bad", instance="yearly"}', values: "31536000x40"}
     promql_expr_test:
       - expr: count by (alertname, job) (ALERTS{alertstate="firing"})
         eval_time: 35m
-        exp_samples: [{labels: '{alertname="KvferryCertificateExpiring", job="bad"}', value: 1}]
+        exp_samples: [{labels: '{alertname="KvferryCertificateExpiring", job="bad"}', value: 2}]
 
   - name: KvferryReloadFailing
     interval: 1m

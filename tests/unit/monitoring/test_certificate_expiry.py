@@ -19,3 +19,4 @@ def test_expiry_is_that_of_the_certificate_or_infinite(tmp_path, monkeypatch):
     (tmp_path / "ca.crt").write_bytes(authority.pem)
     monkeypatch.setattr(metrics, "get_credentials", lambda: Credentials(tmp_path, None))
     assert registry.get_sample_value(NAME) == pytest.approx(expires_at.timestamp(), abs=1)
+    assert 24 <= registry.get_sample_value("kvferry_certificate_lifetime_seconds") / 3600 < 26  # It is backdated a little.
