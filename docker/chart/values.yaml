@@ -117,7 +117,8 @@ pod:
   labels: {}
   annotations: {}
   volumes: []
-  spec: {} # further PodSpec fields, such as nodeSelector, tolerations, affinity or serviceAccountName
+  # Further PodSpec fields, such as nodeSelector or hostNetwork. Containers, volumes and pull secrets are added to the chart's.
+  spec: {}
 
 rdma:
   enabled: false
@@ -189,7 +190,7 @@ monitoring:
   interval: 15s
   labels: {}
 
-drainSeconds: 120 # how long a terminating pod may finish its requests
+drainSeconds: null # how long a terminating pod may finish its requests; default: 120 for engines and 1800 for routers
 logFormat: json
 ipFamily: IPv4
 clusterDomain: cluster.local

@@ -195,3 +195,59 @@ def test_sidecar_with_a_secondary_network_is_the_first_regular_container():
 def test_values_that_cannot_work_are_refused(values, message):
     with pytest.raises(HelmError, match=message):
         render(values)
+
+
+def get_pod(objects, component):
+    return list_pod_templates(find_workload(objects, f"kvferry-{component}"))[0]["spec"]
+
+
+@pytest.mark.parametrize("is_sidecar_native", [True, False])
+def test_lists_in_pod_specs_are_added_to_those_of_the_chart(is_sidecar_native):
+    names = ("initContainers", "containers", "volumes", "imagePullSecrets")
+    spec = {name: [{"name": name.lower()}] for name in names}
+    annotations = {} if is_sidecar_native else SRIOV
+    common = {"image": {"registry": "r", "pullSecrets": [{"name": "ours"}]}, "rdma": {"enabled": True, "resources": {"a/b": 1}}}
+    plain = render(common | {"pod": {"annotations": annotations}})
+    pod = {"spec": spec | {"hostNetwork": True}, "annotations": annotations}
+    merged = render(common | {"pod": pod, "router": {"pod": pod}, "redis": {"pod": pod}})
+    for component in ("prefill", "decode", "router", "redis"):
+        before = get_pod(plain, component)
+        after = get_pod(merged, component)
+        assert after["initContainers"] == spec["initContainers"] + before.get("initContainers", [])
+        assert [after[name] for name in names[1:]] == [before[name] + spec[name] for name in names[1:]]
+        assert (before.get("dnsPolicy"), after["dnsPolicy"]) == (None, "ClusterFirstWithHostNet")
+
+
+def test_vllm_waits_for_its_engines_as_long_as_the_startup_probe():
+    own = {"name": "VLLM_ENGINE_READY_TIMEOUT_S", "value": "7"}
+    objects = render({"engine": {"startupSeconds": 3600}, "decode": {"engine": {"env": [own]}}})
+    for role, expected in (("prefill", "3608"), ("decode", "7")):
+        assert [each["value"] for each in get_container(objects, role, "engine")["env"] if each["name"] == own["name"]] == [
+            expected
+        ]
+
+
+def test_stateful_sets_replace_as_many_pods_as_may_be_unavailable():
+    engine = {"cacheVolume": {"persistent": True, "size": "1Gi"}}
+    objects = render({"engine": engine, "decode": {"engine": {"rollingUpdate": {"maxUnavailable": "25%"}}}})
+    assert objects["StatefulSet", "kvferry-decode"]["spec"]["updateStrategy"]["rollingUpdate"] == {"maxUnavailable": "25%"}
+    assert "updateStrategy" not in objects["StatefulSet", "kvferry-prefill"]["spec"], "Kubernetes refuses 0"
+
+
+@pytest.mark.parametrize(
+    "args",
+    [
+        ['--kv-events-config={"replay_endpoint": "tcp://*:7000", "endpoint": "tcp://*:6000"}'],
+        ["--kv_events_config", '{"endpoint":"tcp://*:6000","topic":"kv@$(POD_IP)"}'],
+        ["--kv-events-config.endpoint", "tcp://*:6000"],
+    ],
+)
+def test_network_policy_admits_a_custom_port_for_kv_events(args):
+    objects = render({"engine": {"dataParallelSize": 2, "args": args}})
+    assert {"port": 6000, "endPort": 6001} in objects["NetworkPolicy", "kvferry-prefill"]["spec"]["ingress"][0]["ports"]
+
+
+def test_routers_outlast_long_streams_by_default():
+    objects = render({})
+    assert parse(RouterConfig, get_container(objects, "router", "router")["args"], prog="router").stop_seconds == 1800
+    assert [get_pod(objects, each)["terminationGracePeriodSeconds"] for each in ("router", "decode")] == [1830, 150]

@@ -8,13 +8,22 @@
 {{- $engine := .engine -}}
 {{- $pod := deepCopy .values.pod -}}
 {{- if not .isSidecarNative }}{{ $_ := merge $pod.annotations (dict "kubectl.kubernetes.io/default-container" "engine") }}{{ end -}}
+{{- $spec := $pod.spec | default dict -}}
+{{- $_ := set $pod "spec" (omit $spec "initContainers") -}}
 {{ include "kvferry.pod" (list .root .role $pod) }}
-  {{ .isSidecarNative | ternary "initContainers" "containers" }}:
+  {{- /* The user's init containers come first, so that the sidecar finds any device or volume that they prepare. */}}
+  {{- if or $spec.initContainers .isSidecarNative }}
+  initContainers: {{- include "kvferry.entries" $spec.initContainers | nindent 4 }}
+  {{- end }}
+  {{- if not .isSidecarNative }}
+  containers:
+  {{- end }}
     - {{ include "kvferry.sidecar" . | indent 6 | trim }}
   {{- if .isSidecarNative }}
   containers:
   {{- end }}
     - {{ include "kvferry.engineContainer" . | indent 6 | trim }}
+    {{- include "kvferry.entries" $spec.containers | nindent 4 }}
   volumes:
     - {name: sockets, emptyDir: {}}
     - {name: shm, emptyDir: {medium: Memory, sizeLimit: {{ toJson $engine.shmSize }}}}
@@ -30,7 +39,7 @@
     - {name: hugepages, emptyDir: {medium: HugePages-2Mi}}
     {{- end }}
     {{- include "kvferry.memberVolumes" (list .root "sidecar") | nindent 4 }}
-    {{- include "kvferry.entries" $pod.volumes | nindent 4 }}
+    {{- include "kvferry.ownVolumes" $pod | nindent 4 }}
 {{- end }}
 
 {{- define "kvferry.engineContainer" -}}
@@ -55,6 +64,9 @@ env:
   - name: HF_TOKEN
     valueFrom: {secretKeyRef: {name: {{ quote . }}, key: HF_TOKEN}}
   {{- end }}
+  {{- if and $server.startupEnv (not (contains (quote $server.startupEnv) (toJson $engine.env))) }}
+  - {name: {{ $server.startupEnv }}, value: {{ include "kvferry.startupSeconds" . | quote }}}
+  {{- end }}
   {{- if include "kvferry.usesNixl" $engine }}
   {{- $ports := include "kvferry.ucxPorts" . | fromYaml }}
   - {name: UCX_TCP_PORT_RANGE, value: {{ $ports.port }}-{{ $ports.endPort }}}
@@ -67,8 +79,7 @@ startupProbe:
   httpGet: {path: {{ . }}, port: http}
   periodSeconds: 5
   timeoutSeconds: 5
-  {{- /* The engine waits while its sidecar allocates and registers the arenas. Allow for that at 256 MiB per second. */}}
-  failureThreshold: {{ div (add $engine.startupSeconds (div $.needs.arenas 268435456)) 5 }}
+  failureThreshold: {{ div (include "kvferry.startupSeconds" $) 5 }}
 livenessProbe: {httpGet: {path: {{ . }}, port: http}, timeoutSeconds: 10, failureThreshold: 6}
 readinessProbe: {httpGet: {path: {{ . }}, port: http}, timeoutSeconds: 10}
 {{- end }}

@@ -63,16 +63,29 @@ imagePullPolicy: {{ $root.Values.image.pullPolicy }}
 {{- eq .Values.ipFamily "IPv6" | ternary "::" "0.0.0.0" -}}
 {{- end }}
 
-{{/* The start of a pod template, up to its containers and volumes. Arguments: root, component, the pod's values. */}}
+{{/*
+The start of a pod template, up to its containers and volumes. The caller adds the user's own to those lists.
+Arguments: root, component, the pod's values.
+*/}}
 {{- define "kvferry.pod" -}}
 {{- $pod := last . -}}
+{{- $given := omit ($pod.spec | default dict) "containers" "volumes" -}}
+{{- $defaults := include "kvferry.podDefaults" (initial .) | fromYaml -}}
+{{- $_ := set $given "imagePullSecrets" (concat ($defaults.imagePullSecrets | default list) ($given.imagePullSecrets | default list) | uniq) -}}
+{{- /* Otherwise a pod on the host's network uses the host's resolver, which knows no Service. */ -}}
+{{- if $given.hostNetwork }}{{ $_ := set $defaults "dnsPolicy" "ClusterFirstWithHostNet" }}{{ end -}}
 metadata:
   labels:
     {{- include "kvferry.selector" (initial .) | nindent 4 }}
     {{- include "kvferry.entries" $pod.labels | nindent 4 }}
   annotations: {{ $pod.annotations | default dict | toJson }}
 spec:
-  {{- mergeOverwrite (include "kvferry.podDefaults" (initial .) | fromYaml) ($pod.spec | default dict) | toYaml | nindent 2 }}
+  {{- mergeOverwrite $defaults $given | toYaml | nindent 2 }}
+{{- end }}
+
+{{/* Prints the user's volumes as list entries. The argument is the pod's values. */}}
+{{- define "kvferry.ownVolumes" -}}
+{{- include "kvferry.entries" (concat (.volumes | default list) ((.spec).volumes | default list) | uniq) -}}
 {{- end }}
 
 {{- define "kvferry.podDefaults" -}}
@@ -83,7 +96,7 @@ serviceAccountName: {{ quote . }}
 automountServiceAccountToken: false
 enableServiceLinks: false # The injected KVFERRY_* and VLLM_* variables would be read as options.
 imagePullSecrets: {{ toJson $values.image.pullSecrets }}
-terminationGracePeriodSeconds: {{ include "kvferry.graceSeconds" $values }}
+terminationGracePeriodSeconds: {{ include "kvferry.graceSeconds" . }}
 securityContext:
   runAsNonRoot: true
   runAsUser: 10001
@@ -127,7 +140,15 @@ spec:
 {{- end -}}
 {{- end }}
 
-{{/* The time from a pod's deletion to its SIGKILL. The argument is .Values. */}}
+{{/*
+How long a terminating pod may finish its requests. An engine's requests move to other engines, but a router must outlast its
+longest stream. Arguments: root, component.
+*/}}
+{{- define "kvferry.drainSeconds" -}}
+{{ (first .).Values.drainSeconds | default (eq (last .) "router" | ternary 1800 120) | int }}
+{{- end }}
+
+{{/* The time from a pod's deletion to its SIGKILL. Arguments: root, component. */}}
 {{- define "kvferry.graceSeconds" -}}
-{{ add .drainSeconds 30 }}
+{{ include "kvferry.drainSeconds" . | add 30 }}
 {{- end }}

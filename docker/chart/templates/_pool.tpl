@@ -92,13 +92,34 @@ that one instead of the sidecar's.
 {{- if and (ne (toString .kvEvents) "false") (not $isGiven) }}true{{ end -}}
 {{- end }}
 
+{{/*
+Prints the NetworkPolicy ports of an engine's KV events, as a list. The argument is the pool's description. Each data-parallel
+rank adds its number to the port. vLLM also accepts the endpoint as --kv-events-config.endpoint.
+*/}}
+{{- define "kvferry.eventPorts" -}}
+{{- /* A variable in the topic or the host does not hide the port. */ -}}
+{{- $args := toJson .engine.args | replace "$(" "(" | fromJsonArray -}}
+{{- $config := include "kvferry.flag" (list $args "--kv-events-config") | default "{}" | fromJson -}}
+{{- $endpoint := include "kvferry.flag" (list $args "--kv-events-config.endpoint") | default $config.endpoint | toString -}}
+{{- $first := regexFind ":[1-9][0-9]*$" $endpoint | trimPrefix ":" | default 5557 | int -}}
+- {port: {{ $first }}{{ if gt (int .server.publishers) 1 }}, endPort: {{ add $first .server.publishers -1 }}{{ end }}}
+{{- end }}
+
+{{/*
+Prints how long an engine may take to start. It waits while its sidecar allocates and registers the arenas, so this allows for that
+at 256 MiB per second. The argument is the pool's description.
+*/}}
+{{- define "kvferry.startupSeconds" -}}
+{{ add .engine.startupSeconds (div .needs.arenas 268435456) }}
+{{- end }}
+
 {{/* The preStop hook that keeps a container running while its engine finishes requests. The argument is the pool's description. */}}
 {{- define "kvferry.drainHook" -}}
 lifecycle:
   preStop:
     exec:
       {{- if .isLeader }}
-      command: [kvferry, drain, /run/kvferry, --timeout={{ .root.Values.drainSeconds }}]
+      command: [kvferry, drain, /run/kvferry, --timeout={{ include "kvferry.drainSeconds" (list .root .role) }}]
       {{- else }}
       {{- /* Only the leader sees the requests. Its server stops listening once they have finished, which may take until its SIGKILL. */}}
       command:
@@ -106,7 +127,7 @@ lifecycle:
         - -c
         - |
           import contextlib, os, socket, time
-          deadline = time.monotonic() + {{ include "kvferry.graceSeconds" .root.Values }}
+          deadline = time.monotonic() + {{ include "kvferry.graceSeconds" (list .root .role) }}
           with contextlib.suppress(OSError):
               while time.monotonic() < deadline:
                   socket.create_connection((os.environ["LWS_LEADER_ADDRESS"], 8000), 10).close()

@@ -4,9 +4,10 @@ pool's merged values), nodes and isLeader, and returns:
   command, args, env   The server, which listens on port 8000 and finds its sidecar in /run/kvferry.
   finalArgs            Arguments that follow engine.args.
   apiKeyEnv            The variable that receives the engine's API key.
+  startupEnv           The variable that limits the engine's start-up time, if it has one.
   healthPath           The route for probes, or "" if this pod serves no HTTP.
   peerPorts            Ports that other engines connect to.
-  publishers           The number of ports from 5557 on that may carry KV events.
+  publishers           The number of consecutive ports that may carry KV events.
   ranks, schedulers    The number of each in one pod.
   stagingBytes         The size of each rank's staging pool.
   storeRanks           The number of ranks for which the sidecar allocates storeBytes. It is at least minStoreRanks.
@@ -67,6 +68,7 @@ finalArgs: {{ .isLeader | ternary "[]" "[--headless, --api-server-count=0]" }}
 env:
   - {name: VLLM_HOST_IP, value: $(POD_IP)}
 apiKeyEnv: VLLM_API_KEY
+startupEnv: VLLM_ENGINE_READY_TIMEOUT_S
 healthPath: {{ .isLeader | ternary "/health" "" | quote }}
 peerPorts: []
 publishers: {{ $dp }}

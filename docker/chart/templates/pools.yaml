@@ -35,9 +35,14 @@ spec:
   {{- if $claims }}
   serviceName: {{ $workload.name }}
   podManagementPolicy: Parallel
+  {{- /* A StatefulSet cannot surge, so it always replaces at least one pod at a time. */}}
+  {{- $unavailable := ($engine.rollingUpdate).maxUnavailable }}
+  {{- if and $unavailable (not (has (toString $unavailable) (list "0" "0%"))) }}
+  updateStrategy: {type: RollingUpdate, rollingUpdate: {maxUnavailable: {{ toJson $unavailable }}}}
+  {{- end }}
   volumeClaimTemplates: {{- indent 4 $claims }}
   {{- else }}
-  progressDeadlineSeconds: {{ add $engine.startupSeconds 600 }}
+  progressDeadlineSeconds: {{ include "kvferry.startupSeconds" $pool | add 600 }}
   strategy: {rollingUpdate: {{ toJson $engine.rollingUpdate }}}
   {{- end }}
   selector:
@@ -55,7 +60,7 @@ spec:
       ports:
         - {port: 7100}
         - {port: 8000}
-        - {port: 5557{{ if gt (int $pool.server.publishers) 1 }}, endPort: {{ add 5556 $pool.server.publishers }}{{ end }}}
+        {{ include "kvferry.eventPorts" $pool }}
     - from: [{{ include "kvferry.peers" (list $ "prefill" "decode") }}]
       ports:
         {{- range concat (list 7100 7200) $pool.server.peerPorts }}

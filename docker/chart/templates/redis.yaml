@@ -39,11 +39,18 @@ spec:
           securityContext:
             readOnlyRootFilesystem: true
             {{- include "kvferry.restricted" list | nindent 12 }}
-      {{- if $hasTls }}
+          {{- if $hasTls }}
           volumeMounts: [{name: tls, mountPath: /run/secrets/tls, readOnly: true}]
+          {{- end }}
+        {{- include "kvferry.entries" (.Values.redis.pod.spec).containers | nindent 8 }}
+      {{- $volumes := include "kvferry.ownVolumes" .Values.redis.pod }}
+      {{- if or $hasTls $volumes }}
       volumes:
+        {{- if $hasTls }}
         - name: tls
           secret: {secretName: {{ include "kvferry.tlsSecret" (list . "redis") | quote }}, defaultMode: 0440}
+        {{- end }}
+        {{- nindent 8 $volumes }}
       {{- end }}
 ---
 apiVersion: v1

@@ -22,7 +22,7 @@ spec:
           args:
             - "--host={{ include "kvferry.anyHost" . }}"
             - --port=8000
-            - --stop-seconds={{ .Values.drainSeconds }}
+            - --stop-seconds={{ include "kvferry.drainSeconds" (list . "router") }}
             {{- if eq $scheme "https" }}
             - --http-cert-file=/run/secrets/https/tls.crt
             - --http-key-file=/run/secrets/https/tls.key
@@ -58,6 +58,7 @@ spec:
             - {name: auth, mountPath: /run/secrets/auth, readOnly: true}
             {{- end }}
             {{- include "kvferry.entries" $router.volumeMounts | nindent 12 }}
+        {{- include "kvferry.entries" ($router.pod.spec).containers | nindent 8 }}
       volumes:
         {{- include "kvferry.memberVolumes" (list . "router") | nindent 8 }}
         {{- if eq $scheme "https" }}
@@ -71,7 +72,7 @@ spec:
             defaultMode: 0440
             items: [{key: api-keys.toml, path: api-keys.toml}, {key: engine-api-key, path: engine-api-key}]
         {{- end }}
-        {{- include "kvferry.entries" $router.pod.volumes | nindent 8 }}
+        {{- include "kvferry.ownVolumes" $router.pod | nindent 8 }}
 ---
 apiVersion: v1
 kind: Service
