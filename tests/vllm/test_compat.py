@@ -28,7 +28,6 @@ UNUSED_HOOKS = {
     "get_loadable_window_group_ids": _NO_RANGES,
     "get_loaded_kv_cache_group_ids_for_prefix": "Its default calls get_loaded_kv_cache_group_ids.",
     "get_mem_pool_context": "vLLM's own allocation works, and kv_cache_access adjusts it for direct paths.",
-    "handle_preemptions": "The scheduler holds the blocks that a copy reads, so a preemption cannot overwrite them.",
     "has_connector_metadata": "vLLM calls it to learn of its own state.",
     "has_pending_block_frees": "A held block can wait for a peer, and running requests must not wait that long.",
     "has_unordered_loads": "The default is true for every role whose loads may overlap with a step.",

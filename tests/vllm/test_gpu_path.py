@@ -14,6 +14,7 @@ import pytest_asyncio
 from tests.tiny_models import tiny_llama
 from tests.vllm.conftest import IS_OFFICIAL, PYTHON
 from tests.vllm.deployment import AS_ON_GPU, Deployment, check_both_directions, hand_off
+from tests.vllm.first_tokens import check_first_tokens
 from tests.vllm.fleet import expected_tokens, make_prompts
 from tests.vllm.servers import ready
 
@@ -47,6 +48,11 @@ async def test_tokens_are_equal_across_tensor_parallel_sizes(pair):
     if "Extended KV cache" in log:
         assert "emulated device: 3 allocations" in log, "each layer has its own"
     assert "copied a free block" not in log
+
+
+async def test_first_token_comes_from_the_prefill_instance(pair):
+    _, _, prefill, decode = pair
+    await check_first_tokens(prefill, decode)
 
 
 async def test_the_store_serves_a_forgotten_prompt(pair):

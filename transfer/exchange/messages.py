@@ -220,6 +220,8 @@ class Answer(Message, frozen=True, tag=3):
         tokens: The token of each source that has served a probe.
         may_retry: Whether only the direct path has failed, so that every source's offer is still open.
         blames_path: Whether a transfer on the direct path has failed or stalled. ``may_retry`` implies that.
+        allows_offset: For a watch or probe, whether the reader's grants may start at :attr:`Request.first_block` instead of
+            listing the prompt's earlier blocks. That needs equal block sizes.
     """
 
     id: int = 0
@@ -232,6 +234,7 @@ class Answer(Message, frozen=True, tag=3):
     tokens: tuple[int, ...] = ()
     may_retry: bool = False
     blames_path: bool = False
+    allows_offset: bool = False
 
 
 class Cancel(Message, frozen=True, tag=4):
@@ -273,6 +276,7 @@ class Offer(Message, frozen=True, tag=11):
         needs_pieces: Whether every request must be packed, except a direct one for a view of cache groups.
             ``packing_obstacle`` says why none may be.
         detail: Why sends are slower than configured.
+        awaits_metadata: Whether the confirmation that ends the offer waits until :class:`Pages` has brought metadata.
     """
 
     key: int
@@ -292,6 +296,7 @@ class Offer(Message, frozen=True, tag=11):
     needs_pieces: bool = False
     packing_obstacle: str = ""
     detail: str = ""
+    awaits_metadata: bool = False
 
     @property
     def kind(self) -> Kind:

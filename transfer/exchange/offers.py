@@ -426,10 +426,14 @@ class OfferTable:
         size = request.block_tokens or self._size
         promised = tuple([offer.pages.count_promised(*run) // size for run in send.reading.missing])
         if offer.pages.is_promised or 0 < request.end_block <= sum(promised):
-            self._finish(send, Answer(split_tokens=offer.terms.split_tokens))
+            self._finish(send, Answer(split_tokens=offer.terms.split_tokens, allows_offset=self._allows_offset(request)))
         elif any(promised) and promised != send.promised:
             send.promised = promised
-            self._commands.append(Respond(send.call, Answer(promised=promised)))
+            self._commands.append(Respond(send.call, Answer(promised=promised, allows_offset=self._allows_offset(request))))
+
+    def _allows_offset(self, request: Request) -> bool:
+        """Return whether the reader's blocks can be sent without knowing the positions of their tokens."""
+        return request.block_tokens == self._size and not self._layout.windows
 
     def _choose_source(self, send: _Send, offer: _Offer, ticket: Ticket) -> None:
         """Push or stage the next part of a request, if it can be read yet."""
@@ -580,18 +584,24 @@ class OfferTable:
     def _serve(self, send: _Send, offer: _Offer, ticket: Ticket) -> None:
         """Confirm a request whose pages have all arrived, and end the offer if it was the last."""
         request, terms, grant = send.request, offer.terms, ticket.grant
+        num_blocks = -(-(grant.tokens - grant.cached_tokens) // ticket.layout.block_tokens)
+        num_missing = request.num_blocks - request.num_cached
+        share = num_blocks / num_missing if num_missing > 0 and not request.is_redundant else 1 / max(1, request.num_segments)
+        if request.view and not request.is_probe:  # Its reader is served by the packed requests or the FINISH that follow.
+            share = 0
+        lacks_metadata = terms.awaits_metadata and not offer.metadata
+        if lacks_metadata and offer.served + share / offer.policy.count_readers(terms, request) >= _WHOLE:
+            return
         reports = send.reports or [self._make_empty_report(grant.request, ticket.target)]
         report = sum_reports(reports, terms.num_tokens, self._explain(offer, ticket.target, request.detail))
         if offer.policy.returns_reports:
             offer.reports.append(report)
-        num_blocks = -(-(grant.tokens - grant.cached_tokens) // ticket.layout.block_tokens)
         is_last = not request.view and request.first_block + num_blocks >= request.num_blocks
         tokens = (exposed.token,) if request.is_probe and (exposed := self.exposed.get(request.view)) else ()
-        self._finish(send, Answer(reports=(report,), metadata=offer.metadata if is_last else b"", tokens=tokens))
-        num_missing = request.num_blocks - request.num_cached
-        share = num_blocks / num_missing if num_missing > 0 and not request.is_redundant else 1 / max(1, request.num_segments)
-        # A reader of views is served by the packed requests or the FINISH that follow. Only its probes end here.
-        self._count_served(offer, request, 0 if request.view and not request.is_probe else share)
+        metadata = offer.metadata if is_last or terms.awaits_metadata else b""
+        allows_offset = request.is_probe and self._allows_offset(request)
+        self._finish(send, Answer(reports=(report,), metadata=metadata, tokens=tokens, allows_offset=allows_offset))
+        self._count_served(offer, request, share)
 
     def _count_served(self, offer: _Offer, request: Request, share: float) -> None:
         offer.served += share / offer.policy.count_readers(offer.terms, request)

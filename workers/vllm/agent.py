@@ -6,7 +6,7 @@ blocks and keeps them until a hand-off is reported as finished, which happens on
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from concurrent.futures import Future
 from math import inf
 from typing import TYPE_CHECKING, NamedTuple
@@ -126,6 +126,14 @@ class TransferAgent(Runtime):
             for source in sources:  # The engine's ranks share the calls.
                 addresses = list(dict.fromkeys(source.addresses))[self._topology.rank :: self._topology.num_ranks]
                 self.notify(method, source.name, addresses)
+
+    def send_first_tokens(self) -> None:
+        """Make all later hand-offs of whole prompts wait for a call of their function in :meth:`list_token_senders`."""
+        self._offers.sends_tokens = True
+
+    def list_token_senders(self) -> dict[str, Callable[[bytes], None]]:
+        """Return the functions that set the metadata of the hand-offs whose prompts this step completes, by request."""
+        return self._offers.list_token_senders()
 
     def load(self, loads: Collection[Load]) -> None:
         """Start receiving KV from prefill instances."""

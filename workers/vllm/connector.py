@@ -56,6 +56,8 @@ from kvferry.workers.vllm.compat.types import BlockPool, ConnectorOutput, KVCach
 from kvferry.workers.vllm.device_path import find_direct_obstacle, resolve_device_path
 from kvferry.workers.vllm.events import Change, EvictedBlock
 from kvferry.workers.vllm.extras import choose_shards
+from kvferry.workers.vllm.first_token.messages import StepTokens
+from kvferry.workers.vllm.first_token.scheduler import FirstTokens
 from kvferry.workers.vllm.groups import Groups
 from kvferry.workers.vllm.identity.inputs import AdapterFiles, MediaHasher
 from kvferry.workers.vllm.identity.watcher import WeightWatcher
@@ -172,6 +174,7 @@ class StepMetadata(api.KVConnectorMetadata):
     may_block: bool = False
     sketches: tuple[SketchTask, ...] = ()
     number: int = 0
+    first_tokens: StepTokens | None = None
 
 
 @dataclass
@@ -225,6 +228,7 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
         self._postponed = PostponedRequests()
         self._audits: AuditScheduler
         self._resumed: ResumedRequests
+        self._first_tokens: FirstTokens
         self._sketcher: RankSketcher
         self._stats: Stats | None = None
         self._idle, self._readers = IdleSteps(), StepReaders()
@@ -261,6 +265,7 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
                 has_checksums=self._has_checksums,
             )
             self._resumed = ResumedRequests(vllm_config, groups, self._scheduler.weights, hands_off=sibling is None)
+            self._first_tokens = FirstTokens(vllm_config, groups, self._scheduler.weights, self._resumed)
             # Ranks report new weights only with a step. A request in that step would lose its hand-off, so new ones wait.
             watch_weight_rpcs(self._scheduler.weights.request_check)
             if not self._has_handshake:
@@ -403,7 +408,8 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
         self._scheduler.meter.start_step(scheduled, scheduler_output.total_num_scheduled_tokens, time.monotonic())
         work, sketches = None if plan is EMPTY_PLAN or plan == EMPTY_PLAN else plan, self._audits.plan(scheduler_output)
         number = self._resumed.plan_step(scheduler_output)
-        return StepMetadata(work, is_idle, weights, num_requests, traces, self._idle.may_block, sketches, number)
+        first_tokens = self._first_tokens.plan_step(plan, scheduler_output)
+        return StepMetadata(work, is_idle, weights, num_requests, traces, self._idle.may_block, sketches, number, first_tokens)
 
     def update_connector_output(self, connector_output: ConnectorOutput) -> None:
         if connector_output.finished_recving or connector_output.finished_sending or connector_output.kv_connector_worker_meta:
@@ -431,6 +437,8 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
             if report.weights:
                 self._scheduler.update_weights(report.weights)
             self._audits.apply(report.sketches)
+            self._first_tokens.receive(report.first_tokens)
+        self._first_tokens.end_loads(connector_output)
 
     def take_events(self) -> Iterable[Any]:
         """Return the store's KV events, which vLLM publishes with its own."""
@@ -446,6 +454,7 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
         self, request: Request, block_ids: tuple[list[int], ...]
     ) -> tuple[bool, dict[str, Any] | None]:
         self._resumed.finish_request(request)
+        self._first_tokens.finish_request(request.request_id)
         is_kept, params = self._scheduler.finish_request(request, block_ids)
         if params and self._has_checksums:  # Routers need this for concurrent dispatch. A rank's own listener cannot send them.
             params["sends_checksums"] = not self._settings.has_listener
@@ -499,6 +508,10 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
             return None
         return RankHandshake(self._worker.take_status(), (self._worker.weights.start(),))
 
+    def handle_preemptions(self, kv_connector_metadata: StepMetadata) -> None:
+        """Pass first tokens to the model runner. No other hook runs before that takes in the step's new requests."""
+        self._worker.first_tokens.prepare_batch(kv_connector_metadata.first_tokens)
+
     def bind_connector_metadata(self, connector_metadata: StepMetadata) -> None:
         super().bind_connector_metadata(connector_metadata)
         self._readers.set_blocking(connector_metadata.may_block)
@@ -509,6 +522,7 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
         self._sketcher.tasks = connector_metadata.sketches
         self._worker.agent.num_requests = connector_metadata.num_requests
         self._worker.begin(self._plan, is_idle=connector_metadata.is_idle)
+        self._worker.first_tokens.begin_step(connector_metadata.first_tokens, self._worker.agent.list_token_senders())
         if connector_metadata.is_idle and self._plan.stored.writes:  # Not every model runner calls wait_for_save in such a step.
             self._worker.end(self._plan)
             self._plan = EMPTY_PLAN
@@ -548,7 +562,7 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
         stats, self._stats = self._stats, None
         if hasattr(self, "_scheduler"):
             self._scheduler.meter.end_step(time.monotonic())  # vLLM calls this once with the output of each step.
-            if counts := self._scheduler.meter.take_counts():
+            if counts := self._scheduler.meter.take_counts() | self._first_tokens.take_counts():
                 stats = Stats(counts).aggregate(stats or Stats({}))
             if count := self._scheduler.take_num_unidentified():
                 stats = unidentified(count).aggregate(stats or Stats({}))

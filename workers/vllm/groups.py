@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import cast
 
 from kvferry.types import BlockId
 
@@ -76,6 +77,11 @@ class Groups:
         return self.windows == (None,)
 
     @property
+    def transfers_last_token(self) -> bool:
+        """Whether a hand-off has the KV of a prompt's last token, so that the decode instance need not compute any of it."""
+        return self.tokens(1) == 1
+
+    @property
     def lags_only_in_states(self) -> bool:
         """Whether recurrent states are all that can be missing from a prefix that the full-attention group has cached."""
         others = [group for group in self.members if not (group.is_state or group.is_ring)]
@@ -92,7 +98,8 @@ class Groups:
     def blocks(self, held: Sequence[Sequence[int]], prompt_tokens: int) -> tuple[tuple[BlockId, ...], ...]:
         """Return each group's blocks to transfer, given all blocks that the request holds."""
         needed = (group.find_needed(self.tokens(prompt_tokens)) for group in self.members)
-        return tuple(tuple(map(BlockId, blocks[span.start : span.stop])) for blocks, span in zip(held, needed, strict=True))
+        tables = cast("Sequence[Sequence[BlockId]]", held)
+        return tuple(tuple(blocks[span.start : span.stop]) for blocks, span in zip(tables, needed, strict=True))
 
     def count_blocks(self, prompt_tokens: int) -> tuple[int, ...]:
         """Return the length of each group's :meth:`blocks`."""
@@ -132,7 +139,10 @@ def order_blocks(groups: Sequence[Sequence[BlockId]], last: int | Sequence[int])
     """Order the blocks for a receiver that lacks the ``last`` trailing blocks, given for all groups or for each."""
     limits = [last] * len(groups) if isinstance(last, int) else last
     counts = [min(limit, len(blocks)) for limit, blocks in zip(limits, groups, strict=True)]
-    there = [block for blocks, count in zip(groups, counts, strict=True) for block in blocks[: len(blocks) - count]]
-    rest = [block for blocks, count in zip(groups, counts, strict=True) for block in blocks[len(blocks) - count :]]
+    there: list[BlockId] = []
+    rest: list[BlockId] = []
+    for blocks, count in zip(groups, counts, strict=True):
+        there += blocks[: len(blocks) - count]
+        rest += blocks[len(blocks) - count :]
     spans = tuple((len(there) + sum(counts[:group]), count) for group, count in enumerate(counts))
     return TransferOrder((*there, *rest), len(there), spans)

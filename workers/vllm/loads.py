@@ -55,6 +55,7 @@ class FinishedTransfers:
         reports: One report per credit and source.
         held: The holds that the scheduler must take before it learns of ``received``. The device cache reports their release.
         checksums: The source's checksums, for the loads in ``received`` that needed and got them.
+        first_tokens: The successful loads that came with metadata, and that metadata.
     """
 
     sent: set[RequestId] = field(default_factory=set)
@@ -64,6 +65,7 @@ class FinishedTransfers:
     reports: list[HandoffReport] = field(default_factory=list)
     held: list[LoadHold] = field(default_factory=list)
     checksums: dict[RequestId, bytes] = field(default_factory=dict)
+    first_tokens: list[tuple[Load, bytes]] = field(default_factory=list)
 
 
 class _Loading(Struct, eq=False):
@@ -74,6 +76,7 @@ class _Loading(Struct, eq=False):
     prefix: IncomingPrefix | None = None
     parts: Sequence[Incoming] = ()
     checksums: bytes = b""
+    first_token: bytes = b""
     error: Exception | None = None
     is_aborted: bool = False
     is_held: bool = False  # reported before its end
@@ -157,6 +160,8 @@ class Loads:
             ended.num_loaded += is_loaded
             if loading.checksums:
                 ended.checksums[loading.load.request] = loading.checksums
+            if is_loaded and loading.first_token:
+                ended.first_tokens.append((loading.load, loading.first_token))
             for part in loading.parts:
                 ended.reports += part.reports
             if loading.is_held and self._cache is not None:
@@ -233,6 +238,7 @@ class Loads:
             self._engine.receiver.abort(part, error)
 
     def _end_part(self, loading: _Loading, part: Incoming) -> None:
+        loading.first_token = loading.first_token or part.metadata
         if part.error is not None and loading.error is None:
             loading.error = part.error
             self._engine.run(self._fail, loading, part.error)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from itertools import chain
 
@@ -15,7 +15,7 @@ from kvferry.control import Piece
 from kvferry.errors import DeadlineExceededError, KvferryError
 from kvferry.keys import Namespace
 from kvferry.transfer.exchange.driver import name_shard
-from kvferry.transfer.exchange.messages import MAX_NAME, Offer
+from kvferry.transfer.exchange.messages import MAX_NAME, Offer, Pages, PageState
 from kvferry.transfer.exchange.reading import make_refusal
 from kvferry.types import RequestId
 from kvferry.workers.device.base import Event
@@ -56,6 +56,7 @@ class Offers:
     def __init__(self, engine: HandoffEngine, cache: DeviceCache | None, shards: Shards, keep_seconds: float, rank: int) -> None:
         self._defers_offers = cache is not None and rank > 0  # The router waits only for the offer of rank 0.
         self._offers_checksums = rank == 0
+        self.sends_tokens = False  # whether the hand-offs of whole prompts wait for :meth:`list_token_senders`
         self._engine = engine
         self._sender = engine.sender
         self._cache = cache
@@ -85,6 +86,14 @@ class Offers:
         for chunk in plan.chunks:
             if chunk.offer_hold and self._cache is not None:
                 self._cache.hold_until(chunk.offer_hold, [self._prefills[chunk.request]])
+
+    def list_token_senders(self) -> dict[str, Callable[[bytes], None]]:
+        """Return a thread-safe function for each prompt that this step completes, which sets the metadata of its hand-off."""
+        senders: dict[str, Callable[[bytes], None]] = {}
+        for prefill in self._ending:
+            if prefill.offers[0].terms.awaits_metadata:
+                senders[prefill.prompt.request] = partial(self._engine.run, self._send_metadata, prefill.offers[0])
+        return senders
 
     def layer_written(self) -> None:
         for prefill in self._ending:
@@ -185,11 +194,16 @@ class Offers:
                 needs_pieces=cache is not None and cache.is_packed,
                 packing_obstacle=_NOT_STAGED if cache is None else cache.packing_obstacle,
                 detail="" if cache is None else cache.detail,
+                awaits_metadata=self.sends_tokens and not shard and not prompt.tokens,
             )
             prefill.offers.append(Outgoing(terms, partial(self._end_offer, prefill), partial(self._pack, prefill)))
         for out in prefill.offers:
             self._sender.offer(out)
         return prefill
+
+    def _send_metadata(self, out: Outgoing, metadata: bytes) -> None:
+        if not out.is_closed:
+            self._engine.post(Pages(out.terms.key, 0, 0, PageState.ON_DEMAND, metadata=metadata))
 
     def _withdraw(self, prefill: _Prefill | None, *, may_return: bool = False) -> None:
         if prefill is not None:

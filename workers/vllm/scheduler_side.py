@@ -12,14 +12,16 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from kvferry.common.protocol.digest import Field, with_field
 from kvferry.common.protocol.features import OptionalFeature
-from kvferry.common.protocol.trails import AFTER_SAMPLE
+from kvferry.common.protocol.trails import AFTER_SAMPLE, DISCARDS_OUTPUT
 from kvferry.errors import InvalidRequestError
 from kvferry.keys import Namespace
+from kvferry.transfer.prompt_keys import pack_tokens
 from kvferry.types import BlockId, RequestId
 from kvferry.workers.features import report_off, report_on
 from kvferry.workers.vllm.compat.checksums import drop_checksums, get_checksums, lacks_checksums, skip_checksums
 from kvferry.workers.vllm.compat.requests import (
     can_hold_back,
+    copy_tokens,
     get_adapter,
     get_first_sample_id,
     get_sample_id,
@@ -125,7 +127,7 @@ class SchedulerSide:
         self._requests = RequestView(self._unfinished)
         self.prefills: dict[RequestId, tuple[RequestId, Request]] = {}  # the unfinished requests to offer, with transfer IDs
         self._recomputing: set[Record] = set()  # the requests that wait for blocks after a failed load
-        self._parked: dict[Record, int] = {}  # the requests that load or have loaded, with the window blocks of their first step
+        self._parked: dict[Record, int] = {}  # the requests that load or have loaded, with the new blocks of their first step
         self._needing_states: set[Record] = set()  # new requests that no hand-off will bring a recurrent state
         self._renewals = Renewals(lease_seconds)
 
@@ -269,6 +271,8 @@ class SchedulerSide:
         if tokens and not record.loads_in_step:
             num_left = request.num_tokens - record.num_cached - tokens
             self._parked[record] = self._groups.count_window_blocks(min(num_left, self._step_tokens))
+            if self._groups.transfers_last_token:  # A first token that comes with any of the loads may start a block.
+                self._parked[record] += len(self._groups.members)
         source, record.source = record.source, None  # After a preemption the prompt is recomputed locally.
         if source is None:
             self.store.follow_prompt(request)  # A connector that is listed later may have shortened it since the count.
@@ -379,8 +383,9 @@ class SchedulerSide:
         tokens = request.num_prompt_tokens if prefill.is_cut else 0
         source = Source(self._engine, (), prefill.name, tokens=tokens, may_share=self._may_share, num_outputs=prefill.num_outputs)
         source = replace(source, pp_size=self._topology.pp_size * self._topology.pcp_size, dp_rank=self._topology.dp_rank)
+        lists_blocks = is_kept and not (request.kv_transfer_params or {}).get(DISCARDS_OUTPUT)
         # The response has the params of whichever sample finishes last.
-        self._responses.append(response := _Response(record.id, {}, source, blocks[0] if is_kept else []))
+        self._responses.append(response := _Response(record.id, {}, source, blocks[0] if lists_blocks else []))
         self._fill_params(response)
         return is_kept, response.params
 
@@ -400,7 +405,8 @@ class SchedulerSide:
     def _awaits_first_sample(self, record: Record) -> bool:
         """Return whether the first sample has yet to put the prompt into vLLM's prefix cache, where this one will find it."""
         first = None if record.first_sample is None else self._unfinished.get(record.first_sample)
-        return first is not None and first.request.num_output_tokens <= first.num_restored
+        # A token that came with the hand-off precedes the step in which vLLM caches the prompt.
+        return first is not None and (is_loading(first.request) or first.request.num_output_tokens <= first.num_restored)
 
     def _shorten_later_sample(self, record: Record, computed: int) -> bool:
         """Cut a prefill's later sample to one token if it would compute a kept prompt again, and return whether it was cut.
@@ -497,12 +503,12 @@ class SchedulerSide:
 
     def _compute_digest(self, record: Record, num_tokens: int) -> bytes:
         """Return the hand-off digest for a request's first ``num_tokens``. The worker adds the adapter."""
-        tokens = record.request.prompt_token_ids
-        if record.prefill is not None and record.prefill.uncomputed:
-            tokens = [*tokens, *record.prefill.uncomputed]
+        tokens = pack_tokens(record.request.prompt_token_ids or ())
+        if record.prefill is not None:
+            tokens.extend(record.prefill.uncomputed)
         if tokens and num_tokens > len(tokens):
-            tokens = record.request.all_token_ids
-        digest = with_field(digest_of(tokens and tokens[:num_tokens]), Field.WEIGHTS, self._get_weight_salt(record))
+            tokens = copy_tokens(record.request, num_tokens)
+        digest = with_field(digest_of(tokens[:num_tokens]), Field.WEIGHTS, self._get_weight_salt(record))
         return with_field(digest, Field.MEDIA, self._media.identify(record.request))
 
     def _reset_prefix_cache(self, reset: Callable[[], bool]) -> bool:

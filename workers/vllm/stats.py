@@ -10,6 +10,7 @@ from kvferry.handoff import HandoffReport
 from kvferry.stored import STORE_SOURCES
 from kvferry.workers.features.journal import find_journal, open_journal
 from kvferry.workers.vllm.compat.api import KVConnectorPromMetrics, KVConnectorStats
+from kvferry.workers.vllm.first_token.messages import Outcome
 
 __all__ = ["Metrics", "Stats", "lost", "stats_of", "unidentified"]
 
@@ -84,6 +85,7 @@ _COUNTERS = {
     "timed_prefill_seconds": "Seconds that those tokens took.",
 }
 _PROMPT_TOKENS = "Prompt tokens by the source of their KV. Requests that another instance has prefilled are left out."
+_FIRST_TOKENS = "Hand-offs that supplied the first token (prefill), or else by the cause for which this instance sampled it."
 
 
 class Metrics(KVConnectorPromMetrics):
@@ -95,13 +97,14 @@ class Metrics(KVConnectorPromMetrics):
         for name, what in _COUNTERS.items():
             counter = self._counter_cls(name=f"vllm:kvferry_{name}", documentation=what, labelnames=labelnames)
             self._counters[name] = {engine: counter.labels(*values) for engine, values in labels.items()}
-        counter = self._counter_cls(
-            name="vllm:kvferry_prompt_tokens", documentation=_PROMPT_TOKENS, labelnames=[*labelnames, "source"]
-        )
-        for source in ("engine", *STORE_SOURCES, "computed"):
-            self._counters[f"prompt_tokens:{source}"] = {
-                engine: counter.labels(*values, source) for engine, values in labels.items()
-            }
+        for name, what, label, choices in (
+            ("prompt_tokens", _PROMPT_TOKENS, "source", ["engine", *STORE_SOURCES, "computed"]),
+            ("first_tokens", _FIRST_TOKENS, "outcome", [outcome.value for outcome in Outcome]),
+        ):
+            counter = self._counter_cls(name=f"vllm:kvferry_{name}", documentation=what, labelnames=[*labelnames, label])
+            for choice in choices:
+                by_engine = {engine: counter.labels(*values, choice) for engine, values in labels.items()}
+                self._counters[f"{name}:{choice}"] = by_engine
 
     def observe(self, transfer_stats_data: Mapping[str, float], engine_idx: int = 0) -> None:
         for name, count in transfer_stats_data.items():

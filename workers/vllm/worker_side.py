@@ -36,6 +36,8 @@ from kvferry.workers.vllm.compat.server import find_served_name
 from kvferry.workers.vllm.compat.types import KVCacheConfig, VllmConfig
 from kvferry.workers.vllm.device_cache import DeviceCache
 from kvferry.workers.vllm.extras import choose_shards, localize_listener
+from kvferry.workers.vllm.first_token.messages import Outcome, Sampled
+from kvferry.workers.vllm.first_token.rank import RankTokens
 from kvferry.workers.vllm.identity.timeline import ModelChange
 from kvferry.workers.vllm.identity.watcher import WeightWatcher
 from kvferry.workers.vllm.identity.weights import WeightReport, WeightView
@@ -70,6 +72,7 @@ class RankReport(KVConnectorWorkerMetadata):
         held: The holds that failed direct loads need.
         sketches: The results of an audit's tasks.
         model_changes: The weights and adapters that the ranks have loaded.
+        first_tokens: The tokens that have arrived with loads, or why they cannot be used.
     """
 
     store: StoreReport = field(default_factory=StoreReport)
@@ -80,6 +83,7 @@ class RankReport(KVConnectorWorkerMetadata):
     held: tuple[LoadHold, ...] = ()
     sketches: tuple[RankSketch, ...] = ()
     model_changes: tuple[ModelChange, ...] = ()
+    first_tokens: dict[str, Sampled | Outcome] = field(default_factory=dict)
 
     def aggregate(self, other: object) -> RankReport:
         """Merge in the report of other ranks."""
@@ -94,6 +98,7 @@ class RankReport(KVConnectorWorkerMetadata):
             self.held + other.held,
             self.sketches + other.sketches,
             self.model_changes + other.model_changes,
+            self.first_tokens | other.first_tokens,
         )
 
 
@@ -167,6 +172,9 @@ class WorkerSide:
             topology=topology,
             device_cache=self._staging,
         )
+        self.first_tokens = RankTokens(engine, read_groups(config, topology.dcp_size), topology, worker.model_runner)
+        if self.first_tokens.is_sender:
+            self.agent.send_first_tokens()
         self.agent.start()
         self._copying = threading.Lock()  # Held while the cache moves or a store copy starts.
         self._store: StoreWorker | None = None
@@ -270,6 +278,7 @@ class WorkerSide:
                 self._store.wait_briefly()
         ended = self.agent.take_finished(finished)
         self._held += ended.held
+        self.first_tokens.receive(ended.first_tokens, self.weights.adapters)
         fetched = self._store.take_fetched() if self._store is not None else NOTHING_FETCHED
         if fetched.requests or fetched.lost:
             ended = replace(ended, received=ended.received | fetched.requests, failed=ended.failed | fetched.lost)
@@ -281,7 +290,8 @@ class WorkerSide:
         stored, released = store.take_report() if store else _NO_STORE_REPORT, staging.take_released() if staging else ()
         news = stored, self.agent.take_split_points(), self.weights.take_reports(), self.take_status(), released
         held, self._held = tuple(self._held), []
-        return RankReport(*news, held) if held or any(news) else None
+        first_tokens = self.first_tokens.take_received()
+        return RankReport(*news, held, first_tokens=first_tokens) if held or first_tokens or any(news) else None
 
     def take_status(self) -> dict[int, SidecarStatus]:
         """Return this rank's sidecar status if it has changed since the last call."""

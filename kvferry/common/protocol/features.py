@@ -44,7 +44,7 @@ class OptionalFeature(StrEnum):
     """Without it, the engine shares no KV."""
     PINNED_MEMORY = "pinned_memory"
     LOAD_RESERVE = "load_reserve"
-    """vLLM keeps enough blocks free for the loads of a model with sliding windows to run."""
+    """vLLM keeps enough blocks free for the requests that have loaded their KV to run."""
     IDLE_WAITS = "idle_waits"
     """vLLM's engine loop blocks instead of spinning while it waits for transfers."""
     CLEAN_EXIT = "clean_exit"

@@ -17,6 +17,7 @@ from kvferry.workers.vllm.resume.messages import Order, encode, take_report
 from kvferry.workers.vllm.resume.scheduler import PARAM
 from tests.sim.data_net import Violation
 from tests.sim.vllm.caches import find_adapter
+from tests.sim.vllm.first_tokens import SplitJob
 from tests.sim.vllm.model import VOCAB_SIZE, generate, hash_text
 from tests.sim.vllm.plan import ADAPTERS, MAX_UNITS
 
@@ -47,6 +48,10 @@ class Job:
     priority: int = 0
     earlier: tuple = ()
     order: Order | None = None
+    sampling: dict = field(default_factory=dict)  # further fields of its SamplingParams
+
+    def list_stop_tokens(self):
+        return generate(self.prompt, self.num_tokens)[-1:] if self.stop == "token" else None
 
 
 @dataclass
@@ -141,7 +146,9 @@ class Clients:
         if prefill is decode or random.random() < traffic.local / 2:
             response = await send(random.choice(world.engines), "", job, None)
             return response.tokens if response else []
-        first_job = replace(job, num_tokens=1, stop="")
+        split = SplitJob(world, name, job)
+        first_job = split.prefill
+        job = split.decode
         # Like the router, leave half of the decode instance's cache to the prompts whose prefill has finished.
         may_overlap = self._source and world.plan.sibling != "NixlStandIn" and self._num_concurrent < decode.spec.room // 1.5
         if is_concurrent := bool(may_overlap) and random.random() < traffic.concurrent_dispatch:
@@ -169,6 +176,7 @@ class Clients:
         if has_left:
             await self._decline(params)
             return []
+        split.check_safety(prefill, decode, first, response)
         # A reader meets a preempted prefill's offer if it arrives early, or before the sidecar has read the rank's messages.
         may_be_early = is_concurrent or world.faults.sidecar_stalls or sent_at - prefill.last_starts[first.name] < 0.01
         is_withdrawn = may_be_early and prefill.num_starts[first.name] > 1
@@ -178,6 +186,7 @@ class Clients:
             and world.plan.sibling != "NixlStandIn"
         ):
             self._check_handoff(prefill, decode, job, response, is_withdrawn=is_withdrawn)
+            split.check_usefulness(decode, response)
             if later:
                 is_withdrawn = prefill.num_starts[later.name] > 1
                 self._check_handoff(prefill, decode, job, replace(response, name=f"1_{name}d"), is_withdrawn=is_withdrawn)
@@ -191,9 +200,9 @@ class Clients:
             params = {**(params or {}), PARAM: [*job.earlier]}
         sampling = SamplingParams(
             max_tokens=job.num_tokens + 8 * bool(job.stop),
-            stop_token_ids=expected[-1:] if job.stop == "token" else None,
             prompt_logprobs=1 if job.has_logprobs else None,
             extra_args=params and {"kv_transfer_params": params},
+            **{"stop_token_ids": job.list_stop_tokens()} | job.sampling,
         )
         if job.order is not None:
             sampling.extra_args = (sampling.extra_args or {}) | encode(job.order)
@@ -220,7 +229,7 @@ class Clients:
                 world.loop.call_later(world.control.latency(), engine.abort, name)
             elif reason is None:
                 return
-            is_prefill = (params or {}).get("do_remote_decode")  # Its prompt may be shortened, and its token is discarded.
+            is_prefill = (params or {}).get("do_remote_decode")  # Its prompt may be shortened.
             if not (response.is_aborted or is_prefill or response.tokens == expected[: len(response.tokens)]):
                 Violation(f"{name} gets wrong tokens")
             response.done.set_result(response)
@@ -258,7 +267,11 @@ class Clients:
             return
         if is_withdrawn and causes and ("its prefill was preempted" in causes[0] or "withdrew it" in causes[0]):
             return
+        if response.name in decode.adopted and not decode.num_starts[response.name]:  # That token has ended it.
+            return
         num_computed = len(job.prompt) + len(job.earlier) - decode.first_starts[response.name]
+        if response.name in decode.adopted and num_computed:
+            Violation(f"the first step of {response.name} does not compute just its second token")
         num_held_back = max(1, decode.spec.config.lookahead)
         if response.name in decode.failed_loads or num_computed > max(num_held_back, 41 * (decode.spec.config.model == "v4.1")):
             Violation(f"{response.name} computes {num_computed} prompt tokens instead of receiving them: {causes}")

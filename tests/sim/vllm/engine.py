@@ -47,6 +47,7 @@ class Engine:
         first_starts: The number of tokens that each request had before its first step.
         last_starts: When each request was last started or resumed.
         token_weights: The weights that have sampled each token, by request and position.
+        adopted: The requests that had a token before their first step, with the engine's weights at that time.
         has_padded_prefill: Whether vLLM has scheduled draft tokens with the last token of a prompt to hand off.
         next_turn: When it runs its next step, if it has work.
     """
@@ -64,6 +65,7 @@ class Engine:
         self.outdated, self.failed_loads, self.first_starts, self.num_starts = set(), set(), {}, Counter()
         self.last_starts, self.num_steps = {}, 0
         self.token_weights = {}
+        self.adopted = {}
         self.has_padded_prefill = False
         self.next_turn = 0.0
         self._idle_seconds = 0.0
@@ -113,6 +115,8 @@ class Engine:
         self.next_turn = self.world.loop.time() + self._idle_seconds * self.device.random.random()
         while not self.core.output_queue.empty():
             for output in self.core.output_queue.get()[1].outputs:
+                if output.new_token_ids and not self.num_starts[output.request_id]:
+                    self._observe_adoption(output)
                 self._listeners[output.request_id](output)
 
     def get_state(self, name):
@@ -124,6 +128,13 @@ class Engine:
         self.failed_loads |= output.failed_recving
         if output.finished_sending or output.finished_recving:
             self.world.log(f"sent {output.finished_sending} loaded {output.finished_recving}")
+
+    def _observe_adoption(self, output):
+        self.adopted[output.request_id] = self.weights
+        if output.request_id in self.failed_loads:
+            Violation(f"{output.request_id} adopts the token of a failed load")
+        if output.finished:
+            self.first_starts[output.request_id] = output.prefill_stats.num_cached_tokens
 
     def observe_step(self, step):
         self.num_steps += 1

@@ -6,8 +6,14 @@ from dataclasses import replace
 from typing import NamedTuple
 from unittest import mock
 
+import msgspec
+
+from kvferry.transfer import prompt_keys
+from kvferry.transfer.exchange.offers import OfferTable
 from kvferry.workers.vllm import scheduler_side
 from kvferry.workers.vllm.chunks import StagingPlanner
+from kvferry.workers.vllm.compat import first_token
+from kvferry.workers.vllm.first_token import scheduler as token_scheduler
 from kvferry.workers.vllm.groups import Group, Groups
 from kvferry.workers.vllm.identity.timeline import ModelTimeline
 from kvferry.workers.vllm.identity.watcher import WeightWatcher
@@ -99,9 +105,23 @@ def failed_copy_counts(*_):
     return True
 
 
-@_replaces(index, "block_keys", _WRONG_KV)
+@_replaces(index, "hash_prompt", _WRONG_KV)
 def keys_omit_cache_salt(original, _, *arguments):
     return original("", *arguments)
+
+
+_KEYS_BY_TOKENS = {}
+
+
+@_replaces(prompt_keys, "_recall_chunk", _WRONG_KV)
+def remembered_keys_ignore_their_parent(original, parent, *chunk):
+    return _KEYS_BY_TOKENS.setdefault(chunk, original(parent, *chunk))
+
+
+@_replaces(Chains, "list_chain_ids", _WRONG_KV)
+def chain_is_not_interleaved(original, chains, *arguments):
+    ids = original(chains, *arguments)
+    return ids[::2] + ids[1::2]
 
 
 @_replaces(Chains, "find_max_hit", _WRONG_KV)
@@ -149,3 +169,30 @@ def model_is_checked_only_before_the_wait(original, check, req_id, *, has_run):
 def running_request_keeps_its_first_report(original, timeline, step):
     original(timeline, step)
     return False
+
+
+@_replaces(token_scheduler, "digest_settings", "sampled with other settings")
+def first_token_ignores_settings(*_):
+    return ""
+
+
+@_replaces(token_scheduler, "find_obstacle", "sampled with other settings")
+def first_token_ignores_seed(original, request):
+    obstacle = original(request)
+    return None if obstacle == "seed" else obstacle
+
+
+@_replaces(first_token, "_find_final_status", "gets wrong tokens")
+def first_token_never_stops(*_):
+    return None
+
+
+@_replaces(ModelCheck, "take_report", "without a report")
+def first_token_is_not_in_the_trail(*_):
+    return {}
+
+
+@_replaces(OfferTable, "_serve", "samples its first token again")
+def first_token_is_not_awaited(original, table, send, offer, ticket):
+    offer.terms = msgspec.structs.replace(offer.terms, awaits_metadata=bool(offer.metadata))
+    original(table, send, offer, ticket)

@@ -308,7 +308,7 @@ async def data_parallel_steps_never_sleep(world, send, prefill, decode):
     await _store(world, send, prefill, job := Job(_PROMPT[:100], 1))
     source = (await send(prefill, "p", job, dict(_PREFILL)).done).params
     await send(decode, "d", job, source).done
-    _require((prefill.first_starts["p"], decode.first_starts["d"]), (96, 99), "the hits")
+    _require((prefill.first_starts["p"], decode.first_starts["d"]), (96, 100), "the hits")
 
 
 async def _hand_off_running(world, send, engine, job, running, num_outputs):
@@ -353,3 +353,40 @@ async def move_overtakes_requests_that_have_loaded(world, send, prefill, decode)
     responses = [send(decode, f"d{job.prompt[0]}", job, source.params) for job, source in zip(jobs, sources, strict=True)]
     await _hand_off_running(world, send, decode, jobs[0], responses[0], 3)
     await asyncio.gather(*(each.done for each in responses))
+
+
+@_scenario(_ENGINE, replace(_DECODE, room=1, policy="priority", store_blocks=0))
+async def first_tokens_start_blocks_in_a_full_cache(world, send, prefill, decode):
+    num_free = decode.scheduler.kv_cache_manager.block_pool.get_num_free_blocks()
+    lengths = (num_free // 2 * world.unit_tokens, (num_free - num_free // 2) * world.unit_tokens)
+    jobs = [Job([number] * length, 2, priority=-number) for number, length in enumerate(lengths)]
+    sources = [await send(prefill, f"p{job.prompt[0]}", replace(job, num_tokens=1), dict(_PREFILL)).done for job in jobs]
+    responses = [send(decode, f"d{job.prompt[0]}", job, source.params) for job, source in zip(jobs, sources, strict=True)]
+    await asyncio.gather(*(each.done for each in responses))
+    _require(decode.adopted.keys(), {"d0", "d1"}, "the requests with the prefill's token")
+
+
+@_scenario(_ENGINE, replace(_DECODE, store_blocks=0))
+async def prompt_is_cached_if_its_first_token_is_the_last(world, send, prefill, decode):
+    job = Job(_PROMPT[:100], 1)
+    source = (await send(prefill, "p", job, dict(_PREFILL)).done).params
+    await send(decode, "d", job, source).done
+    await send(decode, "next", job).done
+    _require((decode.num_starts["d"], decode.first_starts["next"]), (0, 96), "the number of starts, and the next hit")
+
+
+@_scenario(_ENGINE, _DECODE)
+async def weights_change_while_the_first_token_travels(world, send, prefill, decode):
+    def reload():
+        decode.note_new_weights()
+        decode.core.collective_rpc("reload_weights", kwargs={"weights_iterator": [("weight", torch.tensor([2]))]})
+
+    job = Job(_PROMPT[:100], 1)
+    source = (await send(prefill, "p", job, dict(_PREFILL)).done).params
+    world.sidecars["p"].process.stop()
+    response = send(decode, "d", job, source)
+    await _reach(world, lambda: decode.get_state("d") == "WAITING_FOR_REMOTE_KVS")
+    await decode.call(reload)
+    world.sidecars["p"].process.go_on()
+    await response.done
+    _require((decode.first_starts["d"], decode.adopted), (99, {}), "the hit, and the requests with the prefill's token")

@@ -56,12 +56,22 @@ class _Adapters:
         pass
 
 
+class _PendingOutput:
+    """vLLM's ``AsyncModelRunnerOutput``."""
+
+    def __init__(self, output):
+        self._output = output
+
+    def get_output(self):
+        return self._output
+
+
 class WorkerBase:
     """One rank. The connector finds it on the call stack by this name."""
 
     def __init__(self, engine, topology):
         self.vllm_config = engine.config
-        self.model_runner = SimpleNamespace(lora_manager=_Adapters(engine.config.lora_config))
+        self.model_runner = SimpleNamespace(lora_manager=_Adapters(engine.config.lora_config), sample_tokens=_PendingOutput)
         self._engine = engine
         self._topology = topology
         self._model = _Weights()
@@ -187,7 +197,9 @@ class Executor(abstract.Executor):
             worker.hooks._kv_checksums = None
         self._engine.observe_step(step)
         self._output, due = _Output(loop, partial(self._collect, outputs)), self._engine.device.record_event().due
-        self._unsent.append((self._output, outputs, takers))
+        sampling = zip(self.workers, outputs, strict=True) if step.num_scheduled_tokens else ()
+        pending = [worker.model_runner.sample_tokens(output) for worker, output in sampling]
+        self._unsent.append((self._output, pending, takers))
         if due > loop.time():
             for worker in self.workers:  # The last poll of some ranks is early, so that ranks report with different steps.
                 is_early = worker is not self.workers[0] and self._random.random() < 0.3
@@ -217,8 +229,9 @@ class Executor(abstract.Executor):
 
     def _send_output(self):
         """Do what the workers' output threads do when a step's kernels have ended."""
-        future, outputs, takers = self._unsent.popleft()
-        for worker, output, take in zip(self.workers, outputs, takers, strict=False):
+        future, pending, takers = self._unsent.popleft()
+        for worker, each, take in zip(self.workers, pending, takers, strict=False):
+            output = each.get_output()
             worker.hooks._model_thread = None
             if take is not None:
                 take(output)

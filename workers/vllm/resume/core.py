@@ -71,6 +71,14 @@ class ResumedRequests:
             self._models.plan_step(step)
         return self._models.last_planned_step
 
+    def can_report(self, req_id: str) -> bool:
+        """Return whether a request's trail, if it has one, can take a token from a prefill instance with this engine's model."""
+        return self._models.can_report(req_id)
+
+    def take_report(self, req_id: str) -> dict[str, Any]:
+        """Return the ``kv_transfer_params`` of the output with such a token."""
+        return self._models.take_report(req_id)
+
     def finish_request(self, request: Request) -> None:
         self._outputs.finish_request(request)
         self._models.finish_request(request.request_id)

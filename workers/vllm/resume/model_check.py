@@ -118,6 +118,21 @@ class ModelCheck:
                 order = self._sequences[req_id].order
                 self._unproven = {other for other in self._unproven if self._sequences[other].order != order}
 
+    def can_report(self, req_id: str) -> bool:
+        """Return whether :meth:`take_report` can name the model of a token that no step has produced."""
+        if (sequence := self._sequences.get(req_id)) is None:
+            return True
+        if req_id in self._unproven or self._timeline.has_pending_changes:
+            return False
+        return all(self._timeline.get_name(part) is not None for part in (BASE, sequence.adapter_id))
+
+    def take_report(self, req_id: str) -> dict[str, Any]:
+        """Return the ``kv_transfer_params`` for such a token, which are empty if the request has no trail."""
+        if (sequence := self._sequences.get(req_id)) is None:
+            return {}
+        self._unreported.discard(req_id)
+        return encode(self._describe(sequence))
+
     def _take_number(self, step: Step) -> int:
         while self._steps:  # vLLM drops the steps in flight when it recovers from a fault.
             planned, number = self._steps.popleft()

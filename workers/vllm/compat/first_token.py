@@ -1,0 +1,196 @@
+"""What passing a first token between instances needs of vLLM's sampler, scheduler and model runner. vLLM has no API for it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from functools import cache
+from importlib.metadata import entry_points
+from typing import Any
+
+import msgspec
+
+from kvferry.common.protocol.features import OptionalFeature
+from kvferry.workers.engine_check import Need, intercept
+from kvferry.workers.features import report_off
+from kvferry.workers.vllm.compat.types import Request, VllmConfig
+
+_SCHEDULER_NAMES = (
+    "vllm.v1.core.sched.interface:SchedulerInterface.update_from_output",
+    "vllm.v1.core.sched.interface:SchedulerInterface.finish_requests",
+    "vllm.v1.core.sched.output:NewRequestData.prefill_token_ids",
+    "vllm.v1.core.sched.utils:check_stop(request, max_model_len)",
+    "vllm.v1.core.kv_cache_manager:KVCacheManager.cache_blocks(request, num_computed_tokens)",
+    "vllm.v1.engine:EngineCoreEventType.SCHEDULED",
+    "vllm.v1.structured_output:StructuredOutputManager.accept_tokens(request, new_token_ids)",
+    "vllm.v1.structured_output.request:StructuredOutputRequest.reasoning_ended",
+    "vllm.v1.structured_output.request:StructuredOutputRequest.reasoning_parser_kwargs",
+    *(f"vllm.v1.engine:EngineCoreOutput.{name}" for name in ("prefill_stats", "events", "trace_headers", "stop_reason")),
+    *(f"vllm.v1.request:Request.{name}" for name in ("append_output_token_ids", "take_prefill_stats", "get_finished_reason")),
+    *(f"vllm.v1.request:Request.{name}" for name in ("events", "record_event", "take_events", "resumable")),
+)
+SCHEDULER_NEEDS = [Need(name, "to use a prefill instance's first token") for name in _SCHEDULER_NAMES]
+
+OnSampled = Callable[[Mapping[str, int]], None]
+
+
+def find_obstacle(engine: VllmConfig) -> str | None:
+    """Return why a token's ID is not all that this engine's first step contributes to a response, or None."""
+    model = engine.model_config
+    if model.runner_type != "generate" or model.is_encoder_decoder or getattr(model, "is_diffusion", False):
+        return "the model does not generate token by token from a prompt"
+    for holder in (model, getattr(engine, "aux_output_config", None)):
+        if any(getattr(holder, name, False) for name in ("enable_return_routed_experts", "return_sampling_mask")):
+            return "the engine returns routed experts or sampling masks with each token"
+    if model.logits_processors or _has_processor_plugins():
+        return "a custom logits processor may keep state from the first token"
+    if getattr(engine, "watermark_config", None) is not None:
+        return "the engine watermarks its output"
+    return None
+
+
+@cache
+def _has_processor_plugins() -> bool:
+    return bool(entry_points(group="vllm.logits_processors"))
+
+
+# --- the sampler's settings -----------------------------------------------------------------------------------------------
+
+
+def read_params(request: Request) -> dict[str, Any]:
+    """Return all fields of a request's ``SamplingParams``, as the API server has resolved them."""
+    return msgspec.structs.asdict(request.sampling_params)
+
+
+def describe_sampler(engine: VllmConfig, request: Request) -> list[object]:
+    """Return what shapes a request's first token besides its logits and ``SamplingParams``."""
+    from vllm import __version__
+
+    traits: list[object] = [__version__, sorted(getattr(engine.model_config, "masked_token_ids", None) or ())]
+    if (structured := request.structured_output_request) is not None:  # A grammar starts where the reasoning ends.
+        traits += [engine.structured_outputs_config, structured.reasoning_ended, structured.reasoning_parser_kwargs]
+    if getattr(request.sampling_params, "thinking_token_budget", None) is not None:
+        reasoning = getattr(engine, "reasoning_config", None)
+        traits += [getattr(reasoning, f"reasoning_{end}_token_ids", None) for end in ("start", "end")]
+    return traits
+
+
+# --- the scheduler --------------------------------------------------------------------------------------------------------
+
+
+def emit_token(scheduler: Any, outputs: dict[int, Any], req_id: str, token: int, params: dict[str, Any]) -> None:
+    """Do what ``update_from_output`` does with a sampled token, for a request whose whole prompt has just been loaded.
+
+    The request's output is added to a step's ``outputs``, with ``params`` as its ``kv_transfer_params``.
+    """
+    from vllm.v1.engine import EngineCoreEventType, EngineCoreOutput, EngineCoreOutputs
+
+    request = scheduler.requests[req_id]
+    request.append_output_token_ids(token)
+    if (status := _find_final_status(scheduler, request, token)) is not None:
+        scheduler.kv_cache_manager.cache_blocks(request, request.num_computed_tokens)  # vLLM does that when a request starts.
+        scheduler.finish_requests(req_id, status)
+    of_client = outputs.setdefault(request.client_index, EngineCoreOutputs())
+    if request.events:  # vLLM's metrics assume that this event precedes the first token.
+        request.record_event(EngineCoreEventType.SCHEDULED, of_client.timestamp)
+    output = EngineCoreOutput(
+        req_id,
+        [token],
+        finish_reason=request.get_finished_reason(),
+        stop_reason=request.stop_reason,
+        events=request.take_events(),
+        prefill_stats=request.take_prefill_stats(),
+        kv_transfer_params=params or None,
+        trace_headers=request.trace_headers,
+    )
+    of_client.outputs.append(output)
+
+
+def _find_final_status(scheduler: Any, request: Request, token: int) -> Any:
+    """Advance a request's grammar by its new token. Return the status with which that ends the request, or None."""
+    from vllm.v1.core.sched.utils import check_stop
+
+    waiting = request.status
+    if not scheduler.structured_output_manager.accept_tokens(request, [token]):
+        return type(waiting).FINISHED_ERROR
+    final = request.status if check_stop(request, scheduler.max_model_len) else None
+    request.status = waiting  # ``finish_requests`` skips a request that has a final status.
+    return final
+
+
+# --- the model runner -----------------------------------------------------------------------------------------------------
+
+
+def has_legacy_runner(engine: VllmConfig) -> bool:
+    return not getattr(engine, "use_v2_model_runner", True)
+
+
+def check_runner(engine: VllmConfig, runner: Any) -> bool:
+    """Return whether the patches below fit a model runner. If they do not, report that the feature is off."""
+    has_batch = hasattr(getattr(runner, "input_batch", None), "add_request")
+    fits = hasattr(runner, "sample_tokens") and (has_batch or not has_legacy_runner(engine))
+    if not fits:
+        report_off(OptionalFeature.FIRST_TOKEN, "the model runner lacks sample_tokens or input_batch.add_request")
+    return fits
+
+
+def watch_sampling(runner: Any, take_callback: Callable[[], OnSampled | None]) -> None:
+    """Call ``take_callback`` when a step samples. Its result gets each request's token once that is in host memory.
+
+    With asynchronous scheduling, that happens on another thread. It adds no wait for the device.
+    """
+
+    def sample(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        output = original(*args, **kwargs)
+        if (on_sampled := take_callback()) is not None:
+            if hasattr(output, "get_output") and hasattr(output, "__dict__"):
+                _watch_output(output, on_sampled)
+            else:
+                on_sampled(_read_tokens(output))
+        return output
+
+    intercept(runner, "sample_tokens", sample)
+
+
+def _watch_output(pending: Any, on_sampled: OnSampled) -> None:
+    def get_output() -> Any:
+        del pending.get_output  # The reference cycle would keep the step's device tensors until a garbage collection.
+        output = None
+        try:
+            output = pending.get_output()
+        finally:
+            on_sampled(_read_tokens(output))
+        return output
+
+    pending.get_output = get_output
+
+
+def _read_tokens(output: Any) -> dict[str, int]:
+    rows = zip(getattr(output, "req_ids", ()), getattr(output, "sampled_token_ids", None) or (), strict=False)
+    return {req_id: int(tokens[0]) for req_id, tokens in rows if len(tokens)}
+
+
+class LegacyBatch:
+    """Gives new requests their first token in the V1 model runner, which assumes that they have no output."""
+
+    def __init__(self, runner: Any) -> None:
+        self._runner = runner
+        self._batch: Any = None
+        self._tokens: dict[str, int] = {}
+
+    def expect(self, tokens: Mapping[str, int]) -> None:
+        """Set the tokens of the requests that the runner is about to add."""
+        import torch
+
+        self._tokens = dict(tokens)
+        if self._batch is self._runner.input_batch:
+            return
+        self._batch = self._runner.input_batch
+        intercept(self._batch, "add_request", self._add_request)
+        # All instances start with the same generator, and this runner's noise does not depend on the position. A new pair would
+        # therefore draw its second token with the noise of the first.
+        torch.manual_seed(torch.initial_seed() ^ 0x5EED0000)
+
+    def _add_request(self, original: Callable[[Any], Any], /, request: Any) -> Any:
+        if (token := self._tokens.pop(request.req_id, None)) is not None:
+            request.output_token_ids.append(token)
+        return original(request)

@@ -1,0 +1,82 @@
+"""A rank's part: sends the tokens that it samples for prefills, and reports those that arrive with its loads.
+
+A token leaves from the rank, as soon as it is in host memory. By way of the scheduler, it would wait for a later step.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from functools import partial
+from typing import Any
+
+from kvferry.workers.vllm.compat import first_token as compat
+from kvferry.workers.vllm.compat.types import VllmConfig
+from kvferry.workers.vllm.first_token.messages import NO_TOKEN, Outcome, Sampled, StepTokens, decode, encode
+from kvferry.workers.vllm.groups import Groups
+from kvferry.workers.vllm.identity.inputs import Adapters
+from kvferry.workers.vllm.metadata import Load
+from kvferry.workers.vllm.topology import Topology
+
+Senders = Mapping[str, Callable[[bytes], None]]
+"""For each prefill, the thread-safe function that sets its hand-off's metadata. The hand-off cannot end without that call."""
+
+
+class RankTokens:
+    """The first tokens of the rank with vLLM's model ``runner``. The engine thread calls its methods.
+
+    Attributes:
+        is_sender: Whether this rank's hand-offs carry the tokens. It is the rank whose output vLLM uses.
+    """
+
+    def __init__(self, engine: VllmConfig, groups: Groups, topology: Topology, runner: Any) -> None:
+        self._vocab_size: int = engine.model_config.get_vocab_size()
+        self._senders: Senders = {}
+        self._settings: Mapping[str, str] = {}
+        self._received: dict[str, Sampled | Outcome] = {}
+        self._is_enabled = (
+            groups.transfers_last_token and not compat.find_obstacle(engine) and compat.check_runner(engine, runner)
+        )
+        self._batch = compat.LegacyBatch(runner) if self._is_enabled and compat.has_legacy_runner(engine) else None
+        is_output_rank = topology.pp_rank == topology.pp_size - 1 and topology.tp_rank == topology.pcp_rank == 0
+        self.is_sender = self._is_enabled and is_output_rank
+        if self.is_sender:
+            compat.watch_sampling(runner, self._take_callback)
+
+    def prepare_batch(self, tokens: StepTokens | None) -> None:
+        """Call this before the model runner takes in a step's new requests."""
+        if self._batch is not None and tokens is not None and tokens.adopted:
+            self._batch.expect(tokens.adopted)
+
+    def begin_step(self, tokens: StepTokens | None, senders: Senders) -> None:
+        """Start a step that completes the prefills in ``senders``."""
+        _send_tokens(self._senders, {}, {})  # Any that are left belong to a step that has not sampled.
+        self._senders = senders
+        self._settings = {} if tokens is None else tokens.settings
+
+    def receive(self, arrivals: Iterable[tuple[Load, bytes]], adapters: Adapters | None) -> None:
+        """Take in the metadata of loads that have succeeded."""
+        for load, metadata in arrivals:
+            if not self._is_enabled:
+                self._received[load.request] = Outcome.ENGINE
+            elif load.adapter is not None and (adapters is None or load.adapter.id not in adapters.list_loaded()):
+                self._received[load.request] = Outcome.ADAPTER  # Its files may change before the first step reads them.
+            else:
+                self._received[load.request] = decode(metadata, self._vocab_size) or Outcome.NOT_SENT
+
+    def take_received(self) -> dict[str, Sampled | Outcome]:
+        received = self._received
+        self._received = {}
+        return received
+
+    def _take_callback(self) -> Callable[[Mapping[str, int]], None] | None:
+        senders = self._senders
+        self._senders = {}
+        return partial(_send_tokens, senders, self._settings) if senders else None
+
+
+def _send_tokens(senders: Senders, settings: Mapping[str, str], tokens: Mapping[str, int]) -> None:
+    for request, send in senders.items():
+        if request in settings and request in tokens:
+            send(encode(Sampled(tokens[request], settings[request])))
+        else:
+            send(NO_TOKEN)

@@ -1,0 +1,145 @@
+"""The scheduler's part: decides whether a request adopts the token of its hand-off, and adds that to a step's outputs.
+
+It decides once all ranks have the KV. By then the hand-off has proved that both instances have the same weights, adapter and
+prompt, and no load can fail after the client has seen a token.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+from kvferry.common.protocol.features import OptionalFeature
+from kvferry.workers.engine_check import intercept
+from kvferry.workers.features import check_needs, report_off
+from kvferry.workers.vllm.compat import first_token as compat
+from kvferry.workers.vllm.compat.runtime import find_on_stack
+from kvferry.workers.vllm.compat.types import ConnectorOutput, Request, Step, VllmConfig
+from kvferry.workers.vllm.first_token.messages import Outcome, Sampled, StepTokens
+from kvferry.workers.vllm.first_token.settings import digest_settings, find_obstacle
+from kvferry.workers.vllm.groups import Groups
+from kvferry.workers.vllm.identity.weights import EngineWeights, WeightView
+from kvferry.workers.vllm.metadata import Load, StepPlan
+from kvferry.workers.vllm.resume.core import ResumedRequests
+
+
+@dataclass(slots=True)
+class _Candidate:
+    """A request whose load may bring its first token. ``weights`` is the view with which that load was planned."""
+
+    request: Request
+    settings: str
+    weights: WeightView
+    received: Sampled | Outcome = Outcome.NOT_SENT
+
+
+class FirstTokens:
+    """Create it while vLLM creates its scheduler. The connector API cannot add output, so this wraps ``update_from_output``."""
+
+    def __init__(self, engine: VllmConfig, groups: Groups, weights: EngineWeights, trails: ResumedRequests) -> None:
+        self._engine = engine
+        self._weights = weights
+        self._trails = trails
+        self._scheduler = find_on_stack("SchedulerInterface")
+        self._candidates: dict[str, _Candidate] = {}
+        self._due: dict[str, int] = {}  # the tokens to add to the current step's outputs
+        self._adopted: dict[str, int] = {}  # the tokens of requests that have not run yet
+        self._counts = Counter[Outcome]()
+        self._obstacle = self._check_engine(groups)
+        if self._obstacle is None:
+            intercept(self._scheduler, "update_from_output", self._finish_step)
+
+    def plan_step(self, plan: StepPlan, step: Step) -> StepTokens | None:
+        """Follow the loads that a step starts, and return what its ranks need, if anything."""
+        for load in plan.loads:
+            self._follow(load)
+        if self._obstacle is not None or not (plan.prompts or self._adopted):
+            return None
+        tokens = StepTokens({}, {})
+        for prompt in plan.prompts:
+            request = self._scheduler.requests[prompt.request]
+            if find_obstacle(request) is None:
+                tokens.settings[prompt.request] = digest_settings(self._engine, request)
+        for req_id in self._adopted.keys() & step.num_scheduled_tokens.keys():
+            tokens.adopted[req_id] = self._adopted.pop(req_id)
+        return tokens
+
+    def receive(self, received: Mapping[str, Sampled | Outcome]) -> None:
+        """Take in what some ranks have received. Others may still be loading."""
+        for req_id, each in received.items():
+            if (candidate := self._candidates.get(req_id)) is not None:
+                candidate.received = each
+
+    def end_loads(self, output: ConnectorOutput) -> None:
+        """Decide for the loads that have ended on all ranks. Call this after applying the ranks' reports."""
+        for req_id in output.finished_recving or ():
+            if (candidate := self._candidates.pop(req_id, None)) is None:
+                continue
+            verdict = self._decide(candidate)
+            if isinstance(verdict, Sampled):
+                self._due[req_id] = verdict.token
+                verdict = Outcome.PREFILL
+            self._counts[verdict] += 1
+
+    def finish_request(self, req_id: str) -> None:
+        self._candidates.pop(req_id, None)
+        self._due.pop(req_id, None)
+        self._adopted.pop(req_id, None)
+
+    def take_counts(self) -> dict[str, int]:
+        """Return and clear the increments of the metric."""
+        counts = {f"first_tokens:{outcome}": count for outcome, count in self._counts.items()}
+        self._counts.clear()
+        return counts
+
+    def _check_engine(self, groups: Groups) -> Outcome | None:
+        if not groups.transfers_last_token:
+            return Outcome.MODEL
+        if self._scheduler is None:
+            report_off(OptionalFeature.FIRST_TOKEN, "the connector was not created by a SchedulerInterface")
+            return Outcome.ENGINE
+        if why := compat.find_obstacle(self._engine):
+            report_off(OptionalFeature.FIRST_TOKEN, why, is_expected=True)
+            return Outcome.ENGINE
+        return None if check_needs(OptionalFeature.FIRST_TOKEN, compat.SCHEDULER_NEEDS) else Outcome.ENGINE
+
+    def _follow(self, load: Load) -> None:
+        if self._obstacle is not None:
+            self._counts[self._obstacle] += 1
+            return
+        request = self._scheduler.requests.get(load.request)
+        if request is None or request.is_finished():  # vLLM can plan a load between two steps.
+            return
+        obstacle = find_obstacle(request)
+        if obstacle is None and request.num_computed_tokens < request.num_prompt_tokens:
+            obstacle = Outcome.SPLIT
+        if obstacle is None:
+            self._candidates[load.request] = _Candidate(request, digest_settings(self._engine, request), self._weights.view)
+        else:
+            self._counts[obstacle] += 1
+
+    def _decide(self, candidate: _Candidate) -> Sampled | Outcome:
+        request = candidate.request
+        if request.num_computed_tokens < request.num_prompt_tokens:  # vLLM has rewound it.
+            return Outcome.FAILED_LOAD
+        if isinstance(candidate.received, Outcome):
+            return candidate.received
+        if candidate.received.settings != candidate.settings:
+            return Outcome.SETTINGS
+        if self._may_have_other_weights(candidate) or not self._trails.can_report(request.request_id):
+            return Outcome.WEIGHTS
+        return candidate.received
+
+    def _may_have_other_weights(self, candidate: _Candidate) -> bool:
+        return self._weights.is_checking or self._weights.view != candidate.weights
+
+    def _finish_step(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        outputs = original(*args, **kwargs)
+        while self._due:
+            req_id, token = self._due.popitem()
+            self._adopted[req_id] = token
+            report = self._trails.take_report(req_id)
+            compat.emit_token(self._scheduler, outputs, req_id, token, report)
+        return outputs

@@ -1,0 +1,53 @@
+"""Decides whether two instances would draw a request's first token from the same distribution, given the same logits.
+
+No decision depends on the token's value. Sampling only some tokens again, such as stop tokens, would make them rarer.
+"""
+
+from __future__ import annotations
+
+from kvferry.common.protocol.digest import hash_values
+from kvferry.workers.audit.orders import read_order
+from kvferry.workers.vllm.compat import first_token as compat
+from kvferry.workers.vllm.compat.types import Request, VllmConfig
+from kvferry.workers.vllm.first_token.messages import Outcome
+
+# The fields of ``SamplingParams`` that cannot change the first token of a request without an obstacle. All others are compared,
+# including those that a later vLLM adds.
+_IGNORED = frozenset(
+    {"n", "seed", "max_tokens", "repetition_detection", "skip_clone", "skip_reading_prefix_cache"}
+    | {"stop", "include_stop_str_in_output", "output_text_buffer_length", "output_kind", "stream_interval"}
+    | {"detokenize", "skip_special_tokens", "spaces_between_special_tokens", "flat_logprobs", "_detokenize_logprobs"}
+)
+
+
+def find_obstacle(request: Request) -> Outcome | None:
+    """Return why a request must sample its first token itself, whatever the other instance's settings are."""
+    params = request.sampling_params
+    if params is None or request.resumable or getattr(params, "trace_decode_token_ids", None):
+        return Outcome.ENGINE
+    if request.num_output_tokens:
+        return Outcome.RESUMED
+    if params.logprobs is not None or getattr(params, "logprob_token_ids", None):
+        return Outcome.LOGPROBS
+    if params.seed is not None and params.temperature:  # A generator's state would have to follow the token.
+        return Outcome.SEED
+    if params.min_tokens:  # Routers remove it from a request for one token.
+        return Outcome.MIN_TOKENS
+    if read_order(request.kv_transfer_params) is not None:  # An audit reads the KV in the step of the prompt's last token.
+        return Outcome.AUDIT
+    return None
+
+
+def digest_settings(engine: VllmConfig, request: Request) -> str:
+    """Identify how an engine turns the logits of a request without an obstacle into its first token."""
+    fields = {name: value for name, value in compat.read_params(request).items() if name not in _IGNORED}
+    extra_args = fields["extra_args"] or {}
+    fields["extra_args"] = {name: value for name, value in extra_args.items() if not _is_for_connectors(name)}
+    fields["stop_token_ids"] = set(fields["stop_token_ids"] or ())
+    # Only sets are sorted. The order of keys matters in a JSON schema.
+    ordered = {name: sorted(value) if isinstance(value, set | frozenset) else value for name, value in fields.items()}
+    return hash_values(ordered, compat.describe_sampler(engine, request))
+
+
+def _is_for_connectors(name: str) -> bool:
+    return name.endswith("_transfer_params") or name.startswith("kvferry_")
