@@ -141,6 +141,7 @@ class _Fill(Struct, eq=False):
     setback: KvferryError | None = None  # a direct transfer's failure, while the other sources' answers are awaited
     may_retry: bool = False
     blames_path: bool = False
+    allows_offset: bool = True  # until an answer does not
 
 
 class FillTable:
@@ -264,6 +265,7 @@ class FillTable:
         if answer.promised is not None and answer.loan is not None:
             self._commands.append(Answer(fill.order.id, (), loan=replace(answer.loan, source=source)))
             return
+        fill.allows_offset &= answer.allows_offset
         if answer.promised is not None:
             fill.pending[source] = answer.promised
         else:
@@ -281,7 +283,7 @@ class FillTable:
         if fill.pending:
             if (promised := tuple(map(min, zip(*fill.pending.values(), strict=False)))) != fill.promised:
                 fill.promised = promised
-                self._commands.append(Answer(order.id, promised))
+                self._commands.append(Answer(order.id, promised, allows_offset=fill.allows_offset))
             return
         if fill.setback is not None:
             fill.may_retry = all(answer.may_retry for answer in fill.answers.values())
@@ -302,7 +304,7 @@ class FillTable:
             self._fail(fill, LayoutMismatchError(what, where=WHERE, hint=hint))
         elif fill.state is FillState.CONFIRMING:
             self._move(fill, Event.CONFIRMED)
-            self._commands.append(Answer(order.id, None, reports, metadata, tokens=tokens))
+            self._commands.append(Answer(order.id, None, reports, metadata, tokens=tokens, allows_offset=fill.allows_offset))
 
     def _fail(self, fill: _Fill, error: KvferryError) -> None:
         self._move(fill, Event.FAILED)

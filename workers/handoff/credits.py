@@ -47,6 +47,13 @@ class Credit(Struct, frozen=True):
     def view(self) -> int:
         return self.sources[0][1].view
 
+    def with_offset(self) -> Credit:
+        """Return the credit with a grant that omits the blocks ``before``, which both sidecars would decode and check."""
+        if not len(self.before):
+            return self
+        sources = tuple([(address, replace(request, first_block=len(self.before))) for address, request in self.sources])
+        return replace(self, sources=sources, before=())
+
 
 class Credits(Protocol):
     @property

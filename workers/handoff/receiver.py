@@ -59,6 +59,7 @@ class Incoming(Struct, eq=False):
     segments: set[_Segment] = field(default_factory=set)
     num_credits: int = 0
     has_ended: bool = False
+    allows_offset: bool = False
 
 
 class _Segment(Struct, eq=False):
@@ -143,6 +144,7 @@ class Receiver:
             self._finish_if_idle(segment)
         elif (watched := self._watches.get(message.id)) is not None:
             load, watched.promised = watched, message.promised
+            load.allows_offset = message.allows_offset
             if message.promised is None:
                 del self._watches[message.id]
                 load.watch = 0
@@ -158,6 +160,8 @@ class Receiver:
         while plan and not plan.is_spent and load.error is None and len(load.segments) < MAX_CREDITS:
             if (credit := plan.take(load.promised, self._memory.count_receivable())) is None:
                 break
+            if load.allows_offset:
+                credit = credit.with_offset()
             segment = _Segment(load, credit, load.num_credits)
             load.segments.add(segment)
             load.num_credits += 1

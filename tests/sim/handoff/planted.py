@@ -7,6 +7,8 @@ from concurrent.futures import Future
 from typing import NamedTuple
 from unittest import mock
 
+from msgspec import structs
+
 from kvferry.transfer.exchange import fills, kinds, reading
 from kvferry.transfer.exchange.driver import Exchange
 from kvferry.transfer.exchange.fills import FillState, FillTable
@@ -19,7 +21,7 @@ from kvferry.transfer.grants.arrivals import Arrivals
 from kvferry.transfer.send.block_sends import BlockPlanner
 from kvferry.types import DevicePath
 from kvferry.workers.device.slots import SlotTable
-from kvferry.workers.handoff.credits import BlockCredits
+from kvferry.workers.handoff.credits import BlockCredits, Credit
 from kvferry.workers.handoff.direct.choice import Choice, PathChooser
 from kvferry.workers.handoff.direct.pattern import Pattern
 from kvferry.workers.handoff.direct.receiver import DirectReceiver
@@ -181,6 +183,11 @@ def withdrawal_blames_the_device(original, exchange, order, report, error):
 @_replaces(OfferTable, "_explain", "slow path .* was not reported")
 def silent_fallback(*_):
     return ""
+
+
+@_replaces(Credit, "with_offset", "wrong KV")
+def offset_ignores_earlier_credits(original, credit):
+    return original(structs.replace(credit, before=credit.before[: credit.sources[0][1].num_cached]))
 
 
 # --- direct paths ---------------------------------------------------------------------------------------------------------

@@ -26,9 +26,11 @@ class Choice(NamedTuple):
     path: DevicePath | None
     tokens: tuple[int, ...] | None = None
     why: str = ""
+    allows_offset: bool = False
 
 
 class _Pair(Struct):
+    allows_offset: bool = False
     tokens: tuple[int, ...] | None = None
     retry_at: float = -inf
     backoff: float = 0.0
@@ -57,16 +59,18 @@ class PathChooser:
             if not obstacle and (pair is None or pair.retry_at <= now):
                 if limit := self._find_limit(sources, num_blocks):
                     return Choice(DevicePath.STAGED, why=limit)
-                return Choice(path, pair.tokens if pair else None)
+                return Choice(path, pair.tokens, allows_offset=pair.allows_offset) if pair else Choice(path)
             reasons.append(f"{path.value}: {obstacle or (pair and pair.why)}")
         return self.fall_back("; ".join(reasons))
 
     def fall_back(self, why: str) -> Choice:
         return Choice(None if self._is_required else DevicePath.STAGED, why=why)
 
-    def trust(self, sources: Hashable, path: DevicePath, tokens: tuple[int, ...] | None) -> None:
+    def trust(self, sources: Hashable, path: DevicePath, tokens: tuple[int, ...] | None, *, allows_offset: bool = False) -> None:
         """Record a verified pattern, or with None require another."""
-        self._get_pair(sources, path).tokens = tokens
+        pair = self._get_pair(sources, path)
+        pair.tokens = tokens
+        pair.allows_offset = allows_offset
 
     def succeed(self, sources: Hashable, path: DevicePath) -> None:
         self._get_pair(sources, path).backoff = 0.0

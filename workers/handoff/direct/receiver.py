@@ -59,6 +59,7 @@ class _Attempt(Struct, eq=False):
     tokens: tuple[int, ...] | None  # None for a probe
     number: int
     is_verified: bool  # whether this load's own probe has just succeeded on the path
+    requests: Sources = ()  # for its KV, before they name the path
     sources: Sources = ()
     blocks: tuple[BlockId, ...] = ()
     num_cached: int = 0
@@ -201,7 +202,10 @@ class DirectReceiver:
             attempt.blocks = missing[:1]
             attempt.copies = [self._paths.patterns[credit.view].clear(missing[0], load.after)]
         else:
-            attempt.blocks, attempt.num_cached = _to_tuple(credit.before) + missing, len(credit.before)
+            granted = credit.with_offset() if choice.allows_offset else credit
+            attempt.blocks = _to_tuple(granted.before) + missing
+            attempt.num_cached = len(granted.before)
+            attempt.requests = granted.sources
             attempt.copies = [self._paths.copier.wait(load.after)]
         when_copied(attempt.copies, partial(self._run, self._post, attempt))
 
@@ -314,7 +318,8 @@ class DirectReceiver:
             why = f"{num_wrong} of {self._count_bytes(attempt)} bytes of the test pattern were wrong"
             self._recover(attempt, make_path_error(attempt.path, why), may_retry=True, blames_path=True)
         else:
-            attempt.chooser.trust(attempt.peers, attempt.path, tokens)
+            allows_offset = attempt.answer is not None and attempt.answer.allows_offset
+            attempt.chooser.trust(attempt.peers, attempt.path, tokens, allows_offset=allows_offset)
             self._remove(attempt)
             self._route(load, attempt.credit, attempt.peers, attempt.number + 1, attempt.path)
 
@@ -421,7 +426,7 @@ def _make_requests(attempt: _Attempt, tokens: tuple[int, ...]) -> Sources:
                 address,
                 replace(request, path=attempt.path, token=next(remaining), seconds=seconds, transfer_seconds=request.seconds),
             )
-            for address, request in attempt.credit.sources
+            for address, request in attempt.requests
         ]
     )
 
