@@ -7,15 +7,16 @@ reported it, and a prompt is released only when none of its copies is running. A
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import accumulate, count, pairwise
 from typing import cast
 
+from kvferry.errors import InternalError
 from kvferry.types import BlockId, RequestId
 from kvferry.workers.vllm.compat.types import KVCacheBlock
 from kvferry.workers.vllm.store.blocks import EngineBlocks, Noted
-from kvferry.workers.vllm.store.chains import Chains, Entry
+from kvferry.workers.vllm.store.chains import Chains
 from kvferry.workers.vllm.store.messages import (
     CHAIN,
     HIT_TAIL,
@@ -168,26 +169,7 @@ class StorePlanner:
             self.finish(request)
             self._reads.append(Copy(0, request, (), {}))
             return
-        first, end = num_cached // chains.unit_tokens * chains.blocks_per_unit, boundary * chains.blocks_per_unit
-        answers = prompt.answers[CHAIN]
-        # With full attention, only the unit in which vLLM's own prefix ends can have blocks that are not needed.
-        first_whole = min(-(-num_cached // chains.unit_tokens), boundary) if chains.has_full_attention else boundary
-        middle = first_whole * chains.blocks_per_unit
-        ids: list[int] = []
-        slots: dict[str, tuple[BlockId, ...]] = dict.fromkeys(answers, ())
-
-        def add_missing(entries: Sequence[Entry], get_slots: Callable[[Answer], Sequence[BlockId]]) -> None:
-            missing = chains.select_missing(entries, num_cached, num_tokens)
-            ids.extend(tables[group][position] for group, position in map(entries.__getitem__, missing))
-            for pool, answer in answers.items():
-                slots[pool] += tuple(map(get_slots(answer).__getitem__, missing))
-
-        add_missing(chains.list_chain(first, middle), lambda answer: (answer.slots or ())[first:middle])
-        ids += chains.list_chain_ids(tables, first_whole, boundary)
-        for pool, answer in answers.items():
-            slots[pool] += (answer.slots or ())[middle:end]
-        add_missing(chains.list_tail([boundary]), lambda answer: answer.tail)
-        blocks = cast("tuple[BlockId, ...]", tuple(ids))
+        blocks, slots = self._match_blocks(prompt.answers[CHAIN], num_cached, boundary, tables)
         self._reads.append(self._start(_Running(prompt, self._num_ranks), blocks, slots))
 
     def write_chain(self, request: RequestId, num_tokens: int, tables: Tables) -> None:
@@ -257,6 +239,29 @@ class StorePlanner:
 
     def _count_chain(self, prompt: _Prompt) -> int:
         return len(prompt.find.inputs.token_ids) // self._chains.unit_tokens * self._chains.blocks_per_unit
+
+    def _match_blocks(
+        self, answers: Mapping[str, Answer], num_cached: int, boundary: int, tables: Tables
+    ) -> tuple[tuple[BlockId, ...], dict[str, tuple[BlockId, ...]]]:
+        """Return the blocks that the engine lacks between its cached tokens and ``boundary``, and their slots in each pool."""
+        chains = self._chains
+        # With full attention, all of the chain is needed behind the unit in which the cached tokens end.
+        first_whole = min(-(-num_cached // chains.unit_tokens), boundary) if chains.has_full_attention else boundary
+        first = num_cached // chains.unit_tokens * chains.blocks_per_unit
+        middle = first_whole * chains.blocks_per_unit
+        end = boundary * chains.blocks_per_unit
+        blocks = chains.list_chain_ids(tables, first_whole, boundary)
+        if len(blocks) != end - middle:
+            raise InternalError("vLLM has allocated too few blocks for a read from the store")
+        entries = chains.list_chain(first, middle) + chains.list_tail([boundary])
+        missing = chains.select_missing(entries, num_cached, boundary * chains.unit_tokens)
+        blocks += [tables[group][position] for group, position in map(entries.__getitem__, missing)]
+        slots = {}
+        for pool, answer in answers.items():
+            chain = answer.slots or ()
+            held = chain[first:middle] + answer.tail
+            slots[pool] = chain[middle:end] + tuple(map(held.__getitem__, missing))
+        return cast("tuple[BlockId, ...]", tuple(blocks)), slots
 
     def _take_answer(self, answer: Answer) -> None:
         prompt = self._prompts.get(answer.request)
