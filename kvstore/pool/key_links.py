@@ -6,6 +6,7 @@ so their key chains can be matched by position. An operator can then address a w
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
@@ -51,7 +52,8 @@ class KeyLinks:
         """Record this rank's keys for a request or copy that has the same ID on every rank."""
         group = self._group
         if engine_hashes and not self._rank:
-            self._insert(self._engine_hashes, keys, engine_hashes)
+            first = self._count_linked(keys, engine_hashes)
+            self._insert(self._engine_hashes, keys[first:], engine_hashes[first:])
         if (num_ranks := min(group.tp_size, len(group.members))) < 2:
             return
         chains = group.pending.setdefault(request, {})
@@ -71,6 +73,16 @@ class KeyLinks:
     def find_engine_hashes(self, keys: Sequence[BlockKey]) -> tuple[bytes, ...]:
         """Return the engine's hashes of those blocks for which they are known."""
         return tuple(filter(None, map(self._engine_hashes.get, keys)))
+
+    def _count_linked(self, keys: Sequence[BlockKey], hashes: Sequence[bytes]) -> int:
+        """Return how many leading blocks are stored and have these hashes already. Each hash covers the blocks before it."""
+
+        def is_new(index: int) -> bool:
+            return self._engine_hashes.get(keys[index]) != hashes[index] or not self.is_stored(keys[index])
+
+        num_blocks = min(len(keys), len(hashes))
+        # Another engine, with other hashes, may have used the start of the prompt since.
+        return 0 if not num_blocks or is_new(0) else bisect_left(range(num_blocks), True, key=is_new)
 
     def _insert(self, table: OrderedDict[BlockKey, bytes], keys: Sequence[BlockKey], values: Iterable[bytes]) -> None:
         """Add links, and check two old ones for each new one, which bounds the table to twice the stored blocks."""

@@ -34,6 +34,7 @@ from kvferry.kvstore.directory import EmbeddedDirectory
 from kvferry.kvstore.disk import stripes
 from kvferry.kvstore.eviction import policy_of
 from kvferry.kvstore.objects import bucket
+from kvferry.kvstore.pool import prefixes
 from kvferry.proto.codec import framed, rpc
 from kvferry.transfer.engine import Engine
 from kvferry.transfer.protocol.wire import Identity
@@ -211,6 +212,7 @@ class Machine:
             (jobs, "_start_loop", lambda _: loop),
             (operations, "FORK_GUARD", _Stub()),
             (stripes, "CHUNK_SLOTS", (4, 32, 256)[plan.seed % 3]),  # Calls arrive while the index is partly read.
+            (prefixes, "_SEGMENT_BLOCKS", (1, 2, 3, 4, 64)[plan.seed % 5]),  # Chains are short here.
             (slots, "BATCH_BYTES", plan.batch_blocks * BLOCK_BYTES),
             (store, "_MAX_INLINE_BYTES", 0 if "threads" in plan.features else 1 << 30),
             *((part, "run", _Stub.run) for part in (Announcer, Reporter, Replicator) if "peer" not in plan.features),

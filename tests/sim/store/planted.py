@@ -40,6 +40,16 @@ def no_quarantine_for_frozen_clients(*_):
     return False
 
 
+@_replaces("kvstore.pool.prefixes.Prefixes.forget", "wrong bytes|needless error|(?s:.*)a segment must")
+def segment_outlives_its_blocks(*_):
+    pass
+
+
+@_replaces("kvstore.pool.allocator.BlockPool._count_leased", "needless error")
+def lease_cannot_be_extended(*_):
+    return 0
+
+
 @_replaces("kvstore.daemon.pools.store.Store.lift_fence", "leak|needless error")
 def quarantine_never_ends(*_):
     pass

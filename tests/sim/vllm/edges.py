@@ -15,8 +15,10 @@ from vllm.v1.worker.gpu import kv_connector
 
 from kvferry.kvstore.daemon.handoff import callers, peers
 from kvferry.kvstore.daemon.pools import base
+from kvferry.kvstore.pool import prefixes
 from kvferry.proto.codec import rpc
 from kvferry.proto.codec.framed import FramedChannel
+from kvferry.transfer import prompt_keys
 from kvferry.transfer.exchange.marks import Marks
 from kvferry.transfer.exchange.messages import Hello
 from kvferry.workers.handoff import link
@@ -24,7 +26,7 @@ from kvferry.workers.session import attachment, endpoint
 from kvferry.workers.vllm import connector, device_cache, loads, runtime
 from kvferry.workers.vllm.cache import rank
 from kvferry.workers.vllm.compat import check
-from kvferry.workers.vllm.store import index
+from kvferry.workers.vllm.store import chains, index
 from kvferry.workers.vllm.store import rank as store_rank
 from kvferry.workers.vllm.store import scheduler as store_scheduler
 from kvferry.workers.vllm.topology import read_topology
@@ -137,6 +139,11 @@ def replace_edges(world):
         (device_cache, "Copier", Copier),
         (connector.KvferryConnector, "is_on_gpu", staticmethod(lambda _: True)),
         (connector.KvferryConnector, "open_device", lambda self, _: self._vllm_config.simulated_engine.device),
+        # Prompts are short here, so the parts that later turns reuse are too.
+        (prompt_keys, "_MAX_CHUNK_BLOCKS", (1, 2, 3)[world.plan.seed % 3]),
+        (prefixes, "_SEGMENT_BLOCKS", (1, 2, 3, 4, 64)[world.plan.seed % 5]),
+        (chains, "_CHUNK_KEYS", 4),
+        (index, "_NUM_NEAR_BOUNDARIES", (2, 16)[world.plan.seed % 2]),
         # Each worker sets these three for itself.
         (connector, "get_process_groups", None),
         (rank, "gather_stages", None),
