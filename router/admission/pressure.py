@@ -56,8 +56,10 @@ def _measure_decode(record: Record, scheduler: Scheduler, controller: Controller
     backlog, profile, objective = record.backlog, scheduler.get_profile(record.instance), controller.limits.tpot_objective
     num_requests = backlog.num_decodes + backlog.num_foreign
     num_tokens = backlog.decode_tokens + backlog.num_foreign * profile.prompt_tokens.value
+    # The default number of slots belongs to the instance, whichever routers fill them. --max-requests limits only this router.
+    num_used_slots = backlog.num_decodes if controller.limits.max_requests else num_requests
     return max(
-        backlog.num_decodes * max(1, controller.num_decode_instances) / controller.max_running,
+        num_used_slots * max(1, controller.num_decode_instances) / controller.max_running,
         num_tokens / min(backlog.capacity_tokens, record.instance.max_tokens),
         profile.step.predict(1.0, num_requests, num_tokens) / objective if objective and num_requests else 0.0,
     )

@@ -90,6 +90,11 @@ async def test_request_is_retried_if_its_rank_was_removed(is_split, stream):
             assert (response.status_code, "answer" in response.text) == (200, True)
 
 
+async def test_decode_pressure_counts_the_requests_of_other_routers():
+    async with start(loads=[240]) as router:
+        assert f'kvferry_pool_pressure{{model="m",role="decode"}} {240 / 256}' in await router.cluster.metrics()
+
+
 async def test_turn_finds_its_rank_before_the_cache_feed_has_reported_the_previous_one(monkeypatch):
     monkeypatch.setattr("kvferry.router.backends.proxy.prefixes.finder._TOKENIZE_SECONDS", 30)
     monkeypatch.setattr("kvferry.router.backends.proxy.prefixes.recent_blocks._RECENT_SECONDS", 1e12)
