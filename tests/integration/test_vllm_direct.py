@@ -12,7 +12,8 @@ import pytest
 from kvferry.config import PathPolicy
 from kvferry.types import DevicePath, Path
 from kvferry.workers.device.base import HostDevice
-from kvferry.workers.vllm.metadata import LoadHold, StepPlan
+from kvferry.workers.vllm.metadata import Chunk, Load, LoadHold, Prefix, Prompt, StepPlan, Writer
+from kvferry.workers.vllm.params import Source
 from tests.integration.daemons import FINGERPRINT, LocalDaemon, directory_server
 from tests.integration.device_ranks import CACHE, DeviceRank
 
@@ -58,6 +59,33 @@ async def hand_off(p, d, request):
 async def attach_again(rank):
     await asyncio.to_thread(rank.agent.change_fingerprint, FINGERPRINT)
     await rank.follow_sidecar()
+
+
+async def test_prefix_and_chunks_arrive_before_the_next_kernel_although_a_window_precedes_them(ranks):
+    p, d = ranks
+    lengths = 1, 3  # a window, and a group with full attention
+
+    def has_arrived(position):
+        return np.array_equal(d.kv[:, TARGET[position]], p.kv[:, SOURCE[position]])
+
+    d.kv[:, TARGET] = 1
+    d.agent.load([Load("r", Source("engine", (p.agent.address,), "r", early=True), tuple(TARGET), 0, num_missing=lengths)])
+    started = Prompt("r", "r", (), num_blocks=lengths)
+    prefix = Prefix(Chunk("r", (SOURCE[1],), first=1), Writer.EARLIER)
+    p.agent.begin(StepPlan(started=(started,), prefixes=(prefix,), chunks=(Chunk("r", (SOURCE[2],), first=2),)))
+    await d.until(lambda: has_arrived(1))
+
+    p.kv[:, SOURCE[2]] = 2
+    p.agent.end()
+    await d.until(lambda: has_arrived(2))
+
+    completed = Prompt("r", "r", (tuple(SOURCE[:1]), tuple(SOURCE[1:])))
+    p.agent.begin(StepPlan((completed,), chunks=(Chunk("r", tuple(SOURCE)),)))
+    p.kv[:, [SOURCE[0], SOURCE[3]]] = 3
+    p.agent.end()
+    await d.until_received("r")
+    assert all(map(has_arrived, range(4)))
+    assert (d.reports[-1].path, d.reports[-1].bytes) == (Path.NIXL, 4 * CACHE.block_bytes)
 
 
 @pytest.mark.parametrize("cause", ["abort", "another rank", "new session"])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from pathlib import Path
 from typing import Any
 
 from vllm.platforms.cpu import CpuPlatform
@@ -13,6 +14,8 @@ from kvferry.workers.vllm.connector import KvferryConnector
 from tests.fakes.device import EmulatedDevice
 
 __all__ = ["ConnectorAsOnGpu", "schedule_ahead"]
+
+_GATE_SECONDS = 120
 
 
 class CheckedDevice(EmulatedDevice):
@@ -25,6 +28,8 @@ class CheckedDevice(EmulatedDevice):
             is_comparable = self.pool is not None and len(self.pool.blocks) == len(copy.device[0])
             if is_comparable and not all(self.pool.blocks[block].ref_cnt for block in copy.blocks):
                 print("emulated device: copied a free block", flush=True)
+            if not to_host:
+                print("emulated device: uploaded a block\n" * len(copy.blocks), end="", flush=True)
 
         copied = super().start_copy(copy, to_host=to_host)
         return (self.downloads if to_host else self.uploads).enqueue(lambda: (copied.synchronize(), check()))
@@ -47,6 +52,15 @@ class ConnectorAsOnGpu(KvferryConnector):
         CheckedDevice.pool = gpu_block_pool
         _preempt_on_request()
         super().bind_gpu_block_pool(gpu_block_pool)
+
+    def bind_connector_metadata(self, connector_metadata):
+        """If a prompt's transfer ID is ``gate:PATH``, hold the kernels of its last step back until that file exists."""
+        super().bind_connector_metadata(connector_metadata)
+        deadline = time.monotonic() + _GATE_SECONDS
+        for prompt in self._plan.prompts:
+            kind, _, path = prompt.name.partition(":")
+            while kind == "gate" and not Path(path).exists() and time.monotonic() < deadline:
+                time.sleep(0.01)
 
     def update_connector_output(self, connector_output):
         for request in (connector_output.finished_recving or set()) - (connector_output.failed_recving or set()):

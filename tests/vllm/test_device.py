@@ -110,6 +110,38 @@ async def test_concurrent_dispatch_with_more_prompts_than_fit(pair):
     await require_clean(pair)
 
 
+@pytest.mark.parametrize("source", ["cache", "store", "chunks"])
+async def test_only_the_last_step_is_sent_after_its_kernels(pair, source, tmp_path):
+    """The prefix is two steps long, and twice the staging pool."""
+    [prompt] = draw_prompts(source, 1, [17 * BLOCK_TOKENS + 8])
+    [expected] = await compute_expected(pair, [prompt], 4)
+    known = await pair.compute([1, 2])
+    await pair.decode.ask([1, 2], 1, known)
+    if source != "chunks":
+        await pair.prefill.ask(prompt[: 16 * BLOCK_TOKENS + 1], 1)
+    await require_clean(pair)
+    if source == "store":
+        pair.prefill.forget()
+    num_earlier = count_lines(pair.decode, "uploaded a block")
+    num_loaded = count_lines(pair.prefill, "emulated device: loaded")
+
+    async def has_prefix():
+        return count_lines(pair.decode, "uploaded a block") == num_earlier + 16
+
+    gate = tmp_path / "gate"
+    named = {"transfer_id": f"gate:{gate}"}
+    prefilling = pair.prefill.ask(prompt, 1, named | {"do_remote_decode": True})
+    answers = asyncio.gather(prefilling, pair.decode.ask(prompt, 4, known | named))
+    try:
+        await eventually(has_prefix, "the prefix arrives before the last step's first kernel", 60)
+    finally:
+        gate.touch()
+    assert (await answers)[1].tokens == expected
+    assert count_lines(pair.decode, "uploaded a block") == num_earlier + 18
+    assert count_lines(pair.prefill, "emulated device: loaded") == num_loaded + (source == "store")
+    await require_clean(pair)
+
+
 async def test_store_keeps_blocks_of_requests_that_finish_before_their_download(pair):
     prompts = draw_prompts(5, 9, range(300, 700))
     expected = await compute_expected(pair, prompts, 12)

@@ -158,6 +158,7 @@ class Request(Message, frozen=True, tag=1):
         detail: Why the reader stages although it was told to use a direct path.
         segment_blocks: If set, the grant covers several segments of this size, so blocks are staged one segment at a time.
         view: The view to which the ticket's blocks belong. In cache groups, they stand for the last blocks of the sender's table.
+        end_token: If set, a packed request has its pieces in this many leading tokens of the groups with full attention.
     """
 
     name: Annotated[RequestId, Meta(max_length=8 * MAX_NAME)]
@@ -193,6 +194,7 @@ class Request(Message, frozen=True, tag=1):
     detail: Detail = ""
     segment_blocks: Count = 0
     view: Count = 0
+    end_token: Count = 0
 
     @property
     def kind(self) -> Kind:
@@ -214,7 +216,8 @@ class Answer(Message, frozen=True, tag=3):
 
     Attributes:
         promised: If set, the watch goes on. It has the number of leading blocks, among those that the reader lacks in each
-            group, that the sender can supply without waiting for anything but its device.
+            group, that the sender can supply without waiting for anything but its device. For vLLM's packed readers,
+            which state no blocks, it has the ``end_token`` of :class:`Pages`.
         split_tokens: The offer's split point.
         loan: Comes with an empty ``promised``, because the call goes on.
         tokens: The token of each source that has served a probe.
@@ -323,6 +326,7 @@ class Pages(Message, frozen=True, tag=12):
     """Sets the state of ``count`` positions from ``first`` on. ON_DEMAND replaces only UNKNOWN.
 
     ``is_leased`` means that ``blocks`` are staging slots, which the rank keeps until :class:`Drained` or :class:`Released`.
+    ``end_token`` says that this many leading tokens have been computed in all groups with full attention.
     """
 
     key: int
@@ -332,6 +336,7 @@ class Pages(Message, frozen=True, tag=12):
     blocks: tuple[int, ...] = ()
     is_leased: bool = False
     metadata: bytes = b""
+    end_token: int = 0
 
 
 class Layers(Message, frozen=True, tag=13):
@@ -445,12 +450,16 @@ FromRank: TypeAlias = (
 
 
 class Stage(Message, frozen=True, tag=30):
-    """Requests slots with the blocks at the [first, end) ``runs`` of positions. With ``pieces``, the run is of packed slots."""
+    """Requests slots with the blocks at the [first, end) ``runs`` of positions. With ``pieces``, the run is of packed slots.
+
+    ``is_computed`` means that the pieces lie before the ``end_token`` of :class:`Pages`, and so wait for no kernel.
+    """
 
     key: int
     job: int
     runs: tuple[tuple[int, int], ...]
     pieces: tuple[Piece, ...] = ()
+    is_computed: bool = False
 
 
 class Unstage(Message, frozen=True, tag=31):
@@ -468,9 +477,13 @@ class Drained(Message, frozen=True, tag=32):
 
 
 class Watched(Message, frozen=True, tag=33):
-    """A transfer waits for :class:`Layers` of this offer, or for :class:`Pages` that are downloading."""
+    """A transfer waits for :class:`Layers` of this offer, or for :class:`Pages` that are downloading.
+
+    The readers already have the [first, end) runs of positions in ``unwanted``.
+    """
 
     key: int
+    unwanted: tuple[tuple[int, int], ...] = ()
 
 
 class Released(Message, frozen=True, tag=34):

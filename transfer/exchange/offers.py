@@ -34,6 +34,7 @@ from kvferry.transfer.exchange.kinds import POLICIES, Policy, make_receiver_erro
 from kvferry.transfer.exchange.messages import Answer, Kind, PageState, Request
 from kvferry.transfer.exchange.names import Names
 from kvferry.transfer.exchange.pages import PageTable
+from kvferry.transfer.exchange.promises import limit_promise
 from kvferry.transfer.exchange.reading import WHERE, Reading, Run, locate, make_length_error, make_refusal
 from kvferry.transfer.exchange.sends import (
     TRANSITIONS,
@@ -49,7 +50,7 @@ from kvferry.transfer.exchange.sends import (
     StartPush,
     Tick,
 )
-from kvferry.transfer.exchange.sources import Source, choose_resident, choose_source
+from kvferry.transfer.exchange.sources import Source, choose_any_resident, choose_source, remove_run
 from kvferry.transfer.exchange.tally import Tally, sum_reports
 from kvferry.transfer.invariants import hold_true
 from kvferry.types import BlockId, DevicePath, Incarnation, NodeAddress, NodeId, Path, RequestId
@@ -95,7 +96,12 @@ class _Ahead(Struct):
 
 
 class _Send(Struct, eq=False):
-    """A request. The ticket's tokens before ``cursor`` have arrived, and those up to ``end`` are in the current push."""
+    """A request. The ticket's tokens before ``cursor`` have arrived, and those up to ``end`` are in the current push.
+
+    Attributes:
+        credited: For a watch, the offer's tokens that its reader has asked for.
+        unsent: For a direct request, which may be served out of order, the ticket's tokens that have not arrived.
+    """
 
     action: Wait
     call: int
@@ -107,6 +113,8 @@ class _Send(Struct, eq=False):
     offer: _Offer | None = None
     reading: Reading = _NO_READING
     promised: tuple[int, ...] = ()
+    credited: tuple[Run, ...] = ()
+    unsent: list[Run] | None = None
     cursor: int = 0
     end: int = 0
     source: PageState = PageState.UNKNOWN
@@ -370,7 +378,20 @@ class OfferTable:
             return
         if ticket is not None and not request.number and offer.policy.has_cached_prefix:
             offer.pages.mark_served(send.reading.cached)
+        may_skip_downloads = self._max_staged and offer.policy.has_cached_prefix and not offer.is_watched
+        if may_skip_downloads and (unwanted := offer.pages.list_unpromised(send.reading.cached)):
+            self._watch_pages(offer, unwanted)
         self._advance(send, offer)
+        if ticket is not None and len(offer.sends) > 1 and offer.policy.has_cached_prefix:
+            self._note_credit(send, offer, ticket)
+
+    def _note_credit(self, send: _Send, offer: _Offer, ticket: Ticket) -> None:
+        """Promise a reader what was held back until it had sent this request."""
+        base = send.request.first_block * self._size
+        for watch in list(offer.sends.values()):
+            if isinstance(watch.action, Watch) and watch.request.reader == send.request.reader:
+                watch.credited += tuple(send.reading.find_runs(base + ticket.grant.cached_tokens, base + ticket.grant.tokens))
+                self._promise(watch, offer)
 
     def _reject(self, send: _Send, offer: _Offer, error: KvferryError) -> None:
         """End an offer that does not fit a request, and have that recorded although nothing was sent."""
@@ -414,10 +435,11 @@ class OfferTable:
                 self._push(send, ahead.slots)
         elif request.pieces:
             end = request.end_block * self._size
-            if offer.pages.is_promised or 0 < end <= offer.pages.count_promised(0, end):
+            is_computed = 0 < request.end_token <= offer.pages.end_token
+            if is_computed or offer.pages.is_promised or 0 < end <= offer.pages.count_promised(0, end):
                 first = send.cursor // self._size
                 send.end = min(ticket.grant.tokens, (first + self._max_staged) * self._size)
-                self._stage(send, offer, [(first, -(-send.end // self._size))])
+                self._stage(send, offer, [(first, -(-send.end // self._size))], is_computed=is_computed)
         else:
             self._choose_source(send, offer, ticket)
 
@@ -425,7 +447,16 @@ class OfferTable:
         request = send.request
         size = request.block_tokens or self._size
         promised = tuple([offer.pages.count_promised(*run) // size for run in send.reading.missing])
-        if offer.pages.is_promised or 0 < request.end_block <= sum(promised):
+        is_complete = offer.pages.is_promised or 0 < request.end_block <= sum(promised)
+        if not request.num_blocks and offer.pages.end_token > sum(send.promised):  # Even a late reader gets these first.
+            send.promised = (offer.pages.end_token,)
+            self._commands.append(Respond(send.call, Answer(promised=send.promised)))
+        if send.reading.missing and offer.policy.has_cached_prefix:
+            limit = limit_promise(offer.pages, send.reading.missing, size, send.promised, send.credited)
+            if limit is not None and limit != promised:
+                promised = limit
+                is_complete = False
+        if is_complete:
             self._finish(send, Answer(split_tokens=offer.terms.split_tokens, allows_offset=self._allows_offset(request)))
         elif any(promised) and promised != send.promised:
             send.promised = promised
@@ -461,11 +492,11 @@ class OfferTable:
         uses_device = not (self._device_failures and ticket.target in self._device_failures)
         return choose_source(offer.pages, send.reading, ticket, request.first_block * self._size, cursor, max_staged, uses_device)
 
-    def _watch_pages(self, offer: _Offer) -> None:
-        """Have the rank report each layer and download at once."""
+    def _watch_pages(self, offer: _Offer, unwanted: tuple[Run, ...] = ()) -> None:
+        """Have the rank report each layer and download at once, and not download the ``unwanted`` positions."""
         if not offer.is_watched:
             offer.is_watched = True
-            self._commands.append(m.Watched(offer.terms.key))
+            self._commands.append(m.Watched(offer.terms.key, unwanted))
 
     def _stage_ahead(self, send: _Send, offer: _Offer, ticket: Ticket) -> None:
         """Have the next segment downloaded during the current push, if it has no slots."""
@@ -481,9 +512,11 @@ class OfferTable:
         resident, request = offer.pages.resident, send.request
         if offer.pages.is_scattered:
             self._fail_path(send, offer, make_path_error(request.path, "the sender's layers are in different blocks"))
-        elif resident and (
-            source := choose_resident(resident, send.reading, ticket, request.first_block * self._size, send.cursor)
-        ):
+            return
+        send.unsent = send.unsent or [(send.cursor, ticket.grant.tokens)]
+        shift = request.first_block * self._size
+        if resident and (found := choose_any_resident(resident, send.reading, ticket, shift, send.unsent)):
+            send.cursor, source = found
             send.source, send.end, send.push_deadline = source.state, source.end, self._now + request.transfer_seconds
             self._push(send, resident.get_blocks(source.runs))
 
@@ -511,11 +544,11 @@ class OfferTable:
         elif ticket and send.tally and not send.tally.num_active and offer.tallies.pop(ticket.target, None):
             self._record(offer, ticket.target, send.tally, error)
 
-    def _stage(self, send: _Send, offer: _Offer, runs: list[Run]) -> None:
+    def _stage(self, send: _Send, offer: _Offer, runs: list[Run], *, is_computed: bool = False) -> None:
         self._move(send, Event.NEEDS_SLOTS)
         send.source, send.job = PageState.ON_DEMAND, next(self._jobs)
         self._staging[send.job] = send
-        self._commands.append(m.Stage(offer.terms.key, send.job, tuple(runs), send.request.pieces))
+        self._commands.append(m.Stage(offer.terms.key, send.job, tuple(runs), send.request.pieces, is_computed))
 
     def _push(self, send: _Send, blocks: list[int] | tuple[int, ...]) -> None:
         offer, ticket = send.offer, send.ticket
@@ -559,7 +592,11 @@ class OfferTable:
             if self._max_staged:
                 base = send.request.first_block * self._size
                 offer.pages.mark_served(send.reading.find_runs(base + send.cursor, base + send.end))
-            send.cursor = send.end
+            if send.unsent is None:
+                send.cursor = send.end
+            else:
+                send.unsent = remove_run(send.unsent, send.cursor, send.end)
+                send.cursor = send.unsent[0][0] if send.unsent else ticket.grant.tokens
             send.reports.append(report)
         elif error and is_direct and is_path_failure(error):
             self._fail_path(send, offer, error)

@@ -5,13 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from kvferry.errors import ProtocolError
-from kvferry.transfer.exchange.messages import Pages, PageState, Resident
+from kvferry.transfer.exchange.messages import MAX_BLOCKS, Pages, PageState, Resident
 from kvferry.transfer.exchange.reading import WHERE, Run
 
 __all__ = ["PageTable"]
 
 _UNKNOWN, _ON_DEMAND = bytes([PageState.UNKNOWN]), bytes([PageState.ON_DEMAND])
 _ADDRESSED = (PageState.READY, PageState.COMPUTING, PageState.ON_DEVICE)
+_READABLE = bytes([PageState.READY, PageState.ON_DEMAND, PageState.ON_DEVICE])
 
 
 class PageTable:
@@ -27,6 +28,8 @@ class PageTable:
         """The blocks of the rank's own cache, for direct paths."""
         self.is_scattered = False
         """Whether some position has no such block, because its layers are in different blocks."""
+        self.end_token = 0
+        """The number of leading tokens that packed requests can have before the rest is promised."""
         self._other_groups: tuple[tuple[int, ...], ...] = ()
 
     @property
@@ -42,6 +45,7 @@ class PageTable:
         first, end = pages.first, pages.first + pages.count
         if end > len(self._states) or len(pages.blocks) != pages.count * (pages.state in _ADDRESSED):
             raise ProtocolError("the rank reported pages outside its offer", where=WHERE)
+        self.end_token = max(self.end_token, min(pages.end_token, MAX_BLOCKS))
         if pages.state is PageState.ON_DEMAND:
             self._states[first:end] = self._states[first:end].replace(_UNKNOWN, _ON_DEMAND)
             return
@@ -96,6 +100,19 @@ class PageTable:
             PageState.UNKNOWN, min(low // self.block_tokens, len(self._states) - 1), -(-high // self.block_tokens)
         )
         return high - low if unknown < 0 else max(0, unknown * self.block_tokens - low)
+
+    def count_readable(self, low: int, high: int) -> int:
+        """Return how many leading tokens of [low, high) can be pushed or staged now."""
+        first = min(low // self.block_tokens, len(self._states) - 1)
+        states = self._states[first : -(-high // self.block_tokens)]
+        if not (num_left := len(states.lstrip(_READABLE))):
+            return high - low
+        return max(0, (first + len(states) - num_left) * self.block_tokens - low)
+
+    def list_unpromised(self, token_runs: Iterable[Run]) -> tuple[Run, ...]:
+        """Return the whole blocks of those runs that are not fully promised."""
+        runs = [(-(-low // self.block_tokens), high // self.block_tokens) for low, high in token_runs]
+        return tuple([run for run in runs if self._states.find(PageState.UNKNOWN, *run) >= 0])
 
     def mark_served(self, token_runs: Iterable[Run]) -> None:
         self._served += token_runs

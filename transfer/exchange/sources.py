@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
+from itertools import accumulate
 
 from msgspec import Struct
 
@@ -60,6 +61,36 @@ def choose_resident(resident: PageTable, reading: Reading, ticket: Ticket, shift
     num_blocks = _count_leading(resident.get_states(runs), PageState.ON_DEVICE)
     source = _cut_source(PageState.ON_DEVICE, runs, cursor // ours, num_blocks, ours, ticket)
     return source if source.end > cursor else None
+
+
+def choose_any_resident(
+    resident: PageTable, reading: Reading, ticket: Ticket, shift: int, unsent: Sequence[Run]
+) -> tuple[int, Source] | None:
+    """Return the first part of the ``unsent`` tokens that a direct path can read, with the token at which it starts.
+
+    Each KV cache group proceeds by itself, because a window or state that precedes the others is computed last.
+    """
+    group_starts = list(accumulate([high - low for low, high in reading.missing], initial=reading.first - shift))
+    size = resident.block_tokens
+    for first, end in unsent:
+        for cursor in [first, *(start for start in group_starts if first < start < end)]:
+            if (source := choose_resident(resident, reading, ticket, shift, cursor)) is None:
+                continue
+            if source.end > end:
+                source = Source(source.state, _take_runs(source.runs, (end - cursor) // size), end)
+            return cursor, source
+    return None
+
+
+def remove_run(runs: Iterable[Run], first: int, end: int) -> list[Run]:
+    """Return what is left of ``runs`` without [first, end)."""
+    left = []
+    for low, high in runs:
+        if low < first:
+            left.append((low, min(high, first)))
+        if end < high:
+            left.append((max(low, end), high))
+    return left
 
 
 def _cut_source(state: PageState, runs: list[Run], first: int, num_blocks: int, block_tokens: int, ticket: Ticket) -> Source:

@@ -28,6 +28,8 @@ new_key = count(1).__next__
 """Returns a key for an offer, or an ID for a fill."""
 
 _Ready = m.Pages | m.Staged | m.Resident
+_PREFETCHED = b"\1"
+_UNWANTED = b"\2"  # The readers have the block.
 
 
 class _Held(Struct, frozen=True):
@@ -67,7 +69,7 @@ class Outgoing(Struct, eq=False):
     terms: m.Offer
     on_end: Callable[[Sequence[HandoffReport], KvferryError | None], None]
     pack: Callable[[Sequence[Piece], int], Cargo] | None = None
-    exposed: bytearray = field(default_factory=bytearray)  # 1 at each position that has been prefetched
+    exposed: bytearray = field(default_factory=bytearray)  # 0 at each position that is neither prefetched nor unwanted
     held: list[_Held] = field(default_factory=list)
     prefetches: dict[int, _Staging] = field(default_factory=dict)  # by first position
     jobs: dict[int, _Staging] = field(default_factory=dict)
@@ -81,6 +83,10 @@ class Outgoing(Struct, eq=False):
     has_ended: bool = False
     reports: Sequence[HandoffReport] = ()
     error: KvferryError | None = None
+
+    def list_downloads(self) -> Copies:
+        """Return the copies that may still read its blocks."""
+        return [copy for staging in self.copying for copy in staging.copies]
 
 
 class Sender:
@@ -126,13 +132,13 @@ class Sender:
         start, chunk = out.exposed.find(0, first, end), object()
         while start >= 0 and not out.is_closed:
             stop = min(end, start + (choose_segment(memory, end - first) or end))
-            stop = stop if (known := out.exposed.find(1, start, stop)) < 0 else known
+            stop -= len(out.exposed[start:stop].lstrip(b"\0"))
             segment = cut_blocks(blocks, start - first, stop - first)
             staging = _Staging(lease := memory.lease(Purpose.PREFETCH, segment, stop - start, _ignore), chunk)
             if not lease.slots:
                 out.has_gap = True
                 return
-            out.prefetches[start], out.exposed[start:stop] = staging, b"\1" * (stop - start)
+            out.prefetches[start], out.exposed[start:stop] = staging, _PREFETCHED * (stop - start)
             out.is_read_in_place = memory.in_place is not None
             ready = m.Pages(out.terms.key, start, stop - start, PageState.READY, lease.slots, memory.in_place is None)
             self._download(out, staging, segment, after, ready)
@@ -147,10 +153,15 @@ class Sender:
         after: Event | None,
         metadata: bytes = b"",
         other_groups: Sequence[Blocks] = (),
+        *,
+        is_deferred: bool = False,
+        end_token: int = 0,
     ) -> None:
         """Promise blocks that are computed once ``after`` has completed, and that the caller keeps until the offer ends.
 
-        The last blocks of cache groups come with the tables of the ``other_groups``.
+        The last blocks of cache groups come with the tables of the ``other_groups``. With ``is_deferred``, the sidecar learns of
+        the blocks only once they are computed. It would otherwise stage them together with earlier ones, which would then wait.
+        A deferred promise may have the ``end_token`` of :class:`Pages`.
         """
         key, state, count = out.terms.key, self._memory.in_place, _count(blocks)
         if out.is_closed:
@@ -158,14 +169,20 @@ class Sender:
         out.held.append(_Held(first, blocks, after))
         out.has_gap = False
         if state is None:
-            if metadata or not count or out.exposed.find(0, first, first + count) >= 0:  # A prefetch is already a promise.
-                self._outbox.post(m.Pages(key, first, count, PageState.ON_DEMAND, metadata=metadata))
+            is_prefetched = 0 < count == out.exposed.count(_PREFETCHED, first, first + count)
+            if metadata or end_token or not is_prefetched:  # A prefetch is already a promise.
+                promise = m.Pages(key, first, count, PageState.ON_DEMAND, metadata=metadata, end_token=end_token)
+                if is_deferred:
+                    self._download(out, _Staging(), (), after, promise)
+                else:
+                    self._outbox.post(promise)
             if self._is_exposed:
                 resident = m.Resident(key, first, _merge_layers(blocks), tuple(map(_merge_layers, other_groups)))
                 self._download(out, _Staging(), (), after, resident)
         else:
             out.is_read_in_place = True
-            self._download(out, _Staging(), (), after, m.Pages(key, first, count, state, tuple(blocks), metadata=metadata))
+            pages = m.Pages(key, first, count, state, tuple(blocks), metadata=metadata, end_token=end_token)
+            self._download(out, _Staging(), (), after, pages)
 
     def compute(self, out: Outgoing, blocks: Sequence[int]) -> None:
         """Promise all ``blocks`` of an offer in the arena. :meth:`report_layer` and finally :meth:`hold` follow."""
@@ -209,6 +226,8 @@ class Sender:
                 staging.lease = self._memory.lease(Purpose.SEND, (), sum(end - first for first, end in message.runs), on_granted)
             case m.Watched():
                 out.is_watched = True
+                for first, end in message.unwanted:
+                    out.exposed[first:end] = out.exposed[first:end].replace(b"\0", _UNWANTED)
                 self._report_downloads(out)
                 if out.num_layers:
                     self._outbox.post(m.Layers(message.key, out.num_layers))
@@ -234,7 +253,7 @@ class Sender:
         except KvferryError as error:
             self.withdraw(out, error)
             return
-        after = join_events([part.after for part in parts if part.after is not None])
+        after = join_events([part.after for part in parts if part.after is not None and not order.is_computed])
         self._download(out, staging, cargo, after, m.Staged(order.job, staging.lease.slots))
 
     def _download(self, out: Outgoing, staging: _Staging, cargo: Cargo, after: Event | None, ready: _Ready) -> None:
@@ -247,7 +266,7 @@ class Sender:
         if not staging.copies:
             self._outbox.post(ready)
             return
-        if isinstance(ready, m.Pages):
+        if isinstance(ready, m.Pages) and ready.state is not PageState.ON_DEMAND:
             self._outbox.post_downloading(ready.key, ready.first, ready.count)
         out.copying.add(staging)
         when_copied(staging.copies, partial(self._run, self._end_download, out, staging, ready))

@@ -135,6 +135,10 @@ class TransferAgent(Runtime):
         """Return the functions that set the metadata of the hand-offs whose prompts this step completes, by request."""
         return self._offers.list_token_senders()
 
+    def abandon_prefills(self) -> None:
+        """Withdraw the unfinished prefills, and wait until no download reads their blocks."""
+        self._offers.abandon_unfinished()
+
     def load(self, loads: Collection[Load]) -> None:
         """Start receiving KV from prefill instances."""
         prefix = self.prefix if any(load.in_step for load in loads) else None

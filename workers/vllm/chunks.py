@@ -1,7 +1,11 @@
-"""Plans the chunks that each prefill step completes, and keeps vLLM from reusing blocks that a transfer may still access.
+"""Plans which blocks each prefill step makes readable, and keeps vLLM from reusing blocks that a transfer may still access.
 
 vLLM frees the blocks of an aborted or preempted request at once, and may zero them before a rank learns of it. The scheduler
 therefore takes its own references, called a hold, until every rank has released them.
+
+Readers can request a prompt's finished blocks from its first step on, but these are all held only from its last step on.
+Otherwise a preemption would free no memory, and a paused engine would never become idle. That is safe because each group's last
+block waits for the last step: if the prefill is abandoned earlier, no load can complete, whatever it has read.
 
 vLLM also frees all blocks of a failed load, before it recomputes the prompt. A rank whose direct load may still be written asks
 for a hold in the step in which it reports the failure. Those blocks have no hash yet, so the prefix cache never finds them.
@@ -9,7 +13,7 @@ for a hold in the step in which it reports the failure. Those blocks have no has
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import chain, count
 from typing import NamedTuple
@@ -18,7 +22,8 @@ from kvferry.types import BlockId, RequestId
 from kvferry.workers.vllm.compat.requests import disable_cascade_attention
 from kvferry.workers.vllm.compat.types import BlockPool, KVCacheBlock, Request, Step
 from kvferry.workers.vllm.groups import Groups
-from kvferry.workers.vllm.metadata import Chunk, LoadHold, StepPlan
+from kvferry.workers.vllm.metadata import Chunk, LoadHold, Prefix, StepPlan, Writer
+from kvferry.workers.vllm.step_writes import Written
 
 __all__ = ["StagingPlanner"]
 
@@ -36,12 +41,25 @@ class _Attempt(NamedTuple):
     num_preemptions: int
     is_offered: bool
     lengths: tuple[int, ...]  # the number of offered blocks in each group
+    num_scheduled: int  # the tokens up to the end of its latest step
 
 
 class StagingPlanner:
-    """The scheduler's part, for an engine with ``num_ranks`` ranks. A cache in the arena needs chunks but no holds."""
+    """The scheduler's part, for an engine with ``num_ranks`` ranks. A cache in the arena needs chunks but no holds.
 
-    def __init__(self, pool: BlockPool, groups: Groups, num_ranks: int, *, is_staged: bool = True) -> None:
+    ``count_written`` returns how much of a starting request's prefix is final. By default, all of it waits for the step.
+    """
+
+    def __init__(
+        self,
+        pool: BlockPool,
+        groups: Groups,
+        num_ranks: int,
+        *,
+        is_staged: bool = True,
+        count_written: Callable[[Request], Written] = lambda _: Written(),
+    ) -> None:
+        self._count_written = count_written
         self._is_staged = is_staged
         self._pool = pool
         self._groups = groups
@@ -65,29 +83,31 @@ class StagingPlanner:
             return plan
         abandoned = self._take_abandoned(prefills)
         chunks = []
-        started = {prompt.request: prompt.lengths for prompt in plan.started}
-        offers = {prompt.request: tuple(chain.from_iterable(prompt.blocks)) for prompt in plan.prompts}
+        prefixes = []
+        announced = {prompt.request: prompt.lengths for prompt in (*plan.started, *plan.prompts)}
+        completed = {prompt.request: prompt.blocks for prompt in plan.prompts}
         for req_id, num_tokens in step.num_scheduled_tokens.items():
             if req_id not in prefills:
                 continue
             request = prefills[req_id][1]
             start, end = request.num_computed_tokens, request.num_computed_tokens + num_tokens
-            lengths = started.get(req_id) or self._get_lengths(req_id, request)
-            if (offered := offers.get(req_id)) is not None:
-                # The decode instance may have the cached prefix too, so that is downloaded only on request.
+            lengths = announced.get(req_id) or self._get_lengths(req_id, request)
+            if req_id in completed:
+                tables = completed[req_id]
+                offered = tuple(chain.from_iterable(tables))
                 computed = offered[start // self._groups.block_tokens :] if self._groups.has_all_tokens else offered
                 chunks += [Chunk(req_id, computed, self._hold(offered))] if self._is_staged else []
             elif end < request.num_prompt_tokens:
                 tables = step.kv_connector_block_state.get_block_ids(req_id)
                 chunks += self._cut(req_id, lengths, tables, start, end)
-                # Here the copy of the cached prefix is hidden behind the next steps, and later chunks could not go without it.
-                chunks += self._cut(req_id, lengths, tables, 0, start) if req_id in started else []
             else:
                 continue
-            self._started[req_id] = _Attempt(request, request.num_preemptions, offered is not None, lengths)
+            if start and req_id not in self._started:
+                prefixes += self._cut_prefix(req_id, request, lengths, tables)
+            self._started[req_id] = _Attempt(request, request.num_preemptions, req_id in completed, lengths, end)
         copied = [chunk.blocks for chunk in chunks if not chunk.offer_hold]
         hold = self._hold(chain.from_iterable(copied)) if copied and self._is_staged else 0
-        return replace(plan, chunks=tuple(chunks), abandoned=abandoned, hold=hold)
+        return replace(plan, chunks=tuple(chunks), prefixes=tuple(prefixes), abandoned=abandoned, hold=hold)
 
     def hold_loads(self, holds: Iterable[LoadHold]) -> None:
         """Keep the blocks of failed loads out of the allocator, each until the rank that asks releases them."""
@@ -108,16 +128,36 @@ class StagingPlanner:
             return attempt.lengths
         return self._groups.count_blocks(request.num_prompt_tokens + self._groups.num_held_back)
 
+    def _cut_prefix(
+        self, req_id: RequestId, request: Request, lengths: Sequence[int], tables: Sequence[Sequence[BlockId]]
+    ) -> list[Prefix]:
+        """Return the blocks with which a request starts, divided by the last step that may write them."""
+        written = self._count_written(request)
+        spans = (
+            (Writer.EARLIER, 0, written.before_previous),
+            (Writer.PREVIOUS, written.before_previous, written.before_current),
+            (Writer.CURRENT, written.before_current, request.num_computed_tokens),
+        )
+        prefixes = []
+        for writer, start, end in spans:
+            prefixes += [Prefix(chunk, writer) for chunk in self._cut(req_id, lengths, tables, start, end)]
+        return prefixes
+
     def _cut(
         self, req_id: RequestId, lengths: Sequence[int], tables: Sequence[Sequence[BlockId]], start: int, end: int
     ) -> list[Chunk]:
         """Return the blocks that tokens [start, end) complete. Windows and states are final only after the last step."""
         chunks, first = [], 0
+        end_token = end
         for group, table, length in zip(self._groups.members, tables, lengths, strict=True):
             low, high = start // group.block_tokens, min(end // group.block_tokens, length - 1)
-            if low < high and not (group.window or group.chunk or group.is_ring):
-                chunks.append(Chunk(req_id, tuple(table[low:high]), first=first + low))
+            if group.has_all_tokens:
+                end_token = min(end_token, high * group.block_tokens)
+                if low < high:
+                    chunks.append(Chunk(req_id, tuple(table[low:high]), first=first + low))
             first += length
+        if chunks:
+            chunks[-1] = replace(chunks[-1], end_token=end_token)
         return chunks
 
     def _take_abandoned(self, prefills: Mapping[RequestId, tuple[RequestId, Request]]) -> tuple[RequestId, ...]:
@@ -125,7 +165,9 @@ class StagingPlanner:
         abandoned = []
         for req_id, attempt in list(self._started.items()):
             is_preempted = attempt.request.num_preemptions != attempt.num_preemptions
-            if is_preempted or req_id not in prefills:
+            # vLLM computes tokens again if another connector has failed to load them within a step.
+            is_rewound = not attempt.is_offered and attempt.request.num_computed_tokens < attempt.num_scheduled
+            if is_preempted or is_rewound or req_id not in prefills:
                 del self._started[req_id]
                 if is_preempted or not attempt.is_offered:
                     abandoned.append(req_id)

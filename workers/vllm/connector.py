@@ -70,6 +70,7 @@ from kvferry.workers.vllm.resume.core import ResumedRequests
 from kvferry.workers.vllm.scheduler_side import SchedulerSide
 from kvferry.workers.vllm.settings import Settings, settings_of
 from kvferry.workers.vllm.stats import Metrics, Stats, add_feature_changes, lost, stats_of, unidentified
+from kvferry.workers.vllm.step_writes import StepWrites
 from kvferry.workers.vllm.topology import Topology, read_topology
 from kvferry.workers.vllm.worker_side import RankReport, WorkerSide, find_device_cache, watch_rank_weights
 
@@ -222,6 +223,7 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
         self._scheduler: SchedulerSide
         self._staging: StagingPlanner | None = None
         self._overlaps: OverlapPlanner | None = None
+        self._writes: StepWrites
         self._worker: WorkerSide
         self._deferred_start: Callable[[], None] | None = None  # Starts the worker side after a process snapshot.
         self._plan = EMPTY_PLAN  # the current step's plan, on the worker side
@@ -287,6 +289,12 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
         return True
 
     @property
+    def has_unordered_loads(self) -> bool:
+        """Have a prefill instance, too, keep the blocks of its running step, so that a store read can overlap with that step."""
+        may_overlap = self._is_staged and not (self._has_siblings or self._store_obstacle)
+        return may_overlap or bool(self._vllm_config.kv_transfer_config.is_kv_consumer)
+
+    @property
     def supports_divergent_local_hybrid_hits(self) -> bool:
         """Let a hand-off skip the attention blocks that vLLM has cached, even if their recurrent state is gone."""
         return self._scheduler.may_skip_states
@@ -349,7 +357,15 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
         self._scheduler.bind_pool(gpu_block_pool)
         if has_feed(self._vllm_config):
             follow_pool(gpu_block_pool, self._groups.windows)
-        self._staging = StagingPlanner(gpu_block_pool, self._groups, self._topology.num_ranks, is_staged=self._is_staged)
+        is_producer = self._vllm_config.kv_transfer_config.is_kv_producer
+        self._writes = StepWrites(gpu_block_pool.hash_block_size, follows_all_steps=is_producer)
+        self._staging = StagingPlanner(
+            gpu_block_pool,
+            self._groups,
+            self._topology.num_ranks,
+            is_staged=self._is_staged,
+            count_written=self._writes.count_written,
+        )
         # Another connector may still read freed blocks, and orders that only with the compute stream.
         self._overlaps = OverlapPlanner(watch_fenced_steps()) if self._is_staged and not self._has_siblings else None
         self._audits = AuditScheduler(
@@ -396,6 +412,7 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
         self._postponed.restore()
         plan = self._scheduler.build_plan(scheduler_output)
         if self._staging is not None:
+            self._writes.note_step(scheduler_output, self._scheduler.requests, has_prefills=bool(self._scheduler.prefills))
             plan = self._staging.extend(plan, scheduler_output, self._scheduler.prefills)
         if self._overlaps is not None:
             plan = self._overlaps.extend(plan, scheduler_output)

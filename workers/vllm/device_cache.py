@@ -14,7 +14,7 @@ from kvferry.errors import ConfigError, LayoutMismatchError, Stage, Where
 from kvferry.kvstore.device_export import export_to_sidecar
 from kvferry.layout import Layout
 from kvferry.transfer.exchange.messages import PageState
-from kvferry.workers.device.base import Device
+from kvferry.workers.device.base import Device, Event
 from kvferry.workers.device.copier import Copier
 from kvferry.workers.device.pages import DevicePages, choose_pool_layout
 from kvferry.workers.device.slots import MIN_SLOTS
@@ -47,12 +47,14 @@ class DeviceCache:
         pool_layout: The layout to announce to the sidecar, in which a block is a slot.
         detail: Why sends are staged although GPUDirect was requested.
         direct: The direct paths, unless ``device_path`` is "staged".
+        step_start: The event before the kernels of the last step that computes, if steps can overlap.
 
     Raises:
         ConfigError: ``staging_bytes`` is too small, or a required direct path cannot work.
     """
 
     direct: DirectPaths | None = None
+    step_start: Event | None = None
 
     def __init__(
         self,

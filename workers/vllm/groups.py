@@ -35,6 +35,11 @@ class Group:
     is_transferred: bool = True
     is_state: bool = False
 
+    @property
+    def has_all_tokens(self) -> bool:
+        """Whether a prompt keeps a block for every token, which is final as soon as it is full."""
+        return not (self.window or self.chunk or self.is_ring)
+
     def find_needed(self, num_tokens: int) -> range:
         """Return the positions in the block table that the token after ``num_tokens`` tokens needs."""
         if self.is_ring or not self.is_transferred:

@@ -104,7 +104,6 @@ class Loads:
         self._layout = layout
         self._shards = shards
         self._topology = topology
-        self._step_start: Event | None = None
         self._loading: dict[RequestId, _Loading] = {}
         # Each load that has ended, whether it succeeded, and whether vLLM must recompute it. None only ends a wait.
         self._ended = SimpleQueue[tuple[_Loading, bool, bool] | None]()
@@ -123,17 +122,18 @@ class Loads:
         self._ended.put(None)
 
     def note_step(self) -> None:
-        """Record the start of a step that computes, for the loads that will overlap with it."""
+        """Record the start of a step that computes, for the transfers that will overlap with it."""
         if self._cache is not None:
-            self._step_start = self._cache.copier.device.record_event()
+            self._cache.step_start = self._cache.copier.device.record_event()
 
     def start(self, loads: Collection[Load], prefix: IncomingPrefix | None) -> None:
         """Start receiving KV from prefill instances. ``prefix`` follows a load that this step waits for."""
         queued = self._cache.copier.device.record_event() if self._cache is not None else None
+        step_start = self._cache.step_start if self._cache is not None else None
         with self._engine.batch:
             for load in loads:
                 loading = self._loading[load.request] = _Loading(load, tracing.open_span("kv.load", load.request))
-                after = self._step_start if load.overlaps_step and self._step_start is not None else queued
+                after = step_start if load.overlaps_step and step_start is not None else queued
                 if load.in_step and prefix is not None:
                     loading.prefix = prefix
                     prefix.begin(load)

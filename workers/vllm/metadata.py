@@ -5,6 +5,7 @@ from __future__ import annotations
 from array import array
 from collections.abc import Sequence
 from dataclasses import dataclass
+from enum import Enum, auto
 from hashlib import blake2b
 
 from kvferry.keys import NO_NAMESPACE, Namespace
@@ -79,12 +80,30 @@ class Chunk:
     Attributes:
         offer_hold: In its last step, the hold on all offered blocks.
         first: The position of the first block among those of all groups. By default they are the last.
+        end_token: If set, it completes this many leading tokens in all groups with full attention.
     """
 
     request: RequestId
     blocks: tuple[BlockId, ...]
     offer_hold: int = 0
     first: int | None = None
+    end_token: int = 0
+
+
+class Writer(Enum):
+    """The last step that may write some blocks, among the steps that compute."""
+
+    EARLIER = auto()
+    PREVIOUS = auto()
+    CURRENT = auto()
+
+
+@dataclass(frozen=True, slots=True)
+class Prefix:
+    """Blocks that a prefill has when it starts. The decode instance may have them too, so they are read only on request."""
+
+    chunk: Chunk
+    writer: Writer
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,6 +119,7 @@ class Load:
         ends: The position in each group's block table behind the last of them.
         overlaps_step: Whether the last step that computes, and all later ones, leave its blocks alone.
         needs_checksums: Whether vLLM verifies it, and does not have the source's checksums yet.
+        block_tokens: The block size of each group with full attention, and 0 for the others.
     """
 
     request: RequestId
@@ -113,6 +133,7 @@ class Load:
     ends: tuple[int, ...] = ()
     overlaps_step: bool = False
     needs_checksums: bool = False
+    block_tokens: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,6 +170,7 @@ class StepPlan:
         started: The prompts that this step starts but does not complete.
         failed: Loads that one rank has failed with a hold, and that the others must abort.
         checksums: vLLM's checksums of the prompts that have finished since the last step.
+        prefixes: What the prompts that start in this step have found in vLLM's cache or loaded.
     """
 
     prompts: tuple[Prompt, ...] = ()
@@ -164,6 +186,7 @@ class StepPlan:
     started: tuple[Prompt, ...] = ()
     failed: tuple[RequestId, ...] = ()
     checksums: tuple[tuple[RequestId, bytes], ...] = ()
+    prefixes: tuple[Prefix, ...] = ()
 
 
 EMPTY_PLAN = StepPlan()

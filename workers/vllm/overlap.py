@@ -1,7 +1,7 @@
-"""Decides which hand-offs may write their blocks while the previous step still runs. Pure.
+"""Decides which hand-offs and store reads may write their blocks while the previous step still runs. Pure.
 
-A load must wait for every queued kernel that uses its blocks. With asynchronous scheduling, the queue holds a whole step. But a
-decode instance frees a step's blocks only once it has that step's output, so new blocks are unused by the step in flight.
+A load must wait for every queued kernel that uses its blocks. With asynchronous scheduling, the queue holds a whole step. But
+vLLM frees a step's blocks only once it has that step's output, so new blocks are unused by the step in flight.
 Earlier steps are still waited for, because a draft model runs after its step's output has been sent.
 """
 
@@ -29,6 +29,9 @@ class OverlapPlanner:
         if plan.loads and self._has_fenced_step():
             loads = (replace(load, overlaps_step=self._zeroed.isdisjoint(load.blocks)) for load in plan.loads)
             plan = replace(plan, loads=tuple(loads))
+        if plan.stored.reads and self._has_fenced_step():
+            reads = (replace(read, overlaps_step=self._zeroed.isdisjoint(read.blocks)) for read in plan.stored.reads)
+            plan = replace(plan, stored=replace(plan.stored, reads=tuple(reads)))
         if step.total_num_scheduled_tokens:
             self._zeroed.clear()
         return plan

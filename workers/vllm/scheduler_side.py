@@ -144,6 +144,11 @@ class SchedulerSide:
         return len(self._unfinished)
 
     @property
+    def requests(self) -> Mapping[RequestId, Request]:
+        """The unfinished requests in the engine."""
+        return self._requests
+
+    @property
     def may_skip_states(self) -> bool:
         """Whether the next request that vLLM looks up may start from cached attention blocks that lack their state.
 
@@ -299,6 +304,8 @@ class SchedulerSide:
         num_cached = load.there * self._groups.block_tokens
         adapter, ends = get_adapter(request), self._groups.find_ends(transferred)
         planned = Load(record.id, source, load.blocks, num_cached, digest, in_step, adapter, num_missing, ends)
+        sizes = tuple(group.block_tokens if group.has_all_tokens else 0 for group in self._groups.members)
+        planned = replace(planned, block_tokens=sizes)
         if self._has_checksums and lacks_checksums(request):
             planned = replace(planned, needs_checksums=True)
         self._loads.append(planned)

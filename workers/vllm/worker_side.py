@@ -31,7 +31,7 @@ from kvferry.workers.vllm.cache.rank import RankCache, read_groups
 from kvferry.workers.vllm.compat.api import KVConnectorWorkerMetadata
 from kvferry.workers.vllm.compat.check import check_worker
 from kvferry.workers.vllm.compat.polling import IdleAffinity
-from kvferry.workers.vllm.compat.runtime import find_caller
+from kvferry.workers.vllm.compat.runtime import find_caller, watch_unmapping
 from kvferry.workers.vllm.compat.server import find_served_name
 from kvferry.workers.vllm.compat.types import KVCacheConfig, VllmConfig
 from kvferry.workers.vllm.device_cache import DeviceCache
@@ -176,6 +176,7 @@ class WorkerSide:
         if self.first_tokens.is_sender:
             self.agent.send_first_tokens()
         self.agent.start()
+        watch_unmapping(worker, self.agent.abandon_prefills)
         self._copying = threading.Lock()  # Held while the cache moves or a store copy starts.
         self._store: StoreWorker | None = None
         self._chains = Chains(read_groups(config, topology.dcp_size))
@@ -186,7 +187,7 @@ class WorkerSide:
             self._open_store(settings.store_dir, is_shared=False)
         self._may_wait = False  # whether the current step computes nothing, and has not waited yet
         self._is_lockstep = topology.is_lockstep
-        self._overlaps_loads = engine.scheduler_config.async_scheduling and engine.kv_transfer_config.is_kv_consumer
+        self._overlaps_steps = engine.scheduler_config.async_scheduling or topology.pp_size > 1
         self._held: list[LoadHold] = []
         self._cores = IdleAffinity()
         self._relocate_cache()
@@ -201,6 +202,7 @@ class WorkerSide:
 
     def unregister_cache(self) -> None:
         """Close the direct paths, whose registrations would keep the cache's old memory. No block may be in use."""
+        self.agent.abandon_prefills()
         if self._staging is not None and self._staging.direct is not None:
             self._staging.direct.unregister()
 
@@ -241,10 +243,10 @@ class WorkerSide:
             self.agent.load(plan.loads)
             if not self._cache.format.is_layerwise:  # No hook would wait for the prefix of a split prefill.
                 self.agent.wait_for_layers(inf)
-        if self._overlaps_loads and not is_idle:
-            self.agent.note_step()
         if self._store is not None:
-            self._store.begin(plan.stored)
+            self._store.begin(plan.stored, self._staging.step_start if self._staging is not None else None)
+        if self._overlaps_steps and not is_idle:
+            self.agent.note_step()
 
     def wait_for_layer(self, name: str) -> None:
         """Under split prefill, block until this layer of the prefix has arrived."""

@@ -61,6 +61,7 @@ class Rank:
     Attributes:
         loading: The blocks of each load that it has not reported yet, and of each that it holds.
         in_use: How many queued kernels of other requests use each block.
+        abandoned: The blocks of prefills that ended before their last step. Reading them completes no load.
         is_kept: Returns whether the engine has a reference on a block.
     """
 
@@ -73,6 +74,7 @@ class Rank:
         self.copier = Copier(world, self)
         self.loading = {}
         self.in_use = Counter()
+        self.abandoned = set()
         self.is_kept = is_kept
         self.load_seconds = world.load_seconds
         self.is_staged = bool(spec.num_slots)
@@ -151,7 +153,7 @@ class Rank:
     def require_blocks(self, blocks, actor, *, is_write):
         if is_write and not set(blocks) <= {block for each in self.loading.values() for block in each}:
             Violation(f"{actor} writes blocks of {self.name} whose load has ended")
-        if not all(map(self.is_kept, blocks)):
+        if not all(map(self.is_kept, blocks if is_write else set(blocks) - self.abandoned)):
             Violation(f"{actor} accesses free blocks of {self.name}")
 
     def require_slots(self, slots, actor, *, is_receive):

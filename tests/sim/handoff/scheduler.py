@@ -20,6 +20,7 @@ from kvferry.workers.vllm.groups import Groups, order_blocks
 from kvferry.workers.vllm.legacy.shards import HeadShards
 from kvferry.workers.vllm.metadata import Load, Prompt, StepPlan, digest_of
 from kvferry.workers.vllm.settings import Settings
+from kvferry.workers.vllm.step_writes import Written
 from kvferry.workers.vllm.topology import Topology
 from tests.sim.data_net import Violation
 from tests.sim.handoff.plan import NUM_LAYERS
@@ -99,7 +100,9 @@ class Instance:
         self._random = world.make_random(f"engine {spec.name} {len(world.loop.processes)}")
         self._groups = Groups(spec.block_tokens, world.plan.windows)
         self._pool = BlockPool(world.plan.make_layout(spec, 0).blocks, self._random)
-        self._planner = StagingPlanner(self._pool, self._groups, spec.num_ranks, is_staged=bool(spec.num_slots))
+        self._planner = StagingPlanner(
+            self._pool, self._groups, spec.num_ranks, is_staged=bool(spec.num_slots), count_written=self._count_written
+        )
         self._arrivals = []
         self._prefills = {}
         self._finished = []
@@ -149,8 +152,8 @@ class Instance:
         freed, self._pool.freed = self._pool.freed, []
         for rank, agent in zip(self.ranks, self._agents, strict=True):
             rank.relocate()
-            agent.begin(plan)
             self._prepare_blocks(rank, plan, freed, scheduled)
+            agent.begin(plan)
             if plan.loads:
                 agent.load(plan.loads)
         previous = self.ranks[0].copier.record_event()
@@ -195,7 +198,7 @@ class Instance:
         budget = self.spec.step_tokens
         for _, request in self._prefills.values():
             if request.tables and self._random.random() < request.preempt:
-                self._pool.free_blocks(chain(*request.tables))
+                self._free_blocks(request)
                 request.tables, request.num_preemptions, request.preempt = [], request.num_preemptions + 1, request.preempt / 4
                 request.is_offered = False
             elif budget and (is_new := not request.tables) | (request.num_computed_tokens < request.num_prompt_tokens):
@@ -216,6 +219,17 @@ class Instance:
             kv_connector_block_state=SimpleNamespace(get_block_ids=lambda name: self.requests[name].tables),
         )
         return self._planner.extend(plan, step, self._prefills), scheduled
+
+    def _count_written(self, request):
+        """The kernel that supplies a cached prefix stands for the previous step."""
+        return Written(0, self._random.choice((request.num_cached, self._random.randint(0, request.num_cached))))
+
+    def _free_blocks(self, request):
+        blocks = list(chain(*request.tables))
+        self._pool.free_blocks(blocks)
+        if request.source is None and not request.is_offered:
+            for rank in self.ranks:
+                rank.abandoned.update(blocks)
 
     def _allocate(self, request):
         size = self.spec.block_tokens
@@ -321,7 +335,7 @@ class Instance:
 
     def _free(self, request, *, has_succeeded=False):
         self._world.log(f"{request.request_id} frees its blocks")
-        self._pool.free_blocks(chain(*request.tables))
+        self._free_blocks(request)
         del self.requests[request.request_id]
         request.finish(has_succeeded)
 

@@ -159,6 +159,23 @@ def watch_weights(worker: Any, *, load: Handler, run_unobserved: Handler, **hand
     intercept(worker.get_model(), "load_weights", load)
 
 
+def watch_unmapping(worker: Any, prepare: Callable[[], None]) -> None:
+    """Call ``prepare`` before a worker unmaps its KV cache. vLLM 0.32 does not call ``unregister_kv_caches`` then."""
+
+    def sleep(original: Handler, /, *args: Any, **kwargs: Any) -> Any:
+        prepare()
+        return original(*args, **kwargs)
+
+    def discard(original: Handler, /, tags: tuple[str, ...]) -> Any:
+        if "kv_cache" in tags:
+            prepare()
+        return original(tags)
+
+    for method, handler in (("sleep", sleep), ("discard", discard)):
+        if hasattr(worker, method):
+            intercept(worker, method, handler)
+
+
 def fail_calls_on_exit(client: Any) -> None:
     """Make the API server's pending calls to its engine core raise once that has exited. ``client`` is the ``AsyncMPClient``.
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections import Counter, deque
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from itertools import accumulate
+from itertools import accumulate, chain
+from math import isqrt
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -13,7 +14,7 @@ from msgspec.structs import replace
 from kvferry.control import Piece
 from kvferry.errors import LayoutMismatchError, Stage, Where
 from kvferry.layout import Layout
-from kvferry.transfer.exchange.messages import Request
+from kvferry.transfer.exchange.messages import MAX_BLOCKS, Request
 from kvferry.workers.device.pages import DevicePages
 from kvferry.workers.handoff.credits import Credit
 from kvferry.workers.handoff.packing import Cells, Move, Packed, SizedPiece
@@ -28,6 +29,7 @@ __all__ = ["Batch", "Call", "Packed", "PackedCredits", "Packer"]
 _MIXED_PARALLELISM = "one instance has pipeline parallelism and the other has context parallelism"
 _HINT = 'Use the same --block-size on both instances, and set "reshard": true in their kv_connector_extra_config.'
 _MAX_UNITS = 1 << 22
+_MAX_ROUNDS = 256
 
 
 class Call(NamedTuple):
@@ -134,31 +136,84 @@ def _as_mismatch() -> Iterator[None]:
 class PackedCredits:
     """Plans ``load`` with a credit per batch of ``max_slots``, from ``request``. Raises LayoutMismatchError if it cannot.
 
+    Under concurrent dispatch, each early round takes the full-attention blocks that the sources have computed since the round
+    before, and the last takes the rest. An offer ends when the shares of its requests, ``1 / num_segments`` each, add up to 1.
+    A source's early round ``n`` gets ``1 / (n (n + 1))``, which leaves ``1 / n`` for a last round ``n``.
+
     Attributes:
         sources: A request to each prefill rank that sends anything.
     """
 
     def __init__(self, packer: Packer, load: Load, request: Request, max_slots: int) -> None:
-        source = load.source
+        self._packer = packer
+        self._load = load
+        self._request = request
+        self._max_slots = max_slots
+        self._sharding = load.source.sharding or packer.assume_sharding(load.source)
         starts = accumulate(load.num_missing, initial=len(load.blocks) - sum(load.num_missing))
         spans = zip(starts, load.num_missing, load.ends, strict=False)
-        tables = [BlockTable(load.blocks[start : start + count], end) for start, count, end in spans]
-        batches, unneeded = packer.plan(source.sharding or packer.assume_sharding(source), tables, max_slots)
-
-        def ask(call: Call, pieces: tuple[Piece, ...]) -> tuple[str, Request]:
-            return source.addresses[call.rank], replace(request, **call._asdict(), is_redundant=not pieces, pieces=pieces)
-
-        self._credits: deque[Credit] = deque()
-        for batch in batches:
-            packed, released = packer.pack(batch.pieces, tables), () if self._credits else unneeded
-            sources = (*(ask(call, batch.pieces) for call in batch.calls), *(ask(call, ()) for call in released))
-            self._credits.append(Credit(packed.build_copies, packed.num_slots, sources))
-        ranks = sorted({call.rank for batch in batches for call in batch.calls})
-        self.sources = tuple((source.addresses[rank], replace(request, rank=rank)) for rank in ranks)
+        self._left = [BlockTable(load.blocks[start : start + count], end) for start, count, end in spans]
+        self._num_rounds = Counter[int]()  # the early ones, by source
+        self._num_requests = Counter[int]()  # in those rounds
+        self._early: deque[Credit] = deque()
+        whole = self._plan_round(self._left)
+        self._last: deque[Credit] | None = deque(whole)  # None if an early round has outdated it
+        self._max_rounds = min(_MAX_ROUNDS, isqrt(MAX_BLOCKS // (2 * len(whole) + 1)) - 1)  # This bounds num_segments.
+        requests = chain.from_iterable(credit.sources for credit in whole)
+        ranks = sorted({each.rank for _, each in requests if not each.is_redundant})
+        self.sources = tuple((load.source.addresses[rank], replace(request, rank=rank)) for rank in ranks)
 
     @property
     def is_spent(self) -> bool:
-        return not self._credits
+        return self._last is not None and not self._last
 
     def take(self, promised: Sequence[int] | None, num_receivable: int = 0) -> Credit | None:
-        return self._credits.popleft() if promised is None and self._credits else None
+        if promised and not self._early and max(self._num_rounds.values(), default=0) < self._max_rounds:
+            self._start_early_round(promised[0])
+        if self._early:
+            return self._early.popleft()
+        if promised is not None:
+            return None
+        if self._last is None:
+            self._last = deque(self._plan_round(self._left))
+        return self._last.popleft() if self._last else None
+
+    def _start_early_round(self, end_token: int) -> None:
+        """Plan the blocks that lie before ``end_token``. Each group keeps a block for the last round."""
+        taken = []
+        for group, ((blocks, end), size) in enumerate(zip(self._left, self._load.block_tokens, strict=False)):
+            first = end - len(blocks)
+            count = max(0, min(end_token // size, end - 1) - first) if size else 0
+            taken.append(BlockTable(blocks[:count], first + count))
+            self._left[group] = BlockTable(blocks[count:], end)
+        if any(table.blocks for table in taken):
+            self._early += self._plan_round(taken, end_token)
+            self._last = None
+            requests = chain.from_iterable(credit.sources for credit in self._early)
+            ranks = [each.rank for _, each in requests]
+            self._num_requests.update(ranks)
+            self._num_rounds.update(set(ranks))
+
+    def _plan_round(self, tables: Sequence[BlockTable], end_token: int = 0) -> list[Credit]:
+        """Return the credits that fill ``tables``. The last round has no ``end_token``, and releases the other sources."""
+        batches, unneeded = self._packer.plan(self._sharding, tables, self._max_slots)
+        planned: list[Credit] = []
+        for batch in batches:
+            packed = self._packer.pack(batch.pieces, tables)
+            sources = [self._build_request(call, batch.pieces, end_token) for call in batch.calls]
+            if not (planned or end_token):
+                sources += [self._build_request(call, (), 0) for call in unneeded]
+            planned.append(Credit(packed.build_copies, packed.num_slots, tuple(sources)))
+        return planned
+
+    def _build_request(self, call: Call, pieces: tuple[Piece, ...], end_token: int) -> tuple[str, Request]:
+        round_number = self._num_rounds[call.rank] + 1
+        divisor = round_number * (round_number + 1) if end_token else round_number
+        if divisor > 1:
+            num_calls = max(1, call.num_segments)
+            first_number = self._num_requests[call.rank]
+            if not end_token:  # The sidecar expects further requests until it has seen the last number.
+                first_number = max(first_number, num_calls * (divisor - 1))
+            call = call._replace(number=first_number + call.number, num_segments=num_calls * divisor)
+        request = replace(self._request, **call._asdict(), is_redundant=not pieces, pieces=pieces, end_token=end_token)
+        return self._load.source.addresses[call.rank], request

@@ -161,6 +161,7 @@ class Copy:
     Attributes:
         slots: Each pool's blocks for the last of ``blocks``. A pool that already has the first ones gets fewer.
         adapter: The request's adapter, which must have the content ``adapter_digest``.
+        overlaps_step: For a read, whether the last step that computes, and all later ones, leave its blocks alone.
     """
 
     number: int
@@ -169,6 +170,7 @@ class Copy:
     slots: Mapping[str, tuple[BlockId, ...]]
     adapter: Adapter | None = None
     adapter_digest: str = ""
+    overlaps_step: bool = False
 
 
 @dataclass(frozen=True, slots=True)

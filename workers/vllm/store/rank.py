@@ -134,13 +134,13 @@ class RankStore(Session):
         """Block until no copy is running. The caller must hold ``copying``."""
         wait([copy for copy in self._copies if not copy.done()])
 
-    def read(self, copies: Iterable[Copy]) -> None:
-        """Start copying stored blocks into the engine's cache."""
+    def read(self, copies: Iterable[Copy], step_start: Event | None = None) -> None:
+        """Start copying stored blocks into the engine's cache. ``step_start`` precedes the last step that computes."""
+        queued = self._copier.device.record_event()
         for copy in copies:
             self._count_started()
-            self._tasks.submit(
-                tracing.run_resumed("kv.store.read", copy.request, self._read(copy, self._copier.device.record_event()))
-            )
+            after = step_start if copy.overlaps_step and step_start is not None else queued
+            self._tasks.submit(tracing.run_resumed("kv.store.read", copy.request, self._read(copy, after)))
 
     def write(self, copies: Iterable[Copy]) -> None:
         """Start copying computed blocks into the store. The scheduler holds them until the copy is reported."""

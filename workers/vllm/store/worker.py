@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 
+from kvferry.workers.device.base import Event
 from kvferry.workers.vllm.identity.inputs import AdapterFiles, Adapters
 from kvferry.workers.vllm.store.chains import Chains
 from kvferry.workers.vllm.store.index import Indexes
@@ -43,11 +44,11 @@ class StoreWorker:
         if not self._loop.is_closed():
             asyncio.run_coroutine_threadsafe(self._indexes.close(), self._loop).result()
 
-    def begin(self, plan: StorePlan) -> None:
+    def begin(self, plan: StorePlan, step_start: Event | None = None) -> None:
         if (access := plan.relays.get(self._rank)) is not None:
             self._indexes.submit([access], plan.orders)
         if plan.reads:
-            self.pool.read(self._check_adapters(plan.reads))
+            self.pool.read(self._check_adapters(plan.reads), step_start)
 
     def end(self, plan: StorePlan) -> None:
         if plan.writes:

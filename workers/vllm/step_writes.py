@@ -1,0 +1,87 @@
+"""Decides how much of a prefill's cached prefix can be sent before the steps in flight have run. Pure.
+
+vLLM lists a block as cached as soon as it has scheduled the step that fills it. A prefix can therefore include blocks that
+another request writes in the same step, or in the previous one, which may still be running. Both requests then have the same
+chained block hash at the token where that write begins. An asynchronous load needs no care: its blocks are cached only once it
+has succeeded on all ranks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+from kvferry.types import RequestId
+from kvferry.workers.vllm.compat.types import Request, Step
+
+
+class Written(NamedTuple):
+    """The numbers of a prompt's leading tokens whose KV is final before the previous step, and before the current one."""
+
+    before_previous: int = 0
+    before_current: int = 0
+
+
+class _Write(NamedTuple):
+    """A step writes the tokens from ``first`` on of the prompts that have ``block_hash`` at ``index``, or with None of any."""
+
+    first: int
+    index: int = 0
+    block_hash: object = None
+
+
+_ANYTHING = (_Write(0),)
+
+
+class StepWrites:
+    """What the last two steps that compute write, in an engine that hashes blocks of ``hash_tokens``.
+
+    An engine that seldom prefills clears ``follows_all_steps``, so that its other steps cost nothing.
+    """
+
+    def __init__(self, hash_tokens: int, *, follows_all_steps: bool) -> None:
+        self._hash_tokens = hash_tokens
+        self._follows_all_steps = follows_all_steps
+        self._previous: Sequence[_Write] = _ANYTHING
+        self._current: Sequence[_Write] = _ANYTHING
+
+    def note_step(self, step: Step, requests: Mapping[RequestId, Request], *, has_prefills: bool) -> None:
+        """Record a step that has just been scheduled. Call this for every step."""
+        if not step.total_num_scheduled_tokens:
+            return
+        self._previous = self._current
+        # Another connector may load a prefix while the step runs.
+        if getattr(step, "has_sync_kv_loads", True) or not (has_prefills or self._follows_all_steps):
+            self._current = _ANYTHING
+        else:
+            self._current = self._list_writes(step, requests)
+
+    def count_written(self, request: Request) -> Written:
+        """Return how much of its cached prefix is final, for a request that starts in the current step."""
+        before_current = _find_first_write(request, self._current, request.num_computed_tokens)
+        return Written(_find_first_write(request, self._previous, before_current), before_current)
+
+    def _list_writes(self, step: Step, requests: Mapping[RequestId, Request]) -> list[_Write]:
+        writes = []
+        for req_id, num_tokens in step.num_scheduled_tokens.items():
+            request = requests[req_id]
+            # An asynchronous scheduler counts draft tokens as computed until they are rejected.
+            first = min(request.num_computed_tokens, request.num_tokens - 1)
+            index = first // self._hash_tokens
+            if (request.num_computed_tokens + num_tokens) // self._hash_tokens == index:  # It completes no block.
+                continue
+            if hashes := request.block_hashes:
+                index = min(index, len(hashes) - 1)  # A block whose last token is still being sampled has no hash yet.
+                writes.append(_Write(first, index, hashes[index]))
+            else:
+                writes.append(_Write(first))
+        return writes
+
+
+def _find_first_write(request: Request, writes: Sequence[_Write], end: int) -> int:
+    """Return the first of a request's tokens that one of ``writes`` may reach, or ``end`` if that is less."""
+    hashes = request.block_hashes
+    for first, index, block_hash in writes:
+        if first < end and (block_hash is None or (index < len(hashes) and hashes[index] == block_hash)):
+            end = first
+    return end
