@@ -5,7 +5,8 @@
 A seed draws a ``plan``, which a ``world`` runs and checks, with its ``clients`` and ``operators``. Each ``engine`` has a real
 ``sidecar``, and may have ``siblings`` in a MultiConnector. Its symbolic ``model`` checks every position that a step reads. Only
 the ``edges`` are replaced: the ``worker``, the ``device``, the kernel for ``checksums``, the sockets and the ``threads``.
-``scenarios`` are short fixed schedules, and ``planted`` has the bugs that the seeds must find.
+Each run ends with one of the agent ``turns``. ``scenarios`` are short fixed schedules, and ``planted`` has the bugs that the
+seeds must find.
 """
 
 import argparse
@@ -21,16 +22,24 @@ _ENVIRONMENT = {"PYTHONHASHSEED": "0", "VLLM_LOGGING_LEVEL": "ERROR", "VLLM_NO_U
 if not _ENVIRONMENT.items() <= os.environ.items():
     os.execve(sys.executable, sys.orig_argv, os.environ | _ENVIRONMENT)  # noqa: S606
 
+from tests.sim.vllm import early_scenarios  # noqa: E402, F401 - it adds to SCENARIOS
 from tests.sim.vllm.plan import FAMILIES, draw_plan  # noqa: E402
-from tests.sim.vllm.planted import PLANTED, plant  # noqa: E402
+from tests.sim.vllm.planted import EXPOSED_BY, PLANTED, plant  # noqa: E402
 from tests.sim.vllm.scenarios import SCENARIOS  # noqa: E402
+from tests.sim.vllm.turns import DISTURBANCES  # noqa: E402
 from tests.sim.vllm.world import World  # noqa: E402
 
+_MIN_SEEDS_FOR_COVERAGE = 120
 
-def run(seed, family=None):
+
+def run(seed, family=None, early_sends=None):
     """Return what a seed violates. A collection during the run would end the tasks of dead processes at an arbitrary moment."""
     gc.disable()
-    violations = World(draw_plan(seed, family)).run().violations
+    world = World(draw_plan(seed, family)).run()
+    violations = world.violations
+    if early_sends is not None:
+        early_sends.update(world.early_sends)
+    del world
     gc.collect(0)
     return violations
 
@@ -38,15 +47,20 @@ def run(seed, family=None):
 def search(seeds, family):
     """Run ``seeds``, and return the number that fail."""
     families, num_broken = Counter(), 0
+    early_sends = Counter()
     for seed in seeds:
         families[name := draw_plan(seed, family).engines[0].config.model] += 1
-        if violations := run(seed, family):
+        if violations := run(seed, family, early_sends):
             print(f"seed {seed} ({name}): {violations[0]}", flush=True)
             num_broken += 1
         if seed % 200 == 0:
             gc.collect()
     print(", ".join(f"{name}: {count}" for name, count in sorted(families.items())))
+    print("early sends followed by", ", ".join(f"{how}: {early_sends[how]}" for how in DISTURBANCES))
     print(f"{num_broken} of the seeds {seeds.start} to {seeds.stop - 1} violate an invariant")
+    if seeds.start == 0 and len(seeds) >= _MIN_SEEDS_FOR_COVERAGE and not all(early_sends[how] for how in DISTURBANCES):
+        print("these seeds no longer disturb an early send in every way")
+        return num_broken + 1
     return num_broken
 
 
@@ -70,6 +84,12 @@ def play_scenarios():
             print(*world.trace, sep="\n")
         print(f"{name}: {violations[0] if violations else 'passed'}", flush=True)
         num_broken += bool(violations)
+    for bug, name in EXPOSED_BY.items():
+        plan, script = SCENARIOS[name]
+        with plant(bug):
+            is_found = any(map(PLANTED[bug].symptom.search, World(plan).run(script).violations))
+        print(f"{bug}: {'found' if is_found else 'not found'} by {name}", flush=True)
+        num_broken += not is_found
     return num_broken
 
 

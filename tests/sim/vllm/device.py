@@ -3,6 +3,8 @@
 from concurrent.futures import Future
 from typing import NamedTuple
 
+import numpy as np
+
 from kvferry.errors import InternalError
 from kvferry.workers.device import base
 from kvferry.workers.device.pages import PageCopy
@@ -30,9 +32,24 @@ class Device(base.Device):
         self.world = world
         self.random = world.make_random(f"device {name}")
         self.is_mapped = True  # Sleep mode unmaps the KV cache.
+        self.step_seconds = None  # If set, every forward pass takes this long.
+        self._name = name
+        self._staged = []  # the time, direction and bytes of each copy to or from a staging pool
         self._busy_until = 0.0
 
+    def note_copy(self, copy, *, to_host):
+        pools = [arena for name, arena in self.world.sidecars[self._name].arenas.items() if "/rank" in name]
+        if any(np.may_share_memory(copy.host[0], pool) for pool in pools):
+            nbytes = len(copy.blocks) * sum(pages.shape[1] for pages in copy.host)
+            self._staged.append((self.world.loop.time(), to_host, nbytes))
+
+    def count_staged(self, start, end, *, to_host):
+        """Return the bytes that all ranks have copied to or from their staging pools between two times."""
+        return sum(nbytes for time, direction, nbytes in self._staged if direction == to_host and start <= time < end)
+
     def launch(self, seconds, kernel, *arguments):
+        if seconds and self.step_seconds:
+            seconds = self.step_seconds
         self._busy_until = max(self._busy_until, self.world.loop.time()) + seconds + 2 * TICK
         self.world.loop.call_at(self._busy_until, kernel, *arguments)
 
@@ -45,12 +62,13 @@ class Device(base.Device):
 
 
 class Copier:
-    """The copier of one rank. A copy happens at one moment, some time after its event."""
+    """The copier of one rank. A copy happens at one moment, some time after its event. Events are awaited in turn."""
 
     def __init__(self, device):
         self.device = device
         self._loop = device.world.loop
         self._busy_until = {True: 0.0, False: 0.0}
+        self._waits_until = 0.0
         self._num_slow = 0
 
     def download(self, copy, after):
@@ -60,6 +78,10 @@ class Copier:
         return self._submit(copy, after, to_host=False)
 
     def wait(self, event):
+        if event.query():
+            future = Future()
+            future.set_result(None)
+            return future
         return self.download(PageCopy((), (), (), ()), event)
 
     def start_pinning(self, _):
@@ -90,9 +112,12 @@ class Copier:
                     Violation("a copy accesses the KV cache of a sleeping engine")
                 copy.validate()
                 device.start_copy(copy, to_host=to_host)
+                device.note_copy(copy, to_host=to_host)
             future.set_result(None)
 
-        self._loop.call_at(_find_due(after), enqueue)
+        if (due := _find_due(after)) > self._loop.time():
+            due = self._waits_until = max(due, self._waits_until)
+        self._loop.call_at(due, enqueue)
         return future
 
 

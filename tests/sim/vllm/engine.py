@@ -18,6 +18,8 @@ from tests.sim.vllm.model import Sequence
 from tests.sim.vllm.plan import MAX_UNITS
 from tests.sim.vllm.worker import Executor
 
+_PEER_TURN_SECONDS = 0.02
+
 
 class _Core(EngineCoreProc):
     """The engine core without its sockets. A function in its input queue stands for a utility call."""
@@ -45,6 +47,7 @@ class Engine:
     Attributes:
         outdated: The requests that held KV when the weights changed.
         first_starts: The number of tokens that each request had before its first step.
+        last_kernels: When the latest step of each request ends on the device.
         last_starts: When each request was last started or resumed.
         token_weights: The weights that have sampled each token, by request and position.
         adopted: The requests that had a token before their first step, with the engine's weights at that time.
@@ -67,6 +70,7 @@ class Engine:
         self.token_weights = {}
         self.adopted = {}
         self.has_padded_prefill = False
+        self.last_kernels = {}
         self.next_turn = 0.0
         self._idle_seconds = 0.0
         self._listeners = {}
@@ -119,6 +123,15 @@ class Engine:
                     self._observe_adoption(output)
                 self._listeners[output.request_id](output)
 
+    def wait_until(self, is_done):
+        """Block the engine core. During a long step, the other engine goes on stepping."""
+        loop = self.world.loop
+        while self.device.step_seconds and not loop.run_until(is_done, _PEER_TURN_SECONDS):
+            for other in self.world.engines:
+                if other is not self and other.has_work and other.next_turn <= loop.time():
+                    other.take_turn()
+        loop.run_until(is_done)
+
     def get_state(self, name):
         """Return the name of a request's status, with a prefix once it has been preempted."""
         request = self.scheduler.requests.get(name)
@@ -138,6 +151,7 @@ class Engine:
 
     def observe_step(self, step):
         self.num_steps += 1
+        self.last_kernels |= dict.fromkeys(step.num_scheduled_tokens, self.device.record_event().due)
         for new in step.scheduled_new_reqs:
             self.first_starts.setdefault(new.req_id, new.num_computed_tokens)
             self.num_starts[new.req_id] += 1
@@ -154,6 +168,14 @@ class Engine:
     def preempt(self, request):
         self.scheduler.running.remove(request)
         self.scheduler._preempt_request(request, 0.0, drop_stale_output=self.scheduler.requires_kv_delivery)
+
+    def overwrite_free_blocks(self):
+        pool = self.scheduler.kv_cache_manager.block_pool
+        if blocks := pool.get_new_blocks(pool.get_num_free_blocks()):
+            discard = partial(self.model.discard, [block.block_id for block in blocks])
+            # Such a scheduler promises that no queued kernel uses a free block, so a load may overwrite it at once.
+            discard() if self.scheduler.defer_block_free else self.device.launch(0, discard)
+            pool.free_blocks(blocks)
 
     def note_new_weights(self):
         """Call this just before the weights change."""
@@ -219,12 +241,10 @@ class Engine:
         scheduler, random, faults = self.scheduler, self.device.random, self.world.faults
         if scheduler.running and random.random() < faults.preemptions:
             victim = random.choice(scheduler.running)
-            if victim.num_preemptions < 2 and scheduler._request_blocks_can_be_freed(victim):
+            # Up to vLLM 0.32, a prefill instance also preempts the requests of a step in flight.
+            may_preempt = self.spec.role == "kv_producer" or scheduler._request_blocks_can_be_freed(victim)
+            if victim.num_preemptions < 2 and may_preempt:
                 self.preempt(victim)
         pool = scheduler.kv_cache_manager.block_pool
         if pool.get_num_free_blocks() and self._idle_seconds < 0.01 and random.random() < faults.evictions:
-            blocks = pool.get_new_blocks(pool.get_num_free_blocks())
-            discard = partial(self.model.discard, [block.block_id for block in blocks])
-            # Such a scheduler promises that no queued kernel uses a free block, so a load may overwrite it at once.
-            discard() if scheduler.defer_block_free else self.device.launch(0, discard)
-            pool.free_blocks(blocks)
+            self.overwrite_free_blocks()

@@ -17,8 +17,10 @@ from kvferry.workers.vllm.first_token import scheduler as token_scheduler
 from kvferry.workers.vllm.groups import Group, Groups
 from kvferry.workers.vllm.identity.timeline import ModelTimeline
 from kvferry.workers.vllm.identity.watcher import WeightWatcher
+from kvferry.workers.vllm.offers import Offers
 from kvferry.workers.vllm.resume.model_check import ModelCheck
 from kvferry.workers.vllm.scheduler_side import SchedulerSide
+from kvferry.workers.vllm.step_writes import StepWrites, Written
 from kvferry.workers.vllm.store import index
 from kvferry.workers.vllm.store.blocks import EngineBlocks
 from kvferry.workers.vllm.store.chains import Chains
@@ -38,6 +40,12 @@ class Planted(NamedTuple):
 
 
 PLANTED = {}
+EXPOSED_BY = {
+    "prefix_ignores_the_same_step": "prefix_waits_only_for_the_steps_that_write_it",
+    "prefix_ignores_the_previous_step": "prefix_waits_only_for_the_steps_that_write_it",
+    "sleeping_prefill_stays_offered": "reader_arrives_while_an_unfinished_prefill_sleeps",
+}
+"""The bugs that are also planted in a scenario whenever the scenarios run."""
 
 
 def plant(name):
@@ -80,6 +88,33 @@ def lookup_ignores_shortened_prompt(*_):
 def preempted_offer_is_reported_as_sent(original, planner, prefills):
     offered = {name for name, attempt in planner._started.items() if attempt.is_offered}
     return tuple(name for name in original(planner, prefills) if name not in offered)
+
+
+@_replaces(StepWrites, "count_written", _WRONG_KV)
+def prefix_ignores_the_same_step(original, writes, request):
+    return Written(original(writes, request).before_previous, request.num_computed_tokens)
+
+
+@_replaces(StepWrites, "count_written", _WRONG_KV)
+def prefix_ignores_the_previous_step(original, writes, request):
+    num_tokens = original(writes, request).before_current
+    return Written(num_tokens, num_tokens)
+
+
+@_replaces(StepWrites, "count_written", "nothing of a prefix")
+def prefix_waits_for_the_last_kernel(*_):
+    return Written()
+
+
+@_replaces(Offers, "abandon_unfinished", "a copy accesses the KV cache of a sleeping engine")
+def sleeping_prefill_stays_offered(*_):
+    pass
+
+
+@_replaces(Offers, "_begin", f"{_WRONG_KV}|{_LEAK}")
+def preempted_prefill_keeps_its_promises(original, offers, plan, queued):
+    completed = tuple(name for name in plan.abandoned if name in offers._completed)
+    original(offers, replace(plan, abandoned=completed, prefixes=() if plan.abandoned else plan.prefixes), queued)
 
 
 @_replaces(scheduler_side, "has_failed", _MISS)

@@ -145,18 +145,19 @@ class WorkerBase:
 class _Output:
     """The future of a step. While the engine core polls it, it also accepts new requests and aborts."""
 
-    def __init__(self, loop, collect):
-        self._loop, self._collect = loop, cache(collect)
+    def __init__(self, engine, collect):
+        self._engine = engine
+        self._collect = cache(collect)
         self.is_done = False
 
     def poll(self):
         return self.is_done
 
     def wait_briefly(self, inputs, _):
-        self._loop.run_until(lambda: inputs or self.is_done)
+        self._engine.wait_until(lambda: inputs or self.is_done)
 
     def result(self):
-        self._loop.run_until(self.poll)
+        self._engine.wait_until(self.poll)
         return self._collect()
 
 
@@ -167,6 +168,8 @@ class Executor(abstract.Executor):
         self._engine = engine = self.vllm_config.simulated_engine
         self._sequences = {}
         self._random = engine.world.make_random(f"polls {engine.spec.name}")
+        # The V1 model runner samples after the connector's hooks, so a prompt's KV can overtake its first token.
+        self._sampling_seconds = 0.02 if engine.world.plan.seed % 3 == 2 and engine.spec.name == "p" else 0
         self._is_in_call = False
         self._unsent = deque()
         self.workers = []
@@ -196,13 +199,15 @@ class Executor(abstract.Executor):
         for worker in self.workers:  # The output waits for all kernels, which include those of the checksums.
             worker.hooks._kv_checksums = None
         self._engine.observe_step(step)
-        self._output, due = _Output(loop, partial(self._collect, outputs)), self._engine.device.record_event().due
+        self._output = _Output(self._engine, partial(self._collect, outputs))
+        due = self._engine.device.record_event().due
         sampling = zip(self.workers, outputs, strict=True) if step.num_scheduled_tokens else ()
         pending = [worker.model_runner.sample_tokens(output) for worker, output in sampling]
         self._unsent.append((self._output, pending, takers))
         if due > loop.time():
             for worker in self.workers:  # The last poll of some ranks is early, so that ranks report with different steps.
                 is_early = worker is not self.workers[0] and self._random.random() < 0.3
+                is_early &= not self._engine.device.step_seconds  # Real ranks poll every 0.4 ms.
                 loop.call_at(self._random.uniform(loop.time(), due) if is_early else due - TICK / 2, self._poll, worker)
             loop.call_at(due, self._send_output)
         elif len(self._unsent) > 1:
@@ -257,6 +262,8 @@ class Executor(abstract.Executor):
                 worker.hooks.pre_forward(step)
             device.launch(device.random.random() * engine.spec.step_seconds, self._forward, batch, sampled)
             results = [worker.hooks.post_forward(step.finished_req_ids) for worker in self.workers]
+            if self._sampling_seconds:
+                device.launch(self._sampling_seconds, lambda: None)
             outputs = [ModelRunnerOutput(list(step.num_scheduled_tokens), sampled, kv_connector_output=each) for each in results]
             return outputs, [worker.hooks.transfer_results_taker() for worker in self.workers]
         outputs = [worker.hooks.no_forward(step) for worker in self.workers]

@@ -3,7 +3,7 @@
 import asyncio
 import logging
 import traceback
-from collections import deque
+from collections import Counter, deque
 from functools import partial
 from math import lcm
 from random import Random
@@ -21,6 +21,7 @@ from tests.sim.vllm.operators import Operator
 from tests.sim.vllm.plan import Faults, Traffic
 from tests.sim.vllm.sidecar import Sidecar
 from tests.sim.vllm.threads import Loop
+from tests.sim.vllm.turns import run_turn
 
 _MAX_SECONDS = 300.0
 
@@ -32,6 +33,7 @@ class World:
         violations: What did not hold.
         trace: With ``is_traced``, every request, step, call and log record.
         inputs: The hash of each request's adapter and cache salt.
+        early_sends: The turns whose KV began to arrive during their prefill, by what then happened to them.
         is_probing: Whether the traffic and the faults have ended, and single requests now check what the docs promise.
     """
 
@@ -40,6 +42,7 @@ class World:
         self.violations, self.warnings, self.trace = [], [], []
         self.engines, self.sidecars, self.inputs, self.marks = [], {}, {}, []
         self.faults, self.is_probing = plan.faults, False
+        self.early_sends = Counter()
         self._watchers = []
         self.unit_tokens = lcm(*(measure(spec.config)[0] for spec in plan.engines))
         self.loop = Loop(self.make_random("threads"))
@@ -138,6 +141,8 @@ class World:
         self._watchers.clear()
         await operator.unify_weights()
         await self._probe(clients, random)
+        if len(self.engines) > 1 and plan.sibling != "NixlStandIn":
+            await run_turn(self, clients, operator, self.make_random("agent turn"))
         for engine in self.engines:
             for connector in engine.connectors:
                 if path := _find_names(connector, self.inputs.keys()):
