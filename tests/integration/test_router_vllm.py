@@ -336,6 +336,19 @@ async def test_each_of_eight_decode_requests_is_dispatched_when_its_prefill_star
 async def test_a_released_sidecar_overlaps_only_when_idle() -> None:
     async with concurrent_cluster(1, await_start=False) as router:
         assert await count_early(router, await queue_prefills(router, 3)) == 1
+        assert await router.counted('sequential_dispatches_total{why="no_start_report"}') == 2
+
+
+@pytest.mark.parametrize(
+    ("fields", "is_stateful"),
+    [({}, True), ({"store": False}, False), ({"store": False, "tools": [{"type": "code_interpreter"}] * 1000}, True)],
+    ids=["stored", "not stored", "server's tools"],
+)
+async def test_a_response_that_may_use_the_servers_state_follows_its_prefill(fields: dict[str, Any], is_stateful: bool) -> None:
+    async with concurrent_cluster(1) as router:
+        assert (await router.ask("responses", **fields)).json()["text"] == ANSWER
+        assert ("transfer_id" in router.decode[0].asked[-1].body["kv_transfer_params"]) is not is_stateful
+        assert await router.counted('sequential_dispatches_total{why="stateful"}') == is_stateful
 
 
 @pytest.mark.parametrize(("error", "num_calls"), [(ProtocolError("a released engine"), 1), (StaleGrantError("declined"), 2)])

@@ -13,6 +13,7 @@ import httpx
 import pytest
 import pytest_asyncio
 
+from kvferry.router.backends.vllm.overlap import Obstacle, Overlap
 from tests.e2e.cluster_process import children, command_line
 from tests.fakes import cluster
 from tests.fakes.cluster import eventually, stream_events
@@ -175,7 +176,9 @@ async def test_a_chat_continues_behind_a_tool_parser_and_after_skipped_tokens(fl
 
 
 @pytest.mark.parametrize("path", [TEXT, "/v1/messages"], ids=["concurrent dispatch", "serial dispatch"])
-async def test_a_frozen_prefill_is_ejected_and_not_the_decode_instance_that_waits_for_it(fleet, path):
+async def test_a_frozen_prefill_is_ejected_and_not_the_decode_instance_that_waits_for_it(fleet, path, monkeypatch):
+    if path != TEXT:
+        monkeypatch.setattr(Overlap, "decide", lambda *_: Obstacle.DECODE_FULL)
     [prefill], decode, text = fleet.prefill, fleet.decode[1], f"{path} {QUESTION}"
     body = {"prompt": text} if path == TEXT else {"messages": [{"role": "user", "content": text}]}
 
@@ -207,7 +210,7 @@ async def test_a_frozen_decode_instance_is_avoided_after_two_timeouts(fleet):
     assert await count_received(survivor) == received + 10
 
 
-async def test_no_kv_is_stranded_wherever_the_client_leaves(fleet, run_seed):
+async def test_no_kv_is_stranded_wherever_the_client_leaves(fleet, run_seed, monkeypatch):
     rng, cutter = random.Random(run_seed), Cutter(fleet.prefill[0])
 
     async def assert_free():
@@ -226,9 +229,11 @@ async def test_no_kv_is_stranded_wherever_the_client_leaves(fleet, run_seed):
         started, prompts = time.monotonic(), make_prompts("leave", 64)
         assert (await complete(router, prompts.pop())).json()["kvferry"]["kv_bytes"]
         seconds, cutter.withheld = time.monotonic() - started, []
-        body = {**GREEDY, "messages": MESSAGES, "max_tokens": 4}  # This route is never dispatched concurrently.
-        leaving = asyncio.create_task(router.http.post("/v1/messages", json=body))
-        await eventually(lambda: cutter.withheld, "prefill has ended", 60)
+        body = {**GREEDY, "messages": MESSAGES, "max_tokens": 4}
+        with monkeypatch.context() as patch:  # No decode instance may take the KV.
+            patch.setattr(Overlap, "decide", lambda *_: Obstacle.DECODE_FULL)
+            leaving = asyncio.create_task(router.http.post("/v1/messages", json=body))
+            await eventually(lambda: cutter.withheld, "prefill has ended", 60)
         leaving.cancel()
         await assert_free()
         cutter.withheld = None

@@ -104,6 +104,7 @@ async def test_streams_of_agents_resume_after_two_cuts(pair):
         results = await asyncio.gather(*(check_cuts(router.url, cutter, CASES[name], [(6, 2)]) for name in names))
         assert [num_cuts for num_cuts, _ in results] == [2] * len(names)
         assert "Lima" in str(results[0])
+        assert 'why="stateful"' not in await router.metrics()
 
 
 @pytest.mark.vllm_ci

@@ -62,6 +62,7 @@ class VllmAttempt(ProxyAttempt[Monitor]):
         self._other_samples: dict[str, dict[str, Any]] = {}  # Their kv_transfer_params, if several move.
         self._is_prefilling = self._has_kv = self._has_decoded = self._is_aborted = False
         self._prefilled = asyncio.Event()
+        self._is_delivered = False  # A report has confirmed the hand-off, possibly before the prefill response.
         self._route = Route()
         self._obstacle: Obstacle | None = None  # Why the decode request follows the prefill response.
         self._started = backend.cluster.clock.now()
@@ -126,6 +127,8 @@ class VllmAttempt(ProxyAttempt[Monitor]):
         return error
 
     def abort(self, why: str) -> None:
+        if self._is_delivered:
+            self._held = None
         held, self._held, self._moving, self._is_aborted = [self._held, *self._moving.values()], None, {}, True
         self._monitors[self._decode].note_done(self)
         self.ranks.release(*self._pair.key)
@@ -310,6 +313,7 @@ class VllmAttempt(ProxyAttempt[Monitor]):
 
     def _note_handoff(self, report: asyncio.Future[HandoffReport | None] | None) -> None:
         is_confirmed = report is not None and not report.cancelled() and report.result() is not None
+        self._is_delivered = is_confirmed
         if is_confirmed or self._backend.cluster.running.count_lost(self._started) < _MAX_LOST_SECONDS:
             self._monitors[self._decode].handoffs.note_end(
                 self._source.client.name, is_confirmed=is_confirmed, model=self._request.model

@@ -13,6 +13,7 @@ from kvferry.router.backends.proxy.bodies import measure_prompt
 from kvferry.router.fleet.instances import VLLM, Instance, KvFormat, Pair
 from kvferry.router.fleet.registry import Registry
 from kvferry.router.links.health import LinkHealth
+from kvferry.router.request.feedback import Feedback
 from kvferry.router.scheduling.estimates.engines import prefill_features
 from kvferry.router.scheduling.estimates.fits import LinearFit
 from kvferry.router.scheduling.joint import Joint
@@ -216,6 +217,34 @@ def test_load_counts_per_data_parallel_rank(policy, num_ranks, prefill):
     for _ in range(16):
         fleet.place(failures=Failures(excluded={"p2"}))
     assert fleet.choose(hit_ratios={"p1": 0.9}, hit_weight=4).pair.prefill.name == prefill
+
+
+@each_policy
+@pytest.mark.parametrize(("num_tokens", "num_running", "decode"), [(100_000, 3, "d1"), (100_000, 30, "d2"), (2000, 3, "d2")])
+def test_a_long_prefix_on_a_decode_instance_outweighs_some_load_without_handoff_reports(policy, num_tokens, num_running, decode):
+    fleet = Fleet("p d1 d2", policy)
+    for _ in range(num_running):
+        fleet.place(100_000, Failures(excluded={"d2"})).release_prefill(0)
+    assert fleet.count_choices(num_tokens=num_tokens, hit_ratios={"p": 0.98, "d1": 0.98}) == {f"p-{decode}": 40}
+
+
+@each_policy
+@pytest.mark.parametrize("num_tokens", [20_000, 200_000])
+def test_a_shared_prefix_spreads_over_the_decode_instances(policy, num_tokens):
+    fleet = Fleet("p d1 d2 d3 d4", policy)
+    loads = Counter()
+    for _ in range(60):
+        flight = fleet.place(num_tokens, hit_ratios=dict.fromkeys(("p", *loads), 0.98))
+        flight.release_prefill(0)
+        loads[flight.pair.decode.name] += 1
+    assert list(loads.values()) == pytest.approx([15] * 4, abs=1)
+
+
+def test_the_cached_tokens_of_a_messages_response_count_towards_its_prompt():
+    fleet = Fleet("p d")
+    feedback = Feedback(fleet.place(0, prompt_bytes=2000), lambda: 1.0)
+    feedback.note_prefill(b'{"usage":{"input_tokens":8,"cache_creation_input_tokens":32,"cache_read_input_tokens":960}}')
+    assert fleet.place(0, prompt_bytes=4000).num_tokens == 2000
 
 
 def test_auto_starts_with_the_prefix_rule_and_then_uses_its_estimates():
