@@ -168,7 +168,8 @@ class CacheServices:
             waited = self._node.clock.now() - started
             self._node.session.on_end(self._node.costs.worker_left)
             self._node.costs.begin(request.owner, self._node.clock.now())
-            self._node.lookups.answered(request.owner, request.namespace, request.keys, acquired.restored, waited)
+            outcome = request.owner, request.namespace, request.keys, acquired.restored, waited
+            asyncio.get_running_loop().call_soon(self._node.lookups.answered, *outcome)  # This runs after the response.
             self._node.lookups.count_reuse(request, acquired)
         self.members.require(request.owner)
         self._retain(request)

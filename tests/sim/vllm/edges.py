@@ -99,7 +99,7 @@ class _Sockets:
     async def connect_framed(self, directory):
         channel = rpc.connect(f"unix:{directory}/control.sock")
         calls = {"call": partial(rpc.call, channel), "stream": lambda *call: rpc.stream(channel, *call[:2], None, call[2])}
-        return SimpleNamespace(is_open=True, transport=SimpleNamespace(abort=_ignore), **calls)
+        return SimpleNamespace(is_open=True, transport=SimpleNamespace(abort=_ignore, get_write_buffer_size=int), **calls)
 
     def _find_sidecar(self, directory):
         return self._world.sidecars[str(directory).partition("/")[0]]
@@ -142,6 +142,7 @@ def replace_edges(world):
         # Prompts are short here, so the parts that later turns reuse are too.
         (prompt_keys, "_MAX_CHUNK_BLOCKS", (1, 2, 3)[world.plan.seed % 3]),
         (prefixes, "_SEGMENT_BLOCKS", (1, 2, 3, 4, 64)[world.plan.seed % 5]),
+        (store_scheduler, "_MIN_LONG_TOKENS", 64),
         (chains, "_CHUNK_KEYS", 4),
         (index, "_NUM_NEAR_BOUNDARIES", (2, 16)[world.plan.seed % 2]),
         # Each worker sets these three for itself.

@@ -42,6 +42,7 @@ A = TypeVar("A")
 # Longer than the 4 s that the sidecar may spend restoring blocks.
 _CALL_SECONDS = 6.0
 _FOLLOW_AGAIN_SECONDS = 1.0
+_FLUSH_POLL_SECONDS = 0.0002
 # Keeps a call within the size limit of a message.
 _MAX_SHARD_TOKENS = 1 << 19
 # The directory finds only prefixes, so peers are asked for the tails of this many boundaries at the end of the chain.
@@ -85,6 +86,7 @@ class Indexes:
         self._news = threading.Condition()
         self._report = StoreReport()
         self._num_pending = 0
+        self._is_flushing = False
 
     @property
     def is_busy(self) -> bool:
@@ -101,6 +103,13 @@ class Indexes:
         """Wait for an answer or for the end of all orders."""
         with self._news:
             self._news.wait_for(lambda: self._report.answers or not self._num_pending, seconds)
+
+    def wait_until_sent(self, seconds: float) -> None:
+        """Wait until the submitted orders have made their first calls. They could not while the caller holds the GIL."""
+        with self._news:
+            self._is_flushing = True
+            self._tasks.submit(self._flush(seconds))
+            self._news.wait_for(lambda: not self._is_flushing, seconds)
 
     def take_report(self) -> StoreReport:
         """Return and clear the results."""
@@ -122,6 +131,15 @@ class Indexes:
             for order in orders:
                 index.start(order).add_done_callback(self._count_done)
 
+    async def _flush(self, seconds: float) -> None:
+        """End :meth:`wait_until_sent`. This task starts behind those of the orders, so their calls are at least buffered."""
+        deadline = self._loop.time() + seconds
+        while any(index.is_sending for index in self._indexes.values()) and self._loop.time() < deadline:  # noqa: ASYNC110
+            await asyncio.sleep(_FLUSH_POLL_SECONDS)
+        with self._news:
+            self._is_flushing = False
+            self._news.notify_all()
+
     def _post(self, report: StoreReport) -> None:
         with self._news:
             self._report += report
@@ -142,6 +160,11 @@ class _Calls:
         self._grpc: grpc.aio.Channel | None = None if access.membership else rpc.connect(f"unix:{access.directory}/control.sock")
         self._framed: FramedChannel | None = None
         self._connecting = asyncio.Lock()
+
+    @property
+    def is_sending(self) -> bool:
+        """Whether a part of a request has not fitted into the socket yet."""
+        return self._framed is not None and self._framed.is_open and self._framed.transport.get_write_buffer_size() > 0
 
     async def call(self, method: rpc.Rpc[Any, A], request: object) -> A:
         if self._grpc is not None:
@@ -182,6 +205,10 @@ class _Index:
         self._prompts: dict[RequestId, _Prompt] = {}
         self._tracker, self._generation = RankBlockTracker(), 0
         self._following: asyncio.Task[None] | None = None
+
+    @property
+    def is_sending(self) -> bool:
+        return self._calls.is_sending
 
     def start(self, order: Order) -> asyncio.Task[None]:
         prompt = self._prompts.get(order.request)

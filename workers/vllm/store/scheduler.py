@@ -31,6 +31,7 @@ __all__ = ["StoreScheduler"]
 # How long a step waits for answers, which take 1 ms for a short prompt. A request that misses a step waits for all of it.
 _WAIT_SECONDS = 0.005
 # A long prompt's lookup takes longer, and so does vLLM's search of its own cache, which it repeats for a postponed request.
+_MIN_LONG_TOKENS = 8192
 _WAIT_SECONDS_PER_TOKEN = 1e-7
 _MAX_WAIT_SECONDS = 0.025
 _STOP_SECONDS = 2.0
@@ -78,6 +79,7 @@ class StoreScheduler:
         self._outputs = (RequestId(f"output-{name}-{number}") for name in (secrets.token_hex(4),) for number in count())
         self._lookups = count(1)
         self._wait_seconds = self._max_wait_seconds = _WAIT_SECONDS if may_wait else 0.0
+        self._wait_limit = self._max_wait_seconds  # for this step, of which ``_wait_seconds`` are left
 
     @property
     def is_busy(self) -> bool:
@@ -141,10 +143,9 @@ class StoreScheduler:
         skips = (request.kv_transfer_params or {}).get("skip_peer_fetch") is True
         if find := self._describe(RequestId(request.request_id), request, request.num_prompt_tokens, weights, skips=skips):
             self._planner.look_up(find)
-            if self._max_wait_seconds:
-                extra_seconds = request.num_prompt_tokens * _WAIT_SECONDS_PER_TOKEN
-                self._wait_seconds = min(self._wait_seconds + extra_seconds, _MAX_WAIT_SECONDS)
             self._send_orders()
+            if self._max_wait_seconds and request.num_prompt_tokens >= _MIN_LONG_TOKENS:
+                self._hurry_lookup(request.num_prompt_tokens)
 
     def follow_prompt(self, request: Request) -> None:
         """Look a request up again if another connector has shortened its prompt, as NIXL does for recurrent models.
@@ -218,6 +219,7 @@ class StoreScheduler:
         self._send_orders()
         if self._blocks.num_held:
             disable_cascade_attention(step)
+        self._wait_limit = self._max_wait_seconds
         orders, self._relayed, self._wait_seconds = tuple(self._relayed), [], self._max_wait_seconds
         return StorePlan(reads, writes, orders, self._relays if orders else {}) if reads or writes or orders else EMPTY_STORE_PLAN
 
@@ -249,6 +251,15 @@ class StoreScheduler:
         names = tuple(request.block_hashes[: num_tokens // unit]) if self._has_events and not (adapter or media) else ()
         retention = read_retention_seconds(request)
         return Find(name, inputs, names, skips is None, bool(skips), retention, self._generation, next(self._lookups))
+
+    def _hurry_lookup(self, num_tokens: int) -> None:
+        """Have the sidecar look a long prompt up while vLLM searches its own cache, and let the next step wait longer for it."""
+        seconds = min(num_tokens * _WAIT_SECONDS_PER_TOKEN, _MAX_WAIT_SECONDS - self._wait_limit)
+        if self._indexes is not None and seconds > 0:
+            self._wait_limit += seconds
+            started = time.monotonic()
+            self._indexes.wait_until_sent(seconds)
+            self._wait_seconds += seconds - (time.monotonic() - started)
 
     def _collect(self, *, may_wait: bool) -> bool:
         """Apply the results of this process's indexes, and return whether there was an answer."""
