@@ -37,6 +37,8 @@ class DeviceRank:
         info = replace(info, fingerprint=fingerprint or info.fingerprint)
         self.agent = TransferAgent(settings, info, shards, device_cache=self.cache)
         self.sent, self.received, self.failed, self.holds, self.reports = set(), set(), set(), set(), []
+        self.first_tokens = {}
+        self.token_senders = {}
         self._rng = np.random.default_rng(layout.tp_rank)
 
     async def __aenter__(self):
@@ -64,6 +66,7 @@ class DeviceRank:
         self.agent.begin(
             StepPlan((offer,), chunks=chunks) if is_last else StepPlan(started=(offer,) * (not first), chunks=chunks)
         )
+        self.token_senders |= self.agent.list_token_senders()
         self.kv[:, blocks] = self._rng.integers(1 << 32, size=self.kv[:, blocks].shape)
         copies = self.agent.end()
         if not is_last:
@@ -84,6 +87,7 @@ class DeviceRank:
         self.received |= ended.received
         self.failed |= ended.failed
         self.reports += ended.reports
+        self.first_tokens |= {load.request: metadata for load, metadata in ended.first_tokens}
         self.holds.update(ended.held)
         self.holds -= set(self.cache.take_released())
         return self

@@ -61,6 +61,19 @@ async def attach_again(rank):
     await rank.follow_sidecar()
 
 
+async def test_load_ends_with_the_first_token(ranks):
+    p, d = ranks
+    p.agent.send_first_tokens()
+    p.prefill("r", SOURCE)
+    d.load("r", TARGET, p, early=True)
+    await d.until(lambda: np.array_equal(d.kv[:, TARGET], p.kv[:, SOURCE]))
+    assert "r" not in d.poll().received
+    p.token_senders["r"](b"token")
+    await d.until_received("r")
+    assert d.first_tokens == {"r": b"token"}
+    assert d.reports[-1].path is Path.NIXL
+
+
 async def test_prefix_and_chunks_arrive_before_the_next_kernel_although_a_window_precedes_them(ranks):
     p, d = ranks
     lengths = 1, 3  # a window, and a group with full attention

@@ -378,6 +378,8 @@ async def prompt_is_cached_if_its_first_token_is_the_last(world, send, prefill, 
 @_scenario(_ENGINE, _DECODE)
 async def weights_change_while_the_first_token_travels(world, send, prefill, decode):
     def reload():
+        world.sidecars["p"].process.go_on()
+        world.loop.run_until(lambda: not decode.connectors[1]._worker.agent._loads.is_pending)  # The update would fail the load.
         decode.note_new_weights()
         decode.core.collective_rpc("reload_weights", kwargs={"weights_iterator": [("weight", torch.tensor([2]))]})
 
@@ -387,6 +389,5 @@ async def weights_change_while_the_first_token_travels(world, send, prefill, dec
     response = send(decode, "d", job, source)
     await _reach(world, lambda: decode.get_state("d") == "WAITING_FOR_REMOTE_KVS")
     await decode.call(reload)
-    world.sidecars["p"].process.go_on()
     await response.done
     _require((decode.first_starts["d"], decode.adopted), (99, {}), "the hit, and the requests with the prefill's token")
