@@ -13,6 +13,8 @@ import pytest_asyncio
 from playwright.sync_api import expect
 
 from kvferry.bench.dashboard.paint import launch_browser
+from kvferry.router.backends.vllm import monitor
+from kvferry.router.backends.vllm.scraping import SELECTION_PATH
 from tests.e2e.cluster_process import wait_until
 from tests.fakes import cluster
 from tests.fakes.agent_streams import FEW_LETTERS, SAMPLED, approximate, build_case, check_cuts, cutting
@@ -71,6 +73,16 @@ async def clear_cache(instance):
 @pytest.mark.skipif(not IS_OFFICIAL, reason="the CPU release does not serve /render in development mode")
 async def test_router_derives_the_tokens_of_each_turn_on_every_api(pair):
     await check_rendering(pair.prefill.http)
+
+
+@pytest.mark.vllm_ci
+async def test_selected_metrics_are_few_and_have_all_that_the_router_reads(pair):
+    whole = (await pair.decode.http.get("/metrics")).content
+    selected = (await pair.decode.http.get(SELECTION_PATH)).content
+    assert len(selected) < len(whole) / 4
+    patterns = [each for each in vars(monitor).values() if isinstance(each, re.Pattern) and b"vllm:" in each.pattern]
+    assert [each for each in patterns if len(each.findall(selected)) < len(each.findall(whole))] == []
+    assert sum(bool(each.search(selected)) for each in patterns) > 5
 
 
 @pytest.mark.vllm_ci

@@ -28,6 +28,7 @@ from kvferry.router.backends.proxy.monitor import DIAGNOSIS_SECONDS, ProxyMonito
 from kvferry.router.backends.vllm.aborts import find_abort
 from kvferry.router.backends.vllm.cache_feed import PolledMirror, list_endpoints
 from kvferry.router.backends.vllm.handoffs import HandoffHealth
+from kvferry.router.backends.vllm.scraping import Scraper
 from kvferry.router.fleet.blame import HungError, StoppingError, recast
 from kvferry.router.fleet.cluster import Cluster
 from kvferry.router.fleet.engine_cache import PromptTotals
@@ -45,10 +46,12 @@ _IDLE_SCRAPE_SECONDS = 30.0
 # An instance that refuses canaries (it requires an API key) cannot prove its recovery, so it gets traffic again after this time.
 _EJECTION_SECONDS = 30.0
 _MAX_CONNECTORS = 16
+# A metric that is read here must also be listed in scraping.py.
 _ABORTED = re.compile(rb'\nvllm:request_success_total\{.*\bfinished_reason="abort".*\} ([\d.e+]+)')
 _PROGRESS = re.compile(rb"\nvllm:(?:kv_cache_usage_perc|num_requests_(?:running|waiting)|(?:prompt|generation)_tokens_total)\{.*")
 _HANDOFFS = re.compile(rb"\nvllm:kvferry_(received|lost)_prompts_total\{.*\} ([\d.e+]+)")
 _PROMPT_TOKENS = re.compile(rb'\nvllm:kvferry_prompt_tokens_total\{.*\bsource="(\w+)".*\} (\d[\d.e+]*)')
+_FIRST_TOKENS = re.compile(rb'\nvllm:kvferry_first_tokens_total\{.*\boutcome="(\w+)".*\} (\d[\d.e+]*)')
 _TIMED = re.compile(rb"\nvllm:kvferry_timed_prefill_(tokens|seconds)_total\{.*\} (\d[\d.e+-]*)")
 _PAUSED = re.compile(rb'"is_paused": ?(true|false)')
 _NUM_BLOCKS = re.compile(rb'\nvllm:cache_config_info\{.*\bnum_gpu_blocks="(\d{1,9})"')
@@ -69,16 +72,19 @@ class Monitor(ProxyMonitor):
         has_other_connector: Its last prefill response came from a connector whose KV the router cannot release.
         dp_ranks: vLLM's numbers for its data-parallel engines. Under hybrid load balancing, they need not start at 0.
         num_aborted: The requests that the engine itself has aborted, as last seen.
+        first_tokens: Its hand-offs by the outcome for their first token, once its metrics have been read.
         progressed_after: The engine is known to have run a step after this time.
     """
 
     def __init__(self, client: Client, role: Role, cluster: Cluster, stall_seconds: float) -> None:
         super().__init__(client, role, cluster, VLLM)
+        self._scraper = Scraper(client)
         self.handoffs = HandoffHealth()
         self.connectors: dict[tuple[str, ...], None] = {}
         self.has_other_connector = False
         self.dp_ranks: list[int] = []
         self.num_aborted = 0.0
+        self.first_tokens: Counter[str] | None = None
         self.progressed_after = self._scraped_at = -math.inf
         self._requests: set[object] = set()  # Those that wait for this engine alone.
         self._adopted: asyncio.Task[Any] | None = None
@@ -189,10 +195,11 @@ class Monitor(ProxyMonitor):
                         self._subscribe((await self.client.fetch("/kv_event_sources"))[1])
                 if follows_load or self.cache.wants_totals or self._pending_since < math.inf or now() >= next_scrape:
                     started = now()
-                    self._read_metrics((await self.client.fetch("/metrics"))[1])
+                    self._read_metrics(await self._scraper.scrape())
                     self._scraped_at, next_scrape = started, now() + _IDLE_SCRAPE_SECONDS
         except PeerUnavailableError as failure:
             self._is_down, self.reset_at = True, now()
+            self._scraper.reset()
             if was_down:  # A vLLM that has killed its engine on SIGTERM stops listening, but leaves its requests open forever.
                 self._cluster.report_stall(self.client.name, recast(failure, StoppingError))
             raise
@@ -253,6 +260,7 @@ class Monitor(ProxyMonitor):
             self._note_progress(self._scraped_at)
         self._read_aborts(text)
         self._read_totals(text)
+        self._read_first_tokens(text)
         self._read_cache_config(text)
         handoffs, block_size = _HANDOFFS.findall(text), _BLOCK_SIZE.search(text)
         num_blocks, usage, cache = _NUM_BLOCKS.search(text), _USAGE.findall(text), self.cache
@@ -284,6 +292,12 @@ class Monitor(ProxyMonitor):
         cache.totals = PromptTotals(self.client.name, tokens.total(), saved, seconds / max(num_timed, 1)) if tokens else None
         cache.lacks_totals = "" if tokens else "Run vLLM with this release of the connector, and without --disable-log-stats."
         cache.wants_totals = False
+
+    def _read_first_tokens(self, metrics: bytes) -> None:
+        totals = Counter[str]()
+        for outcome, count in _FIRST_TOKENS.findall(metrics):
+            totals[outcome.decode()] += int(float(count))
+        self.first_tokens = totals or self.first_tokens  # A failed scrape is no restart.
 
     def _read_cache_config(self, metrics: bytes) -> None:
         config = dict(_LABEL.findall(found[1])) if (found := _CACHE_CONFIG.search(metrics)) else {}
