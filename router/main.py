@@ -29,6 +29,7 @@ from kvferry.proto.codec import api, rpc
 from kvferry.router.admin.control.search import find_replicas
 from kvferry.router.admin.transports import create_grpc_handlers
 from kvferry.router.api.auth import list_http_warnings
+from kvferry.router.allocator import keep_spare_memory
 from kvferry.router.api.connections import count_max_requests
 from kvferry.router.api.exchange import get_idle_seconds
 from kvferry.router.app import Router
@@ -113,6 +114,7 @@ async def _serve(config: RouterConfig) -> None:
             asyncio.get_running_loop().add_signal_handler(number, router.stop)
         gc.freeze()  # A full collection would otherwise stop all requests to traverse every module.
         collapse_heap()
+        keep_spare_memory()
         gc.set_threshold(MAX_YOUNG_OBJECTS)
         await router.serve(listener)
 

@@ -17,15 +17,17 @@ __all__ = ["MAX_INLINE_BYTES", "Outgoing", "offload", "to_payload", "write_in_sl
 T = TypeVar("T")
 
 MAX_INLINE_BYTES = 256 << 10
-"""The event loop itself works on bodies up to this size."""
+"""The event loop itself parses responses up to this size."""
 
+# A native pass over this much takes a few milliseconds. Below that, waking a thread and the loop again adds more than it saves.
+_MIN_OFFLOADED_BYTES = 1 << 20
 _SLICE_BYTES = 1 << 20
 _THREADS = ThreadPoolExecutor(4, "bodies")  # In the default executor, large bodies would delay DNS lookups.
 
 
 async def offload(num_bytes: int, work: Callable[..., T], *arguments: object) -> T:
     """Call ``work``, in a thread if ``num_bytes`` is large. That helps only if no single C call in it holds the GIL for long."""
-    if num_bytes <= MAX_INLINE_BYTES:
+    if num_bytes <= _MIN_OFFLOADED_BYTES:
         return work(*arguments)
     return await asyncio.get_running_loop().run_in_executor(_THREADS, work, *arguments)
 

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Any, ClassVar, Generic, TypeVar
 
 import msgspec
+import numpy as np
 
 from kvferry.router.api.bulk import Outgoing, offload
 from kvferry.router.api.folds import Folds
@@ -38,7 +39,6 @@ COMPLETION_PATHS = ("/v1/completions", "/v1/chat/completions")
 
 # A miss means recomputing the prefix, while requests that hit the cache are short. So a hit is worth several queued requests.
 _HIT_WEIGHT = 4.0
-_MAX_INLINE_SPLIT_BYTES = 1 << 20  # Up to this size, a thread would cost more than splitting the prompt does.
 
 
 @dataclass(slots=True)
@@ -149,7 +149,7 @@ class ProxyRequest(ABC, Generic[B]):
             return
         is_sglang = self._backend.engine == SGLANG
         arguments = call.body, self.encoded, ledger.seed, not is_sglang
-        prompt = split(*arguments) if call.size <= _MAX_INLINE_SPLIT_BYTES else await offload(call.size, split, *arguments)
+        prompt = await offload(call.size, split, *arguments)
         self.misses = MissTracker(ledger, self.run, call.path, call.body, prompt, tenant, is_sglang=is_sglang)
 
     def start(self, pair: Pair) -> Attempt:
@@ -188,7 +188,9 @@ class ProxyRequest(ABC, Generic[B]):
             last = self.trail.read_last()
             run.prompt_tokens, run.completion_tokens = last.num_prompt_tokens, last.num_output_tokens
         elif self.journal and not run.prompt_tokens:
-            run.prompt_tokens, run.completion_tokens = self.journal.prompt_ids.count(b","), self.journal.output_ids.count(b",")
+            # NumPy counts the commas of a long prompt many times faster than bytearray.count.
+            run.prompt_tokens = int(np.count_nonzero(np.frombuffer(self.journal.prompt_ids, np.uint8) == ord(",")))
+            run.completion_tokens = self.journal.output_ids.count(b",")
 
     def _start_recording(self, pair: Pair) -> None:
         call = self.call
