@@ -74,7 +74,7 @@ class VllmRank:
         self.take_finished = agent.take_ended if IS_FIRST_RELEASE else agent.take_finished
 
     def prefill(self, request, _):
-        """Compute the prompt in two steps."""
+        """Compute the prompt in two steps. A rank that can send a cached prefix early finds the first block cached."""
         kv = make_kv(request, self.layout.tp_rank, self.layout.tp_size)
         for first, end in ((0, 2), (2, len(SOURCE))):
             blocks, plan = SOURCE[first:end], {"prompts": (Prompt(request, request, (SOURCE,)),)} if first else {}
@@ -82,6 +82,10 @@ class VllmRank:
                 plan["started"] = (Prompt(request, request, (), num_blocks=(len(SOURCE),)),)
             if HAS_EARLY_OFFERS or self.cache:
                 plan["chunks"] = (Chunk(request, blocks, first and self.cache is not None, *[first] * HAS_EARLY_OFFERS),)
+            if "prefixes" in Plan.__dataclass_fields__ and not first:
+                self.kv[:, blocks[0]] = kv[:, 0]
+                cached = Chunk(request, blocks[:1], first=0, end_token=self.layout.block_tokens)
+                plan["prefixes"] = (find("vllm.metadata:Prefix")(cached, find("vllm.metadata:Writer").EARLIER),)
             self.agent.begin(Plan(**plan))
             self.kv[:, blocks] = kv[:, first:end]
             for _ in range(self.layout.layers):

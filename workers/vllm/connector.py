@@ -358,7 +358,7 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
         if has_feed(self._vllm_config):
             follow_pool(gpu_block_pool, self._groups.windows)
         is_producer = self._vllm_config.kv_transfer_config.is_kv_producer
-        self._writes = StepWrites(gpu_block_pool.hash_block_size, follows_all_steps=is_producer)
+        self._writes = StepWrites(gpu_block_pool.hash_block_size, follows_all_steps=is_producer, has_siblings=self._has_siblings)
         self._staging = StagingPlanner(
             gpu_block_pool,
             self._groups,

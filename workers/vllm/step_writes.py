@@ -12,6 +12,7 @@ from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 from kvferry.types import RequestId
+from kvferry.workers.vllm.compat.requests import may_load_in_step
 from kvferry.workers.vllm.compat.types import Request, Step
 
 
@@ -39,7 +40,8 @@ class StepWrites:
     An engine that seldom prefills clears ``follows_all_steps``, so that its other steps cost nothing.
     """
 
-    def __init__(self, hash_tokens: int, *, follows_all_steps: bool) -> None:
+    def __init__(self, hash_tokens: int, *, follows_all_steps: bool, has_siblings: bool = False) -> None:
+        self._has_siblings = has_siblings
         self._hash_tokens = hash_tokens
         self._follows_all_steps = follows_all_steps
         self._previous: Sequence[_Write] = _ANYTHING
@@ -50,8 +52,7 @@ class StepWrites:
         if not step.total_num_scheduled_tokens:
             return
         self._previous = self._current
-        # Another connector may load a prefix while the step runs.
-        if getattr(step, "has_sync_kv_loads", True) or not (has_prefills or self._follows_all_steps):
+        if may_load_in_step(step, has_siblings=self._has_siblings) or not (has_prefills or self._follows_all_steps):
             self._current = _ANYTHING
         else:
             self._current = self._list_writes(step, requests)

@@ -48,8 +48,6 @@ class Device(base.Device):
         return sum(nbytes for time, direction, nbytes in self._staged if direction == to_host and start <= time < end)
 
     def launch(self, seconds, kernel, *arguments):
-        if seconds and self.step_seconds:
-            seconds = self.step_seconds
         self._busy_until = max(self._busy_until, self.world.loop.time()) + seconds + 2 * TICK
         self.world.loop.call_at(self._busy_until, kernel, *arguments)
 

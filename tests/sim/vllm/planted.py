@@ -135,6 +135,11 @@ def reused_block_is_stored(original, blocks, noted, first):
     return original(blocks, current, first)
 
 
+@_replaces(RankStore, "read", _WRONG_KV)
+def every_read_overlaps_the_running_step(original, store, copies, step_start):
+    original(store, [replace(copy, overlaps_step=True) for copy in copies], step_start)
+
+
 @_replaces(RankStore, "_has_succeeded", _WRONG_KV)
 def failed_copy_counts(*_):
     return True

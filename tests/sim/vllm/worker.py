@@ -260,7 +260,7 @@ class Executor(abstract.Executor):
                 for request in filter(None, (each.lora_request for each in step.scheduled_new_reqs)):
                     worker.model_runner.lora_manager.activate(request)
                 worker.hooks.pre_forward(step)
-            device.launch(device.random.random() * engine.spec.step_seconds, self._forward, batch, sampled)
+            device.launch(device.step_seconds or device.random.random() * engine.spec.step_seconds, self._forward, batch, sampled)
             results = [worker.hooks.post_forward(step.finished_req_ids) for worker in self.workers]
             if self._sampling_seconds:
                 device.launch(self._sampling_seconds, lambda: None)

@@ -84,6 +84,11 @@ def disable_cascade_attention(step: Step) -> None:
         step.num_common_prefix_blocks = [0] * len(step.num_common_prefix_blocks)
 
 
+def may_load_in_step(step: Step, *, has_siblings: bool) -> bool:
+    """Return whether a connector may load KV while a step runs. If vLLM does not say, any other connector might."""
+    return bool(getattr(step, "has_sync_kv_loads", has_siblings))
+
+
 def may_chain_block_copies(pool: BlockPool) -> bool:
     """Return whether :func:`unchain_block_copies` is needed. Newer releases allow no partial hit on a block that a step fills."""
     return not hasattr(pool, "is_block_unmaterialized")
