@@ -1,7 +1,9 @@
 """Counts what the connector and a real sidecar do for one more turn of a long conversation."""
 
+import asyncio
 from collections import Counter
 from dataclasses import replace
+from hashlib import blake2b
 
 import numpy as np
 import pytest
@@ -13,7 +15,9 @@ from kvferry.kvstore.daemon.tiers.costs import CostModel
 from kvferry.kvstore.pool import BlockPool, prefixes
 from kvferry.kvstore.pool.key_links import KeyLinks
 from kvferry.proto.codec import api
-from kvferry.workers.vllm.store import index
+from kvferry.proto.codec.framed import FramedChannel
+from kvferry.workers.vllm import metadata
+from kvferry.workers.vllm.store import index, scheduler
 from kvferry.workers.vllm.store.chains import Chains
 from tests.fakes.vllm_store import make_request
 from tests.integration.daemons import FINGERPRINT, Control
@@ -66,6 +70,27 @@ async def test_lookup_holds_the_prefix_once_and_otherwise_handles_only_new_block
     assert await engine.compute(range(NUM_BLOCKS * SIZE), TABLES, block_hashes=HASHES) == NUM_OLD * SIZE
     assert work.pop("_add_reader") == NUM_OLD
     assert work == dict.fromkeys(("locate", "stored_prefix", "_insert", "describe_block", "list_chain"), NUM_NEW)
+
+
+async def test_long_lookup_is_sent_before_vllm_goes_on(conversation, monkeypatch):
+    _, engine = conversation
+    for name, value in {"_MIN_LONG_TOKENS": 1, "_WAIT_SECONDS_PER_TOKEN": 1.0, "_MAX_WAIT_SECONDS": 60.0}.items():
+        monkeypatch.setattr(scheduler, name, value)
+    work = Work()
+    work.watch(monkeypatch, FramedChannel, "call", lambda _, method, *__: method is api.ACQUIRE)
+    request = make_request(range(NUM_BLOCKS * SIZE), block_hashes=HASHES)
+    engine.scheduler.add_request(request, "")
+    assert work["call"] == 1
+    assert await asyncio.to_thread(engine.scheduler.count_stored, request, 0) == NUM_OLD * SIZE
+
+
+def test_digest_of_the_next_turn_hashes_only_its_end_and_equals_that_of_releases(monkeypatch):
+    metadata.digest_of(range(100_000), "turns")
+    work = Work()
+    work.watch(monkeypatch, metadata, "_extend_state", lambda _, packed: len(packed) // 4)
+    for tokens, num_hashed in ((range(102_000), 102_000 % 4096), ([1, *range(1, 102_000)], 102_000)):
+        assert metadata.digest_of(tokens, "turns") == blake2b(np.array(tokens, "<u4").tobytes(), digest_size=16).digest()
+        assert work.pop("_extend_state") == num_hashed
 
 
 async def test_response_stores_again_what_the_sidecar_has_evicted(conversation):

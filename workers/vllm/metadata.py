@@ -6,6 +6,7 @@ from array import array
 from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import Enum, auto
+from functools import lru_cache
 from hashlib import blake2b
 
 from kvferry.keys import NO_NAMESPACE, Namespace
@@ -17,14 +18,35 @@ from kvferry.workers.vllm.topology import Sharding
 __all__ = ["EMPTY_PLAN", "Adapter", "Chunk", "Load", "LoadHold", "Prompt", "SidecarStatus", "SplitQuery", "StepPlan", "digest_of"]
 
 _DIGEST_BYTES = 16
+# The hash state behind each whole chunk of recent prompts is remembered, for 4 million tokens in 18 MB.
+_CHUNK_BYTES = 16 << 10
+_MAX_CHUNKS = 1024
+_EMPTY_STATE = blake2b(digest_size=_DIGEST_BYTES)
 
 
-def digest_of(tokens: Sequence[int] | None) -> bytes:
+def digest_of(tokens: Sequence[int] | None, namespace: str = "") -> bytes:
     """Hash a prompt's token IDs; pass None for a prompt of embeddings.
 
     Two engines can tokenize one request differently, for example if the chat template includes the date.
+    The result does not depend on ``namespace``, which keeps the hashing time from revealing another tenant's recent prompts.
     """
-    return blake2b(array("I", tokens or ()).tobytes(), digest_size=_DIGEST_BYTES).digest()
+    packed = array("I", tokens or ()).tobytes()
+    end = len(packed) - len(packed) % _CHUNK_BYTES
+    state = _EMPTY_STATE
+    for start in range(0, end, _CHUNK_BYTES):
+        state = _recall_state(state, packed[start : start + _CHUNK_BYTES], namespace)
+    return _extend_state(state, packed[end:]).digest()
+
+
+@lru_cache(_MAX_CHUNKS)
+def _recall_state(state: blake2b, packed: bytes, _: str) -> blake2b:
+    return _extend_state(state, packed)
+
+
+def _extend_state(state: blake2b, packed: bytes) -> blake2b:
+    extended = state.copy()
+    extended.update(packed)
+    return extended
 
 
 @dataclass(frozen=True, slots=True)

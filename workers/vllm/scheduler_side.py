@@ -515,7 +515,8 @@ class SchedulerSide:
             tokens.extend(record.prefill.uncomputed)
         if tokens and num_tokens > len(tokens):
             tokens = copy_tokens(record.request, num_tokens)
-        digest = with_field(digest_of(tokens[:num_tokens]), Field.WEIGHTS, self._get_weight_salt(record))
+        digest = digest_of(tokens[:num_tokens], record.request.cache_salt or "")
+        digest = with_field(digest, Field.WEIGHTS, self._get_weight_salt(record))
         return with_field(digest, Field.MEDIA, self._media.identify(record.request))
 
     def _reset_prefix_cache(self, reset: Callable[[], bool]) -> bool:

@@ -23,7 +23,7 @@ from kvferry.transfer.exchange.marks import Marks
 from kvferry.transfer.exchange.messages import Hello
 from kvferry.workers.handoff import link
 from kvferry.workers.session import attachment, endpoint
-from kvferry.workers.vllm import connector, device_cache, loads, runtime
+from kvferry.workers.vllm import connector, device_cache, loads, metadata, runtime
 from kvferry.workers.vllm.cache import rank
 from kvferry.workers.vllm.compat import check
 from kvferry.workers.vllm.store import chains, index
@@ -143,6 +143,7 @@ def replace_edges(world):
         (prompt_keys, "_MAX_CHUNK_BLOCKS", (1, 2, 3)[world.plan.seed % 3]),
         (prefixes, "_SEGMENT_BLOCKS", (1, 2, 3, 4, 64)[world.plan.seed % 5]),
         (store_scheduler, "_MIN_LONG_TOKENS", 64),
+        (metadata, "_CHUNK_BYTES", 64),
         (chains, "_CHUNK_KEYS", 4),
         (index, "_NUM_NEAR_BOUNDARIES", (2, 16)[world.plan.seed % 2]),
         # Each worker sets these three for itself.
