@@ -1,6 +1,5 @@
 """The next turn of a conversation, on every API: its answer, its first token, its rank and the KV that moves."""
 
-import json
 import math
 from concurrent.futures import ThreadPoolExecutor
 
@@ -9,6 +8,7 @@ import numpy as np
 import pytest
 
 from kvferry.common.protocol.rendering import RENDER_PATH
+from tests.fakes.verify import ADMIN_KEY
 from tests.parity import Case
 from tests.sglang.checks import assert_idle, count_sent_bytes, open_room
 from tests.sglang.servers import PAGE_SIZE, http, wait_until
@@ -66,7 +66,10 @@ def test_turn_follows_a_prefix_that_the_router_has_not_sent_and_moves_only_new_p
         return {each["dp_rank"]: each["total_prefill_uncached_tokens"] for each in moe.prefill.get("/v1/loads").json()["loads"]}
 
     def is_mirrored(tokens):
-        return '"engine"' in json.dumps(moe.router.post("/admin/api/LocatePrefix", prefix={"token_ids": tokens}).json())
+        headers = {"authorization": f"Bearer {ADMIN_KEY}"}
+        response = http.post(f"{moe.router.url}/admin/api/LocatePrefix", json={"prefix": {"token_ids": tokens}}, headers=headers)
+        tiers = [tier for match in response.raise_for_status().json()["matches"] for tier in match["tiers"]]
+        return any(each["tier"] == "engine" and each["numBlocks"] == len(tokens) // PAGE_SIZE for each in tiers)
 
     def send(call):
         """Return the bytes of KV that a call moves, and the prefill ranks that compute for it."""
