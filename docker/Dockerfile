@@ -3,6 +3,8 @@
 ARG BASE=docker.io/library/debian:bookworm-slim
 ARG VLLM_IMAGE=docker.io/vllm/vllm-openai:v0.36.0
 ARG SGLANG_IMAGE=docker.io/lmsysorg/sglang:v1.0.1
+# The engines import it only if they are set to use it. vLLM 0.36 then needs 0.3.6 or newer.
+ARG FASTOKENS="fastokens>=0.3.5"
 # These two build the wheel for the engine images.
 ARG WHEEL_BASE=docker.io/library/python:3.12-slim-bookworm
 ARG MICROMAMBA_IMAGE=docker.io/mambaorg/micromamba:2
@@ -69,9 +71,10 @@ RUN /src/scripts/build-wheel python3 /dist
 
 # vLLM with the connector. It keeps the base image's user and entry point, and also runs as user 10001.
 FROM ${VLLM_IMAGE} AS vllm
+ARG FASTOKENS
 RUN [ -d /etc/libibverbs.d ] || { apt-get update && apt-get install --yes --no-install-recommends ibverbs-providers && rm -rf /var/lib/apt/lists/*; }
 RUN --mount=from=build-wheel,source=/dist,target=/dist \
-    uv pip install --no-cache --python "$(command -v python3)" --break-system-packages "$(ls /dist/kvferry-*.whl)[object]" \
+    uv pip install --no-cache --python "$(command -v python3)" --break-system-packages "$(ls /dist/kvferry-*.whl)[object]" "${FASTOKENS}" \
  && KVFERRY_REQUIRE_CORE=1 python3 -c 'import kvferry.workers.session.attachment' \
  && python3 -c 'from kvferry.transfer.verbs.binding import choose_binding; choose_binding()' \
  && kvferry drain --help >/dev/null \
@@ -79,9 +82,10 @@ RUN --mount=from=build-wheel,source=/dist,target=/dist \
 
 # SGLang with the transfer and HiCache backends, likewise.
 FROM ${SGLANG_IMAGE} AS sglang
+ARG FASTOKENS
 RUN [ -d /etc/libibverbs.d ] || { apt-get update && apt-get install --yes --no-install-recommends ibverbs-providers && rm -rf /var/lib/apt/lists/*; }
 RUN --mount=from=build-wheel,source=/dist,target=/dist \
-    python3 -m pip install --no-cache-dir --break-system-packages /dist/kvferry-*.whl \
+    python3 -m pip install --no-cache-dir --break-system-packages /dist/kvferry-*.whl "${FASTOKENS}" \
  && KVFERRY_REQUIRE_CORE=1 python3 -c 'import kvferry.workers.client' \
  && python3 -c 'from kvferry.transfer.verbs.binding import choose_binding; choose_binding()' \
  && kvferry drain --help >/dev/null \

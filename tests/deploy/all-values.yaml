@@ -1,6 +1,6 @@
 # Turns on the chart's optional parts.
 image: {registry: registry.example.com/, tag: 20260101, pullSecrets: [{name: pull}]}
-model: {name: "/models/a: b #c", servedName: "007", hfTokenSecret: hub}
+model: {name: "/models/a: b #c", servedName: "007", hfTokenSecret: hub, fastokens: true}
 router:
   replicas: null
   args: [--max-requests, 2000000]

@@ -40,6 +40,18 @@ def test_chart_installs_and_its_pods_are_admitted(apiserver, values, pod_securit
     assert len(apiserver.create_pods(namespace)) == num_workloads
 
 
+@pytest.mark.parametrize("is_on", [False, True])
+def test_one_value_turns_fastokens_on_for_either_engine(is_on):
+    model = {"name": "m", "fastokens": True} if is_on else {"name": "m"}
+    switches = {
+        "vllm": ("env", {"name": "VLLM_USE_FASTOKENS", "value": "1"}),
+        "sglang": ("args", "--tokenizer-backend=fastokens"),
+    }
+    for kind, (field, switch) in switches.items():
+        objects = render({"model": model, "engine": {"kind": kind}})
+        assert [switch in get_container(objects, role, "engine")[field] for role in ("prefill", "decode")] == [is_on, is_on]
+
+
 def test_unknown_pod_field_is_refused(apiserver):
     with pytest.raises(HelmError, match="nodeSelecter"):
         apiserver.install(apiserver.create_namespace("restricted"), {"pod": {"spec": {"nodeSelecter": {"a": "b"}}}})

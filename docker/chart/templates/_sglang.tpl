@@ -48,6 +48,9 @@ args:
   {{- /* SGLang has no variable for its API key. */}}
   - --api-key=$(ENGINE_API_KEY)
   {{- end }}
+  {{- if $values.model.fastokens }}
+  - --tokenizer-backend=fastokens
+  {{- end }}
   {{- with $values.model.servedName }}
   - {{ print "--served-model-name=" . | quote }}
   {{- end }}

@@ -67,6 +67,9 @@ args:
 finalArgs: {{ .isLeader | ternary "[]" "[--headless, --api-server-count=0]" }}
 env:
   - {name: VLLM_HOST_IP, value: $(POD_IP)}
+  {{- if and $values.model.fastokens (not (include "kvferry.variable" (list $engine.env "VLLM_USE_FASTOKENS"))) }}
+  - {name: VLLM_USE_FASTOKENS, value: "1"}
+  {{- end }}
 apiKeyEnv: VLLM_API_KEY
 startupEnv: VLLM_ENGINE_READY_TIMEOUT_S
 healthPath: {{ .isLeader | ternary "/health" "" | quote }}
