@@ -75,7 +75,7 @@ class Latency:
             return []
         advice = (
             f"Tokenizing without fastokens takes {slow.sum_seconds / self.ttft.sum_seconds:.0%} of TTFT. If the prompts are long "
-            "texts, check that fastokens supports the model, and set the chart value model.fastokens=true, "
+            "texts, check the model with scripts/compare_fastokens.py, and set the chart value model.fastokens=true, "
             "vLLM's VLLM_USE_FASTOKENS=1 or SGLang's --tokenizer-backend=fastokens on all instances."
         )
         return [advice]

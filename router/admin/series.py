@@ -37,7 +37,6 @@ class TimeSeries:
     def __init__(self, started: float) -> None:
         self._started = started
         self._buckets: dict[int, _Bucket] = {}
-        self._slow_paths = SlowPathCounts()
 
     def add(self, request: FinishedRequest) -> None:
         bucket = self._get_bucket(request.time + request.seconds)
@@ -53,11 +52,9 @@ class TimeSeries:
             totals["cached"] += min(request.cached_tokens, num_tokens)
         bucket.latency.add(request)
 
-    def update_slow_paths(self, totals: SlowPathCounts, now: float) -> None:
-        """Count what has been added to ``totals`` since the last call."""
-        if added := totals - self._slow_paths:
-            self._get_bucket(now).slow_paths.update(added)
-        self._slow_paths = totals
+    def add_slow_paths(self, counts: SlowPathCounts, now: float) -> None:
+        if counts:
+            self._get_bucket(now).slow_paths.update(counts)
 
     def sample(self, window_seconds: int, now: float) -> pb.GetTimeSeriesResponse:
         """Return the samples of a window. The last one covers the step in progress."""

@@ -36,7 +36,7 @@ from kvferry.router.admin.privacy import conceal, needs_admin
 from kvferry.router.admin.requests import FinishedRequest, RequestLog
 from kvferry.router.admin.savings import Savings
 from kvferry.router.admin.series import TimeSeries
-from kvferry.router.admin.slow_paths import read_slow_paths
+from kvferry.router.admin.slow_paths import SlowPathReader
 from kvferry.router.api.auth import KeyRole, Principal, list_http_warnings
 from kvferry.router.api.exchange import Admission, Exchange
 from kvferry.router.audit.auditor import Auditor
@@ -112,6 +112,7 @@ class AdminService:
         self._health = HealthTracker(cluster, self.events)
         self._requests = RequestLog()
         self._series = TimeSeries(time.time())
+        self._slow_paths = SlowPathReader(cluster.metrics, backend.vllm.monitors)
         self._savings = Savings(cluster.metrics)
         self._miss_ledgers = backend.vllm.misses, backend.sglang.misses
         self._replies: Memo[Reply] = Memo(_MAX_CACHED_REPLIES)
@@ -238,7 +239,7 @@ class AdminService:
         return response
 
     def _track_slow_paths(self) -> None:
-        self._series.update_slow_paths(read_slow_paths(self._cluster.metrics), time.time())
+        self._series.add_slow_paths(self._slow_paths.take_new(), time.time())
 
     def _track_health(self) -> None:
         if self._config.engine_api_key_file:

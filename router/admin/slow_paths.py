@@ -8,13 +8,16 @@ from typing import NamedTuple
 
 from kvferry.common.metrics import Metrics
 from kvferry.proto import admin_pb2 as pb
+from kvferry.router.backends.vllm.monitor import Monitor
 
 # Requests by metric and cause.
 SlowPathCounts = Counter[tuple[str, str]]
 
+_FIRST_TOKENS = "vllm:kvferry_first_tokens"
+
 
 class SlowPath(NamedTuple):
-    """``causes`` has a clause that can follow "because" for each value of the metric's label ``why``."""
+    """``causes`` has a clause that can follow "because" for each value of the metric's label."""
 
     title: str
     causes: Mapping[str, str]
@@ -38,11 +41,11 @@ SLOW_PATHS = {
         "Dispatched sequentially",
         {
             "new_engine": "this router has had no response from the prefill engine yet",
-            "address_changed": "the address of the prefill engine's sidecar has changed",
+            "address_changed": "the prefill engine has a new address, or kept no KV for its last request",
             "other_connector": "the prefill instance uses another KV connector",
             "checksums": "the decode instance needs the checksums in the prefill response",
             "unknown_rank": "the router could not choose the data-parallel rank",
-            "stateful": "the request needs state that one instance has",
+            "stateful": "the response may be stored, or may call a built-in tool",
             "retry": "an earlier attempt had failed",
             "no_start_report": "a busy prefill instance did not report the start of the prefill",
             "decode_full": "the decode instance had too few free blocks",
@@ -62,21 +65,61 @@ SLOW_PATHS = {
             "endpoint": "this endpoint cannot be disaggregated",
         },
     ),
+    _FIRST_TOKENS: SlowPath(
+        "First token sampled again (all routers)",
+        {
+            "model": "the model's hand-offs do not include the last prompt token",
+            "engine": "the decode instance's release or settings rule out the prefill instance's token",
+            "logprobs": "the request asks for log probabilities",
+            "seed": "the request samples with a seed",
+            "min_tokens": "the request sets min_tokens",
+            "audit": "the request was audited",
+            "failed_load": "the KV did not arrive",
+            "not_sent": "the prefill instance sent no token",
+            "settings": "the two instances resolved different sampling settings",
+            "adapter": "the decode instance had not loaded the adapter yet",
+            "weights": "the decode instance's weights may have changed",
+        },
+    ),
 }
 # With these, the request has taken its fastest path.
-_HARMLESS_CAUSES = ("local_prefill", "same_instance", "endpoint")
+HARMLESS_CAUSES = ("local_prefill", "same_instance", "endpoint", "prefill", "split_prefill", "resumed")
 
 
-def read_slow_paths(metrics: Metrics) -> SlowPathCounts:
-    """Return the totals since the router started."""
-    totals = SlowPathCounts()
-    for name in SLOW_PATHS:
-        [family] = metrics.counter(name).collect()
-        for sample in family.samples:
-            cause = sample.labels["why"]
-            if sample.name.endswith("_total") and cause not in _HARMLESS_CAUSES:
-                totals[name, cause] = int(sample.value)
-    return totals
+class SlowPathReader:
+    """Reads the growth of the router's counters, and of those of the vLLM instances that ``monitors`` has at the time."""
+
+    def __init__(self, metrics: Metrics, monitors: Mapping[str, Monitor]) -> None:
+        self._metrics = metrics
+        self._monitors = monitors
+        self._own = SlowPathCounts()
+        self._instances: dict[str, Counter[str]] = {}
+
+    def take_new(self) -> SlowPathCounts:
+        """Return what has been counted since the last call."""
+        added = self._take_own() + self._take_first_tokens()
+        return Counter({(name, cause): count for (name, cause), count in added.items() if cause not in HARMLESS_CAUSES})
+
+    def _take_own(self) -> SlowPathCounts:
+        previous = self._own
+        self._own = SlowPathCounts()
+        for name in sorted(SLOW_PATHS.keys() - {_FIRST_TOKENS}):
+            [family] = self._metrics.counter(name).collect()
+            for sample in family.samples:
+                if sample.name.endswith("_total"):
+                    self._own[name, sample.labels["why"]] = int(sample.value)
+        return self._own - previous
+
+    def _take_first_tokens(self) -> SlowPathCounts:
+        previous = self._instances
+        self._instances = {name: each.first_tokens for name, each in self._monitors.items() if each.first_tokens}
+        added = Counter[str]()
+        for name, totals in self._instances.items():
+            before = previous.get(name, totals)  # What an instance had counted when it was first seen may be of any age.
+            if before is not totals:
+                has_restarted = bool(before - totals)
+                added += totals if has_restarted else totals - before
+        return Counter({(_FIRST_TOKENS, cause): count for cause, count in added.items()})
 
 
 def describe_slow_paths(counts: SlowPathCounts) -> list[pb.SlowPath]:

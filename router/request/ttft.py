@@ -80,6 +80,8 @@ def _list_boundaries(
         return [*boundaries, (TtftStage.TOKENIZE, decode_ready), (TtftStage.PREFILL, math.inf)]
 
     prefill_ready = timeline.find_tokenized_at(prefill)
+    if prefill_ready == -math.inf and prefill.end >= first_token_at:  # A short stream can end before the prefill response.
+        prefill_ready = decode_ready
     busy = report.transfer_seconds if report else 0.0
     tail = report.tail_seconds if report else 0.0
     if pair.decode.kv_format.engine == SGLANG:  # It starts once decode has the request, and responds after the transfer.

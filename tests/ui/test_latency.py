@@ -43,7 +43,7 @@ def test_ttft_is_plotted_by_stage(ui, cluster, tmp_path):
         request.timeline.lacks_fastokens = True
         series.add(request)
     slow_paths = Counter({("exact_routing_fallbacks", "media"): 7, ("sequential_dispatches", "decode_full"): 12})
-    series.update_slow_paths(slow_paths, now=1200)
+    series.add_slow_paths(slow_paths, now=1200)
     ui.click("1 h")
     expect(ttft).to_have_text("Mean TTFT 560 ms" + "".join(f"{stage} {each} ms" for stage, each in MILLISECONDS.items()))
     expect(ui.page.get_by_role("figure", name="TPOT")).to_contain_text("mean 20 msp99 20.2 ms")
@@ -54,3 +54,5 @@ def test_ttft_is_plotted_by_stage(ui, cluster, tmp_path):
     assert {stage: 560 * area / sum(areas.values()) for stage, area in areas.items()} == pytest.approx(MILLISECONDS, abs=10)
     ui.page.screenshot(path=tmp_path / "latency.png")
     ui.check_layout()
+    ui.page.set_viewport_size({"width": 700, "height": 800})
+    wait_until(lambda: ttft.locator("canvas").evaluate("(each) => each.width") < 700, 60, "the plot has shrunk")

@@ -34,10 +34,13 @@ def list_series():
     statements = ast.parse((ROOT / "workers/vllm/stats.py").read_text()).body
     [counters] = [each.value for each in statements if isinstance(each, ast.Assign) and each.targets[0].id == "_COUNTERS"]
     series = {"up": set()} | {f"vllm:kvferry_{name}_total": set() for name in ast.literal_eval(counters)}
+    series["vllm:kvferry_first_tokens_total"] = {"outcome"}
     for prefix, table in (("kvferry_", metrics.TABLE), (metrics.SIDECAR_PREFIX, metrics.SIDECAR_TABLE)):
         for row in table:
             suffix, *extra = {"counter": ["_total"], "gauge": [""], "histogram": ["_bucket", "le"]}[row.kind.value]
             series[prefix + row.name + suffix] = {*row.labels, *extra}
+            if row.kind is metrics.Kind.HISTOGRAM:
+                series[f"{prefix}{row.name}_count"] = set(row.labels)
     return series
 
 

@@ -3,6 +3,8 @@
 import math
 import random
 import re
+from collections import Counter
+from types import SimpleNamespace
 
 import pytest
 
@@ -11,12 +13,13 @@ from kvferry.common.protocol.timing import TokenizeTime
 from kvferry.handoff import HandoffReport
 from kvferry.router.admin.requests import FinishedRequest
 from kvferry.router.admin.series import TimeSeries
-from kvferry.router.admin.slow_paths import SLOW_PATHS, read_slow_paths
+from kvferry.router.admin.slow_paths import HARMLESS_CAUSES, SLOW_PATHS, SlowPathReader
 from kvferry.router.backends.proxy.openings import has_token
 from kvferry.router.fleet.instances import REFERENCE, SGLANG, VLLM, Instance, KvFormat, Pair
 from kvferry.router.request.timeline import Timeline
 from kvferry.router.request.ttft import TtftStage, split_ttft
 from kvferry.types import Path, Role
+from kvferry.workers.vllm.first_token.messages import Outcome
 
 
 def split(engine, calls, first_token_at, transfer=None):
@@ -38,6 +41,7 @@ CASES = {
     "sequential": (VLLM, [PREFILL, ("decode", 70, 200, 15)], (0, 35, 40, 9, 6)),
     "decode tokenizes for longer": (VLLM, [PREFILL, ("decode", 10, 200, 65)], (0, 25, 40, 9, 16)),
     "token before the prefill response": (VLLM, [("prefill", 10, 105, 20), ("decode", 10, 200, 20)], (0, 20, 66, 4, 0)),
+    "no prefill response": (VLLM, [("prefill", 10, 200, 0), ("decode", 10, 200, 20)], (0, 20, 66, 4, 0)),
     "engines without the plug-in": (VLLM, [("prefill", 10, 70, 0), ("decode", 70, 200, 0)], (0, 0, 60, 4, 26)),
     "aggregated": (VLLM, [("decode", 10, 200, 20)], (0, 20, 70, 0, 0)),
     "aggregated retry": (VLLM, [PREFILL, ("lookup", 70, 72, 0), ("decode", 75, 200, 5)], (65, 5, 20, 0, 0)),
@@ -134,16 +138,29 @@ def test_fastokens_is_advised_only_where_it_helps(num_requests, tokenize_seconds
 def test_slow_paths_are_those_of_the_window():
     series = TimeSeries(started=0)
     metrics = Metrics()
+    reader = SlowPathReader(metrics, {})
     for now, count in ((10, 5), (1000, 2), (1001, 0)):
         metrics.counter("exact_routing_fallbacks").labels("media").inc(count)
         metrics.counter("undivided_requests").labels("local_prefill").inc()
-        series.update_slow_paths(read_slow_paths(metrics), now)
+        series.add_slow_paths(reader.take_new(), now)
     for window, expected in ((300, 2), (3600, 7)):
         assert [(each.cause, each.num_requests) for each in series.sample(window, now=1002).slow_paths] == [("media", expected)]
 
 
+def test_engine_counters_start_at_first_sight_and_survive_restarts():
+    monitor = SimpleNamespace(first_tokens=None)
+    reader = SlowPathReader(Metrics(), {"d": monitor})
+    assert not reader.take_new()
+    for num_fast, num_slow, expected in ((900, 50, 0), (950, 53, 3), (950, 53, 0), (1, 60, 60)):
+        monitor.first_tokens = Counter(prefill=num_fast, seed=num_slow)
+        assert reader.take_new().total() == expected
+
+
 @pytest.mark.parametrize("name", SLOW_PATHS)
 def test_every_cause_of_a_slow_path_is_explained(name):
-    [metric] = [each for each in TABLE if each.name == name]
-    listed = metric.help.partition("by cause: ")[2].partition(".")[0]
-    assert set(re.split(r", | or ", listed)) == set(SLOW_PATHS[name].causes)
+    if name.startswith("vllm:"):
+        causes = set(Outcome)
+    else:
+        [metric] = [each for each in TABLE if each.name == name]
+        causes = set(re.split(r", | or ", metric.help.partition("by cause: ")[2].partition(".")[0]))
+    assert causes <= {*SLOW_PATHS[name].causes, *HARMLESS_CAUSES}

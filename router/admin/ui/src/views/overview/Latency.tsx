@@ -87,7 +87,7 @@ export function Latency() {
             </Notice>
           ))}
           {series.slowPaths?.length > 0 && (
-            <Panel title="Slow paths" note={`This router's requests in the last ${windowLabel}`}>
+            <Panel title="Slow paths" note={`Requests that missed an optimization in the last ${windowLabel}`}>
               <Table columns={COLUMNS} rows={series.slowPaths} getKey={({ metric, cause }) => `${metric} ${cause}`} />
             </Panel>
           )}
