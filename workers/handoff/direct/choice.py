@@ -26,7 +26,6 @@ class Choice(NamedTuple):
     path: DevicePath | None
     tokens: tuple[int, ...] | None = None
     why: str = ""
-    allows_offset: bool = False
 
 
 class _Pair(Struct):
@@ -59,7 +58,7 @@ class PathChooser:
             if not obstacle and (pair is None or pair.retry_at <= now):
                 if limit := self._find_limit(sources, num_blocks):
                     return Choice(DevicePath.STAGED, why=limit)
-                return Choice(path, pair.tokens, allows_offset=pair.allows_offset) if pair else Choice(path)
+                return Choice(path, pair.tokens if pair else None)
             reasons.append(f"{path.value}: {obstacle or (pair and pair.why)}")
         return self.fall_back("; ".join(reasons))
 
@@ -71,6 +70,10 @@ class PathChooser:
         pair = self._get_pair(sources, path)
         pair.tokens = tokens
         pair.allows_offset = allows_offset
+
+    def allows_offset(self, sources: Hashable, path: DevicePath) -> bool:
+        """Return whether the sources of the verified pattern accept grants without the cached blocks."""
+        return self._get_pair(sources, path).allows_offset
 
     def succeed(self, sources: Hashable, path: DevicePath) -> None:
         self._get_pair(sources, path).backoff = 0.0

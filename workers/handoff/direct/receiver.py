@@ -202,7 +202,7 @@ class DirectReceiver:
             attempt.blocks = missing[:1]
             attempt.copies = [self._paths.patterns[credit.view].clear(missing[0], load.after)]
         else:
-            granted = credit.with_offset() if choice.allows_offset else credit
+            granted = credit.with_offset() if chooser.allows_offset(peers, choice.path) else credit
             attempt.blocks = _to_tuple(granted.before) + missing
             attempt.num_cached = len(granted.before)
             attempt.requests = granted.sources
