@@ -1,6 +1,6 @@
-# `kvferry bench turns` on the CPU. With 256 new tokens, the one-layer model takes about as long as GPUs take for a real turn.
+# `kvferry bench turns` on the CPU. With more new tokens, attention would hide the host's work.
 TURNS_MODEL := build/turns
-TURNS_FLAGS := --model $(TURNS_MODEL) --fastokens --new-tokens 256 --pool-bytes 128MiB
+TURNS_FLAGS := --model $(TURNS_MODEL) --fastokens --new-tokens 128 --pool-bytes 128MiB
 
 ifneq ($(filter sglang SGLang SGLANG,$(ENGINE)),)
 TURNS_ENGINE := $(SGLANG_VENV)/.linked
@@ -8,7 +8,7 @@ TURNS_COMMAND := $(SGLANG_RUN) $(BIN)/python -m tests.sglang bench turns --engin
 PACKAGES.bench-turns := $(PACKAGES.setup-sglang)
 else
 TURNS_ENGINE := .venv-vllm-$(CPU_VLLM)/bin/kvferry
-TURNS_COMMAND := OMP_NUM_THREADS=1 $(TURNS_ENGINE) bench turns --vllm-args=--enforce-eager
+TURNS_COMMAND := .venv-vllm-$(CPU_VLLM)/bin/python -m tests.bench.forked_turns --vllm-args=--enforce-eager
 PACKAGES.bench-turns := $(PACKAGES.setup-vllm)
 endif
 

@@ -84,7 +84,8 @@ async def test_run_interleaves_setups_and_leaves_out_flawed_turns(capsys, monkey
         contenders = []
         for mock in mocks:
             server = await stack.enter_async_context(TestServer(mock.app))
-            endpoints = Endpoints(*(str(server.make_url(role)) for role in ("/front", "/prefill", "/decode")))
+            url = server.make_url("/")
+            endpoints = Endpoints(f"{url}front", (f"{url}prefill",), f"{url}decode")
             contenders.append(Contender(mock.setup, endpoints, config, CODEC, session))
         await Runner(config, contenders, Script(TOKENIZER), CODEC).run(report, print)
 
@@ -152,7 +153,7 @@ def test_counters_decide_whether_a_turn_counts(prefill, decode, cache, flaw):
 
 def test_comparisons_pair_the_same_turns():
     def list_turns(ttft, tpot):
-        return [Turn("", [speed * ttft, 100, 100 + speed * tpot], "", {}, {}, {}, {}, {}) for speed in range(1, 9)]
+        return [Turn("", [speed * ttft, *[100] * 8, 100 + speed * tpot], "", {}, {}, {}, {}, {}) for speed in range(1, 9)]
 
     turns = {Setup.SINGLE: list_turns(2, 4), Setup.KVFERRY: list_turns(3, 5), Setup.PEER: list_turns(6, 4)}
     turns[Setup.KVFERRY][0] = Turn("", [], "not split", {}, {}, {}, {}, {})

@@ -14,9 +14,10 @@ HICACHE_ARGUMENTS = ("--hicache-ratio=2", "--hicache-io-backend=direct", "--hica
 if sys.argv[1:2] == ["sim"]:
     os.execve(PYTHON, [PYTHON, "-m", "tests.sim.sglang", *sys.argv[2:]], os.environ | CPU_ENVIRONMENT)  # noqa: S606
 arguments = [*CPU_ARGUMENTS, *HICACHE_ARGUMENTS, "--max-running-requests=8"]
+command = ["kvferry.cli", *sys.argv[1:]]
 if sys.argv[1:3] == ["bench", "turns"]:
-    os.environ["KVFERRY_TEST_SHORT_ATTENTION"] = "1"
+    command = ["tests.bench.forked_turns", *sys.argv[3:]]
     arguments.remove("--disable-overlap-schedule")
     arguments.append("--chunked-prefill-size=8192")
 flags = shlex.join(arguments)
-os.execve(PYTHON, [PYTHON, "-m", "kvferry.cli", *sys.argv[1:], f"--sglang-args={flags}"], os.environ | CPU_ENVIRONMENT)  # noqa: S606
+os.execve(PYTHON, [PYTHON, "-m", *command, f"--sglang-args={flags}"], os.environ | CPU_ENVIRONMENT)  # noqa: S606

@@ -69,6 +69,11 @@ class BenchTurnsConfig(Common):
         some_of(*Setup),
         metavar="SETUP",
     )
+    prefill: int = _comparison(
+        1,
+        "Number of kvferry's prefill instances. With more than one, its router looks up where each prompt is cached.",
+        positive=True,
+    )
     fastokens: bool = _comparison(False, "Have every engine tokenize with the fastokens library.")
     vllm_args: str = _comparison("", "Extra arguments for every vLLM server, quoted as for a shell.", _parse_arguments)
     sglang_args: str = _comparison("", "Extra arguments for every SGLang server, quoted as for a shell.", _parse_arguments)

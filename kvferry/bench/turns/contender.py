@@ -40,15 +40,15 @@ class Contender:
         self._codec = codec
         self._session = session
         self._parts: dict[int, str] = {}
-        self._counters: dict[str, Counters] = {}
+        self._counters: dict[tuple[str, ...], Counters] = {}
         self._cpu_after_turn: Counters = {}
 
     async def wait_until_ready(self) -> None:
         ready_route = "/health" if self._config.engine is Engine.VLLM else "/ready"
-        for url in (self._endpoints.prefill, self._endpoints.decode):
+        for url in (*self._endpoints.prefills, self._endpoints.decode):
             await self._wait_for(url + ready_route)
         if self.setup is Setup.KVFERRY:
-            await until_ready(self._endpoints.front, lambda _: None, 2)
+            await until_ready(self._endpoints.front, lambda _: None, len(self._endpoints.prefills) + 1)
         elif self.setup is Setup.PEER:
             await self._wait_for(f"{self._endpoints.front}/readiness")
 
@@ -67,7 +67,7 @@ class Contender:
         output, flaw = await self._generate(request)
         await self._settle()
         cpu_seconds = subtract(read_cpu_by_part(self._parts), cpu_before)
-        prefill = await self._read_increases(self._endpoints.prefill)
+        prefill = await self._read_increases(*self._endpoints.prefills)
         decode = None if self.setup is Setup.SINGLE else await self._read_increases(self._endpoints.decode)
         stages = await self._read_increases(self._endpoints.front) if self.setup is Setup.KVFERRY else {}
         self._cpu_after_turn = read_cpu_by_part(self._parts)
@@ -102,15 +102,19 @@ class Contender:
             if sum(read_cpu_by_part(self._parts).values()) - before < _MAX_IDLE_LOAD * _POLL_SECONDS:
                 return
 
-    async def _read_increases(self, url: str) -> Counters:
+    async def _read_increases(self, *urls: str) -> Counters:
+        """Return how much the sums of these servers' counters have grown since the last call."""
+        counters = parse_counters("\n".join([await self._read_metrics(url) for url in urls]))
+        increases = subtract(counters, self._counters.get(urls, {}))
+        self._counters[urls] = counters
+        return increases
+
+    async def _read_metrics(self, url: str) -> str:
         try:
             async with self._session.get(f"{url}/metrics", raise_for_status=True) as response:
-                counters = parse_counters(await response.text())
+                return await response.text()
         except (aiohttp.ClientError, TimeoutError) as error:
             raise PeerUnavailableError(f"cannot read the metrics of {self.setup.value}", why=str(error)) from error
-        increases = subtract(counters, self._counters.get(url, {}))
-        self._counters[url] = counters
-        return increases
 
     async def _empty_decode_cache(self) -> None:
         """Retry, because both engines refuse while the last request still holds blocks."""

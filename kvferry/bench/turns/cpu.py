@@ -12,7 +12,7 @@ _CPUCLOCK_SCHED = 2
 
 
 def find_parts(roots: Mapping[str, int]) -> dict[int, str]:
-    """Return the part, such as ``decode sidecar``, of each process under ``roots``, which maps roles to process IDs."""
+    """Return the part, such as ``decode-0 sidecar``, of each process under ``roots``, which maps roles to process IDs."""
     children: dict[int, list[int]] = defaultdict(list)
     commands: dict[int, str] = {}
     for process in Path("/proc").glob("[0-9]*"):

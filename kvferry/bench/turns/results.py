@@ -11,6 +11,8 @@ from kvferry.bench.turns.config import Api, DecodeCache, Setup
 from kvferry.bench.turns.counters import Counters
 from kvferry.bench.vllm.pairs import Estimate, estimate_median
 
+_UNSTEADY_TOKENS = 8  # These may queue up behind the first token, and then arrive together.
+
 
 @dataclass(frozen=True, slots=True)
 class Case:
@@ -48,8 +50,9 @@ class Turn:
 
     @property
     def tpot(self) -> float:
-        """The mean time per token after the second, which may still wait for the hand-off. It is 0 if there is none."""
-        return (self.token_seconds[-1] - self.token_seconds[1]) / max(1, len(self.token_seconds) - 2)
+        """The mean time per token once the stream is steady, or 0 if the output is too short."""
+        steady = self.token_seconds[_UNSTEADY_TOKENS:]
+        return (steady[-1] - steady[0]) / (len(steady) - 1) if len(steady) > 1 else 0.0
 
 
 Turns = Mapping[Setup, Sequence[Turn]]
@@ -103,6 +106,7 @@ def summarize_case(case: Case, turns: Turns) -> CaseResult:
 
 def _summarize_setup(setup: Setup, turns: Turns) -> Row:
     counted = [turn for turn in turns[setup] if not turn.flaw]
+    tpots = [turn.tpot for turn in counted if turn.tpot]
     with_single = _pair(turns, setup, Setup.SINGLE)
     with_first = _pair(turns, setup, next(iter(turns)))
     return Row(
@@ -112,7 +116,7 @@ def _summarize_setup(setup: Setup, turns: Turns) -> Row:
         num_different=sum(turn.text != first.text for turn, first in with_first),
         first_token=median(turn.ttft for turn in counted) if counted else None,
         second_token=median(turn.token_seconds[1] for turn in counted) if counted else None,
-        tpot=median(turn.tpot for turn in counted) if counted else None,
+        tpot=median(tpots) if tpots else None,
         ttft_ratio=_estimate(with_single, lambda turn, single: turn.ttft / single.ttft),
         added_ttft=_estimate(with_single, lambda turn, single: turn.ttft - single.ttft),
         stage_seconds=_average([turn.stage_seconds for turn in counted]),

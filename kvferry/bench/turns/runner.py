@@ -16,7 +16,7 @@ from kvferry.bench.turns.workload import Script, Step
 
 _OUTPUT_TOKENS = 4
 _LONG_OUTPUT_TOKENS = 48
-_WARMUP_REQUESTS = 4  # The router dispatches concurrently only after three consecutive responses.
+_WARMUP_REQUESTS = 4  # The first requests open connections, and show the router what the engines support.
 # Another model's chat template may take more tokens than ChatML, above all for tools.
 _TEMPLATE_FACTOR = 1.05
 _TEMPLATE_TOKENS = 1024

@@ -6,6 +6,7 @@ import json
 import secrets
 import shlex
 from dataclasses import dataclass, replace
+from importlib.metadata import entry_points
 from importlib.util import find_spec
 from pathlib import Path
 
@@ -32,7 +33,7 @@ class Endpoints:
     """The base URLs of a setup's router and engines. A single engine is all three."""
 
     front: str
-    prefill: str
+    prefills: tuple[str, ...]
     decode: str
     admin_key: str = ""
 
@@ -49,8 +50,13 @@ def require_packages(config: BenchTurnsConfig) -> None:
         raise ConfigError(f"kvferry bench turns needs {', '.join(missing)}", hint=hint)
 
 
+def _list_other_vllm_plugins() -> list[str]:
+    plugins = (*entry_points(group="vllm.general_plugins"), *entry_points(group="vllm.platform_plugins"))
+    return [plugin.name for plugin in plugins if not plugin.module.startswith("kvferry.")]
+
+
 class Deployment:
-    """The processes of all setups, which are named SETUP-ROLE, and each setup's endpoints."""
+    """The processes of all setups, whose names start with the setup, and each setup's endpoints."""
 
     def __init__(self, config: BenchTurnsConfig, model_dir: Path, context: int) -> None:
         self._config = config
@@ -67,21 +73,22 @@ class Deployment:
     def _add_setup(self, setup: Setup) -> Endpoints:
         if setup is Setup.SINGLE:
             url = self._add_engine(setup, Role.BOTH)
-            return Endpoints(url, url, url)
-        prefill = self._add_engine(setup, Role.PREFILL)
+            return Endpoints(url, (url,), url)
+        num_prefills = self._config.prefill if setup is Setup.KVFERRY else 1
+        prefills = tuple(self._add_engine(setup, Role.PREFILL, number) for number in range(num_prefills))
         decode = self._add_engine(setup, Role.DECODE)
         port = free_port(HOST, 0)
         if setup is Setup.KVFERRY:
             router = router_over(self._cluster, port, (), (), self._directory)
         else:
-            router = self._build_peer_router(port, prefill, decode)
+            router = self._build_peer_router(port, prefills[0], decode)
         self.specs.append(replace(router, name=f"{setup.value}-router"))
-        return Endpoints(f"http://{HOST}:{port}", prefill, decode, self._admin_key)
+        return Endpoints(f"http://{HOST}:{port}", prefills, decode, self._admin_key)
 
-    def _add_engine(self, setup: Setup, role: Role) -> str:
+    def _add_engine(self, setup: Setup, role: Role, number: int = 0) -> str:
         port = free_port(HOST, 0)
         build = self._build_vllm if self._config.engine is Engine.VLLM else self._build_sglang
-        self.specs.append(replace(build(setup, role, port), name=f"{setup.value}-{role.value}"))
+        self.specs.append(replace(build(setup, role, port), name=f"{setup.value}-{role.value}-{number}"))
         return f"http://{HOST}:{port}"
 
     def _build_peer_router(self, port: int, prefill: str, decode: str) -> ProcessSpec:
@@ -116,6 +123,8 @@ class Deployment:
             "VLLM_SERVER_DEV_MODE": "1",  # for /reset_prefix_cache
             "VLLM_USE_FASTOKENS": str(int(self._config.fastokens)),
         }
+        if setup is not Setup.KVFERRY:  # kvferry's plug-in would add its middleware to any server that has a connector.
+            variables["VLLM_PLUGINS"] = ",".join(_list_other_vllm_plugins())
         if not self._gpus:
             # Run the model in the engine core, as on one GPU. A worker process would spin through the next setup's turn.
             variables["VLLM_ENABLE_V1_MULTIPROCESSING"] = "0"
@@ -127,6 +136,7 @@ class Deployment:
         variables = {"SGLANG_ADMIN_API_KEY": self._admin_key}  # for /flush_cache
         if role is Role.DECODE:
             flags.append("--disaggregation-decode-enable-radix-cache")
+            flags.append("--disaggregation-decode-first-token-stream=admission")  # kvferry's default also helps Mooncake.
         if setup is Setup.PEER:
             flags.append(f"--disaggregation-transfer-backend={'mooncake' if self._gpus else 'mooncake_tcp'}")
             variables["MC_TCP_BIND_ADDRESS"] = HOST
