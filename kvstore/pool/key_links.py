@@ -52,8 +52,8 @@ class KeyLinks:
         """Record this rank's keys for a request or copy that has the same ID on every rank."""
         group = self._group
         if engine_hashes and not self._rank:
-            first = self._count_linked(keys, engine_hashes)
-            self._insert(self._engine_hashes, keys[first:], engine_hashes[first:])
+            num_linked = self._count_linked(keys, engine_hashes)
+            self._insert(self._engine_hashes, keys[num_linked:], engine_hashes[num_linked:])
         if (num_ranks := min(group.tp_size, len(group.members))) < 2:
             return
         chains = group.pending.setdefault(request, {})
