@@ -126,5 +126,6 @@ def describe_slow_paths(counts: SlowPathCounts) -> list[pb.SlowPath]:
     described = []
     for (name, cause), count in counts.most_common():
         title, causes = SLOW_PATHS[name]
-        described.append(pb.SlowPath(metric=name, cause=cause, num_requests=count, title=title, description=causes.get(cause)))
+        description = causes.get(cause, "")  # An engine of a later release may have other causes.
+        described.append(pb.SlowPath(metric=name, cause=cause, num_requests=count, title=title, description=description))
     return described
