@@ -86,6 +86,7 @@ class VllmRank:
                 self.kv[:, blocks[0]] = kv[:, 0]
                 cached = Chunk(request, blocks[:1], first=0, end_token=self.layout.block_tokens)
                 plan["prefixes"] = (find("vllm.metadata:Prefix")(cached, find("vllm.metadata:Writer").EARLIER),)
+                plan["chunks"] = (Chunk(request, blocks[1:], first=1),)
             self.agent.begin(Plan(**plan))
             self.kv[:, blocks] = kv[:, first:end]
             for _ in range(self.layout.layers):
