@@ -24,10 +24,10 @@ class Written(NamedTuple):
 
 
 class _Write(NamedTuple):
-    """A step writes the tokens from ``first`` on of the prompts that have ``block_hash`` at ``index``, or with None of any."""
+    """A write of the tokens from ``first`` on, in prompts that have ``block_hash`` at ``hash_index``. None matches all."""
 
     first: int
-    index: int = 0
+    hash_index: int = 0
     block_hash: object = None
 
 
