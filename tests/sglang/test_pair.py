@@ -50,6 +50,15 @@ def test_chat_streams_and_anthropic_messages_equal_a_single_server(fleet):
 
 
 @pytest.mark.sglang_ci
+def test_ttft_has_the_time_to_tokenize(fleet):
+    for path in ("/v1/chat/completions", "/v1/messages"):
+        response = fleet.router.post(path, **CHAT, stream=True).raise_for_status()
+        assert "x-kvferry-tokenize" not in response.headers
+        [record] = fleet.router.post("/admin/api/ListRequests", pageSize=1).json()["requests"]
+        assert 0 < record["ttftStageSeconds"]["tokenize"] < record["ttftSeconds"]
+
+
+@pytest.mark.sglang_ci
 async def test_streams_resume_after_two_cuts(fleet):
     # /v1/responses would check the model's name, which SGLang changes when another test updates the weights.
     names = "reasoning on /v1/messages", "schema", "logprobs"
