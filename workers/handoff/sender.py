@@ -120,8 +120,8 @@ class Sender:
     def prefetch(self, out: Outgoing, first: int, blocks: Blocks, after: Event | None, copies: Copies) -> None:
         """Make blocks readable once ``after`` has completed, as far as spare slots allow. Keep them until ``copies`` end.
 
-        Readers proceed in order, so slots behind a gap would not drain before the prefill ends, and would cause a gap in the
-        next.
+        Readers proceed in order, so slots behind a gap would not drain until :meth:`hold` has closed it, and would cause a gap
+        in the next prefill.
         """
         memory, end = self._memory, first + _count(blocks)
         if out.is_closed or out.has_gap or out.terms.needs_pieces or memory.in_place is PageState.ON_DEVICE:

@@ -103,7 +103,7 @@ class Copier:
 
     def _move(self, stream, copy, half):
         blocks, slots, is_upload = list(map(int, copy.blocks)), list(copy.slots), stream == "upload"
-        self.rank.require_blocks(blocks, f"a device {stream}", is_write=is_upload)
+        self.rank.require_blocks(blocks, f"a device {stream}", is_write=is_upload, slots=slots)
         if copy.device is not self.rank.direct_pages:  # The test pattern has host buffers of its own.
             self.rank.require_slots(slots, f"a device {stream}", is_receive=is_upload)
         for device, host in zip(copy.device, copy.host, strict=True):

@@ -150,10 +150,11 @@ class Rank:
         elif is_write or is_direct:
             self.require_blocks(blocks, "a transfer", is_write=is_write)
 
-    def require_blocks(self, blocks, actor, *, is_write):
+    def require_blocks(self, blocks, actor, *, is_write, slots=()):
         if is_write and not set(blocks) <= {block for each in self.loading.values() for block in each}:
             Violation(f"{actor} writes blocks of {self.name} whose load has ended")
-        if not all(map(self.is_kept, blocks if is_write else set(blocks) - self.abandoned)):
+        is_prefetch = any(self.memory.slots.purposes.get(slot) is Purpose.PREFETCH for slot in slots)  # Its chunk is held.
+        if not all(map(self.is_kept, blocks if is_write or is_prefetch else set(blocks) - self.abandoned)):
             Violation(f"{actor} accesses free blocks of {self.name}")
 
     def require_slots(self, slots, actor, *, is_receive):

@@ -25,17 +25,17 @@ FINDERS = {
     "no_revocation_mark": ("preempted_while_read", 5),
     "fill_without_confirmation": ("preempted_while_read", 17),
     "fill_fails_before_quiescence": ("aborted_while_written", 6),
-    "offer_ends_while_read_in_place": ("aborted_while_read", 19),
+    "offer_ends_while_read_in_place": ("aborted_while_read", 29),
     "withdrawal_blames_the_device": ("aborted_while_read", 17),
     "promise_outlives_preemption": ("preempted_after_promise", 2),
-    "progress_ignores_slower_sources": ("segments_of_many_ranks", 4),
+    "progress_ignores_slower_sources": ("segments_of_many_ranks", 13),
     "early_upload_ends_the_credit": ("segments_of_many_ranks", 2),
     "large_lease_waits": ("segments_of_many_ranks", 1),
     "staged_ahead_from_the_cursor": ("segments_of_many_ranks", 2),
-    "slots_drained_while_in_use": ("random", 31),
+    "slots_drained_while_in_use": ("random", 14),
     "credit_without_promise": ("random", 4),
     "no_digest_check": ("random", 10),
-    "hold_ends_before_download": ("random", 7),
+    "hold_ends_before_download": ("random", 18),
     "unstaged_slots_leak": ("random", 5),
     "declined_prefill_returns": ("random", 9),
     "silent_fallback": ("random", 12),
@@ -188,6 +188,5 @@ def test_only_the_last_chunk_is_unsent_when_a_prefill_ends_at_concurrency_8(pref
     assert max(count_unsent(prefill_slots, decode_slots, 3 * STEP_TOKENS)) <= STEP_TOKENS
 
 
-def test_chunks_overlap_again_after_the_staging_pool_was_full():
-    first, *others = count_unsent(24, 0, 8 * STEP_TOKENS, pause=0.3)
-    assert first > STEP_TOKENS >= max(others)
+def test_chunks_that_found_the_staging_pool_full_are_sent_during_the_prefill():
+    assert max(count_unsent(24, 0, 8 * STEP_TOKENS, pause=0.3)) <= STEP_TOKENS
