@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import json
 import time
+from unittest import mock
 
 import pytest
 from aiohttp import web
@@ -201,3 +202,21 @@ async def test_prompt_that_is_routed_by_estimate_is_counted(info, fields, cause,
         lines = (await cluster.http.get("/metrics")).text.splitlines()
     counted = [line for line in lines if line.startswith("kvferry_exact_routing_fallbacks_total") and line.endswith(" 1.0")]
     assert [line.split('"')[1] for line in counted] == ([cause] if cause else [])
+
+
+async def test_prefix_is_looked_up_under_the_weights_that_sglang_uses():
+    cases = [
+        ("/v1/chat/completions", {"model": "tiny:tuned"}, "tuned"),
+        ("/generate", {"lora_path": "tuned"}, "tuned"),
+        ("/v1/chat/completions", {"model": "tuned"}, "tiny"),
+        ("/v1/responses", {"model": "tiny:tuned"}, "tiny"),
+    ]
+    models = {"data": [{"id": "tiny"}, {"id": "tuned", "parent": "tiny"}]}
+    async with serve_pair(prefill_info=models) as (cluster, _, decode):
+        decode.info |= models
+        backend = cluster.router.backend.sglang
+        await eventually(lambda: all(each.adapters for each in backend.monitors.values()), "both list the adapter", 60)
+        with mock.patch.object(backend.prefixes, "search", wraps=backend.prefixes.search) as search:
+            for path, body, expected in cases:
+                (await cluster.http.post(path, json=body)).raise_for_status()
+                assert search.call_args.args[0].model == expected

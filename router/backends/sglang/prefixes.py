@@ -7,15 +7,15 @@ from dataclasses import replace
 from typing import Any
 
 from kvferry.router.backends.proxy.bodies import is_batch
-from kvferry.router.backends.proxy.prefixes.finder import PrefixFinder
 from kvferry.router.backends.proxy.prefixes.prompt_fields import MEDIA_FIELDS
 from kvferry.router.backends.proxy.request import Call
+from kvferry.router.backends.sglang.backend import SglangBackend
 from kvferry.router.scheduling.policy import Demand
 
 _KEPT_FIELDS = ("cache_salt", *MEDIA_FIELDS)
 
 
-async def refine(finder: PrefixFinder, demand: Demand, call: Call) -> Demand:
+async def refine(backend: SglangBackend, demand: Demand, call: Call) -> Demand:
     """Return the demand with its exact length and hits, or unchanged if the prompt was not tokenized.
 
     The history's estimates remain as lower bounds. The router's mirror lacks the prefixes that HiCache keeps only in host
@@ -24,14 +24,24 @@ async def refine(finder: PrefixFinder, demand: Demand, call: Call) -> Demand:
     if is_batch(call.body) or not isinstance(call.body.get("cache_salt") or "", str):
         return demand
     path, body = _translate(call.path, call.body)
-    found = await finder.search(demand, body, call.headers, path=path)
+    model = demand.model if _selects_adapter(call) else _find_base_model(backend, demand.model)
+    found = await backend.prefixes.search(replace(demand, model=model), body, call.headers, path=path)
     if found is None:
         return demand
     exact = found[0]
     hits = dict(exact.hit_ratios)
     for name, ratio in demand.hit_ratios.items():
         hits[name] = max(ratio, hits.get(name, 0.0))
-    return replace(exact, hit_ratios=hits)
+    return replace(exact, model=demand.model, hit_ratios=hits)
+
+
+def _selects_adapter(call: Call) -> bool:
+    """SGLang 1.0.1 runs the base model for an adapter's bare name, and for any adapter on the Responses API."""
+    return call.path != "/v1/responses" and bool(call.body.get("lora_path") or ":" in str(call.body.get("model")))
+
+
+def _find_base_model(backend: SglangBackend, name: str) -> str:
+    return next((each.instance.models[0] for each in backend.monitors.values() if name in each.adapters), name)
 
 
 def _translate(path: str, body: Mapping[str, Any]) -> tuple[str, Mapping[str, Any]]:
