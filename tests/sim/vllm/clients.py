@@ -91,6 +91,7 @@ class Clients:
         prompt = (prompt + self.draw_tokens(random, length))[:length]
         salt = random.choice(("a", "b")) if random.random() < traffic.salted else None
         adapter = random.choice((None, *ADAPTERS)) if world.plan.has_adapters else None
+        variations = world.make_random(f"variations {prompt[-1]} {length}")
         for _ in range(random.randint(1, 3)):
             to_boundary = -len(prompt) % unit
             num_tokens = random.choice((1, 2, 3, to_boundary + random.randint(1, 3) if to_boundary < 16 else 4))
@@ -100,6 +101,11 @@ class Clients:
             await asyncio.sleep(random.choice((0, 0.01, 0.1)))
             longer = prompt + output + self.draw_tokens(random, self.draw_length(random, 0))
             prompt = random.choice((longer, longer, prompt, prompt[: self.draw_length(random, 4)]))[: (MAX_UNITS - 2) * unit]
+            # The same tokens need other keys behind another start, or for another tenant.
+            if variations.random() < 0.1:
+                prompt = self.draw_tokens(variations, 1) + prompt[1:]
+            elif variations.random() < 0.15:
+                salt = "b" if salt == "a" else "a"
 
     async def _route_with_interruptions(self, job, random, traffic):
         """Cut a stream any number of times. It then fails over, or moves with its KV to the other engine."""

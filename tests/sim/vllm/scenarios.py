@@ -14,7 +14,7 @@ from tests.sim.data_net import Violation
 from tests.sim.vllm.caches import find_adapter
 from tests.sim.vllm.clients import Clients, Job
 from tests.sim.vllm.model import generate, hash_text
-from tests.sim.vllm.plan import EngineSpec, Faults, Plan, Traffic
+from tests.sim.vllm.plan import ADAPTERS, EngineSpec, Faults, Plan, Traffic
 from tests.sim.vllm.sidecar import Sidecar
 from tests.vllm.gpu_configs import Config
 
@@ -85,6 +85,16 @@ async def weights_are_written_while_waking(world, send, engine):
     await engine.call(engine.core.reset_prefix_cache)
     await send(engine, "second", Job(_PROMPT, 2)).done
     _require(engine.first_starts["second"], 0, "the hit")
+
+
+@_scenario(replace(_ENGINE, config=Config(block=32)), has_adapters=True)
+async def remembered_keys_serve_only_the_same_inputs(world, send, engine):
+    job = Job(_PROMPT, 1)
+    await _store(world, send, engine, job)
+    changes = {"tenant": {"salt": "a"}, "adapter": {"adapter": ADAPTERS[0]}, "start": {"prompt": [7, *_PROMPT[1:]]}, "same": {}}
+    for name, fields in changes.items():
+        await send(engine, name, replace(job, **fields)).done
+        _require(engine.first_starts[name], 0 if fields else 192, f"the hit of {name}")
 
 
 @_scenario(_ENGINE)
