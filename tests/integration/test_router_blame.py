@@ -74,7 +74,7 @@ async def test_kv_is_released_by_name_if_the_prefill_response_is_lost():
     async with fake_connector(declined) as address, vllm_cluster([{"connector": address}], [{}]) as router:
         await router.ask()
         router.prefill[0].token_seconds = 60
-        asking = asyncio.create_task(router.ask())
+        asking = asyncio.create_task(router.ask("responses"))  # It may be stored, so no decode request takes the KV meanwhile.
         await eventually(lambda: router.prefill[0].kept, "the prompt is prefilled")
         asking.cancel()
         await eventually(lambda: declined == list(router.prefill[0].kept), "the KV is released")
