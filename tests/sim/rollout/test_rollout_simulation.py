@@ -22,8 +22,9 @@ def simulate(*arguments):
 def test_invariants_hold_in_random_plans(first):
     done = simulate(f"--first={first}", "--seeds=100")
     assert done.returncode == 0, f"replay a seed with `make sim-rollout SEED=n`:\n{done.stdout}{done.stderr}"
-    for outcome in ("moved", "stayed", "resumed", "checked for KV"):
-        assert re.search(rf"\d\d {outcome}", done.stdout), f"the plans have become too tame: {done.stdout}"
+    for outcome, min_count in {"moved": 10, "stayed": 10, "resumed": 10, "checked for KV": 5}.items():
+        count = sum(map(int, re.findall(rf"(\d+) {outcome}", done.stdout)))
+        assert count >= min_count, f"the plans have become too tame: {done.stdout}"
 
 
 @pytest.mark.parametrize(

@@ -9,6 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvferry.clock import ManualClock
+from kvferry.common.metrics import Metrics
 from kvferry.errors import NoWorkersError, PeerUnavailableError
 from kvferry.handoff import DataEndpoint, HandoffReport
 from kvferry.keys import Fingerprint
@@ -59,7 +60,7 @@ class Fleet:
 
     def __init__(self, *nodes, probe=True):
         self.clock = ManualClock()
-        self.cluster = Cluster(None, None, self.clock, None)
+        self.cluster = Cluster(None, None, self.clock, Metrics())
         self.backend, self.registry = ReferenceBackend(self.cluster), self.cluster.registry
         self.announce(*nodes)
         if probe:
