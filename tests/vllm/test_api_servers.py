@@ -17,6 +17,7 @@ from tests.fakes.agent_streams import ONLY_BYTES, QUESTION, RESPONSES, TEXT, cou
 from tests.fakes.cluster import eventually
 from tests.tiny_models import tiny_llama
 from tests.vllm.conftest import IS_OFFICIAL, PYTHON
+from tests.vllm.dispatch_checks import DISPATCH_FLAGS, check_concurrent_dispatch
 from tests.vllm.servers import fetched, get_pid, managed_config, ready, serving
 
 pytestmark = [
@@ -150,10 +151,12 @@ async def check_queries_and_aborts(instance, first, second):
 @pytest.mark.skipif(not IS_OFFICIAL, reason="needs vLLM's V2 model runner")
 async def test_requests_move_with_their_kv_from_several_api_servers(start):
     num_tokens = 150
-    source = await start("source", DATA_PARALLEL)
-    target = await start("target")
+    source = await start("source", DATA_PARALLEL, *DISPATCH_FLAGS)
+    target = await start("target", *DISPATCH_FLAGS)
     await wait_for_servers(source, 2)
     await ready([target.url])
+    await check_concurrent_dispatch(source, target)
+    num_received = await fetched(target.url, "kvferry_received_prompts")
     expected = await asyncio.gather(*(complete(target.http, number, num_tokens) for number in range(4)))
     await target.http.post("/reset_prefix_cache")
     async with (
@@ -172,7 +175,7 @@ async def test_requests_move_with_their_kv_from_several_api_servers(start):
             await eventually(lambda http=http: is_leaving(http), "each API server reports that it is leaving")
         assert await reading == expected
         assert await count(router, "moved") == 4
-    assert await fetched(target.url, "kvferry_received_prompts") == 4
+    assert await fetched(target.url, "kvferry_received_prompts") == num_received + 4
     await wait_for_exit(source)
     assert "Traceback" not in source.log.read_text()
 
