@@ -10,6 +10,8 @@ import runpy
 import sys
 import tempfile
 
+from prometheus_client import values
+
 from kvferry.cli import main
 from kvferry.common.lifeline import die_with_parent
 from tests.preloading import Preloaded
@@ -33,6 +35,8 @@ def serve(module):
     if "sglang" in module:
         die_with_parent()
         os.environ["KVFERRY_TEST_SHORT_ATTENTION"] = "1"
+        os.environ["PROMETHEUS_MULTIPROC_DIR"] = tempfile.mkdtemp()
+        values.ValueClass = values.get_value_class()  # The imports chose it before that variable was set.
         runpy.run_module("tests.sglang.launch_server", run_name="__main__")
     else:
         from tests.vllm.forking import fork_workers
@@ -48,7 +52,7 @@ def run_benchmark(flags):
 
 
 if __name__ == "__main__":
-    if sys.argv[1].endswith("_server"):
+    if sys.argv[1:] and sys.argv[1].endswith("_server"):
         serve(sys.argv.pop(1))
     else:
         sys.exit(run_benchmark(sys.argv[1:]))

@@ -19,7 +19,7 @@ from kvferry.bench.turns.contender import Contender
 from kvferry.bench.turns.counters import find_flaw
 from kvferry.bench.turns.cpu import find_parts, read_cpu_by_part
 from kvferry.bench.turns.report import Report
-from kvferry.bench.turns.results import Case, Turn, summarize_case
+from kvferry.bench.turns.results import Case, Pause, Turn, summarize_case
 from kvferry.bench.turns.runner import Runner
 from kvferry.bench.turns.setups import Deployment, Endpoints
 from kvferry.bench.turns.workload import Script
@@ -27,7 +27,7 @@ from kvferry.config import Engine
 
 TOKENIZER = Tokenizer(models.WordLevel({"?": 0}, unk_token="?"))  # noqa: S106
 TOKENIZER.pre_tokenizer = pre_tokenizers.Whitespace()
-CODEC = Codec("model", TOKENIZER)
+CODEC = Codec(Engine.VLLM, "model", TOKENIZER)
 
 
 class MockSetup:
@@ -124,6 +124,11 @@ FINISH = {"choices": [{"finish_reason": "length"}]}
         ({"choices": [{"text": ""}]}, lambda text: {"choices": [{"text": text}]}, FINISH),
         ({"type": "message_start"}, lambda text: {"delta": {"type": "text_delta", "text": text}}, {"type": "message_stop"}),
         ({"type": "response.created"}, lambda text: {"delta": text}, {"type": "response.incomplete", "text": "repeated"}),
+        (
+            {"text": "", "meta_info": {"finish_reason": None}},
+            lambda text: {"text": "one two" + text.removeprefix("one two"), "meta_info": {}},
+            {"text": "one two three", "meta_info": {"finish_reason": {"type": "length"}}},
+        ),
     ],
 )
 def test_only_generated_text_counts_as_tokens(opening, wrap, last):
@@ -153,10 +158,12 @@ def test_counters_decide_whether_a_turn_counts(prefill, decode, cache, flaw):
 
 def test_comparisons_pair_the_same_turns():
     def list_turns(ttft, tpot):
-        return [Turn("", [speed * ttft, *[100] * 8, 100 + speed * tpot], "", {}, {}, {}, {}, {}) for speed in range(1, 9)]
+        return [
+            Turn("", [speed * ttft, *[100] * 8, 100 + speed * tpot], "", {}, Pause(0, {}), {}, {}, {}) for speed in range(1, 9)
+        ]
 
     turns = {Setup.SINGLE: list_turns(2, 4), Setup.KVFERRY: list_turns(3, 5), Setup.PEER: list_turns(6, 4)}
-    turns[Setup.KVFERRY][0] = Turn("", [], "not split", {}, {}, {}, {}, {})
+    turns[Setup.KVFERRY][0] = Turn("", [], "not split", {}, Pause(0, {}), {}, {}, {})
     result = summarize_case(Case(3000, Api.CHAT, DecodeCache.WARM), turns)
     assert [row.ttft_ratio.interval for row in result.rows[1:]] == [(1.5, 1.5), (3, 3)]
     assert result.tpot_ratio.interval == (1.25, 1.25)

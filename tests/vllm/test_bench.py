@@ -1,4 +1,4 @@
-"""``kvferry bench vllm`` and ``kvferry bench reuse`` with real vLLMs."""
+"""``kvferry bench vllm``, ``reuse`` and ``turns`` with real vLLMs."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.bench.real_turns import check_turns
 from tests.tiny_models import tiny_llama
 from tests.vllm.conftest import PYTHON
 from tests.vllm.engines import ENVIRONMENT
@@ -64,3 +65,11 @@ def test_stores_serve_what_the_engine_has_evicted(tmp_path: Path) -> None:
     for row in stores:
         assert row["hit_ratio"] > none["hit_ratio"] + 0.1
         assert row["num_different"] == 0
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(900)
+@pytest.mark.skipif(not PYTHON, reason="needs vLLM: run make test-vllm")
+def test_turns_are_split_on_every_api(tmp_path: Path) -> None:
+    command = PYTHON, "-m", "tests.bench.forked_turns", "--vllm-args=--enforce-eager"
+    check_turns(command, tmp_path, os.environ | ENVIRONMENT)

@@ -11,6 +11,7 @@ from tokenizers import Tokenizer
 
 from kvferry.bench.turns.config import Api
 from kvferry.bench.turns.workload import READ_TOOL, SYSTEM_PROMPT, TASK, TOOL_SCHEMA, TOOLS, Step, render_message
+from kvferry.config import Engine
 
 _Json = dict[str, Any]
 _TASK_MESSAGE = {"role": "user", "content": TASK}
@@ -36,7 +37,8 @@ class Output:
 class Codec:
     """Builds the greedy streaming requests for one model, and reads their responses."""
 
-    def __init__(self, model: str, tokenizer: Tokenizer) -> None:
+    def __init__(self, engine: Engine, model: str, tokenizer: Tokenizer) -> None:
+        self._engine = engine
         self._model = model
         self._tokenizer = tokenizer
         self._token_ids: dict[str, list[int]] = {}
@@ -55,6 +57,9 @@ class Codec:
             prompt = _build_responses_with_tools(steps) if api.has_tools else {"input": plain}
             return Request("/v1/responses", {**common, **prompt, "max_output_tokens": max_tokens, "store": False})
         pieces = [*map(render_message, plain), "<|im_start|>assistant\n"]
+        if api is Api.IDS and self._engine is Engine.SGLANG:  # sglang-router accepts token IDs only on this route.
+            sampling = {"temperature": 0, "max_new_tokens": max_tokens}
+            return Request("/generate", {"input_ids": self._tokenize(pieces), "sampling_params": sampling, "stream": True})
         prompt = {"prompt": "".join(pieces) if api is Api.TEXT else self._tokenize(pieces)}
         return Request("/v1/completions", {**common, **prompt, "max_tokens": max_tokens})
 
@@ -64,7 +69,8 @@ class Codec:
         char_seconds: list[float] = []
         is_complete = False
         for seconds, event in events:
-            piece = _read_text(event)
+            # The events of /generate repeat the text so far.
+            piece = event.get("text", "").removeprefix(text) if "meta_info" in event else _read_text(event)
             text += piece
             char_seconds += [seconds] * len(piece)
             is_complete |= _is_last(event)
@@ -141,4 +147,6 @@ def _read_text(event: _Json) -> str:
 
 def _is_last(event: _Json) -> bool:
     reasons = {choice.get("finish_reason") for choice in event.get("choices") or ()}
+    if finish := event.get("meta_info", {}).get("finish_reason"):
+        reasons.add(finish["type"])
     return event.get("type") in _LAST_EVENTS or bool(reasons & {"stop", "length", "tool_calls"})

@@ -99,7 +99,7 @@ async def _measure(report: Report, model_dir: Path, deployment: Deployment, clus
         print(f"{time.monotonic() - started:4.0f} s  {text}", file=sys.stderr)
 
     tokenizer = _load_tokenizer(model_dir)
-    codec = Codec(name_of(model_dir), tokenizer)
+    codec = Codec(report.config.engine, name_of(model_dir), tokenizer)
     show_progress("starting the engines")
     await cluster.start()
     connector = aiohttp.TCPConnector(force_close=True)  # A server could close an idle connection just as a turn starts.

@@ -85,7 +85,8 @@ class BenchTurnsConfig(Common):
     )
     apis: tuple[Api, ...] = _workload(
         tuple(Api),
-        "APIs to measure. text and ids are completions. With -tools, requests have tool definitions, calls and results.",
+        "APIs to measure. text and ids are completions, but SGLang gets ids at /generate. "
+        "With -tools, requests have tool definitions, calls and results.",
         some_of(*Api),
         metavar="API",
     )

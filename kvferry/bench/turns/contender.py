@@ -14,7 +14,7 @@ from kvferry.bench.turns.apis import Codec, Output, Request
 from kvferry.bench.turns.config import BenchTurnsConfig, DecodeCache, Setup
 from kvferry.bench.turns.counters import Counters, find_flaw, parse_counters, subtract
 from kvferry.bench.turns.cpu import find_parts, read_cpu_by_part
-from kvferry.bench.turns.results import Turn
+from kvferry.bench.turns.results import Pause, Turn
 from kvferry.bench.turns.setups import Endpoints
 from kvferry.config import Engine
 from kvferry.errors import PeerUnavailableError
@@ -25,7 +25,7 @@ _POLL_SECONDS = 0.02
 _MAX_IDLE_LOAD = 0.2  # in cores
 _MAX_SETTLE_SECONDS = 2.0
 _MAX_RESET_SECONDS = 30.0
-_MAX_QUOTED = 200
+_MAX_QUOTED = 140
 
 
 class Contender:
@@ -42,6 +42,7 @@ class Contender:
         self._parts: dict[int, str] = {}
         self._counters: dict[tuple[str, ...], Counters] = {}
         self._cpu_after_turn: Counters = {}
+        self._idle_since = time.monotonic()
 
     async def wait_until_ready(self) -> None:
         ready_route = "/health" if self._config.engine is Engine.VLLM else "/ready"
@@ -59,7 +60,7 @@ class Contender:
 
     async def take_turn(self, request: Request, decode_cache: DecodeCache = DecodeCache.WARM) -> Turn:
         """Send a request, and wait for the work that follows it. Raises PeerUnavailableError if a server is unreachable."""
-        cpu_between_turns = subtract(read_cpu_by_part(self._parts), self._cpu_after_turn)
+        pause = Pause(time.monotonic() - self._idle_since, subtract(read_cpu_by_part(self._parts), self._cpu_after_turn))
         if decode_cache is DecodeCache.COLD and self.setup is not Setup.SINGLE:
             await self._empty_decode_cache()
             await self._settle()
@@ -71,8 +72,9 @@ class Contender:
         decode = None if self.setup is Setup.SINGLE else await self._read_increases(self._endpoints.decode)
         stages = await self._read_increases(self._endpoints.front) if self.setup is Setup.KVFERRY else {}
         self._cpu_after_turn = read_cpu_by_part(self._parts)
+        self._idle_since = time.monotonic()
         flaw = flaw or find_flaw(prefill, decode, self._config.new_tokens, decode_cache)
-        return Turn(output.text, output.token_seconds, flaw, cpu_seconds, cpu_between_turns, stages, prefill, decode or {})
+        return Turn(output.text, output.token_seconds, flaw, cpu_seconds, pause, stages, prefill, decode or {})
 
     async def _generate(self, request: Request) -> tuple[Output, str]:
         """Return the output, and why it cannot be timed or "". A failure does not end the run, as some routers lack an API."""
@@ -81,8 +83,10 @@ class Contender:
         except PeerUnavailableError:
             return Output("", [], is_complete=False), "the connection failed"
         output = self._codec.read_output(response.parse_events())
-        if response.status != 200 or not output.is_complete:
-            return output, f"failed with HTTP {response.status} {response.text[-_MAX_QUOTED:]}".strip()
+        if response.status != 200:
+            return output, f"HTTP {response.status} {response.text[:_MAX_QUOTED]}".strip()
+        if not output.is_complete:
+            return output, f"the stream ended early, with {response.text[-_MAX_QUOTED:]!r}"
         return output, "fewer than two tokens" if len(output.token_seconds) < 2 else ""
 
     async def _wait_for(self, url: str) -> None:

@@ -10,7 +10,8 @@ from rich import box
 from rich.table import Table
 
 from kvferry.bench.turns.config import BenchTurnsConfig, Setup
-from kvferry.bench.turns.results import CaseResult, Row
+from kvferry.bench.turns.counters import Counters
+from kvferry.bench.turns.results import CaseResult, Row, compute_idle_load
 from kvferry.bench.vllm.pairs import format_estimate
 from kvferry.bench.vllm.setups import read_thread_settings
 from kvferry.common.terminal import create_console
@@ -71,7 +72,10 @@ class Report:
         table = _create_table("Mean CPU time per turn in ms", "setup", *_PARTS.values())
         for case, row in self._list_rows():
             if row.num_turns:
-                table.add_row(case, row.setup.value, *(_format_ms(_sum_cpu(row, part)) for part in _PARTS))
+                table.add_row(case, row.setup.value, *_format_cpu(row.cpu_seconds))
+        if len(setups := self.cases[0].turns) > 1:  # A setup pauses only while others take their turns.
+            for setup in setups:
+                table.add_row("each second between turns", setup.value, *_format_cpu(compute_idle_load(self.cases, setup)))
         return table
 
     def _describe_tpot(self) -> Iterator[str]:
@@ -102,9 +106,11 @@ def _create_table(title: str, *headings: str) -> Table:
     return Table("tokens, API, decode cache", *headings, title=title, box=box.SIMPLE_HEAD)
 
 
-def _sum_cpu(row: Row, part: str) -> float | None:
-    found = [seconds for name, seconds in row.cpu_seconds.items() if name.endswith(part)]
-    return sum(found) if found else None
+def _format_cpu(cpu_seconds: Counters) -> Iterator[str]:
+    """Yield each part's sum over the instances."""
+    for part in _PARTS:
+        found = [seconds for name, seconds in cpu_seconds.items() if name.endswith(part)]
+        yield _format_ms(sum(found)) if found else ""
 
 
 def _format_ms(seconds: float | None) -> str:

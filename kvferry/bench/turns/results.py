@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter, defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
-from statistics import median
+from statistics import mean, median
 
 from kvferry.bench.turns.config import Api, DecodeCache, Setup
 from kvferry.bench.turns.counters import Counters
@@ -25,13 +25,20 @@ class Case:
 
 
 @dataclass(frozen=True, slots=True)
+class Pause:
+    """The time between two turns of a setup, and the CPU time that each part spent in it on periodic and postponed work."""
+
+    seconds: float
+    cpu_seconds: Counters
+
+
+@dataclass(frozen=True, slots=True)
 class Turn:
     """One request to one setup.
 
     Attributes:
         flaw: Why the turn does not count, or "".
         cpu_seconds: The CPU time of each part, from the request until the setup was idle again.
-        cpu_seconds_between_turns: The CPU time since the setup's previous turn, which periodic and postponed work takes.
         prefill: The increases of the prefill instance's counters. ``decode`` has those of the decode instance.
     """
 
@@ -39,7 +46,7 @@ class Turn:
     token_seconds: Sequence[float]
     flaw: str
     cpu_seconds: Counters
-    cpu_seconds_between_turns: Counters
+    pause_before: Pause
     stage_seconds: Counters
     prefill: Counters
     decode: Counters
@@ -102,6 +109,14 @@ def summarize_case(case: Case, turns: Turns) -> CaseResult:
         added_tpot=_estimate(pairs, lambda ours, peer: ours.tpot - peer.tpot),
         turns=turns,
     )
+
+
+def compute_idle_load(results: Sequence[CaseResult], setup: Setup) -> dict[str, float]:
+    """Return each part's CPU seconds per second between a setup's turns."""
+    pauses = [turn.pause_before for result in results for turn in result.turns[setup]]
+    mean_seconds = mean(pause.seconds for pause in pauses)
+    mean_cpu = _average([pause.cpu_seconds for pause in pauses])
+    return {part: seconds / mean_seconds for part, seconds in mean_cpu.items()}
 
 
 def _summarize_setup(setup: Setup, turns: Turns) -> Row:
