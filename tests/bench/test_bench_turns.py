@@ -16,7 +16,7 @@ from tokenizers import Tokenizer, models, pre_tokenizers
 from kvferry.bench.turns.apis import Codec
 from kvferry.bench.turns.config import Api, BenchTurnsConfig, DecodeCache, Setup
 from kvferry.bench.turns.contender import Contender
-from kvferry.bench.turns.counters import find_flaw
+from kvferry.bench.turns.counters import find_flaw, parse_counters
 from kvferry.bench.turns.cpu import find_parts, read_cpu_by_part
 from kvferry.bench.turns.report import Report
 from kvferry.bench.turns.results import Case, Pause, Turn, summarize_case
@@ -154,6 +154,13 @@ def test_only_generated_text_counts_as_tokens(opening, wrap, last):
 def test_counters_decide_whether_a_turn_counts(prefill, decode, cache, flaw):
     usual = {"prompt": 10_000, "cached": 9700, "received": 299, "computed": 1}
     assert find_flaw(usual | prefill, usual | decode, 256, DecodeCache(cache)) == flaw
+
+
+@pytest.mark.parametrize(("sent_mb", "flaw"), [(0.05, ""), (0, "not split")])
+def test_sglang_turn_counts_only_if_kv_was_sent(sent_mb, flaw):
+    tokens = 'sglang:prompt_tokens_total{is_streaming="true"} 10000\nsglang:cached_tokens_total{cache_source="device"} 9700\n'
+    prefill = parse_counters(f"{tokens}sglang:kv_transfer_total_mb_sum {sent_mb}\n")
+    assert find_flaw(prefill, parse_counters(tokens), 256, DecodeCache.WARM) == flaw
 
 
 def test_comparisons_pair_the_same_turns():

@@ -55,7 +55,7 @@ def find_flaw(prefill: Counters, decode: Counters | None, new_tokens: int, decod
     if not decode.get("prompt"):
         return "not split"
     if "received" not in decode:  # SGLang's decode instances cannot prefill, and they report the prefill instance's hits.
-        return ""
+        return "" if prefill.get("sent_mb") else "not split"
     if not decode["received"] or decode["computed"] >= new_tokens / 2:
         return "not split"
     is_as_planned = decode["cached"] >= min_cached if decode_cache is DecodeCache.WARM else decode["cached"] == 0
