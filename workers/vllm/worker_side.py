@@ -30,7 +30,7 @@ from kvferry.workers.vllm.audit.messages import RankSketch
 from kvferry.workers.vllm.cache.rank import RankCache, read_groups
 from kvferry.workers.vllm.compat.api import KVConnectorWorkerMetadata
 from kvferry.workers.vllm.compat.check import check_worker
-from kvferry.workers.vllm.compat.polling import IdleAffinity
+from kvferry.workers.vllm.compat.polling import IdleAffinity, is_worker_process
 from kvferry.workers.vllm.compat.runtime import find_caller, watch_unmapping
 from kvferry.workers.vllm.compat.server import find_served_name
 from kvferry.workers.vllm.compat.types import KVCacheConfig, VllmConfig
@@ -190,6 +190,7 @@ class WorkerSide:
         self._overlaps_steps = engine.scheduler_config.async_scheduling or topology.pp_size > 1
         self._held: list[LoadHold] = []
         self._cores = IdleAffinity()
+        self._is_polling = is_worker_process()
         self._relocate_cache()
 
     def close(self) -> None:
@@ -273,7 +274,7 @@ class WorkerSide:
         """
         if self._may_wait:
             self._may_wait = False
-            if self._staging is None:
+            if self._staging is None and self._is_polling:  # The schedulers of a host's engines must not share one core.
                 self._cores.rest()
             self.agent.wait_for_loads()
             if self._store is not None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from concurrent.futures import ThreadPoolExecutor
 
-from kvferry.workers.vllm.compat.polling import IdleAffinity
+from kvferry.workers.vllm.compat.polling import IdleAffinity, is_worker_process
 
 
 def test_a_thread_rests_on_its_last_core_and_works_on_all() -> None:
@@ -22,3 +22,11 @@ def test_a_thread_rests_on_its_last_core_and_works_on_all() -> None:
 
     with ThreadPoolExecutor(1) as thread:  # whose cores are nobody else's
         thread.submit(look).result()
+
+
+def test_rank_inside_the_engine_core_does_not_poll():
+    def create_rank(self):
+        return is_worker_process()
+
+    hosts = [type(name, (), {"create_rank": create_rank})() for name in ("WorkerProc", "EngineCoreProc")]
+    assert [each.create_rank() for each in hosts] == [True, False]

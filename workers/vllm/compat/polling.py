@@ -73,6 +73,11 @@ class IdleAffinity:
             os.sched_setaffinity(0, cores)
 
 
+def is_worker_process() -> bool:
+    """Return whether the calling rank polls for its steps. Otherwise it shares its thread with the scheduler, which blocks."""
+    return find_on_stack("WorkerProc") is not None
+
+
 def pause_between_steps(take_pause: Callable[[], float]) -> None:
     """Make the engine core that is being created wait ``take_pause()`` seconds before each step, or until it has input."""
     core = find_on_stack("EngineCoreProc")
