@@ -12,6 +12,7 @@ import random
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterator
+from importlib.util import find_spec
 from types import SimpleNamespace
 from typing import Any
 
@@ -173,12 +174,19 @@ def main() -> int:
     parser.add_argument("--texts", type=int, default=300, help="the number of texts of each kind")
     parser.add_argument("--trust-remote-code", action="store_true")
     args = parser.parse_args()
+    if args.texts < 1:
+        parser.error("--texts must be at least 1")
+    for package in (args.engine, "fastokens"):
+        if find_spec(package) is None:
+            parser.error(f"{sys.executable} has no {package}; run this script with the engine's Python")
     engine = Vllm() if args.engine == "vllm" else Sglang()
 
     # fastokens patches the whole process, so all results without it come first.
     references = []
     for model in args.models:
-        reference = engine.load(model, with_fastokens=False, trust_remote_code=args.trust_remote_code)
+        reference = _attempt(engine.load, model, with_fastokens=False, trust_remote_code=args.trust_remote_code)
+        if isinstance(reference, Exception):
+            parser.error(f"cannot load the tokenizer of {model}: {reference}")
         references.append((model, reference, list(observe(engine, reference, reference, args.seed, args.texts))))
 
     status = 0
@@ -190,6 +198,10 @@ def main() -> int:
             continue
         differences = list_differences(expected, list(observe(engine, tokenizer, reference, args.seed, args.texts)))
         backend = type(getattr(tokenizer, "backend_tokenizer", tokenizer)).__module__.partition(".")[0]
+        if backend != "fastokens":
+            print(f"{model}: FAILS to use fastokens, because the engine loads this tokenizer with {backend}")
+            status = 1
+            continue
         print(f"{model}: {'DIFFERS' if differences else 'same'} in {len(expected)} checks, with the backend {backend}")
         for difference in differences:
             print(f"  {difference}")
