@@ -65,9 +65,11 @@ def search(seeds, family):
 
 
 def find_planted(seeds):
-    """Plant each bug in turn, and return the number that no seed finds."""
+    """Plant each bug in turn, and return the number that no seed finds. Those with a scenario are left to it."""
     num_missed = 0
     for name, bug in PLANTED.items():
+        if name in EXPOSED_BY:
+            continue
         with plant(name):
             found = next((seed for seed in seeds if any(map(bug.symptom.search, run(seed)))), None)
         print(f"{name}: {'not found' if found is None else f'found by seed {found}'}", flush=True)

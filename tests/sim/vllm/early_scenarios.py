@@ -128,6 +128,17 @@ async def reader_arrives_while_an_unfinished_prefill_sleeps(world, pair):
     await turn.finish()
 
 
+@_pair_scenario(Config(), step_units=1)
+async def promised_prefix_is_evicted_before_its_reader_arrives(world, pair):
+    await pair.cache(pair.prefill, _PROMPT[:32])
+    measuring = asyncio.create_task(_measure(world, pair, _PROMPT[:110], 4.5 * STEP_SECONDS))
+    await asyncio.sleep(STEP_SECONDS / 2)
+    [name] = pair.prefill.scheduler.requests
+    _require(await pair.prefill.call(pair.preempt, name, True), True, "the preemption")
+    early, late = await measuring
+    _require(early / late, 6, "the blocks that the second attempt sends before its last kernel")
+
+
 @_pair_scenario(_TP8)
 async def store_hit_on_a_busy_instance_takes_one_more_step(world, pair):
     engine = pair.prefill

@@ -44,8 +44,10 @@ EXPOSED_BY = {
     "prefix_ignores_the_same_step": "prefix_waits_only_for_the_steps_that_write_it",
     "prefix_ignores_the_previous_step": "prefix_waits_only_for_the_steps_that_write_it",
     "sleeping_prefill_stays_offered": "reader_arrives_while_an_unfinished_prefill_sleeps",
+    "preempted_prefill_keeps_its_promises": "promised_prefix_is_evicted_before_its_reader_arrives",
+    "preempted_offer_is_reported_as_sent": "preempted_prefill_is_aborted_while_it_reloads",
 }
-"""The bugs that are also planted in a scenario whenever the scenarios run."""
+"""The bugs that few seeds find, each with the scenario that must find it whenever the scenarios run."""
 
 
 def plant(name):
@@ -111,10 +113,10 @@ def sleeping_prefill_stays_offered(*_):
     pass
 
 
-@_replaces(Offers, "_begin", f"{_WRONG_KV}|{_LEAK}")
+@_replaces(Offers, "_begin", f"{_WRONG_KV}|the failed loads")
 def preempted_prefill_keeps_its_promises(original, offers, plan, queued):
     completed = tuple(name for name in plan.abandoned if name in offers._completed)
-    original(offers, replace(plan, abandoned=completed, prefixes=() if plan.abandoned else plan.prefixes), queued)
+    original(offers, replace(plan, abandoned=completed), queued)
 
 
 @_replaces(scheduler_side, "has_failed", _MISS)

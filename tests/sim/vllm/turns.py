@@ -75,14 +75,14 @@ class Pair:
             await asyncio.sleep(2 * STEP_SECONDS)
             await prefill.call(prefill.core.wake_up)
         elif how in ("preemption", "eviction"):
-            return await prefill.call(self._preempt, turn.first.name, how == "eviction")
+            return await prefill.call(self.preempt, turn.first.name, how == "eviction")
         elif how in ("abort", "decode abort"):
             engine, response = (prefill, turn.first) if how == "abort" else (self.decode, turn.second)
             response.done.set_result(response)
             engine.abort(response.name)
         return True
 
-    def _preempt(self, name, evicts):
+    def preempt(self, name, evicts):
         if self.prefill.get_state(name) != "RUNNING":
             return False
         self.prefill.preempt(self.prefill.scheduler.requests[name])
@@ -116,6 +116,8 @@ async def run_turn(world, clients, operator, random):
         await asyncio.sleep(0.01)
     if not (turn.first.done.done() or turn.second.done.done()):
         how = random.choices(DISTURBANCES, (1, 2, 1, 3, 3, 1, 1))[0]  # The prefill often ends before it can be preempted.
+        if source.endswith("step") and random.random() < 0.5:  # Only a load that succeeds shows a block that was read too soon.
+            how = "nothing"
         if how == "weight update":
             await operator.update_weights(random)
         world.early_sends[how] += await pair.disturb(turn, how)
