@@ -186,5 +186,6 @@ def _record_usage(request: ProxyRequest[Any], found: dict[str, Any]) -> None:
         run.prompt_tokens, run.completion_tokens = counts.prompt or run.prompt_tokens, counts.output or run.completion_tokens
     if run.cached_tokens is None:
         run.cached_tokens = counts.cached
-    elif details := found.get("prompt_tokens_details"):  # After a failover, the engine describes a longer prompt.
-        details["cached_tokens"] = run.cached_tokens
+    elif found.get("prompt_tokens_details") or not counts.cached:
+        # The engine has a placeholder from concurrent dispatch or, after a failover, describes a longer prompt.
+        usage.set_cached_tokens(found, run.cached_tokens)

@@ -67,5 +67,19 @@ def adopt_prompt_usage(usage: dict[str, Any], prefill: Mapping[str, Any]) -> Non
                 usage[name] = value
 
 
+def set_cached_tokens(usage: dict[str, Any], num_cached: int) -> None:
+    """Correct the cached tokens in any API's ``usage``, if it reports them. Anthropic's parts still add up to the prompt."""
+    if details := usage.get("prompt_tokens_details") or usage.get("input_tokens_details"):
+        details["cached_tokens"] = num_cached
+    elif usage.get("cache_read_input_tokens") not in (None, num_cached):
+        num_uncached = count(usage).prompt - num_cached
+        if num_uncached < 0:
+            return
+        if num_written := usage.get("cache_creation_input_tokens"):
+            usage["cache_creation_input_tokens"] = min(num_written, num_uncached)
+        usage["cache_read_input_tokens"] = num_cached
+        usage["input_tokens"] = num_uncached - (usage.get("cache_creation_input_tokens") or 0)
+
+
 def _get_prompt_fields(usage: Mapping[str, Any]) -> dict[str, Any]:
     return {name: value for name, value in usage.items() if value is not None and ("prompt_" in name or "input_" in name)}
