@@ -155,6 +155,10 @@ def limit_to_one_token(body: Mapping[str, Any]) -> dict[str, Any]:
     limits = {"max_tokens": 1, "max_completion_tokens": 1} if "messages" in body else {"max_tokens": 1}
     if "input" in body:  # The Responses API.
         limits |= {"max_output_tokens": 1, "store": False}
+    choice = body.get("tool_choice")
+    if isinstance(choice, dict) and choice.get("type") == "tool":
+        # The Messages API fails unless a forced tool's arguments are complete JSON or empty. This changes only the text.
+        rest["stop_sequences"] = ["{"]
     if isinstance(sampling := body.get("sampling_params"), dict):
         rest["sampling_params"] = {name: value for name, value in sampling.items() if name not in _NOT_FOR_ONE_TOKEN}
         rest["sampling_params"]["max_tokens"] = 1

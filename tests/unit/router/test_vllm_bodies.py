@@ -33,3 +33,11 @@ def test_a_prefill_server_gets_what_may_change_the_prompt_and_not_what_costs_tim
     asked = json.loads(for_prefill({**prompt, **answer, "stream": True, "max_tokens": 50}))
     assert {name: value for name, value in asked.items() if name not in own} == prompt
     assert (asked["max_tokens"], asked["stream"]) == (1, False)
+
+
+def test_prefill_of_a_forced_tool_on_messages_shows_no_incomplete_arguments() -> None:
+    body = {"messages": [], "stop_sequences": ["END"], "tool_choice": {"type": "tool", "name": "f"}}
+    forced = json.loads(for_prefill(body))
+    assert forced["stop_sequences"] == ["{"]
+    assert forced["tool_choice"] == body["tool_choice"], "the first token needs the tool's grammar"
+    assert json.loads(for_prefill(body | {"tool_choice": {"type": "auto"}}))["stop_sequences"] == ["END"]
