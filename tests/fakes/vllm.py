@@ -47,6 +47,7 @@ class FakeVllm:
     Attributes:
         kept: Prompts that were prefilled for a hand-off, shared by all servers. Each can be fetched once.
         status: Respond to everything with this status, and with ``message`` as the error.
+        refusal: Respond to every client with status 200 and these events, as vLLM refuses a stream's sampling settings.
         breaks: Drop the connection in the middle of the body or of the second event.
         hold: Requests wait for this event.
         turns: If set, each prefill takes one of these before it starts, and one more before it responds.
@@ -63,6 +64,7 @@ class FakeVllm:
     kept: dict[str, Any]
     status: int = 200
     message: str = ""
+    refusal: str = ""
     breaks: bool = False
     hold: asyncio.Event | None = None
     turns: asyncio.Semaphore | None = None
@@ -164,6 +166,8 @@ class FakeVllm:
             status = 404
         if status != 200 or is_canary:
             return web.json_response({"error": {"message": self.message or f"says {self.url}", "code": status}}, status=status)
+        if self.refusal:
+            return web.Response(text=self.refusal, content_type="text/event-stream")
         params = body.get("kv_transfer_params") or {}
         if params.get("do_remote_decode"):
             await self._prefill(params.get("transfer_id", ""))

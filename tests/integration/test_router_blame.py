@@ -15,6 +15,11 @@ from tests.fakes.vllm import ANSWER, INVALID, REQUEST, VllmCluster, fake_connect
 
 CRASHES = ("EngineCore encountered an issue. See stack trace.", "The server had an error while processing your request.")
 ADAPTED = {"models": ("m", "tuned"), "adapters": ("tuned",)}
+STREAM_REFUSALS = {
+    "completions": 'data: {"error": {"message": "no logit_bias with speculation", "code": 400}}\n\ndata: [DONE]\n\n',
+    "messages": 'event: error\ndata: {"type":"error","error":{"type":"invalid_request_error","message":"no"}}\n\n',
+    "responses": 'event: response.created\ndata: {}\n\nevent: response.failed\ndata: {"type":"response.failed"}\n\n',
+}
 
 
 @pytest.fixture(autouse=True)
@@ -78,6 +83,16 @@ async def test_kv_is_released_by_name_if_the_prefill_response_is_lost():
         await eventually(lambda: router.prefill[0].kept, "the prompt is prefilled")
         asking.cancel()
         await eventually(lambda: declined == list(router.prefill[0].kept), "the KV is released")
+
+
+@pytest.mark.parametrize("path", STREAM_REFUSALS)
+async def test_kv_is_released_if_the_decode_instance_refuses_within_a_stream(path):
+    declined = []
+    refusal = STREAM_REFUSALS[path]
+    async with fake_connector(declined) as address, vllm_cluster([{"connector": address}], [{"refusal": refusal}]) as router:
+        assert (await router.ask(path, stream=True)).text == refusal
+        [name] = router.prefill[0].kept
+        await eventually(lambda: name in declined, "the KV is released")
 
 
 async def test_lost_handoffs_of_an_adapter_suspend_only_that_adapter(monkeypatch):

@@ -13,6 +13,7 @@ _TYPED = re.compile(
     rb'(?:(?:id|retry): .*\n)*(?:event: |data: \{"type": ?")(?:message_start|content_block_start|ping|error'
     rb'|response\.(?:created|queued|in_progress|failed|\w+\.added))["\n]'
 )
+_ERROR = re.compile(rb'(?:(?:id|retry): .*\n)*(?:data: \{"error"|event: (?:error|response\.failed)\n)')
 _EMPTY_FIELD = rb'"\w+": ?(?:""|null|\[\])'
 # Quotes inside JSON strings are escaped, so generated text cannot match.
 _ONLY_ROLE = re.compile(rb'"delta": ?\{(?:%b, ?)*"role": ?"\w+"(?:, ?%b)*\}' % (_EMPTY_FIELD, _EMPTY_FIELD))
@@ -21,6 +22,11 @@ _ONLY_ROLE = re.compile(rb'"delta": ?\{(?:%b, ?)*"role": ?"\w+"(?:, ?%b)*\}' % (
 def has_token(events: bytes) -> bool:
     """Return whether a batch shows that the engine has generated a token, even one that its parser holds back."""
     return not all(map(_lacks_token, sse.split_events(events)))
+
+
+def starts_with_error(events: bytes) -> bool:
+    """Return whether a batch's first event is an error, on any API."""
+    return _ERROR.match(events) is not None
 
 
 def _lacks_token(event: bytes) -> bool:

@@ -20,6 +20,7 @@ from kvferry.router.backends.base import Ending
 from kvferry.router.backends.proxy.attempt import ProxyAttempt
 from kvferry.router.backends.proxy.client import EngineCrashedError
 from kvferry.router.backends.proxy.endings import ends_generation
+from kvferry.router.backends.proxy.openings import starts_with_error
 from kvferry.router.backends.proxy.ranks import RankAssignment
 from kvferry.router.backends.proxy.usage import has_cache_counts
 from kvferry.router.backends.vllm import bodies
@@ -348,6 +349,8 @@ class VllmAttempt(ProxyAttempt[Monitor]):
     async def _inspect(self, output: bytes, *, last: bool) -> bytes:
         if not self._has_output and self._request.is_stream and (refusal := self.ranks.find_refusal(self._decode, output)):
             raise refusal
+        if not self._has_output and starts_with_error(output):
+            return output  # vLLM checks sampling settings after status 200, and its connector then never sees the request.
         self._has_decoded = True
         if self._is_resumed and not self._has_output and self._vllm_request.response_id:
             self._backend.note_response_owner(self._vllm_request.response_id, self._decode)
