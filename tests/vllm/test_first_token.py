@@ -10,7 +10,7 @@ import pytest_asyncio
 from tests.fakes import cluster
 from tests.fakes.agent_streams import CHAT, MESSAGES, ONLY_BYTES, QUESTION, TEXT, TOOLS, Sdks, approximate, build_case, summarize
 from tests.tiny_models import EOS, add_tool_calls, tiny_llama
-from tests.vllm.conftest import PYTHON
+from tests.vllm.conftest import IS_OFFICIAL, PYTHON
 from tests.vllm.first_tokens import check_first_tokens, expecting_outcomes
 from tests.vllm.fleet import Server
 from tests.vllm.test_resume import AGENT_FLAGS, running
@@ -23,15 +23,20 @@ pytestmark = [
     pytest.mark.asyncio(loop_scope="module"),
 ]
 
+CONTEXT = 2048  # The smallest thinking budget of the Messages API is 1,024.
+NGRAM = '--speculative-config={"method": "ngram", "num_speculative_tokens": 2, "prompt_lookup_max": 2}'
+FLAGS = (*AGENT_FLAGS, f"--max-model-len={CONTEXT}")
 CASES = {
     **AGENT_CASES,
     **{f"one token on {path}": build_case(path, 1) for path in (TEXT, *TOOLS)},
     "EOS first": build_case(CHAT, logit_bias={EOS: 100}),
     "stop string first": build_case(TEXT, stop=["g"], logit_bias={70: 100}),
-    "last place of the context": build_case(TEXT, None, prompt=[70] * 1023, **ONLY_BYTES),
+    "end of the context": build_case(TEXT, None, prompt=[70] * (CONTEXT - 1), **ONLY_BYTES),
     "unseeded samples": build_case(TEXT, 4, n=3, temperature=1, top_k=1, **ONLY_BYTES),
     "required tool": build_case(CHAT, 16, tools=TOOLS[CHAT], tool_choice="required"),
-    "budget on messages": build_case(MESSAGES, 1025, tools=TOOLS[MESSAGES], thinking={"type": "enabled", "budget_tokens": 1024}),
+    "budget on messages": build_case(
+        MESSAGES, 1025, tools=TOOLS[MESSAGES], stop_sequences=["will look"], thinking={"type": "enabled", "budget_tokens": 1024}
+    ),
     **{
         f"budget of {budget} in open reasoning": build_case(
             TEXT, 8, prompt=f"{QUESTION}<think>a", thinking_token_budget=budget, logit_bias={70: 20}
@@ -49,11 +54,10 @@ OTHER_OUTCOMES = {
 }
 
 
-@pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def fleet(tmp_path_factory):
-    folder = tmp_path_factory.mktemp("first-token")
-    model = add_tool_calls(tiny_llama(folder / "model", head_dim=32))
-    async with running(folder, model, ("p", "d"), *AGENT_FLAGS) as urls, contextlib.AsyncExitStack() as stack:
+@contextlib.asynccontextmanager
+async def start_fleet(folder, *flags):
+    model = add_tool_calls(tiny_llama(folder / "model", head_dim=32, max_position_embeddings=CONTEXT))
+    async with running(folder, model, ("p", "d"), *flags) as urls, contextlib.AsyncExitStack() as stack:
         fleet = SimpleNamespace()
         for name, [url] in (("prefill", urls.prefill), ("decode", urls.decode)):
             http = httpx.AsyncClient(base_url=url, timeout=300, trust_env=False, limits=httpx.Limits(max_keepalive_connections=0))
@@ -62,6 +66,20 @@ async def fleet(tmp_path_factory):
         fleet.split = await stack.enter_async_context(contextlib.aclosing(Sdks(router.url)))
         fleet.alone = await stack.enter_async_context(contextlib.aclosing(Sdks(urls.decode[0])))
         yield fleet
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def fleet(tmp_path_factory):
+    async with start_fleet(tmp_path_factory.mktemp("first-token"), *FLAGS) as fleet:
+        yield fleet
+
+
+@pytest.mark.skipif(IS_OFFICIAL, reason="needs vLLM's V1 model runner")
+async def test_v1_model_runner_speculates_from_the_token(tmp_path):
+    async with start_fleet(tmp_path, NGRAM) as fleet, expecting_outcomes(fleet.decode, prefill=3):
+        for prompt in ("abcd" * 8, QUESTION, QUESTION * 6):
+            case = build_case(TEXT, 16, prompt=prompt, frequency_penalty=0.5)
+            assert summarize(TEXT, await fleet.split.read(*case)) == summarize(TEXT, await fleet.alone.read(*case))
 
 
 async def test_any_router_gets_the_prefill_token(fleet):
