@@ -5,8 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
 
+from kvferry.transfer.prompt_keys import pack_tokens
 from kvferry.types import BlockId, RequestId
+from kvferry.workers.vllm.compat.requests import copy_tokens
 from kvferry.workers.vllm.compat.types import KVCacheBlock, Request
+from kvferry.workers.vllm.metadata import digest_of
 from kvferry.workers.vllm.params import Source
 
 __all__ = ["Prefill", "Record", "RequestView"]
@@ -52,6 +55,7 @@ class Record:
         loads_in_step: Whether that load overlaps with the step that computes the suffix.
         num_earlier_outputs: The number of its output tokens when vLLM last allocated its blocks.
         num_restored: The number of output tokens with which it arrived, because it resumes a stream.
+        token_digest: A number of leading prompt tokens and their digest, as last computed.
     """
 
     id: RequestId
@@ -67,6 +71,7 @@ class Record:
     num_earlier_outputs: int = 0
     num_restored: int = 0
     is_counted: bool = False
+    token_digest: tuple[int, bytes] | None = None
 
     @property
     def is_offered(self) -> bool:
@@ -80,6 +85,20 @@ class Record:
         After a preemption they have none, and vLLM counts a load as computed before it ends. A new token proves the opposite.
         """
         return bool(self.request.num_computed_tokens and self.request.num_output_tokens > self.num_earlier_outputs)
+
+    def hash_tokens(self, num_tokens: int) -> bytes:
+        """Return the digest of its first tokens. Cutting a prompt does not change those that remain, so it can be reused."""
+        if self.token_digest is not None and self.token_digest[0] == num_tokens:
+            return self.token_digest[1]
+        namespace = self.request.cache_salt or ""
+        tokens = pack_tokens(self.request.prompt_token_ids or ())
+        if self.prefill is not None:
+            tokens.extend(self.prefill.uncomputed)
+        if tokens and num_tokens > len(tokens):
+            return digest_of(copy_tokens(self.request, num_tokens), namespace)
+        digest = digest_of(tokens[:num_tokens], namespace)
+        self.token_digest = num_tokens, digest
+        return digest
 
 
 class RequestView(Mapping[RequestId, Request]):

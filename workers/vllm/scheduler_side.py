@@ -15,13 +15,11 @@ from kvferry.common.protocol.features import OptionalFeature
 from kvferry.common.protocol.trails import AFTER_SAMPLE, DISCARDS_OUTPUT
 from kvferry.errors import InvalidRequestError
 from kvferry.keys import Namespace
-from kvferry.transfer.prompt_keys import pack_tokens
 from kvferry.types import BlockId, RequestId
 from kvferry.workers.features import report_off, report_on
 from kvferry.workers.vllm.compat.checksums import drop_checksums, get_checksums, lacks_checksums, skip_checksums
 from kvferry.workers.vllm.compat.requests import (
     can_hold_back,
-    copy_tokens,
     get_adapter,
     get_first_sample_id,
     get_sample_id,
@@ -41,7 +39,7 @@ from kvferry.workers.vllm.extras import start_split_points
 from kvferry.workers.vllm.groups import Groups, order_blocks
 from kvferry.workers.vllm.identity.inputs import AdapterFiles, MediaHasher
 from kvferry.workers.vllm.identity.weights import EngineWeights, WeightIdentity, WeightReport
-from kvferry.workers.vllm.metadata import EMPTY_PLAN, Load, Prompt, SidecarStatus, StepPlan, digest_of
+from kvferry.workers.vllm.metadata import EMPTY_PLAN, Load, Prompt, SidecarStatus, StepPlan
 from kvferry.workers.vllm.params import Renewals, Source, build_response_params, get_transfer_id, source_of
 from kvferry.workers.vllm.prompt_meter import PromptMeter
 from kvferry.workers.vllm.records import Prefill, Record, RequestView
@@ -504,18 +502,15 @@ class SchedulerSide:
             self._num_unidentified += 1
         elif not (record.request.kv_transfer_params or {}).get("do_remote_prefill"):
             self.store.add_request(record.request, weights)
+            if record.prefill is not None:  # The offer's digest is computed while the sidecar serves the lookup.
+                record.hash_tokens(record.request.num_prompt_tokens + len(record.prefill.uncomputed))
 
     def _get_weight_salt(self, record: Record) -> str | None:
         return None if record.is_stale else self.weights.identity.salt
 
     def _compute_digest(self, record: Record, num_tokens: int) -> bytes:
         """Return the hand-off digest for a request's first ``num_tokens``. The worker adds the adapter."""
-        tokens = pack_tokens(record.request.prompt_token_ids or ())
-        if record.prefill is not None:
-            tokens.extend(record.prefill.uncomputed)
-        if tokens and num_tokens > len(tokens):
-            tokens = copy_tokens(record.request, num_tokens)
-        digest = digest_of(tokens[:num_tokens], record.request.cache_salt or "")
+        digest = record.hash_tokens(num_tokens)
         digest = with_field(digest, Field.WEIGHTS, self._get_weight_salt(record))
         return with_field(digest, Field.MEDIA, self._media.identify(record.request))
 
