@@ -1210,7 +1210,7 @@ class SlowPath(_message.Message):
     TITLE_FIELD_NUMBER: _builtins.int
     DESCRIPTION_FIELD_NUMBER: _builtins.int
     metric: _builtins.str
-    """The counter, such as "exact_routing_fallbacks"."""
+    """The counter, such as "exact_routing_fallbacks". Those of engines start with "vllm:", and already cover all routers."""
     cause: _builtins.str
     num_requests: _builtins.int
     title: _builtins.str

@@ -102,7 +102,8 @@ class Cache:
         if not self.num_protected:
             self._policy.remove(blocks)
             return
-        plain, retained = [], []
+        plain = []
+        retained = []
         for block in blocks:
             if block.pin is not None:
                 del self._pinned[block.pin][block]

@@ -86,7 +86,7 @@ async def test_a_router_keeps_nothing_beyond_its_histories(tmp_path, monkeypatch
         "admin.requests._MAX_REQUESTS": 2,
         "admin.series._MAX_WINDOW_SECONDS": 5,
         "scheduling.estimates.fits._BATCH_SIZE": 1,
-        "admin.series._BIN_RATIO": 1e9,
+        "admin.latency._BIN_RATIO": 1e9,
         "scheduling.estimates.fits._NUM_KEPT": 2,
         "backends.proxy.backend.RoutingHistory": partial(RoutingHistory, 100),
         "backends.proxy.miss_tracking.PromptMemory": partial(PromptMemory, 100),

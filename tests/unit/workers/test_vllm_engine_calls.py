@@ -21,7 +21,7 @@ async def core(monkeypatch):
     core = SimpleNamespace(result=result, _call_utility_async=lambda method, engine: result, ensure_alive=Mock())
     transfer = SimpleNamespace(kv_connector="KvferryConnector", kv_connector_extra_config={})
     client = SimpleNamespace(engine_core=core, vllm_config=SimpleNamespace(kv_transfer_config=transfer))
-    server.ServerAdapter(SimpleNamespace(engine_client=client)).start(None)
+    server.ServerAdapter(SimpleNamespace(engine_client=client, args=SimpleNamespace())).start(None)
     return core
 
 
