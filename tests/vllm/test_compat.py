@@ -30,7 +30,6 @@ UNUSED_HOOKS = {
     "get_mem_pool_context": "vLLM's own allocation works, and kv_cache_access adjusts it for direct paths.",
     "has_connector_metadata": "vLLM calls it to learn of its own state.",
     "has_pending_block_frees": "A held block can wait for a peer, and running requests must not wait that long.",
-    "has_unordered_loads": "The default is true for every role whose loads may overlap with a step.",
     "load_range_alignment": _NO_RANGES,
     "may_load_async": "The default covers hand-offs. A hit in the store is not known yet, and a wrong guess delays other loads.",
     "on_kv_cache_ready": "register_kv_caches already gets the cache at its final size.",
