@@ -150,7 +150,7 @@ async def test_router_answers_as_a_plain_server(fleet, name):
 
 async def test_corpus_has_every_route_of_the_server(fleet):
     async with httpx.AsyncClient(trust_env=False) as http:
-        paths = (await http.get(f"{fleet.plain}/openapi.json")).json()["paths"]
+        paths = (await http.get(f"{fleet.plain}/openapi.json", timeout=120)).json()["paths"]
     covered = {case.path.replace("resp_unknown", "{response_id}") for case in CORPUS.values()}
     assert {path for path in paths if not NOT_PROXIED.fullmatch(path)} <= covered
 

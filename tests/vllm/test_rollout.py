@@ -297,7 +297,8 @@ async def test_stream_fails_over_after_all_instances_have_loaded_the_next_checkp
     release = replace(fleet.release, weights=1 - fleet.release.weights)
     checkpoint = fleet.checkpoints[release.weights]
     prompt = list(range(40))
-    case = build_case(TEXT, 100, prompt=prompt, ignore_eos=True, return_token_ids=True)
+    # After another test, the instances may default to a repetition penalty, which the reference does not apply.
+    case = build_case(TEXT, 100, prompt=prompt, ignore_eos=True, return_token_ids=True, repetition_penalty=1)
     events = []
     reading = asyncio.create_task(fleet.routers[0].sdks.read(*case, events=events))
     await eventually(lambda: len(events) > 2, "the stream has started", 120)
