@@ -19,7 +19,7 @@ from __future__ import annotations
 
 import contextlib
 from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from types import MappingProxyType
 
 from kvferry.common.protocol.block_tables import to_mask
@@ -510,6 +510,21 @@ class BlockPool:
         If ``position`` is -1 or has left the journal, return a full snapshot with parents before children. O(stored blocks).
         """
         return self._cache.changes(position)
+
+    def read_changes(self, position: int, max_events: int) -> Changes:
+        """Like :meth:`changes`, but in batches of about ``max_events``. The reader has caught up at :attr:`position`.
+
+        A large snapshot spans several batches, of which only the first is marked ``anew``. Until it ends, positions are negative,
+        blocks come in any order, and an event may repeat or remove a key that was not listed. The fallback makes one batch.
+        """
+        return self._cache.changes(position)
+
+    def scan_keys(self, tenant: Namespace | None = None) -> Iterator[list[BlockKey]]:
+        """Yield the stored keys, or those of one tenant, in short batches. The pool may change between two, and needs no lock."""
+        blocks = list(self.stored().values())
+        for first in range(0, len(blocks), 2048):
+            batch = blocks[first : first + 2048]
+            yield [block.key for block in batch if block.key and tenant in (None, get_tenant(block.namespace))]
 
     def check_invariants(self) -> None:
         """Raise AssertionError if the pool's bookkeeping is inconsistent. O(blocks)."""
