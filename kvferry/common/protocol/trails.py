@@ -86,6 +86,8 @@ class Feature(StrEnum):
     """The engine makes and accepts an :class:`Offer`."""
     CACHE = "cache"
     """The engine serves :mod:`kvferry.common.protocol.cache_changes`."""
+    RUNS = "runs"
+    """The engine serves :mod:`kvferry.common.protocol.cache_runs`."""
     STATELESS = "stateless"
     """The engine's Responses API neither stores responses nor calls tools itself."""
     RENDER = "render"

@@ -1,0 +1,162 @@
+"""Applies the KV events of vLLM or SGLang to a :class:`BlockTree`. An event is a dictionary, as engines publish it. Pure."""
+
+from __future__ import annotations
+
+import math
+import zlib
+from array import array
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+
+from kvferry.common.protocol.cache_runs import digest_salt
+from kvferry.kvstore.mirror.tree import BlockTree, Segment
+from kvferry.transfer.prefix_hashes import hash_blocks, shorten_hash
+
+Event = Mapping[str, Any]
+
+# SGLang's pages have one token by default. Routers get a hash for this many.
+_SINGLE_TOKEN_STRIDE = 16
+_FULL_ATTENTION = ("full_attention", "mla_attention", "sink_full_attention")
+
+
+class EventReader:
+    """Follows one KV cache group of one data-parallel rank.
+
+    Args:
+        has_copies: The engine can cache a block twice, and reports each copy. vLLM does; SGLang's radix tree cannot.
+        group: The group to follow. By default it is the first whose events name full attention, because others skip blocks.
+
+    Attributes:
+        tree: Is replaced whenever all blocks are dropped.
+        page_tokens: Tokens per block of the engine, or 0 until the first is stored.
+        is_complete: Every block since the cache was last empty is in the tree, with its true hash.
+        cleared_at: When the engine last dropped all blocks, and ``removed_at`` when it last evicted any.
+    """
+
+    def __init__(self, *, has_copies: bool, group: int | None = None) -> None:
+        self.tree = BlockTree()
+        self.page_tokens = 0
+        self.is_complete = True
+        self.cleared_at = -math.inf
+        self.removed_at = -math.inf
+        self._has_copies = has_copies
+        self._group = group
+        self._has_all_events = True
+
+    @property
+    def block_tokens(self) -> int:
+        """Tokens per hash of a run."""
+        return self.page_tokens * self.tree.stride
+
+    def clear(self, *, is_complete: bool) -> None:
+        """Drop all blocks. ``is_complete`` means that the engine has none either."""
+        self.tree = BlockTree(_SINGLE_TOKEN_STRIDE if self.page_tokens == 1 else 1)
+        self.is_complete = is_complete
+        self._has_all_events = is_complete
+
+    def apply(self, events: Iterable[Event], now: float) -> None:
+        removed: list[int | bytes] = []  # vLLM has an event for each block.
+        for event in events:
+            kind = event["type"]
+            if kind == "BlockRemoved":
+                self.removed_at = now  # Of any tier or group, such as a recurrent state.
+                if self._follows(event):
+                    removed += event["block_hashes"]
+            elif kind == "AllBlocksCleared":
+                if self.tree.num_blocks:
+                    self.cleared_at = now
+                self.clear(is_complete=True)
+            elif kind == "BlockStored" and self._follows(event):
+                self._remove(removed)
+                removed = []
+                self._store(event, now)
+        self._remove(removed)
+
+    def _follows(self, event: Event) -> bool:
+        if event.get("medium") not in ("GPU", None):  # Engines call their own cache "GPU" on every device.
+            return False
+        group = event.get("group_idx") or 0
+        if self._group is None and event.get("kv_cache_spec_kind") in _FULL_ATTENTION:
+            self._group = group
+            if group:  # Group 0 has stood in so far.
+                self.page_tokens = 0
+        return group == (self._group or 0)
+
+    def _remove(self, engine_hashes: Sequence[int | bytes]) -> None:
+        if engine_hashes:
+            self.tree.remove(memoryview(_pack_names(engine_hashes)).cast("Q"))
+
+    def _store(self, event: Event, now: float) -> None:
+        size = event["block_size"]
+        if size < max(self.page_tokens, 1):  # It is a part of a block.
+            return
+        if size > self.page_tokens:
+            self.page_tokens = size
+            self.clear(is_complete=self._has_all_events)
+        tokens = _read_tokens(event)
+        if len(tokens) // size != len(event["block_hashes"]):  # Sliding-window layers skip blocks.
+            self.is_complete = False
+            return
+        new = Segment(_pack_names(event["block_hashes"]), b"", depth=0, salt_digest=0, stored_at=now)
+        parent = None if event["parent_block_hash"] is None else shorten_hash(event["parent_block_hash"])
+        seed: int | tuple[str, ...] | None
+        if parent is None:
+            seed, salt = _read_scope(event)
+            new.salt_digest = self._digest_salt(salt)
+        elif (previous := self.tree.split_after(parent)) is not None:
+            seed = previous.get_hash(-1)
+            new.depth = previous.depth + len(previous)
+            new.salt_digest = previous.salt_digest
+        else:
+            self.is_complete = False
+            seed = self._seed_orphan(event, tokens)
+        if seed is not None:
+            new.hashes = array("q", hash_blocks(seed, tokens, size)).tobytes()
+            self.tree.store(parent, new, counts_copies=self._is_copy(event))
+
+    def _digest_salt(self, salt: str) -> int:
+        return digest_salt(salt)
+
+    def _seed_orphan(self, event: Event, tokens: npt.NDArray[np.uint32]) -> tuple[str, ...] | None:
+        """Return the start of the hash chain of blocks whose parent is unknown, or None to ignore them."""
+        return None
+
+    def _is_copy(self, event: Event) -> bool:
+        """Return whether the event's blocks that are already cached are further copies, as opposed to a repeated report."""
+        return self._has_copies
+
+
+def _pack_names(engine_hashes: Sequence[Any]) -> bytes:
+    for code in "Qq":  # vLLM's numbers are unsigned, and SGLang's signed.
+        with suppress(OverflowError, TypeError):
+            return array(code, engine_hashes).tobytes()
+    return array("Q", map(shorten_hash, engine_hashes)).tobytes()
+
+
+def _read_scope(event: Event) -> tuple[tuple[str, ...], str]:
+    """Return what starts the hash chain of a prompt, and its cache salt.
+
+    vLLM's extra keys of a first block are the adapter's name, media and the salt. SGLang has fields for them.
+    """
+    named = [event[name] for name in ("lora_name", "cache_salt") if event.get(name)]
+    extra_keys = (event.get("extra_keys") or [None])[0] or named
+    salts = [each for each in extra_keys[bool(event.get("lora_name")) :] if isinstance(each, str)]
+    return tuple(map(str, extra_keys)), salts[-1] if salts else ""
+
+
+def _read_tokens(event: Event) -> npt.NDArray[np.uint32]:
+    """Return the tokens to hash. All images have the same placeholders, so a digest of a block's media replaces one."""
+    ids = event["token_ids"]
+    if len(ids) and isinstance(ids[0], list | tuple):  # With EAGLE, SGLang pairs each with the next.
+        ids = [pair[0] for pair in ids]
+    tokens = np.frombuffer(array("q", ids), np.int64).astype(np.uint32)
+    extra_keys = event.get("extra_keys") or ()
+    if any(extra_keys):
+        for start, keys in zip(range(0, len(tokens), event["block_size"]), extra_keys, strict=False):
+            if media := [each for each in keys or () if not isinstance(each, str)]:
+                tokens[start] = zlib.crc32(repr(media).encode())
+    return tokens

@@ -1,0 +1,277 @@
+"""The blocks of one prefix cache, under both the engine's hashes ("names") and the routers'. Pure.
+
+Blocks are kept in segments, which are indexed only by their ends, because engines mostly extend and evict sequences there.
+Finding any other block takes a scan. That happens about once per request, where its prompt leaves an earlier one.
+"""
+
+from __future__ import annotations
+
+from array import array
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from itertools import groupby
+
+import msgspec
+import numpy as np
+
+from kvferry.common.protocol.cache_runs import HASH_BYTES, RUN_BLOCKS, Run
+
+
+class Segment(msgspec.Struct, gc=False, eq=False):
+    """Consecutive blocks without a branch.
+
+    Attributes:
+        names: The engine's hashes, packed as unsigned integers.
+        hashes: The routers' hashes, packed as signed integers.
+        depth: The number of blocks before it in its prompt.
+        is_fork: Other segments may continue it, so it must not grow.
+    """
+
+    names: bytes
+    hashes: bytes
+    depth: int
+    salt_digest: int
+    stored_at: float
+    is_fork: bool = False
+
+    def __len__(self) -> int:
+        return len(self.names) // HASH_BYTES
+
+    def list_names(self) -> Sequence[int]:
+        return memoryview(self.names).cast("Q")
+
+    def get_hash(self, index: int) -> int:
+        return memoryview(self.hashes).cast("q")[index]
+
+    def cut(self, start: int, end: int, *, is_fork: bool = False) -> Segment:
+        part = slice(start * HASH_BYTES, end * HASH_BYTES)
+        is_fork = is_fork or (self.is_fork and end == len(self))
+        return Segment(self.names[part], self.hashes[part], self.depth + start, self.salt_digest, self.stored_at, is_fork)
+
+
+class BlockTree:
+    """The cached blocks. Routers get the hash of every ``stride``-th block of a prompt, as one :class:`Run` per segment."""
+
+    def __init__(self, stride: int = 1) -> None:
+        self.stride = stride
+        self.num_blocks = 0
+        self._by_first: dict[int, Segment] = {}
+        self._by_last: dict[int, Segment] = {}
+        self._by_key: dict[int, Segment] = {}
+        self._num_aliases = Counter[int]()  # By key: further segments with the same single hash, but other names.
+        self._num_copies = Counter[int]()  # By name: the copies besides the first.
+        self._survivors: set[int] = set()  # The blocks that are here only because a copy was counted.
+        self._unsettled: set[int] = set()  # Removed names that were not at the end of a segment.
+        self._changed: set[int] = set()
+
+    @property
+    def is_settled(self) -> bool:
+        return not self._unsettled
+
+    def list_keys(self) -> Iterable[int]:
+        return self._by_key.keys()
+
+    def take_changed_keys(self) -> set[int]:
+        changed = self._changed
+        self._changed = set()
+        return changed
+
+    def get_run(self, key: int) -> Run | None:
+        segment = self._by_key.get(key)
+        if segment is None:
+            return None
+        hashes = segment.hashes
+        if self.stride > 1:
+            hashes = memoryview(hashes).cast("q")[self._find_key_index(segment) :: self.stride].tobytes()
+        return Run(hashes, segment.list_names()[0], segment.salt_digest, segment.stored_at)
+
+    def starts_with(self, name: int) -> bool:
+        """Return whether a segment starts with this block."""
+        return name in self._by_first
+
+    def find(self, name: int) -> tuple[Segment, int] | None:
+        """Return a block's segment and its index there."""
+        if (last := self._by_last.get(name)) is not None:
+            return last, len(last) - 1
+        packed = name.to_bytes(HASH_BYTES, "little")
+        for segment in reversed(self._by_last.values()):
+            if packed in segment.names and name in (names := array("Q", segment.names)):
+                return segment, names.index(name)
+        return None
+
+    def split_after(self, name: int) -> Segment | None:
+        """Make a block the last of its segment, and return that. Return None if the block is unknown."""
+        found = self.find(name)
+        if found is None:
+            return None
+        segment, index = found
+        if index + 1 < len(segment):
+            self._unlink(segment)
+            self._link(*_split(segment, index + 1))
+        return self._by_last[name]
+
+    def store(self, parent: int | None, new: Segment, *, counts_copies: bool) -> None:
+        """Add the blocks that follow ``parent``, for which :meth:`split_after` has been called."""
+        names = new.list_names()
+        if self._unsettled and not self._unsettled.isdisjoint(names):
+            self.settle()
+        span = RUN_BLOCKS * self.stride
+        start = 0
+        while start < len(names):
+            previous = None if parent is None else self._by_last.get(parent)
+            depth = new.depth + start
+            end = min(len(names), start + span - depth % span)
+            if names[start] in self._by_first:
+                if previous is not None:
+                    previous.is_fork = True
+                end = start + self._store_again(new.cut(start, end))
+                if counts_copies:
+                    self._num_copies.update(names[start:end])
+            else:
+                if not self._by_first.keys().isdisjoint(names[start:end]):  # These blocks fill a hole.
+                    end = next(index for index in range(start, end) if names[index] in self._by_first)
+                self._append(previous if depth % span else None, new.cut(start, end))
+            parent = names[end - 1]
+            start = end
+
+    def remove(self, names: Sequence[int]) -> None:
+        """Remove one copy per name. Blocks inside a segment remain until :meth:`settle`."""
+        gone = set(names)
+        if copied := self._num_copies.keys() & gone:
+            for name, num_removed in Counter(filter(copied.__contains__, names)).items():
+                num_left = self._num_copies.pop(name) + 1 - num_removed
+                if num_left > 1:
+                    self._num_copies[name] = num_left - 1
+                if num_left > 0:
+                    gone.remove(name)
+                    self._survivors.add(name)
+        self._survivors -= gone
+        for last in self._by_last.keys() & gone:
+            self._remove_from(self._by_last[last], gone)
+        self._unsettled |= gone
+
+    def remove_survivors(self) -> None:
+        """Remove every block of which a copy was removed, because the copies have turned out to be miscounted."""
+        for name in self._survivors:
+            self._num_copies.pop(name, None)
+        self.remove(list(self._survivors))
+
+    def settle(self) -> None:
+        """Complete the removals, in one scan."""
+        gone = self._unsettled
+        if not gone:
+            return
+        self._unsettled = set()
+        segments = list(self._by_last.values())
+        packed = [each.names for each in segments]
+        names = np.frombuffer(b"".join(packed), np.uint64)
+        has_low_bits = np.zeros(1 << 16, np.bool_)
+        has_low_bits[np.fromiter(gone, np.uint64).astype(np.uint16)] = True
+        candidates = np.flatnonzero(has_low_bits[names.astype(np.uint16)])
+        is_gone = np.fromiter(map(gone.__contains__, names[candidates].tolist()), np.bool_)
+        ends = np.cumsum(list(map(len, packed))) // HASH_BYTES
+        for index in set(np.searchsorted(ends, candidates[is_gone], side="right").tolist()):
+            if self._by_first.get(segments[index].list_names()[0]) is segments[index]:
+                self._remove_from(segments[index], gone)
+            else:  # An earlier removal has split it.
+                self._unsettled = gone
+        self.settle()
+
+    def _store_again(self, new: Segment) -> int:
+        """Return how many of the first blocks are in the segment that starts alike, and end that segment after them."""
+        names = new.list_names()
+        known = self._by_first[names[0]]
+        num_common = len(known)
+        if not new.names.startswith(known.names):
+            num_common = sum(ours == theirs for ours, theirs in zip(known.list_names(), names, strict=False))
+        if not new.hashes.startswith(known.hashes):  # Even equal names have other hashes if their parent was unknown then.
+            self._unlink(known)
+            self._link(new.cut(0, num_common, is_fork=True), known.cut(num_common, len(known)))
+        elif num_common < len(known):
+            self._unlink(known)
+            self._link(*_split(known, num_common))
+        return num_common
+
+    def _append(self, previous: Segment | None, new: Segment) -> None:
+        if previous is not None and not previous.is_fork:
+            self._unlink(previous)
+            new.names = previous.names + new.names
+            new.hashes = previous.hashes + new.hashes
+            new.depth = previous.depth
+        self._link(new)
+
+    def _remove_from(self, segment: Segment, gone: set[int]) -> None:
+        """Remove the blocks that are in both ``segment`` and ``gone`` from both."""
+        self._unlink(segment)
+        names = list(segment.list_names())
+        start = 0
+        for is_gone, group in groupby(names, gone.__contains__):
+            end = start + len(list(group))
+            if not is_gone:
+                self._link(segment.cut(start, end))
+            start = end
+        gone.difference_update(names)
+
+    def _link(self, *segments: Segment) -> None:
+        """Index segments. With speculative decoding, a name also covers the next token, so two names can have one hash.
+
+        Segments that start with the same hash are cut after it. Their runs are then equal, and each remainder has its own key.
+        """
+        pending = list(segments)
+        while pending:
+            segment = pending.pop()
+            if not segment.names:
+                continue
+            key = self._find_key(segment)
+            rival = None if key is None else self._by_key.get(key)
+            if rival is not None and self._extends_past_key(rival):
+                self._unlink(rival)
+                pending += [segment, *_split(rival, self._find_key_index(rival) + 1)]
+            elif rival is not None and self._extends_past_key(segment):
+                pending += _split(segment, self._find_key_index(segment) + 1)
+            else:
+                self._index(segment, key)
+
+    def _index(self, segment: Segment, key: int | None) -> None:
+        names = segment.list_names()
+        self._by_first[names[0]] = segment
+        self._by_last[names[-1]] = segment
+        self.num_blocks += len(names)
+        if key is None:
+            return
+        if key in self._by_key:
+            self._num_aliases[key] += 1
+            self._by_key[key].is_fork = True
+            segment.is_fork = True
+        else:
+            self._by_key[key] = segment
+            self._changed.add(key)
+
+    def _unlink(self, segment: Segment) -> None:
+        names = segment.list_names()
+        del self._by_first[names[0]]
+        del self._by_last[names[-1]]
+        self.num_blocks -= len(names)
+        key = self._find_key(segment)
+        if key is None:
+            return
+        num_aliases = self._num_aliases.pop(key, 0)
+        if num_aliases > 1:
+            self._num_aliases[key] = num_aliases - 1
+        elif not num_aliases:
+            del self._by_key[key]
+            self._changed.add(key)
+
+    def _find_key_index(self, segment: Segment) -> int:
+        return -(segment.depth + 1) % self.stride
+
+    def _find_key(self, segment: Segment) -> int | None:
+        index = self._find_key_index(segment)
+        return segment.get_hash(index) if index < len(segment) else None
+
+    def _extends_past_key(self, segment: Segment) -> bool:
+        return len(segment) > self._find_key_index(segment) + 1
+
+
+def _split(segment: Segment, index: int) -> tuple[Segment, Segment]:
+    return segment.cut(0, index, is_fork=True), segment.cut(index, len(segment))

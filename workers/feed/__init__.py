@@ -1,0 +1,1 @@
+"""The feed through which vLLM and SGLang report their prefix caches to routers."""
