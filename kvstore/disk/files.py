@@ -22,7 +22,8 @@ import xxhash
 
 from kvferry.common import logs
 from kvferry.errors import ConfigError
-from kvferry.kvstore.disk.formats import list_formats
+from kvferry.kvstore.disk.formats import list_formats, read_header
+from kvferry.kvstore.disk.headers import repair_header, seal_header
 from kvferry.kvstore.disk.records import (
     DESCRIPTION_BYTES,
     NO_RECORD,
@@ -197,18 +198,21 @@ class DiskFiles:
 
     def _prepare(self, header: bytes) -> None:
         """Resize and preallocate the files. If the header matches, slots within the new size keep their blocks."""
-        found = os.pread(self._index, DESCRIPTION_BYTES, 0)
+        stored = os.pread(self._index, DESCRIPTION_BYTES, 0)
+        found = repair_header(stored)
         if why := described_differences(header, found):
             if found:
                 log.warning("discarding the disk cache, which does not match the attached engine: %s", logs.shown(why=why))
             os.ftruncate(self._index, 0)
             os.ftruncate(self._content, 0)
+        elif found != stored:
+            log.warning("repairing a flipped bit in the header of the disk cache. Check the drive.")
         size, index_size = self.slots * self.slot_bytes, DESCRIPTION_BYTES + self.slots * RECORD_BYTES
         os.ftruncate(self._index, min(index_size, os.fstat(self._index).st_size))  # The order is that which formats.py needs.
         _reserve(self._content, size)
         os.ftruncate(self._content, size)
         _reserve(self._index, index_size)
-        _write(self._index, header, 0)
+        _write(self._index, seal_header(header), 0)
 
 
 def measure_slot(block_bytes: int) -> int:
@@ -253,9 +257,8 @@ def _checksum(memory: Bytes, start: int, nbytes: int) -> int:
 def _check_format(folder: Path) -> str | None:
     """Return the reason if the directory holds a disk tier in a newer format, otherwise None."""
     try:
-        with (folder / "index").open("rb") as index:
-            feature = find_newer_format(index.read(DESCRIPTION_BYTES))
-    except OSError:  # A missing index is created later. Any other error recurs when the index is opened for use.
+        feature = find_newer_format(read_header(folder))
+    except OSError:  # The error recurs when the index is opened for use.
         return None
     return feature and f"it was written by a newer kvferry release and uses {feature}"
 

@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from kvferry.common import logs
+from kvferry.kvstore.disk.headers import repair_header
 from kvferry.kvstore.disk.records import DESCRIPTION_BYTES, RECORD_BYTES, described_differences, is_header, make_header
 from kvferry.kvstore.disk.rows import CHUNK_SLOTS, Rows, Slots, parse_rows
 
@@ -38,7 +39,7 @@ def list_formats(directory: Path) -> list[Path]:
 def find_format(directory: Path, description: bytes) -> Path | None:
     """Return the path of the files that match the result of ``describe``, or None."""
     header = make_header(description)
-    return next((path for path in list_formats(directory) if not described_differences(header, _read_header(path))), None)
+    return next((path for path in list_formats(directory) if not described_differences(header, read_header(path))), None)
 
 
 def scan_index(path: Path) -> Iterator[tuple[Slots, Rows]]:
@@ -135,7 +136,7 @@ class _Inactive:
         """Return the number of slots up to the last one that has a record. Files with a corrupt header have none."""
         if not self.slots:
             return 0
-        if not is_header(_read_header(self.path)):
+        if not is_header(read_header(self.path)):
             log.warning("discarding the disk cache, whose index header is corrupt: %s", logs.shown(folder=self.path))
             return 0
         with (self.path / "index").open("rb") as index:
@@ -153,9 +154,10 @@ class _Inactive:
             self.slots = slots
 
 
-def _read_header(path: Path) -> bytes:
+def read_header(path: Path) -> bytes:
+    """Return the repaired header of the format at ``path``, or no bytes if it has no index."""
     try:
         with (path / "index").open("rb") as index:
-            return index.read(DESCRIPTION_BYTES)
+            return repair_header(index.read(DESCRIPTION_BYTES))
     except FileNotFoundError:
         return b""

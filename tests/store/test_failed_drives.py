@@ -12,7 +12,7 @@ import pytest
 
 from kvferry.control import Lease
 from kvferry.errors import ConfigError, PeerUnavailableError
-from kvferry.kvstore.daemon.tiers import disk, keeper, slots, watched_drive
+from kvferry.kvstore.daemon.tiers import disk, drives, keeper, slots, watched_drive
 from kvferry.kvstore.daemon.tiers.drives import lock_working_folders
 from kvferry.proto.codec import api
 from kvferry.types import Pin
@@ -181,3 +181,33 @@ def test_a_drive_that_hangs_costs_only_its_blocks_until_its_io_ends(worker, monk
         resume.set()
     wait_for_drives(worker, 3)
     assert read(worker, PREFIXES[1]) == 1
+
+
+@pytest.mark.parametrize(("call", "is_at_start"), [("pwrite", False), ("pread", True), ("open", True)])
+def test_the_only_drive_is_reported_while_it_hangs(start_sidecar, attach, tmp_path, monkeypatch, call, is_at_start):
+    resume = threading.Event()
+    real = getattr(os, call)
+
+    def hang(file, *args, **options):
+        path = Path(f"/proc/self/fd/{file}").resolve() if isinstance(file, int) else Path(os.fsdecode(file))
+        if "only-drive" in path.parts:
+            resume.wait(70)
+        return real(file, *args, **options)
+
+    monkeypatch.setattr(watched_drive, "HANG_SECONDS", 0.02)
+    monkeypatch.setattr(drives, "HANG_SECONDS", 0.1)
+    monkeypatch.setattr(disk, "_MIN_RETRY_SECONDS", 0.02)
+    if is_at_start:
+        monkeypatch.setattr(os, call, hang)
+    try:
+        worker = attach(start_sidecar(disk_dir=tmp_path / "only-drive", disk_bytes=8 * 4160))
+        if not is_at_start:
+            wait_for_drives(worker, 1)
+            monkeypatch.setattr(os, call, hang)
+        worker.store(PREFIXES[0])
+        wait_until(lambda: "not responding" in worker.status().disk_error)
+        assert [read(worker, keys) for keys in PREFIXES] == [1, 0, 0]
+    finally:
+        resume.set()
+    worker.wait_for_disk(1)
+    wait_until(lambda: not worker.status().disk_error)

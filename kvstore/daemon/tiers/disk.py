@@ -77,14 +77,14 @@ class DiskTier:
     """The disk tier of one pool, and a source for ``Restorer``. Event loop only.
 
     It takes ownership of ``folder`` and ``more_folders``, and uses ``nbytes`` in each. ``directories`` lists their paths
-    and those of ``failed``, which gives the cause for each directory that could not be locked.
+    and those of ``failed``, which gives the cause for each directory that could not be locked. If all hang, ``folder`` is None.
     """
 
     def __init__(
         self,
         node: BasePool,
         arena: Bytes,
-        folder: DiskFolder,
+        folder: DiskFolder | None,
         nbytes: int,
         write: DiskWrite = DiskWrite.THROUGH,
         more_folders: Sequence[DiskFolder] = (),
@@ -92,7 +92,7 @@ class DiskTier:
     ) -> None:
         self._node = node
         self._arena = arena
-        self._drives = Drives([folder, *more_folders], failed)
+        self._drives = Drives([folder, *more_folders] if folder else [], failed)
         self.directories = self._drives.directories
         self._shown = ",".join(map(str, self.directories))
         self._nbytes = nbytes
@@ -113,7 +113,7 @@ class DiskTier:
         self._is_flushing = False
         self._is_idle = asyncio.Event()
         self._numbers = 0
-        self._is_stalled = False  # a restore timed out and the disk has not responded since
+        self._has_timed_out = False  # a restore timed out and the disk has not responded since
         self._is_disabled = False
         self._failure = ""  # kept after reopening, until the first pending blocks are written
 
@@ -177,7 +177,7 @@ class DiskTier:
 
         Returns the count, or None if a directory is out of service and may therefore still have them.
         """
-        if self._is_disabled or (self._is_stalled and self._blocks is not None):
+        if self._is_disabled or self._drives.is_only_drive_hung or (self._is_stalled and self._blocks is not None):
             return None
         return await self._remove(lambda blocks: blocks.delete(keys))
 
@@ -216,7 +216,7 @@ class DiskTier:
             return key in index and not self._is_stalled
         if (loading := self._loading) and loading.store is self._node.store_or_none and loading.state is IndexState.LINKING:
             return key in loading.index and not self._is_stalled
-        return not self._failure and self._measure_opening() < _MAX_OPEN_SECONDS
+        return not self._failure and not self._drives.is_only_drive_hung and self._measure_opening() < _MAX_OPEN_SECONDS
 
     async def flush(self) -> None:
         """Wait until the pool's blocks are on disk, whatever the write policy, or until the disk has failed."""
@@ -287,7 +287,7 @@ class DiskTier:
             return stored
         except asyncio.CancelledError:
             # Cancellation alone does not imply a stall: the caller may have had a short deadline.
-            self._is_stalled = self._threads.measure_longest_wait() >= _STALL_SECONDS
+            self._has_timed_out = self._threads.measure_longest_wait() >= _STALL_SECONDS
             raise
         finally:
             self._abort_restores(owner)
@@ -335,6 +335,10 @@ class DiskTier:
             log.info("stopping while the disk's index is being loaded: %s", logs.shown(folder=self._shown))
         else:
             log.error("the disk is not responding; leaving its files open: %s", logs.shown(folder=self._shown))
+
+    @property
+    def _is_stalled(self) -> bool:
+        return self._has_timed_out or self._drives.is_only_drive_hung
 
     def _get_roots(self) -> DiskRoots:
         store = self._node.last_generation.store
@@ -390,7 +394,7 @@ class DiskTier:
             while running or not step.done():
                 self._wakeup.clear()
                 _reap(running)
-                self._is_stalled &= self._threads.measure_longest_wait() >= _STALL_SECONDS
+                self._has_timed_out &= self._threads.measure_longest_wait() >= _STALL_SECONDS
                 queued, self._queue = self._queue, deque()
                 for operation in queued:
                     is_ready = operation.needs <= blocks.state or operation.or_key in blocks.index
@@ -413,7 +417,7 @@ class DiskTier:
                 self._wakeup.clear()
                 _reap(running)
                 _reap(writers)
-                self._is_stalled &= self._threads.measure_longest_wait() >= _STALL_SECONDS
+                self._has_timed_out &= self._threads.measure_longest_wait() >= _STALL_SECONDS
                 in_service = self._drives.usable if self._files is None else self._files.directories
                 self._drives.require_responsive(in_service)
                 must_reopen = in_service != self._drives.usable

@@ -15,7 +15,7 @@ from kvferry.common import logs
 from kvferry.common.backoff import double_delay
 from kvferry.errors import ConfigError
 from kvferry.kvstore.daemon.threads import in_own_thread
-from kvferry.kvstore.daemon.tiers.watched_drive import HANG_SECONDS, NOT_RESPONDING, WatchedDrive
+from kvferry.kvstore.daemon.tiers.watched_drive import HANG_SECONDS, NOT_RESPONDING, TimedDrive, WatchedDrive
 from kvferry.kvstore.disk.files import DiskFolder
 from kvferry.kvstore.disk.stripes import DirectoryError, Drive
 
@@ -28,14 +28,14 @@ _DRIVE_ERRORS = (errno.EIO, errno.EROFS, errno.ENODEV, errno.ENXIO, errno.ESTALE
 
 
 async def find_hung(paths: Sequence[Path]) -> list[Path]:
-    """Return those of several directories that cannot be opened in time. None counts if that is true of all."""
-    if len(paths) <= 1:
+    """Return the directories that cannot be opened in time."""
+    if not paths:
         return []
     probes = {in_own_thread(partial(_probe, path)): path for path in paths}
-    answered, pending = await asyncio.wait(probes, timeout=HANG_SECONDS)
+    _, pending = await asyncio.wait(probes, timeout=HANG_SECONDS)
     for probe in pending:
         probe.cancel()
-    return [path for probe, path in probes.items() if answered and probe in pending]
+    return [path for probe, path in probes.items() if probe in pending]
 
 
 def lock_working_folders(paths: Sequence[Path], hung: Collection[Path] = ()) -> tuple[list[DiskFolder], dict[Path, str]]:
@@ -59,13 +59,14 @@ class Drives:
     At least one directory is always ``usable``. If that one fails too, the whole tier has failed.
 
     Attributes:
-        by_directory: Runs the work on each directory. A single one has no time limit, since no other would gain from it.
+        by_directory: Runs the work on each directory. Work on a single one is never abandoned, since no other would gain.
     """
 
     def __init__(self, folders: Sequence[DiskFolder], failed: Mapping[Path, str]) -> None:
         self.directories = (*(each.path for each in folders), *failed)
         self._watched = {path: WatchedDrive() for path in self.directories if len(self.directories) > 1}
-        self.by_directory: Mapping[Path, Drive] = self._watched or {self.directories[0]: Drive()}
+        self._only = TimedDrive()
+        self.by_directory: Mapping[Path, Drive] = self._watched or {self.directories[0]: self._only}
         self._folders = list(folders)
         self._failed: dict[Path, str] = {}
         self._has_failed = asyncio.Event()
@@ -75,6 +76,10 @@ class Drives:
     @property
     def usable(self) -> tuple[Path, ...]:
         return tuple(path for path in self.directories if path not in self._failed)
+
+    @property
+    def is_only_drive_hung(self) -> bool:
+        return self._only.is_hung
 
     def describe_failure(self) -> str:
         """Name the directories that are out of service, or return ""."""

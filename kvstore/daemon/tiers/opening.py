@@ -34,8 +34,9 @@ def open_tiers(
     """
     disk = objects = None
     if config.disk_dir is not None:
-        (first, *others), failed = lock_working_folders(disk_dirs or [config.disk_dir], hung)
-        disk = DiskTier(node, arena, first, config.disk_bytes, config.disk_write, others, failed)
+        folders, failed = lock_working_folders(disk_dirs or [config.disk_dir], hung)
+        first = folders[0] if folders else None
+        disk = DiskTier(node, arena, first, config.disk_bytes, config.disk_write, folders[1:], failed)
         stack.push_async_callback(disk.close)
     if config.object_url:
         try:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import time
 from collections import deque
 from collections.abc import Callable
 from concurrent import futures
@@ -23,6 +24,30 @@ NOT_RESPONDING = "the drive is not responding"
 _SLOW_FACTOR = 6
 # A wait has several steps, so that a pause of the whole process costs only one of them.
 _NUM_STEPS = 5
+
+
+class TimedDrive(Drive):
+    """Runs work on the calling thread for as long as it takes, and reports whether any is overdue."""
+
+    def __init__(self) -> None:
+        self._deadlines: dict[object, float] = {}  # by call
+
+    @property
+    def is_hung(self) -> bool:
+        now = time.monotonic()
+        return min(self._deadlines.copy().values(), default=now) < now
+
+    def run(self, work: Callable[[], T], *, is_slow: bool = False, undo: Callable[[T], object] | None = None) -> T:
+        call = object()
+        self._deadlines[call] = time.monotonic() + HANG_SECONDS * (_SLOW_FACTOR if is_slow else 1)
+        try:
+            return work()
+        finally:
+            del self._deadlines[call]
+
+    def close(self, close: Callable[[], object]) -> None:
+        with contextlib.suppress(OSError):
+            self.run(close)
 
 
 class WatchedDrive(Drive):

@@ -1,0 +1,85 @@
+"""Tells a damaged index header from one of a newer release, and repairs a flipped bit. Pure.
+
+A header's *seal* is its checksum, written as spaces and tabs at the end of the padding. It is whitespace after the JSON, so
+releases without seals ignore it. Their headers are repaired only if a single change makes them valid.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Iterator
+from dataclasses import MISSING, fields
+from functools import lru_cache
+
+import xxhash
+
+from kvferry.keys import Fingerprint
+from kvferry.kvstore.disk.records import DESCRIPTION_BYTES, find_newer_format, is_header
+from kvferry.layout import Layout
+
+_SEAL_BYTES = 64
+_SEAL_START = DESCRIPTION_BYTES - _SEAL_BYTES
+_AS_WHITESPACE = bytes.maketrans(b"01", b" \t")
+_CORRUPT = bytes(DESCRIPTION_BYTES)
+
+
+def seal_header(header: bytes) -> bytes:
+    """Add the seal to the result of ``make_header``, if its padding has room."""
+    if header[_SEAL_START:].strip():
+        return header
+    return header[:_SEAL_START] + _compute_seal(header)
+
+
+@lru_cache(maxsize=32)  # A search takes up to 0.2 s, and each opening reads a header several times.
+def repair_header(header: bytes) -> bytes:
+    """Return a stored header as it was written, or zeros if it is damaged beyond repair."""
+    if len(header) < DESCRIPTION_BYTES or _has_valid_seal(header):
+        return header
+    if b"\t" in header[_SEAL_START:]:
+        for candidate in _flip_each_bit(header, range(DESCRIPTION_BYTES)):
+            if _has_valid_seal(candidate):
+                return candidate
+    if _is_known(header):
+        return header
+    outside_padding = (at for at in range(DESCRIPTION_BYTES) if header[at : at + 2].strip())
+    candidates = list(filter(_is_known, _flip_each_bit(header, outside_padding)))
+    if candidates:
+        meanings = [json.loads(candidate) for candidate in candidates]
+        return candidates[0] if meanings.count(meanings[0]) == len(meanings) else _CORRUPT
+    return _CORRUPT if _lacks_fields(header) else header
+
+
+def _compute_seal(header: bytes) -> bytes:
+    checksum = xxhash.xxh3_64_intdigest(header[:_SEAL_START])
+    return f"{checksum:064b}".encode().translate(_AS_WHITESPACE)
+
+
+def _has_valid_seal(header: bytes) -> bool:
+    return header[_SEAL_START:] == _compute_seal(header)
+
+
+def _is_known(header: bytes) -> bool:
+    """Return whether this release could have written a header."""
+    return is_header(header) and find_newer_format(header) is None and bool(json.loads(header).get("version"))
+
+
+def _lacks_fields(header: bytes) -> bool:
+    """Return whether a header of version 1 lacks a required field. Newer releases only add fields to that version."""
+    if not is_header(header):
+        return False
+    parts = json.loads(header)
+    if parts.get("version") != 1:
+        return "version" not in parts
+    for name, cls in (("fingerprint", Fingerprint), ("layout", Layout)):
+        if any(field.default is MISSING and field.name not in parts[name] for field in fields(cls)):
+            return True
+    return False
+
+
+def _flip_each_bit(header: bytes, offsets: Iterable[int]) -> Iterator[bytes]:
+    changed = bytearray(header)
+    for offset in offsets:
+        for bit in range(8):
+            changed[offset] = header[offset] ^ (1 << bit)
+            yield bytes(changed)
+        changed[offset] = header[offset]
