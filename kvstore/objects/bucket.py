@@ -2,6 +2,9 @@
 
 A request is retried a few times. If it still fails or times out, its operation enters a cooldown that grows with each failure, so
 that later requests do not wait for the same failure.
+
+Any request may first have to get a token from the identity provider, and cancelling it discards that work. Requests for which no
+prompt waits therefore have a long timeout, and one lookup or read at a time keeps running after its caller has left.
 """
 
 from __future__ import annotations
@@ -9,11 +12,12 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-from collections.abc import Awaitable, Sequence
+import secrets
+from collections.abc import AsyncIterator, Awaitable, Sequence
 from datetime import timedelta
 from enum import Enum
 from random import Random
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 from urllib.parse import urlsplit
 
 import numpy as np
@@ -29,6 +33,7 @@ from kvferry.errors import ConfigError, DeadlineExceededError, KvferryError, Pee
 from kvferry.kvstore.objects.cooldown import Cooldown
 
 if TYPE_CHECKING:
+    from obstore import ObjectMeta
     from obstore.store import ObjectStore, RetryConfig
 
 __all__ = ["Ask", "Bucket"]
@@ -39,7 +44,8 @@ Bytes = npt.NDArray[np.uint8]
 T = TypeVar("T")
 
 _METADATA_SECONDS = 1.0
-_WRITE_SECONDS = 10.0
+_BACKGROUND_SECONDS = 30.0
+_PAGE_OBJECTS = 256
 _S3_VARIABLES = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN", "AWS_REGION", "AWS_DEFAULT_REGION")
 # obstore draws each delay between the first and twice the previous one. All five take 0.4 s on average, and a lookup has 1 s.
 _RETRIES: RetryConfig = {"max_retries": 5, "backoff": {"init_backoff": timedelta(milliseconds=40), "base": 2}}
@@ -53,6 +59,15 @@ class Ask(Enum):
     WRITE = "write"
     REMOVE = "remove"
     LIST = "list"
+    INSPECT = "inspect"  # Unlike HAS and READ, it keeps no prompt waiting.
+
+
+class ObjectInfo(NamedTuple):
+    """An object's metadata. ``modified_at`` is a Unix time on the store's clock."""
+
+    name: str
+    nbytes: int
+    modified_at: float
 
 
 class Bucket:
@@ -69,6 +84,7 @@ class Bucket:
         self._clock = clock
         self._cooldowns = {ask: Cooldown(Random()) for ask in Ask}
         self._last_response_at = float("-inf")
+        self._straggler: asyncio.Future[Any] | None = None
         try:
             self._store = _open(url)
         except (BaseError, OSError, ValueError) as error:
@@ -78,17 +94,51 @@ class Bucket:
             hint = "Use s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX or file:///ABSOLUTE/PATH."
             raise ConfigError(f"--object-url cannot be {self._url!r}", why=why, hint=hint) from None
 
+    def close(self) -> None:
+        """Cancel the request that has no caller any more, if any."""
+        if self._straggler is not None:
+            self._straggler.cancel()
+
     def works(self, *asks: Ask) -> bool:
         """Return whether none of these operations is in a cooldown after a failure."""
         return all(self._cooldowns[ask].ends_at <= self._clock.now() for ask in asks)
 
     async def has(self, name: str) -> bool:
         """Return whether the object exists."""
+        # A store that has not failed also gets time to renew its token.
+        seconds = _METADATA_SECONDS if self._cooldowns[Ask.HAS].is_failing else 2 * _METADATA_SECONDS
         try:
-            await self._request(Ask.HAS, _treat_denied_as_missing(obstore.head_async(self._store, name)), _METADATA_SECONDS)
+            await self._request(Ask.HAS, _treat_denied_as_missing(obstore.head_async(self._store, name)), seconds)
         except FileNotFoundError:
             return False
         return True
+
+    async def inspect(self, name: str) -> ObjectInfo | None:
+        """Return an object's metadata, or None if it does not exist."""
+        call = _treat_denied_as_missing(obstore.head_async(self._store, name))
+        try:
+            return _describe(await self._request(Ask.INSPECT, call, _BACKGROUND_SECONDS))
+        except FileNotFoundError:
+            return None
+
+    async def read_end(self, found: ObjectInfo, nbytes: int) -> bytes | None:
+        """Download the last ``nbytes`` of an object, or return None if it no longer exists. A refusal is an error."""
+        if not found.nbytes:
+            return b""
+        call = obstore.get_range_async(self._store, found.name, start=max(0, found.nbytes - nbytes), end=found.nbytes)
+        try:
+            return bytes(await self._request(Ask.INSPECT, call, _BACKGROUND_SECONDS))
+        except FileNotFoundError:
+            return None
+
+    async def may_read(self) -> bool:
+        """Return whether an object that is reported missing really is, by writing one and looking for it."""
+        name = f"probe-{secrets.token_hex(8)}"
+        await self.write(name, [b"0"])
+        try:
+            return await self.inspect(name) is not None
+        finally:
+            await self.remove(name)
 
     async def read(self, name: str, seconds: float) -> Bytes | None:
         """Download an object with a timeout of ``seconds``. Returns None if it does not exist."""
@@ -102,7 +152,7 @@ class Bucket:
         started_at = self._clock.now()
         try:
             call = obstore.put_async(self._store, name, list(parts), use_multipart=False)
-            await self._request(Ask.WRITE, call, _WRITE_SECONDS)
+            await self._request(Ask.WRITE, call, _BACKGROUND_SECONDS)
         except FileNotFoundError as error:
             missing = PeerUnavailableError(f"the bucket of {self._url} does not exist", why=_summarize(error))
             raise self._record_failure(Ask.WRITE, missing, started_at) from None
@@ -110,14 +160,37 @@ class Bucket:
     async def remove(self, name: str) -> None:
         """Delete the object if it exists."""
         try:
-            await self._request(Ask.REMOVE, obstore.delete_async(self._store, name), _METADATA_SECONDS)
+            await self._request(Ask.REMOVE, obstore.delete_async(self._store, name), _BACKGROUND_SECONDS)
         except FileNotFoundError:
+            return
+
+    async def remove_existing(self, name: str) -> bool | None:
+        """Delete an object, and return whether it existed, or None if the store refuses to tell."""
+        existed: bool | None = True
+        call = _treat_denied_as_missing(obstore.head_async(self._store, name))
+        try:
+            await self._request(Ask.INSPECT, call, _BACKGROUND_SECONDS)
+        except FileNotFoundError as error:
+            if not isinstance(error.__cause__, PermissionDeniedError):
+                return False
+            existed = None
+        await self.remove(name)
+        return existed
+
+    async def list_pages(self, folder: str | None = None) -> AsyncIterator[list[ObjectInfo]]:
+        """Yield the objects in a folder and its subfolders, or all objects."""
+        pages = aiter(obstore.list(self._store, folder, chunk_size=_PAGE_OBJECTS))
+        try:
+            while True:
+                page = await self._request(Ask.LIST, anext(pages), _BACKGROUND_SECONDS)
+                yield [_describe(each) for each in page]
+        except (StopAsyncIteration, FileNotFoundError):
             return
 
     async def list_names(self, folder: str) -> list[str]:
         """Return the names of the objects in a small folder."""
         try:
-            found = await self._request(Ask.LIST, obstore.list(self._store, folder).collect_async(), _METADATA_SECONDS)
+            found = await self._request(Ask.LIST, obstore.list(self._store, folder).collect_async(), _BACKGROUND_SECONDS)
         except FileNotFoundError:
             return []
         return [each["path"] for each in found]
@@ -131,7 +204,7 @@ class Bucket:
         started_at = self._clock.now()
         try:
             async with asyncio.timeout(seconds):
-                result = await call
+                result = await (self._outlive_caller(call) if ask in (Ask.HAS, Ask.READ) else call)
         except FileNotFoundError:
             if ask is not Ask.WRITE:
                 self._record_success(ask)
@@ -147,6 +220,21 @@ class Bucket:
         self._record_success(ask)
         return result
 
+    async def _outlive_caller(self, call: Awaitable[T]) -> T:
+        """Await a request. If the caller leaves and no other request is left over, it goes on, so that its token is kept."""
+        request = asyncio.ensure_future(call)
+        request.add_done_callback(lambda _: request.cancelled() or request.exception())
+        try:
+            return await asyncio.shield(request)
+        except asyncio.CancelledError:
+            if self._straggler is None or self._straggler.done():
+                self._straggler = request
+                timer = asyncio.get_running_loop().call_later(_BACKGROUND_SECONDS, request.cancel)
+                request.add_done_callback(lambda _: timer.cancel())
+            else:
+                request.cancel()
+            raise
+
     def _record_success(self, ask: Ask) -> None:
         self._last_response_at = self._clock.now()
         if self._cooldowns[ask].is_failing:
@@ -161,6 +249,10 @@ class Bucket:
             fields = shown(retry_seconds=round(cooldown.ends_at - now, 2), error=error)
             log.warning("object store request failed; backing off: %s", fields)
         return error
+
+
+def _describe(meta: ObjectMeta) -> ObjectInfo:
+    return ObjectInfo(meta["path"], meta["size"], meta["last_modified"].timestamp())
 
 
 def _open(url: str) -> ObjectStore:

@@ -8,7 +8,7 @@ version, so a release never reads or deletes objects of another format.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 
 import numpy as np
 import numpy.typing as npt
@@ -65,6 +65,17 @@ class RunBacklog:
             runs = tuple(run for end in ends if (run := self._run(end)) is not None)
             if len(runs) == len(ends):  # Otherwise incomplete runs were dequeued, and later ones take their place.
                 return runs
+
+    def select_ends(self, keys: Sequence[BlockKey]) -> Sequence[BlockKey]:
+        """Return those of the consecutive, cached ``keys`` that end a run."""
+        first = self._stored.get(keys[0]) if keys else None
+        return () if first is None else keys[RUN_BLOCKS - 1 - first[0] % RUN_BLOCKS :: RUN_BLOCKS]
+
+    def requeue(self, ends: Iterable[BlockKey]) -> None:
+        """Queue the runs with these last keys again, if they are still cached."""
+        cached = filter(None, map(self._stored.get, ends))
+        events = tuple(event for index, event in cached if (index + 1) % RUN_BLOCKS == 0)
+        self._ends.follow(Changes(self.position, events), lambda _: False)
 
     def unchanged(self, run: Run) -> bool:
         """Return whether all blocks of the run have stayed cached since :meth:`next` returned it."""

@@ -83,6 +83,12 @@ class CachePool(BasePool):
         """Count a lookup toward the predicted hit ratios. Call this before its blocks are acquired or restored."""
         if keys and not is_probe(request_of(owner)):
             self.generation.store.ask(lambda pool, _: pool.count_lookup(keys))
+            self.note_use(keys)
+
+    def note_use(self, keys: Sequence[BlockKey]) -> None:
+        """Keep a prefix that is read or extended in the object store."""
+        if self.objects is not None:
+            self.objects.note_use(keys)
 
     def open_grant(self, request: OpenGrant, *, counts: bool = True) -> Grant:
         """Allocate blocks and open a grant on them. Raises PeerUnavailableError while the pool is draining."""

@@ -160,6 +160,7 @@ class CacheServices:
         self._node.require_allocator(engine=False)  # A worker may still call after another has replaced it.
         await self._prefetcher.make_room(request.keys, request.blocks)
         if request.skip_restore:
+            self._node.note_use(request.keys)
             acquired = self._node.generation.store.acquire(request.owner, request.keys, request.blocks, request.namespace)
         else:
             self._node.count_lookup(request.owner, request.keys)
@@ -229,6 +230,7 @@ class CacheServices:
         await self._prefetcher.make_room(request.keys, request.blocks)
         self.members.require(request.owner)
         self._node.links.salt = request.key_salt
+        self._node.note_use(request.keys)
         reserved = self._node.generation.store.acquire(request.owner, request.keys, request.blocks, request.namespace)
         self._retain(request)
         return reserved
@@ -239,6 +241,7 @@ class CacheServices:
         self._node.require_allocator(engine=False)
         if self._joint_writes.find(request) is None:
             await self._prefetcher.make_room(request.keys, len(request.keys))
+            self._node.note_use(request.keys)
         self.members.require(request.owner)
         self._node.links.salt = request.key_salt
         return self._joint_writes.reserve(request)

@@ -1,7 +1,8 @@
 """The shared object-store tier: uploads cached blocks, and restores them when that is faster than recomputing.
 
 Every block is uploaded unless it is evicted first or the bucket already has it. Objects are deleted only if they are corrupt or
-on request; expiry is left to the bucket's lifecycle rules.
+on request; expiry is left to the bucket's lifecycle rules. Those go by age, so the objects of a prefix that is used again are
+uploaded again if they are missing or old.
 """
 
 from __future__ import annotations
@@ -10,22 +11,24 @@ import asyncio
 import contextlib
 import logging
 import math
+import time
 from collections import deque
-from collections.abc import AsyncGenerator, Callable, Sequence
+from collections.abc import AsyncGenerator, Callable, Collection, Sequence
 from functools import partial
-from itertools import count, islice
+from itertools import count
 from typing import Protocol, TypeVar
 
 from kvferry.clock import Clock
 from kvferry.common.logs import shown
 from kvferry.common.protocol.extra_keys import may_have_extras
-from kvferry.errors import KvferryError
+from kvferry.errors import KvferryError, PeerUnavailableError
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
 from kvferry.kvstore.daemon.pools.store import Store
 from kvferry.kvstore.daemon.threads import OwnThreads
 from kvferry.kvstore.daemon.tiers.costs import Cost, CostModel
 from kvferry.kvstore.daemon.tiers.slots import BATCH_BYTES, SlotBuffer, fill
 from kvferry.kvstore.objects.bucket import Ask, Bucket
+from kvferry.kvstore.objects.rechecks import Rechecks
 from kvferry.kvstore.objects.runs import RUN_BLOCKS, Run, RunBacklog, checksummed, folder_of, locate_extras, name_of, sound
 from kvferry.kvstore.objects.window import MIN_UPLOADS, UploadWindow
 from kvferry.node import TierUse
@@ -46,9 +49,17 @@ _READ_SECONDS = 2.0
 # One S3 connection delivers about 90 MB/s, so reads run in parallel within a memory limit.
 _MAX_READ_AT_ONCE = 16
 _MAX_READ_BYTES = 128 << 20
+# Concurrent restores share these limits, but each may always read one object.
+_MAX_TOTAL_READS = 256
+_MAX_TOTAL_READ_BYTES = 256 << 20
+_MAX_INTERRUPTED = 1024
+# Half of a day, which is the shortest expiry that S3 offers.
+_REFRESH_SECONDS = 12 * 3600.0
+# A request this often keeps the token fresh, so that a lookup seldom waits for the identity provider.
+_KEEP_ALIVE_SECONDS = 30.0
 # Limit copying and checksumming so that the engine keeps the other cores.
 _THREADS = 2
-_MAX_PAGES_DELETED_AT_ONCE = 64
+_MAX_DELETED_AT_ONCE = 64
 
 
 class _Owner(Protocol):
@@ -64,17 +75,20 @@ class _Owner(Protocol):
 class _Pool:
     """The tier's state for one pool generation."""
 
-    def __init__(self, store: Store) -> None:
+    def __init__(self, store: Store, now: float) -> None:
         layout = store.layout
         self.store = store
         self.folder = folder_of(store.stored_layout, store.fingerprint)
         self.backlog = RunBacklog()
+        self.rechecks = Rechecks(now)
         store.ask(lambda pool, _: pool.spare_for_copies())
         self.slots = SlotBuffer(layout, layout.block_bytes, 1, store.stored_layout)  # Provides the format for downloaded objects.
         self.spare_buffers: list[SlotBuffer] = []
         self.window = UploadWindow(layout.block_bytes * RUN_BLOCKS)
         self.written = self.restored = self.damaged = 0  # blocks
         self.read_at_once = min(_MAX_READ_AT_ONCE, max(2, _MAX_READ_BYTES // (layout.block_bytes * RUN_BLOCKS)))
+        self.max_reads = min(_MAX_TOTAL_READS, max(2, _MAX_TOTAL_READ_BYTES // (layout.block_bytes * RUN_BLOCKS)))
+        self.num_reads = 0
 
 
 class ObjectTier:
@@ -88,7 +102,8 @@ class ObjectTier:
         self._threads = OwnThreads()
         self._thread_slots = asyncio.Semaphore(_THREADS)
         self._pool: _Pool | None = None
-        self._reading = asyncio.Lock()  # One restore at a time bounds the memory use.
+        self._interrupted: dict[BlockKey, None] = {}  # the next block of each restore that ran out of time
+        self._timed_out_at = -math.inf
         self._numbers = count(1)
         self._cost = Cost()
 
@@ -99,26 +114,31 @@ class ObjectTier:
 
     async def bring(self, keys: Sequence[BlockKey], stored: int, namespace: Namespace = NO_NAMESPACE) -> int:
         """Restore the blocks that follow ``keys[:stored]``, and return the new length of the cached prefix."""
+        if stored >= len(keys) or (pool := self._current()) is None:
+            return stored
+        is_repeated = keys[stored] in self._interrupted
+        self._interrupted.pop(keys[stored], None)
         keys = keys[: len(keys) // RUN_BLOCKS * RUN_BLOCKS]
-        min_blocks = self.find_min_blocks(len(keys), stored)
-        if min_blocks is None or (pool := self._current()) is None:
+        if (min_blocks := self.find_min_blocks(len(keys), stored)) is None:
             return stored
-        if not await self.has_run(pool.folder, keys[:min_blocks]):  # A miss need not wait for other restores.
-            return stored
-        async with self._reading:
-            if not self._node.serves(pool.store):  # A new generation may own the arena by now.
+        try:
+            if not await self.has_run(pool.folder, keys[:min_blocks]):
                 return stored
-            owner = OwnerId(f"objects-{next(self._numbers)}/restoring")
-            started = self._clock.now()
-            try:
-                read = partial(self._read, pool, keys, deadline=started + _READ_SECONDS)
-                restored = await fill(pool.store, self._arena, owner, keys, stored, read, namespace=namespace)
-            except KvferryError:  # The bucket logs its errors.
-                return stored
-            finally:
-                pool.store.release(owner, wanted=True)
-            self.record_restore(pool.store, len(restored), started)
-            return restored.stop
+            return await self._restore(pool, keys, stored, namespace)
+        except asyncio.CancelledError:
+            num_cached = pool.store.count_prefix(keys)
+            if num_cached > stored or not is_repeated:
+                self._note_interruption(keys, num_cached)
+            raise
+
+    def can_restore_soon(self, key: BlockKey) -> bool:
+        """Return whether a restore stopped at this block only for lack of time, so that another one would get further."""
+        return key in self._interrupted
+
+    def note_use(self, keys: Sequence[BlockKey]) -> None:
+        """Check in the background that the bucket still has the cached part of a prefix."""
+        if len(keys) >= RUN_BLOCKS and (pool := self._current()) is not None:
+            pool.rechecks.add(pool.backlog.select_ends(keys[: pool.store.count_prefix(keys)]))
 
     def find_min_blocks(self, num_keys: int, stored: int) -> int | None:
         """Return how many of a prefix's blocks the bucket must have for a restore to pay off, or None if none can."""
@@ -134,8 +154,11 @@ class ObjectTier:
         if (pool := self._current()) is not None and pool.store is store:
             pool.restored += num_blocks
         seconds = self._clock.now() - started
-        if num_blocks or seconds >= _READ_SECONDS:
-            self._cost.took(max(1, num_blocks), max(0.0, seconds - _LATENCY_SECONDS))
+        if not num_blocks:
+            if seconds < _READ_SECONDS or started < self._timed_out_at:  # Concurrent timeouts are one sample.
+                return
+            self._timed_out_at = self._clock.now()
+        self._cost.took(max(1, num_blocks), max(0.0, seconds - _LATENCY_SECONDS))
 
     async def has_run(self, folder: str, keys: Sequence[BlockKey]) -> bool:
         """Return whether a format's ``folder`` has the run that ends ``keys``. A failing bucket has none."""
@@ -166,69 +189,106 @@ class ObjectTier:
 
     async def delete(self, keys: Sequence[BlockKey], first_block: int) -> int:
         """Delete a prefix's objects from the one with ``first_block`` on, and return their blocks. Raises KvferryError."""
-        num_blocks, pool = 0, self._current()
-        if pool is not None and may_have_extras(pool.store.fingerprint):
-            return await self._delete_pages(pool.folder, keys[first_block:])
-        # From the end, so that a prefix whose deletion fails can still be found.
-        for end in reversed(range((first_block // RUN_BLOCKS + 1) * RUN_BLOCKS, len(keys) + 1, RUN_BLOCKS)):
-            if pool is not None and await self._bucket.has(name := name_of(pool.folder, keys[:end])):
+        if (pool := self._current()) is None:
+            return 0
+        has_extras = may_have_extras(pool.store.fingerprint)
+        first_end = first_block // RUN_BLOCKS * RUN_BLOCKS + RUN_BLOCKS - 1
+        # HiCache stores batches, so its runs can end in any page.
+        ends = list(keys[first_block:] if has_extras else keys[first_end::RUN_BLOCKS])
+        existed: list[bool | None] = []
+
+        async def delete_runs(end: BlockKey) -> None:
+            existed.append(await self._bucket.remove_existing(name_of(pool.folder, [end])))
+            for name in await self._bucket.list_names(locate_extras(pool.folder, end)) if has_extras else ():
                 await self._bucket.remove(name)
-                num_blocks += RUN_BLOCKS
-        return num_blocks
+                existed.append(True)
 
-    async def _delete_pages(self, folder: str, pages: Sequence[BlockKey]) -> int:
-        """Delete the runs of all pools that end in HiCache's ``pages``. It stores batches, so a run can end in any page."""
-
-        async def delete_page(page: BlockKey) -> int:
-            if has_main := await self._bucket.has(main := name_of(folder, [page])):
-                await self._bucket.remove(main)
-            for name in (extras := await self._bucket.list_names(locate_extras(folder, page))):
-                await self._bucket.remove(name)
-            return (has_main + len(extras)) * RUN_BLOCKS
-
-        num_blocks = 0
-        for first in range(0, len(pages), _MAX_PAGES_DELETED_AT_ONCE):
-            batch = pages[first : first + _MAX_PAGES_DELETED_AT_ONCE]
-            for result in await asyncio.gather(*map(delete_page, batch), return_exceptions=True):
-                if isinstance(result, BaseException):
-                    raise result
-                num_blocks += result
-        return num_blocks
+        while ends:  # From the end, so that a prefix whose deletion fails can still be found.
+            for error in await asyncio.gather(*map(delete_runs, ends[-_MAX_DELETED_AT_ONCE:]), return_exceptions=True):
+                if error is not None:
+                    raise error
+            del ends[-_MAX_DELETED_AT_ONCE:]
+        if None in existed and True not in existed and not await self._bucket.may_read():
+            why = "it accepted the deletion, but answers 403 to reads"
+            raise PeerUnavailableError("cannot tell whether the object store had the prefix", why=why, hint="Grant s3:GetObject.")
+        return existed.count(True) * RUN_BLOCKS
 
     async def run(self) -> None:
         """Upload cached blocks until cancelled."""
-        while True:
-            if (pool := self._current()) is not None:
-                await self._upload_backlog(pool)
-            await asyncio.sleep(_POLL_SECONDS)
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._keep_alive())
+            while True:
+                if (pool := self._current()) is not None:
+                    await self._upload_backlog(pool)
+                await asyncio.sleep(_POLL_SECONDS)
 
     async def flush(self) -> None:
         """Wait until the pool's complete runs are uploaded, or until the bucket fails."""
-        while (pool := self._current()) is not None and self._bucket.works(Ask.HAS, Ask.WRITE):
-            pool.backlog.follow(pool.store.changes(pool.backlog.position))
-            if not pool.backlog.next(1):
+        while (pool := self._current()) is not None and self._bucket.works(Ask.INSPECT, Ask.WRITE):
+            if not self._find_due(pool, 1):
                 return
             await asyncio.sleep(_POLL_SECONDS)
 
     async def close(self) -> None:
         """Wait for the threads that access the arena. Call this after :meth:`run` has ended."""
+        self._bucket.close()
         await asyncio.to_thread(self._threads.shutdown)
+
+    async def _keep_alive(self) -> None:
+        while self._current() is None:  # noqa: ASYNC110 - the uploader polls for the first worker too
+            await asyncio.sleep(_POLL_SECONDS)
+        while True:
+            with contextlib.suppress(KvferryError):  # The bucket logs its errors.
+                await self._bucket.inspect("keep-alive")
+            await asyncio.sleep(_KEEP_ALIVE_SECONDS)
+
+    async def _restore(self, pool: _Pool, keys: Sequence[BlockKey], stored: int, namespace: Namespace) -> int:
+        if not self._node.serves(pool.store):  # A new generation may own the arena by now.
+            return stored
+        owner = OwnerId(f"objects-{next(self._numbers)}/restoring")
+        started = self._clock.now()
+        deadline = started + _READ_SECONDS
+        try:
+            read = partial(self._read, pool, keys, deadline=deadline)
+            restored = await fill(pool.store, self._arena, owner, keys, stored, read, namespace=namespace)
+        except KvferryError:  # The bucket logs its errors.
+            return stored
+        finally:
+            pool.store.release(owner, wanted=True)
+        self.record_restore(pool.store, len(restored), started)
+        if restored and self._clock.now() >= deadline - _LATENCY_SECONDS:  # A timer may fire slightly early.
+            self._note_interruption(keys, restored.stop)
+        return restored.stop
+
+    def _note_interruption(self, keys: Sequence[BlockKey], num_cached: int) -> None:
+        if num_cached < len(keys):
+            self._interrupted[keys[num_cached]] = None
+        if len(self._interrupted) > _MAX_INTERRUPTED:
+            del self._interrupted[next(iter(self._interrupted))]
+
+    def _find_due(self, pool: _Pool, max_runs: int, skip: Collection[BlockKey] = ()) -> tuple[Run, ...]:
+        """Return the runs to upload next: new ones, and then those that are to be checked again."""
+        pool.backlog.follow(pool.store.changes(pool.backlog.position))
+        while True:
+            runs = pool.backlog.next(max_runs, skip)
+            if not (ends := pool.rechecks.take(max_runs - len(runs), self._clock.now())):
+                return runs
+            pool.backlog.requeue(ends)
 
     def _current(self) -> _Pool | None:
         """Return the state for the current pool generation, or None if there is none."""
         store = self._node.store_or_none
         if store is not None and (self._pool is None or self._pool.store is not store):
-            self._pool = _Pool(store)
+            self._pool = _Pool(store, self._clock.now())
         return self._pool if store is not None else None
 
     async def _upload_backlog(self, pool: _Pool) -> None:
         """Keep the upload window full until the backlog is empty, the bucket fails or the pool generation ends."""
         uploads: dict[BlockKey, asyncio.Task[None]] = {}
         async with asyncio.TaskGroup() as group:
-            while self._node.store_or_none is pool.store and self._bucket.works(Ask.HAS, Ask.WRITE):
-                pool.backlog.follow(pool.store.changes(pool.backlog.position))
-                max_uploads = MIN_UPLOADS if self._reading.locked() else pool.window.size  # A request waits for the restore.
-                for run in pool.backlog.next(max_uploads - len(uploads), skip=uploads):
+            while self._node.store_or_none is pool.store and self._bucket.works(Ask.INSPECT, Ask.WRITE):
+                max_uploads = MIN_UPLOADS if pool.num_reads else pool.window.size  # A request waits for the restore.
+                for run in self._find_due(pool, max_uploads - len(uploads), skip=uploads):
                     uploads[run[-1].key] = group.create_task(self._upload(pool, run))
                 if not uploads:
                     break
@@ -237,10 +297,12 @@ class ObjectTier:
         del pool.spare_buffers[MIN_UPLOADS:]
 
     async def _upload(self, pool: _Pool, run: Run) -> None:
-        """Upload a run unless it exists. After a failure, it stays in the backlog."""
+        """Upload a run unless it exists and is recent. After a failure, it stays in the backlog."""
         name = name_of(pool.folder, [run[-1].key])
         try:
-            if await self._bucket.has(name) or await self._write(pool, run, name):
+            found = await self._bucket.inspect(name)
+            is_recent = found is not None and time.time() - found.modified_at < _REFRESH_SECONDS
+            if is_recent or await self._write(pool, run, name):
                 pool.backlog.done(run)
                 return
         except KvferryError:  # The bucket logs its errors.
@@ -260,6 +322,7 @@ class ObjectTier:
         await self._bucket.write(name, (buffer.memory.data, records))
         pool.window.record_success(self._clock.now() - started)
         pool.spare_buffers.append(buffer)
+        pool.rechecks.record_upload()
         pool.written += len(run)
         return True
 
@@ -269,24 +332,32 @@ class ObjectTier:
         """Yield (buffer, number of blocks) for ``keys[first:]`` with read-ahead, until a run is missing, corrupt or late."""
         size = pool.store.layout.block_bytes
         skip = first % RUN_BLOCKS
-        runs = (keys[at : at + RUN_BLOCKS] for at in range(first - skip, len(keys), RUN_BLOCKS))
-        tasks = (asyncio.create_task(self._get(pool, run, deadline)) for run in runs)
-        reading = deque(islice(tasks, pool.read_at_once))
-        batch, num_damaged = max(1, BATCH_BYTES // size), pool.damaged
+        runs = deque(keys[at : at + RUN_BLOCKS] for at in range(first - skip, len(keys), RUN_BLOCKS))
+        reading: deque[asyncio.Task[Bytes | None]] = deque()
+
+        async def read_next() -> Bytes | None:
+            """Start as many reads as the limits allow, and return the result of the first."""
+            while runs and (not reading or (len(reading) < pool.read_at_once and pool.num_reads < pool.max_reads)):
+                reading.append(asyncio.create_task(self._get(pool, runs.popleft(), deadline)))
+                pool.num_reads += 1
+            try:
+                return await reading.popleft()
+            finally:
+                pool.num_reads -= 1
+
+        batch = max(1, BATCH_BYTES // size)
+        num_damaged = pool.damaged
         try:
-            while reading and (memory := await reading.popleft()) is not None:
+            while (runs or reading) and (memory := await read_next()) is not None:
                 for place in range(skip, RUN_BLOCKS, batch):
                     yield pool.slots.over(memory[place * size :]), min(batch, RUN_BLOCKS - place)
                     await asyncio.sleep(0)  # Let other tasks run.
                 skip = 0
-                reading.extend(islice(tasks, 1))
             # Uploads skip objects that exist, so delete the later corrupt ones too. One put can then replace them all.
-            while pool.damaged > num_damaged and self._clock.now() < deadline:
-                reading.extend(islice(tasks, 1))
-                if not reading:
-                    break
-                await reading.popleft()
+            while (runs or reading) and pool.damaged > num_damaged and self._clock.now() < deadline:
+                await read_next()
         finally:
+            pool.num_reads -= len(reading)
             for task in reading:
                 task.cancel()
             await asyncio.gather(*reading, return_exceptions=True)

@@ -65,7 +65,7 @@ class Restorer:
     ) -> Acquired:
         """Restore as much of the prefix as possible, then acquire the request's blocks, or with ``hits_only`` that prefix.
 
-        With ``waits``, it tries again for as long as only a lack of free blocks, or a slow or opening disk, causes a miss.
+        With ``waits``, it tries again for as long as only a lack of free blocks, or a slow or opening tier, causes a miss.
         ``named`` finds the blocks that single ranks stored, if the keys are hashes of names.
 
         Raises:
@@ -86,9 +86,9 @@ class Restorer:
         def would_find_more() -> bool:
             if not waits or (num_hits := count_hits()) == len(request.keys):
                 return False
-            disk = self._node.disk
-            is_on_disk = disk is not None and disk.can_restore_soon(request.keys[num_hits])
-            return is_on_disk or store.num_refusals > num_refusals
+            tiers = (self._node.disk, self._node.objects)
+            is_in_tier = any(tier is not None and tier.can_restore_soon(request.keys[num_hits]) for tier in tiers)
+            return is_in_tier or store.num_refusals > num_refusals
 
         if not self._sources or owner in self._leases or count_hits() == len(request.keys):
             return take()

@@ -119,6 +119,7 @@ class ObjectStore:
 
     async def head_async(self, _, name):
         await self.get_async(_, name)
+        return {"path": name, "size": len(self.objects[name]), "last_modified": SimpleNamespace(timestamp=time.time)}
 
     async def get_async(self, _, name):
         await asyncio.sleep(0.02 * self._random.random())

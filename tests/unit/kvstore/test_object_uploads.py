@@ -37,8 +37,11 @@ async def test_uploads_wait_neither_for_a_timer_nor_for_a_straggler(monkeypatch)
         def works(self, *_):
             return True
 
-        async def has(self, _):
-            return False
+        def close(self):
+            pass
+
+        async def inspect(self, _):
+            return None
 
         async def write(self, name, _):
             names.append(name)

@@ -1,0 +1,38 @@
+"""Decides when to check that the objects of a prefix in use still exist, since a lifecycle rule expires them by age. Pure."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Iterable
+
+from kvferry.keys import BlockKey
+
+# Each check is a request that the provider bills. A burst covers a prompt of 130,000 tokens in blocks of 16.
+_CHECKS_PER_SECOND = 10.0
+_MAX_BURST = 1024.0
+_MAX_WAITING = 1 << 16
+
+
+class Rechecks:
+    """A rate-limited FIFO queue of runs, each named by its last key and queued once."""
+
+    def __init__(self, now: float) -> None:
+        self._waiting: OrderedDict[BlockKey, None] = OrderedDict()
+        self._allowance = _MAX_BURST
+        self._updated_at = now
+
+    def add(self, ends: Iterable[BlockKey]) -> None:
+        if len(self._waiting) < _MAX_WAITING:
+            self._waiting.update(dict.fromkeys(ends))
+
+    def record_upload(self) -> None:
+        """Allow one more check, so that checks that find objects missing are not limited."""
+        self._allowance += 1
+
+    def take(self, max_runs: int, now: float) -> list[BlockKey]:
+        """Remove and return the runs that may be checked now."""
+        self._allowance = min(_MAX_BURST, self._allowance + (now - self._updated_at) * _CHECKS_PER_SECOND)
+        self._updated_at = now
+        num_runs = max(0, min(max_runs, len(self._waiting), int(self._allowance)))
+        self._allowance -= num_runs
+        return [self._waiting.popitem(last=False)[0] for _ in range(num_runs)]
