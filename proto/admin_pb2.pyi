@@ -852,7 +852,7 @@ class Instance(_message.Message):
     """"ready", "not_ready", "no_engine", "paused", "draining", "unreachable", or "gone" (left recently without draining)."""
     cause: _builtins.str
     num_requests: _builtins.int
-    """Requests that this router has in flight there."""
+    """Requests in flight there, through any router."""
     num_ranks: _builtins.int
     block_tokens: _builtins.int
     block_bytes: _builtins.int
@@ -1061,10 +1061,10 @@ class GetTimeSeriesResponse(_message.Message):
     step_seconds: _builtins.float
     """Steps start at multiples of this in Unix time, so the samples of several routers line up."""
     router: _builtins.str
-    """The host name of this router, whose requests these are."""
+    """Empty, because the samples cover all routers."""
     @_builtins.property
     def samples(self) -> _containers.RepeatedCompositeFieldContainer[Global___TimeSample]:
-        """Oldest first, at most 60, and none from before the router started."""
+        """Oldest first, at most 60, and none from before the first router started."""
 
     @_builtins.property
     def latency(self) -> Global___LatencyTotals:
@@ -1325,7 +1325,7 @@ Global___GetSavingsRequest: _TypeAlias = GetSavingsRequest  # noqa: Y015
 
 @_typing.final
 class GetSavingsResponse(_message.Message):
-    """Totals of what the instances report, whichever router sent the requests. They start with the instances that ran when this
+    """Totals of what the instances report, whichever router sent the requests. They start with the instances that ran when any
     router was first asked, and keep what an instance had reported before it left.
     """
 
@@ -1347,7 +1347,7 @@ class GetSavingsResponse(_message.Message):
 
     @_builtins.property
     def request_misses(self) -> _containers.RepeatedCompositeFieldContainer[Global___TokenShare]:
-        """By cause, largest first, for the requests that went through this router."""
+        """By cause, largest first, for the requests that went through kvferry's routers."""
 
     @_builtins.property
     def store_misses(self) -> _containers.RepeatedCompositeFieldContainer[Global___TokenShare]:
@@ -2343,7 +2343,7 @@ class ExplainRequestResponse(_message.Message):
     MISS_DESCRIPTIONS_FIELD_NUMBER: _builtins.int
     @_builtins.property
     def request(self) -> Global___RequestRecord:
-        """Absent if this router has no record of it."""
+        """Absent if no router has a record of it."""
 
     @_builtins.property
     def lookups(self) -> _containers.RepeatedCompositeFieldContainer[Global___CacheLookup]:
@@ -2825,7 +2825,7 @@ class ClusterEvent(_message.Message):
     INSTANCE_FIELD_NUMBER: _builtins.int
     MESSAGE_FIELD_NUMBER: _builtins.int
     sequence: _builtins.int
-    """Counts from 1 when the router starts."""
+    """Counts from 1, across routers. An event gets a later number if another router has just used its first one."""
     time: _builtins.float
     kind: _builtins.str
     """"instance", "directory" or "operation"."""
@@ -3091,6 +3091,45 @@ class DrainInstanceResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___DrainInstanceResponse: _TypeAlias = DrainInstanceResponse  # noqa: Y015
+
+@_typing.final
+class LiftSuspensionsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INSTANCE_FIELD_NUMBER: _builtins.int
+    instance: _builtins.str
+    """Only the pairs of this instance. Empty selects all."""
+    def __init__(
+        self,
+        *,
+        instance: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["instance", b"instance"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LiftSuspensionsRequest: _TypeAlias = LiftSuspensionsRequest  # noqa: Y015
+
+@_typing.final
+class LiftSuspensionsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NUM_PAIRS_FIELD_NUMBER: _builtins.int
+    num_pairs: _builtins.int
+    def __init__(
+        self,
+        *,
+        num_pairs: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["num_pairs", b"num_pairs"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___LiftSuspensionsResponse: _TypeAlias = LiftSuspensionsResponse  # noqa: Y015
 
 @_typing.final
 class GetOperationRequest(_message.Message):

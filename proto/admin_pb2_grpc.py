@@ -149,6 +149,11 @@ class AdminServiceStub(object):
                 request_serializer=kvferry_dot_proto_dot_admin__pb2.DrainInstanceRequest.SerializeToString,
                 response_deserializer=kvferry_dot_proto_dot_admin__pb2.DrainInstanceResponse.FromString,
                 _registered_method=True)
+        self.LiftSuspensions = channel.unary_unary(
+                '/kvferry.v1.AdminService/LiftSuspensions',
+                request_serializer=kvferry_dot_proto_dot_admin__pb2.LiftSuspensionsRequest.SerializeToString,
+                response_deserializer=kvferry_dot_proto_dot_admin__pb2.LiftSuspensionsResponse.FromString,
+                _registered_method=True)
         self.GetOperation = channel.unary_unary(
                 '/kvferry.v1.AdminService/GetOperation',
                 request_serializer=kvferry_dot_proto_dot_admin__pb2.GetOperationRequest.SerializeToString,
@@ -212,7 +217,7 @@ class AdminServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def GetTimeSeries(self, request, context):
-        """Return this router's recent throughput, latency and hit ratio.
+        """Return the recent throughput, latency and hit ratio.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -247,7 +252,7 @@ class AdminServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def ListRequests(self, request, context):
-        """List the requests that this router has finished recently, newest first.
+        """List the requests that have finished recently, newest first.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -323,6 +328,13 @@ class AdminServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def LiftSuspensions(self, request, context):
+        """Put suspended pairs back into service on all routers, such as after an audit's finding was fixed. Admin only.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def GetOperation(self, request, context):
         """Return the progress of an action.
         """
@@ -331,7 +343,7 @@ class AdminServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def ListOperations(self, request, context):
-        """Return the audit log: this router's recent actions, newest first.
+        """Return the audit log: the recent actions, newest first.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -449,6 +461,11 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     servicer.DrainInstance,
                     request_deserializer=kvferry_dot_proto_dot_admin__pb2.DrainInstanceRequest.FromString,
                     response_serializer=kvferry_dot_proto_dot_admin__pb2.DrainInstanceResponse.SerializeToString,
+            ),
+            'LiftSuspensions': grpc.unary_unary_rpc_method_handler(
+                    servicer.LiftSuspensions,
+                    request_deserializer=kvferry_dot_proto_dot_admin__pb2.LiftSuspensionsRequest.FromString,
+                    response_serializer=kvferry_dot_proto_dot_admin__pb2.LiftSuspensionsResponse.SerializeToString,
             ),
             'GetOperation': grpc.unary_unary_rpc_method_handler(
                     servicer.GetOperation,
@@ -1060,6 +1077,33 @@ class AdminService(object):
             '/kvferry.v1.AdminService/DrainInstance',
             kvferry_dot_proto_dot_admin__pb2.DrainInstanceRequest.SerializeToString,
             kvferry_dot_proto_dot_admin__pb2.DrainInstanceResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def LiftSuspensions(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvferry.v1.AdminService/LiftSuspensions',
+            kvferry_dot_proto_dot_admin__pb2.LiftSuspensionsRequest.SerializeToString,
+            kvferry_dot_proto_dot_admin__pb2.LiftSuspensionsResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -51,7 +51,7 @@ class AdminServiceStub:
     ListInstances: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListInstancesRequest, _admin_pb2.ListInstancesResponse]
     """List instances with their health and block counts, prefill first."""
     GetTimeSeries: _grpc.UnaryUnaryMultiCallable[_admin_pb2.GetTimeSeriesRequest, _admin_pb2.GetTimeSeriesResponse]
-    """Return this router's recent throughput, latency and hit ratio."""
+    """Return the recent throughput, latency and hit ratio."""
     GetSavings: _grpc.UnaryUnaryMultiCallable[_admin_pb2.GetSavingsRequest, _admin_pb2.GetSavingsResponse]
     """Return the prefill that caches have saved and that misses have cost, and the predicted hit ratio at other store sizes."""
     GetBlockMap: _grpc.UnaryUnaryMultiCallable[_admin_pb2.GetBlockMapRequest, _admin_pb2.GetBlockMapResponse]
@@ -61,7 +61,7 @@ class AdminServiceStub:
     LocatePrefix: _grpc.UnaryUnaryMultiCallable[_admin_pb2.LocatePrefixRequest, _admin_pb2.LocatePrefixResponse]
     """Find the blocks of a prefix on every instance. Admin only, except by request ID."""
     ListRequests: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListRequestsRequest, _admin_pb2.ListRequestsResponse]
-    """List the requests that this router has finished recently, newest first."""
+    """List the requests that have finished recently, newest first."""
     ExplainRequest: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ExplainRequestRequest, _admin_pb2.ExplainRequestResponse]
     """Return a request's stages, routing decision and cache lookups."""
     ListHolds: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListHoldsRequest, _admin_pb2.ListHoldsResponse]
@@ -82,10 +82,12 @@ class AdminServiceStub:
     """Copy or move a prefix to another instance. Admin only."""
     DrainInstance: _grpc.UnaryUnaryMultiCallable[_admin_pb2.DrainInstanceRequest, _admin_pb2.DrainInstanceResponse]
     """Take an instance out of service: its sidecar finishes requests, migrates cached blocks and exits. Admin only."""
+    LiftSuspensions: _grpc.UnaryUnaryMultiCallable[_admin_pb2.LiftSuspensionsRequest, _admin_pb2.LiftSuspensionsResponse]
+    """Put suspended pairs back into service on all routers, such as after an audit's finding was fixed. Admin only."""
     GetOperation: _grpc.UnaryUnaryMultiCallable[_admin_pb2.GetOperationRequest, _admin_pb2.GetOperationResponse]
     """Return the progress of an action."""
     ListOperations: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListOperationsRequest, _admin_pb2.ListOperationsResponse]
-    """Return the audit log: this router's recent actions, newest first."""
+    """Return the audit log: the recent actions, newest first."""
 
 @_typing.type_check_only
 class AdminServiceAsyncStub(AdminServiceStub):
@@ -110,7 +112,7 @@ class AdminServiceAsyncStub(AdminServiceStub):
     ListInstances: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListInstancesRequest, _admin_pb2.ListInstancesResponse]  # type: ignore[assignment]
     """List instances with their health and block counts, prefill first."""
     GetTimeSeries: _aio.UnaryUnaryMultiCallable[_admin_pb2.GetTimeSeriesRequest, _admin_pb2.GetTimeSeriesResponse]  # type: ignore[assignment]
-    """Return this router's recent throughput, latency and hit ratio."""
+    """Return the recent throughput, latency and hit ratio."""
     GetSavings: _aio.UnaryUnaryMultiCallable[_admin_pb2.GetSavingsRequest, _admin_pb2.GetSavingsResponse]  # type: ignore[assignment]
     """Return the prefill that caches have saved and that misses have cost, and the predicted hit ratio at other store sizes."""
     GetBlockMap: _aio.UnaryUnaryMultiCallable[_admin_pb2.GetBlockMapRequest, _admin_pb2.GetBlockMapResponse]  # type: ignore[assignment]
@@ -120,7 +122,7 @@ class AdminServiceAsyncStub(AdminServiceStub):
     LocatePrefix: _aio.UnaryUnaryMultiCallable[_admin_pb2.LocatePrefixRequest, _admin_pb2.LocatePrefixResponse]  # type: ignore[assignment]
     """Find the blocks of a prefix on every instance. Admin only, except by request ID."""
     ListRequests: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListRequestsRequest, _admin_pb2.ListRequestsResponse]  # type: ignore[assignment]
-    """List the requests that this router has finished recently, newest first."""
+    """List the requests that have finished recently, newest first."""
     ExplainRequest: _aio.UnaryUnaryMultiCallable[_admin_pb2.ExplainRequestRequest, _admin_pb2.ExplainRequestResponse]  # type: ignore[assignment]
     """Return a request's stages, routing decision and cache lookups."""
     ListHolds: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListHoldsRequest, _admin_pb2.ListHoldsResponse]  # type: ignore[assignment]
@@ -141,10 +143,12 @@ class AdminServiceAsyncStub(AdminServiceStub):
     """Copy or move a prefix to another instance. Admin only."""
     DrainInstance: _aio.UnaryUnaryMultiCallable[_admin_pb2.DrainInstanceRequest, _admin_pb2.DrainInstanceResponse]  # type: ignore[assignment]
     """Take an instance out of service: its sidecar finishes requests, migrates cached blocks and exits. Admin only."""
+    LiftSuspensions: _aio.UnaryUnaryMultiCallable[_admin_pb2.LiftSuspensionsRequest, _admin_pb2.LiftSuspensionsResponse]  # type: ignore[assignment]
+    """Put suspended pairs back into service on all routers, such as after an audit's finding was fixed. Admin only."""
     GetOperation: _aio.UnaryUnaryMultiCallable[_admin_pb2.GetOperationRequest, _admin_pb2.GetOperationResponse]  # type: ignore[assignment]
     """Return the progress of an action."""
     ListOperations: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListOperationsRequest, _admin_pb2.ListOperationsResponse]  # type: ignore[assignment]
-    """Return the audit log: this router's recent actions, newest first."""
+    """Return the audit log: the recent actions, newest first."""
 
 class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
     """The cluster-level control plane of a router. Every unary method is also served as POST /admin/api/METHOD in proto3 JSON.
@@ -208,7 +212,7 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.GetTimeSeriesRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.GetTimeSeriesResponse, _abc.Awaitable[_admin_pb2.GetTimeSeriesResponse]]:
-        """Return this router's recent throughput, latency and hit ratio."""
+        """Return the recent throughput, latency and hit ratio."""
 
     @_abc_1.abstractmethod
     def GetSavings(
@@ -248,7 +252,7 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.ListRequestsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.ListRequestsResponse, _abc.Awaitable[_admin_pb2.ListRequestsResponse]]:
-        """List the requests that this router has finished recently, newest first."""
+        """List the requests that have finished recently, newest first."""
 
     @_abc_1.abstractmethod
     def ExplainRequest(
@@ -331,6 +335,14 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         """Take an instance out of service: its sidecar finishes requests, migrates cached blocks and exits. Admin only."""
 
     @_abc_1.abstractmethod
+    def LiftSuspensions(
+        self,
+        request: _admin_pb2.LiftSuspensionsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.LiftSuspensionsResponse, _abc.Awaitable[_admin_pb2.LiftSuspensionsResponse]]:
+        """Put suspended pairs back into service on all routers, such as after an audit's finding was fixed. Admin only."""
+
+    @_abc_1.abstractmethod
     def GetOperation(
         self,
         request: _admin_pb2.GetOperationRequest,
@@ -344,6 +356,6 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _admin_pb2.ListOperationsRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.ListOperationsResponse, _abc.Awaitable[_admin_pb2.ListOperationsResponse]]:
-        """Return the audit log: this router's recent actions, newest first."""
+        """Return the audit log: the recent actions, newest first."""
 
 def add_AdminServiceServicer_to_server(servicer: AdminServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
