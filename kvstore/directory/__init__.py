@@ -1,7 +1,7 @@
 """The cluster directory, which lists the live nodes and the blocks that each one stores.
 
 ``embedded`` has the interface and its in-process implementation, over the index in ``placements``. ``inventory`` builds a node's
-reports. ``redis_url``, ``redis_link``, ``redis_placements`` and ``node_json`` are the parts of ``kvstore.redis_directory``.
+reports. The ``redis_*`` modules and ``node_json`` are the parts of ``kvstore.redis_directory``.
 """
 
 from kvferry.kvstore.directory.embedded import Directory, EmbeddedDirectory, InventoryDigest, InventoryReport, Replica

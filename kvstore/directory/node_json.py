@@ -6,6 +6,7 @@ The parser validates known fields and accepts unknown ones, so that nodes of dif
 from __future__ import annotations
 
 import json
+from functools import lru_cache
 from typing import Any
 
 from kvferry.handoff import DataEndpoint
@@ -28,6 +29,9 @@ _WORKER: dict[str, type] = {
     "layout": str,
     "fingerprint": str,
 }
+# Most nodes of a fleet share these.
+_parse_layout = lru_cache(maxsize=64)(Layout.from_json)
+_parse_fingerprint = lru_cache(maxsize=64)(Fingerprint.from_json)
 
 
 def node_to_json(node: NodeInfo) -> str:
@@ -96,8 +100,8 @@ def _decode_worker(raw: Any) -> WorkerInfo:
         model=raw["model"],
         model_dir=raw["model_dir"],
         context=raw["context"],
-        layout=Layout.from_json(raw["layout"]),
-        fingerprint=Fingerprint.from_json(raw["fingerprint"]),
+        layout=_parse_layout(raw["layout"]),
+        fingerprint=_parse_fingerprint(raw["fingerprint"]),
     )
 
 

@@ -2,13 +2,19 @@
 
 Every operation is a short Lua script, and related scripts share one pipelined round trip. Scripts are sent in full with EVAL,
 because a server that was flushed, restarted or promoted may have an empty script cache.
+
+Managed services fail over behind one address, and leave the connections to the former primary open. So the link drops all its
+connections if the server refuses work or is silent, and checks periodically that a new connection still reaches the same data.
 """
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable, Sequence
+import re
+import secrets
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -17,7 +23,8 @@ from redis.asyncio.cluster import ClusterNode, RedisCluster
 from redis.asyncio.retry import Retry
 from redis.asyncio.sentinel import MasterNotFoundError, Sentinel
 from redis.backoff import NoBackoff
-from redis.exceptions import RedisClusterException, RedisError
+from redis.exceptions import BusyLoadingError, MasterDownError, ReadOnlyError, RedisClusterException, RedisError
+from redis.exceptions import TimeoutError as RedisTimeoutError
 
 from kvferry.common.redact import redact
 from kvferry.common.text_files import parse_secret, read_file
@@ -28,6 +35,10 @@ __all__ = ["RedisLink", "Script"]
 
 _CALL_SECONDS = 2.0
 _MAX_CONNECTIONS = 4
+_ADDRESS_CHECK_SECONDS = 15.0
+# The replies of a server that cannot act as the primary. redis-py has no type for some, and Redis 6 wraps those of a script.
+_REFUSAL_TYPES = (ReadOnlyError, MasterDownError, BusyLoadingError)
+_REFUSAL_CODES = re.compile(r"\b(?:READONLY|MASTERDOWN|NOREPLICAS|MISCONF|BUSY|REDIRECT)\b")
 _URL_HINT = "Use redis://HOST:PORT/DB, redis+sentinel://HOST:PORT,HOST:PORT/NAME or redis+cluster://HOST:PORT,HOST:PORT."
 
 Close = Callable[[], Awaitable[None]]
@@ -76,23 +87,70 @@ class RedisLink:
         self._in_flight: list[Any] = []  # The client of each running call. The last call on a replaced client closes it.
         self.is_cluster = parsed.mode == "cluster"
         self._connection_limit = asyncio.Semaphore(_MAX_CONNECTIONS)
+        self._checked_at = time.monotonic()
+        self._check: asyncio.Task[None] | None = None
+        self._checking_client: tuple[Any, Close] | None = None  # It is kept, because loading its certificates is slow.
 
     async def run(self, scripts: Sequence[Script]) -> list[Any]:
         """Run the scripts in one concurrent round trip per server and return their results. Raises PeerUnavailableError."""
-        client, close = self._client, self._close
+        if not self.is_cluster and time.monotonic() - self._checked_at >= _ADDRESS_CHECK_SECONDS:
+            self._checked_at = time.monotonic()
+            if self._check is None or self._check.done():
+                self._check = asyncio.create_task(self._check_address())
+        return await self._run(scripts, may_retry=True)
+
+    async def _run(self, scripts: Sequence[Script], *, may_retry: bool) -> list[Any]:
+        async with self._use_client() as client:
+            try:
+                return await self._run_once(client, scripts)
+            except Exception as error:  # noqa: BLE001 - redis-py raises arbitrary types when several connections break at once.
+                self._reload_files()
+                is_refused = isinstance(error, _REFUSAL_TYPES) or _REFUSAL_CODES.search(str(error))
+                is_silent = isinstance(error, TimeoutError | RedisTimeoutError)
+                if may_retry and self._client is client and (is_refused or (is_silent and self._url.mode == "single")):
+                    self._replace_client()
+                if self._client is client or is_silent or not may_retry:
+                    # A server that lacks AUTH or HELLO echoes their arguments, including the password.
+                    why = str(error).partition(", with args beginning with")[0] or type(error).__name__
+                    raise PeerUnavailableError("the directory cannot be reached", where=Where(peer=self.peer), why=why) from None
+        return await self._run(scripts, may_retry=False)
+
+    @contextlib.asynccontextmanager
+    async def _use_client(self) -> AsyncIterator[Any]:
+        client = self._client
+        close = self._close
         self._in_flight.append(client)
         try:
-            return await self._run_once(client, scripts)
-        except PeerUnavailableError:
-            self._reload_files()
-            if self._client is client:
-                raise
+            yield client
         finally:
             self._in_flight.remove(client)
             if client is not self._client and client not in self._in_flight:
                 with contextlib.suppress(RedisError, OSError):
                     await close()
-        return await self.run(scripts)
+
+    def _replace_client(self) -> None:
+        """Make later calls resolve the address and connect again. Call this while the current client is in use."""
+        self._client, self._close = _create_client(self._url, self._files, self._call_seconds)
+        self._checking_client = None
+
+    async def _check_address(self) -> None:
+        """Replace the client if it cannot see what a new connection writes. A former primary may go on accepting writes."""
+        keys = (f"{{kvferry}}:check:{secrets.token_hex(8)}",)
+        with contextlib.suppress(Exception):  # The next call reports a server that is down.
+            if self._checking_client is None:
+                self._checking_client = _create_client(self._url, _read_files(self._url), self._call_seconds)
+            fresh, disconnect = self._checking_client
+            try:
+                await self._run_once(fresh, [Script("redis.call('SET', KEYS[1], '', 'EX', 60)", keys)])
+            except RedisError:
+                self._checking_client = None  # Its secrets may be outdated.
+                raise
+            finally:
+                await disconnect()
+            async with self._use_client() as client:
+                [is_same] = await self._run([Script("return redis.call('DEL', KEYS[1])", keys)], may_retry=True)
+                if not is_same and self._client is client:
+                    self._replace_client()
 
     def _reload_files(self) -> None:
         """Replace the client if a password or certificate file has changed, because redis-py caches their content.
@@ -113,10 +171,6 @@ class RedisLink:
                 for script in scripts:
                     pipeline.execute_command("EVAL", script.text, len(script.keys), *script.keys, *script.arguments)
                 results: list[Any] = await pipeline.execute()
-        except Exception as error:  # noqa: BLE001 - redis-py raises arbitrary types when several connections break at once.
-            # A server that lacks AUTH or HELLO echoes their arguments, including the password.
-            why = str(error).partition(", with args beginning with")[0] or type(error).__name__
-            raise PeerUnavailableError("the directory cannot be reached", where=Where(peer=self.peer), why=why) from None
         finally:
             # redis-py swallows a cancellation that arrives while it checks whether a connection is alive.
             if task is not None and task.cancelling() > num_cancellations:
@@ -125,6 +179,9 @@ class RedisLink:
 
     async def close(self) -> None:
         """Close all connections."""
+        if self._check is not None:
+            self._check.cancel()
+            await asyncio.gather(self._check, return_exceptions=True)
         await self._close()
 
 

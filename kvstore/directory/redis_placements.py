@@ -3,7 +3,8 @@
 Each block key is a field in one of 65,536 small hashes, called buckets. Redis encodes small hashes compactly, so a block costs
 30 bytes instead of the 104 of a top-level key. The field's value concatenates the tags (4 random bytes each) of the inventories
 that contain the block. :mod:`kvferry.kvstore.redis_directory` maps tags to nodes. Deleting a tag there invalidates the whole
-inventory at once, and :func:`cleaning` reclaims the memory later.
+inventory at once, and :func:`reclaim` frees the memory later. So that it need not search the buckets, each inventory also lists
+its own keys, in up to 4,096 small hashes called shards.
 
 Buckets are grouped into 16 partitions. Each occupies one Redis Cluster slot and keeps its own digest of every inventory.
 """
@@ -19,43 +20,56 @@ from redis.crc import REDIS_CLUSTER_HASH_SLOTS, key_slot
 
 from kvferry.keys import BlockKey
 from kvferry.kvstore.directory.placements import InventoryDigest, InventoryReport, split
-from kvferry.kvstore.directory.redis_link import Script
+from kvferry.kvstore.directory.redis_link import RedisLink, Script
 
 __all__ = ["cleaning", "lookup", "read_lookup", "read_reporting", "reporting"]
 
 _PARTITIONS = 16
 _BUCKETS = 4096
+_SHARDS = 256
+# Removing this many blocks takes about 3 ms.
+_BLOCKS_PER_CLEANUP = 512
 # Redis serves no other client during a script. Cleaning this many buckets takes 1 ms at 16 blocks each.
 _BUCKETS_PER_CLEANUP = 128
 # Interval between scans for orphaned tags. The first node that reports after the interval does the scan.
 _CLEANING_MS = 5_000
 
-# ARGV[4] concatenates the 14-byte fields: removed blocks first, then stored blocks.
+# ARGV[4] concatenates the keys: removed blocks first, then stored blocks. After KEYS[3], each has its bucket and its shard.
+# KEYS[3] lists the tags that have shards, which an earlier release leaves behind when it deletes a tag from KEYS[1].
 # When out of memory, Redis rejects a script's first write if it may allocate, but accepts every write after a deletion. The
 # script therefore probes for memory with HSET if it has blocks to store, and then runs HDEL so that it cannot fail halfway.
 _REPORT = """
-local tag, removed, fields = ARGV[1], tonumber(ARGV[2]), ARGV[4]
+local tag, removed, keys = ARGV[1], tonumber(ARGV[2]), ARGV[4]
 local digest = redis.call('HGET', KEYS[1], tag) or '0 0'
-local full = #KEYS - 2 > removed and type(redis.pcall('HSET', KEYS[1], tag, digest)) == 'table'
+local stores = #keys / 16 > removed
+local full = stores and type(redis.pcall('HSET', KEYS[1], tag, digest)) == 'table'
 redis.call('HDEL', KEYS[1], tag)
+if stores and not full then redis.call('HSET', KEYS[3], tag, '') end
 local blocks, xor = string.match(digest, '(%d+) (%d+)')
-for i = 3, full and removed + 2 or #KEYS do
-  local key = string.sub(fields, i * 14 - 41, i * 14 - 28)
-  local tags = redis.call('HGET', KEYS[i], key) or ''
+for i = 1, full and removed or #keys / 16 do
+  local bucket, shard = KEYS[2 * i + 2], KEYS[2 * i + 3]
+  local whole_key = string.sub(keys, i * 16 - 15, i * 16)
+  if i > removed then redis.call('HSET', shard, whole_key, '') else redis.call('HDEL', shard, whole_key) end
+  local key = string.sub(whole_key, 1, 14)
+  local tags = redis.call('HGET', bucket, key) or ''
   local place = 1
   while place < #tags and string.sub(tags, place, place + 3) ~= tag do place = place + 4 end
   local had = place < #tags
-  if had ~= (i - 2 > removed) then
+  if had ~= (i > removed) then
     tags = had and string.sub(tags, 1, place - 1) .. string.sub(tags, place + 4) or tags .. tag
-    if tags == '' then redis.call('HDEL', KEYS[i], key) else redis.call('HSET', KEYS[i], key, tags) end
+    if tags == '' then redis.call('HDEL', bucket, key) else redis.call('HSET', bucket, key, tags) end
     blocks = blocks + (had and -1 or 1)
     xor = bit.bxor(xor, (struct.unpack('<I4', key))) % 4294967296
   end
 end
 blocks, xor = tonumber(blocks), tonumber(xor)
 if blocks > 0 then redis.call('HSET', KEYS[1], tag, string.format('%.0f %.0f', blocks, xor)) end
-local looks = redis.call('SET', KEYS[2], '', 'NX', 'PX', ARGV[3])
-return {blocks, xor, looks and redis.call('HKEYS', KEYS[1]) or {}, full and 1 or 0}
+local used = {}
+if redis.call('SET', KEYS[2], '', 'NX', 'PX', ARGV[3]) then
+  used = redis.call('HKEYS', KEYS[1])
+  for _, other in ipairs(redis.call('HKEYS', KEYS[3])) do used[#used + 1] = other end
+end
+return {blocks, xor, used, full and 1 or 0}
 """
 # Consecutive blocks are usually on the same nodes, so the result is run-length encoded as (count, tags) pairs.
 _LOOK_UP = """
@@ -72,6 +86,19 @@ end
 if before then found[#found + 1] = same; found[#found + 1] = before end
 return found
 """
+# Reads the shards after KEYS[1] until it has enough keys, and returns their number and the keys. It renews the marker, so that
+# no other node starts the same work.
+_READ_SHARDS = """
+redis.call('DEL', KEYS[1])
+redis.call('SET', KEYS[1], '', 'PX', ARGV[1])
+local found = {}
+for i = 2, #KEYS do
+  for _, key in ipairs(redis.call('HKEYS', KEYS[i])) do found[#found + 1] = key end
+  if #found >= tonumber(ARGV[2]) or i == #KEYS then return {i - 1, found} end
+end
+"""
+# Returns whether the tag still has placements.
+_FORGET_SHARDS = "redis.call('HDEL', KEYS[2], ARGV[1]) return redis.call('HEXISTS', KEYS[1], ARGV[1])"
 _CLEAN = """
 local void = {}
 for _, tag in ipairs(ARGV) do void[tag] = true end
@@ -106,27 +133,15 @@ def _choose_hash_tags() -> list[bytes]:
 
 _HASH_TAGS = _choose_hash_tags()
 _INVENTORIES = [tag + b":inventories" for tag in _HASH_TAGS]
+_MARKERS = [tag + b":cleaning" for tag in _HASH_TAGS]
+_SHARDED = [tag + b":sharded" for tag in _HASH_TAGS]
 
 
 def reporting(tag: bytes, report: InventoryReport) -> list[Script]:
     """Return the scripts that apply ``report`` to inventory ``tag``. Every partition gets one, to return its partial digest."""
-    buckets: list[list[bytes]] = [[] for _ in range(_PARTITIONS)]
-    fields: list[list[bytes]] = [[] for _ in range(_PARTITIONS)]
-    removed = [0] * _PARTITIONS
-    for keys, counted in ((report.removed, 1), (report.stored, 0)):
-        for key in keys:
-            partition, bucket = _find_bucket(key)
-            buckets[partition].append(bucket)
-            fields[partition].append(key[:14])
-            removed[partition] += counted
-    return [
-        Script(
-            _REPORT,
-            (_INVENTORIES[partition], _HASH_TAGS[partition] + b":cleaning", *buckets[partition]),
-            (tag, removed[partition], _CLEANING_MS, b"".join(fields[partition])),
-        )
-        for partition in range(_PARTITIONS)
-    ]
+    removed = _group_by_partition(report.removed)
+    stored = _group_by_partition(report.stored)
+    return [_build_update(tag, partition, removed[partition], stored[partition]) for partition in range(_PARTITIONS)]
 
 
 def read_reporting(answers: Sequence[Any]) -> tuple[InventoryDigest, dict[int, frozenset[bytes]], bool]:
@@ -176,12 +191,52 @@ def read_lookup(answers: Sequence[Sequence[Any]], positions: Sequence[Sequence[i
         yield found[position]
 
 
+async def reclaim(link: RedisLink, partition: int, tags: Collection[bytes]) -> None:
+    """Delete orphaned inventories from a partition. O(their blocks), unless a release without shards has written them."""
+    unfinished = []
+    for tag in tags:
+        prefix = _format_shard_prefix(tag, partition)
+        shards = [b"%b%d" % (prefix, shard) for shard in range(_SHARDS)]
+        while shards:
+            reading = Script(_READ_SHARDS, (_MARKERS[partition], *shards), (_CLEANING_MS, _BLOCKS_PER_CLEANUP))
+            [(num_read, keys)] = await link.run([reading])
+            del shards[:num_read]
+            await link.run([_build_update(tag, partition, keys, ())])
+        [has_placements] = await link.run([Script(_FORGET_SHARDS, (_INVENTORIES[partition], _SHARDED[partition]), (tag,))])
+        if has_placements:
+            unfinished.append(tag)
+    if unfinished:
+        for script in cleaning(partition, unfinished):
+            await link.run([script])
+
+
 def cleaning(partition: int, void: Collection[bytes]) -> Iterator[Script]:
-    """Yield scripts that delete the orphaned tags ``void`` from a partition. Run them singly to keep Redis responsive."""
+    """Yield scripts that search a whole partition for the orphaned tags ``void``. Run them singly to keep Redis responsive."""
     names = [b"%b:%d" % (_HASH_TAGS[partition], bucket) for bucket in range(_BUCKETS)]
     for start in range(0, _BUCKETS, _BUCKETS_PER_CLEANUP):
         yield Script(_CLEAN, names[start : start + _BUCKETS_PER_CLEANUP], tuple(void))
     yield Script(_FORGET, (_INVENTORIES[partition],), tuple(void))
+
+
+def _group_by_partition(keys: Sequence[BlockKey]) -> list[list[BlockKey]]:
+    groups: list[list[BlockKey]] = [[] for _ in range(_PARTITIONS)]
+    for key in keys:
+        groups[key[15] & 15].append(key)
+    return groups
+
+
+def _build_update(tag: bytes, partition: int, removed: Sequence[BlockKey], stored: Sequence[BlockKey]) -> Script:
+    keys = [*removed, *stored]
+    prefix = _format_shard_prefix(tag, partition)
+    names = [_INVENTORIES[partition], _MARKERS[partition], _SHARDED[partition]]
+    for key in keys:
+        names.append(_find_bucket(key)[1])
+        names.append(b"%b%d" % (prefix, key[14]))
+    return Script(_REPORT, names, (tag, len(removed), _CLEANING_MS, b"".join(keys)))
+
+
+def _format_shard_prefix(tag: bytes, partition: int) -> bytes:
+    return b"%b:%b:" % (_HASH_TAGS[partition], tag.hex().encode())
 
 
 def _find_bucket(key: BlockKey) -> tuple[int, bytes]:

@@ -6,9 +6,10 @@ import asyncio
 import shutil
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
+from random import Random
 from tempfile import TemporaryDirectory
 
 import pytest
@@ -18,8 +19,11 @@ from hypothesis import strategies as st
 from kvferry.clock import ManualClock
 from kvferry.keys import BlockKey, Fingerprint, Namespace, block_keys
 from kvferry.kvstore.daemon.membership.directory_client import GrpcDirectory
-from kvferry.kvstore.directory import Directory, EmbeddedDirectory, InventoryDigest, InventoryReport, Replica
+from kvferry.kvstore.directory import Directory, EmbeddedDirectory, InventoryDigest, InventoryReport, Replica, redis_placements
+from kvferry.kvstore.directory.node_json import node_to_json
+from kvferry.kvstore.directory.redis_link import Script
 from kvferry.kvstore.redis_directory import RedisDirectory
+from kvferry.node import NodeInfo
 from kvferry.proto.codec import rpc
 from kvferry.router.main import DirectoryService
 from kvferry.types import NodeAddress
@@ -197,3 +201,111 @@ async def _reports(kind: str, rigs: Callable[[str], Rig], steps: list[Step]) -> 
             report = InventoryReport(address, tuple(step.stored), tuple(removed), step.anew)
             assert await clients[step.node].report(report) == digest(known[address])
             assert set(await clients[step.asks].locate(CHAIN[:20])) == located(known, CHAIN[:20])
+
+
+# What the scripts of releases without a log of changes do.
+NODE_KEYS = ("{kvferry}:nodes", "{kvferry}:nodes:expiry")
+OLD_ANNOUNCE = "redis.call('HSET', KEYS[1], ARGV[1], ARGV[2]) redis.call('ZADD', KEYS[2], 1e15, ARGV[1])"
+OLD_FORGET = "redis.call('HDEL', KEYS[1], ARGV[1]) redis.call('ZREM', KEYS[2], ARGV[1])"
+in_redis = pytest.mark.parametrize("kind", RIGS, indirect=True)
+
+
+def read_stat(rig: Rig, name: str) -> int:
+    return sum(server.ask("INFO", "stats")[name] for server in rig.data)
+
+
+async def run_as_earlier_release(fresh: Opened, script: str, info: NodeInfo) -> None:
+    member = f"{info.address.node}:{info.address.incarnation}"
+    await fresh.other._link.run([Script(script, NODE_KEYS, (member, node_to_json(info)))])
+
+
+async def reclaim_orphans(fresh: Opened) -> None:
+    """The first report finds the orphaned inventories, and the second deletes them."""
+    await asyncio.sleep(0.005)
+    for _ in range(2):
+        await fresh.directory.report(InventoryReport(B.address))
+
+
+@in_redis
+async def test_a_listing_reads_only_the_nodes_that_have_changed(fresh: Opened, kind: str, rigs: Callable[[str], Rig]) -> None:
+    nodes = [node(f"n{index:03}") for index in range(150)]
+    for each in nodes:
+        await fresh.other.announce(each, 600)
+    listing = await fresh.directory.nodes()
+    await fresh.other.announce(nodes[0], 600)
+    assert await fresh.directory.nodes() is listing
+    nodes[7] = replace(nodes[7], draining=True)
+    await fresh.other.announce(nodes[7], 600)
+    before = read_stat(rigs(kind), "keyspace_hits")
+    assert await fresh.directory.nodes() == tuple(nodes)
+    assert read_stat(rigs(kind), "keyspace_hits") - before < 30
+
+
+@in_redis
+async def test_listings_follow_all_releases_and_losses(
+    fresh: Opened, kind: str, rigs: Callable[[str], Rig], run_seed: int
+) -> None:
+    random = Random(run_seed)
+    expected: dict[str, NodeInfo] = {}
+    for _ in range(300):
+        name = random.choice(("new1", "new2", "new3", "old1", "old2"))
+        info = replace(node(name), draining=random.random() < 0.5)
+        [step] = random.choices(("announce", "leave", "expire", "list", "trim", "flush"), (10, 3, 3, 8, 1, 1))
+        if step == "list":
+            reader = random.choice((fresh.directory, fresh.other))
+            assert await reader.nodes() == tuple(expected[each] for each in sorted(expected))
+        elif step == "flush":
+            rigs(kind).flush()
+            expected.clear()
+        elif step == "trim":
+            await fresh.other._link.run([Script("redis.call('XTRIM', KEYS[1], 'MAXLEN', 1)", ("{kvferry}:nodes:changes",))])
+        elif step == "announce":
+            expected[name] = info
+            await (run_as_earlier_release(fresh, OLD_ANNOUNCE, info) if "old" in name else fresh.other.announce(info, 600))
+        else:
+            expected.pop(name, None)
+            if "new" in name:
+                await (fresh.other.withdraw(info.address) if step == "leave" else fresh.other.announce(info, 0))
+            await run_as_earlier_release(fresh, OLD_FORGET, info)
+
+
+@in_redis
+async def test_forgetting_a_store_reads_no_other_blocks(
+    fresh: Opened, kind: str, rigs: Callable[[str], Rig], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(redis_placements, "_CLEANING_MS", 1)
+    others = tuple(block_keys(Namespace("other"), Fingerprint("m", "r", "float32"), 1, range(2000)))
+    await fresh.directory.announce(B, 600)
+    await fresh.directory.report(InventoryReport(B.address, others))
+    num_keys = rigs(kind).placements()
+    await fresh.other.announce(A, 600)
+    await fresh.other.report(InventoryReport(A.address, (*CHAIN, *others[:10])))
+    await fresh.other.withdraw(A.address)
+    before = read_stat(rigs(kind), "keyspace_hits")
+    await reclaim_orphans(fresh)
+    assert read_stat(rigs(kind), "keyspace_hits") - before < 5 * len(CHAIN)
+    assert rigs(kind).placements() == num_keys
+    assert await fresh.directory.locate(others) == (Replica(B.address, len(others)),)
+
+
+@in_redis
+@pytest.mark.parametrize("earlier_release", ["wrote", "cleaned"])
+async def test_a_store_is_forgotten_whole_beside_an_earlier_release(
+    fresh: Opened, kind: str, rigs: Callable[[str], Rig], monkeypatch: pytest.MonkeyPatch, earlier_release: str
+) -> None:
+    monkeypatch.setattr(redis_placements, "_CLEANING_MS", 1)
+    monkeypatch.setattr(redis_placements, "_BLOCKS_PER_CLEANUP", 30)
+    for each in (A, B):
+        await fresh.other.announce(each, 600)
+    await fresh.other.report(InventoryReport(A.address, tuple(BlockKey(key[:15] + b"\0") for key in CHAIN)))
+    tag = fresh.other._find_tag(A.address)
+    await fresh.other.withdraw(A.address)
+    if earlier_release == "cleaned":
+        await fresh.other._link.run(list(redis_placements.cleaning(0, [tag])))
+    else:
+        for server in rigs(kind).data:
+            for name in (*server.ask("KEYS", f"*:{tag.hex()}:*"), *server.ask("KEYS", "*:sharded")):
+                server.ask("DEL", name)
+    assert rigs(kind).placements()
+    await reclaim_orphans(fresh)
+    assert not rigs(kind).placements()

@@ -1,0 +1,238 @@
+"""Storage format of node announcements in Redis, and a client's copy of them, which it updates from a log of changes.
+
+One hash holds the announcements as JSON, and a sorted set holds their expiry times. A stream names each node that has joined,
+changed or left. A reader whose last entry is no longer in the stream, as after a loss of data, reads all nodes again.
+
+Earlier releases do not write to the stream. While any of their nodes are listed, Redis compares those with copies on behalf of
+all readers. The scripts read the time from the Redis server, so clocks of different machines are never compared.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import logging
+from bisect import bisect_left
+from collections.abc import Awaitable, Callable
+from itertools import islice
+from typing import Any
+
+from kvferry.errors import KvferryError
+from kvferry.kvstore.directory.node_json import node_from_json
+from kvferry.kvstore.directory.redis_link import Script
+from kvferry.node import NodeInfo
+from kvferry.types import Incarnation, NodeAddress, NodeId
+
+log = logging.getLogger(__name__)
+
+_MAX_NODE_BYTES = 64 << 10
+# Parsing this many announcements holds the event loop for about 3 ms.
+_NODES_PER_PAGE = 128
+
+# The hash tag in braces puts all of these keys in one Redis Cluster slot.
+KEYS = (
+    "{kvferry}:nodes",
+    "{kvferry}:nodes:expiry",
+    "{kvferry}:inventories",
+    "{kvferry}:inventories:version",
+    "{kvferry}:format",
+    "{kvferry}:nodes:changes",
+    "{kvferry}:nodes:logged",
+)
+_READER_KEYS = (*KEYS, "{kvferry}:epoch", "{kvferry}:nodes:copies", "{kvferry}:nodes:compared")
+
+# Starts every script. If the data has another format version, it returns that version and changes nothing; no script returns an
+# integer otherwise. A missing format key means version 1.
+# `logged` repeats the expiry times of the nodes that log their changes, because an earlier release may prune them silently.
+PRUNE = """
+local nodes, expiry, tags, tags_version, format_key, changes, logged = unpack(KEYS)
+local format = redis.call('GET', format_key)
+if format and format ~= '1' then return tonumber(format) or 0 end
+local time = redis.call('TIME')
+local now = time[1] * 1000 + math.floor(time[2] / 1000)
+local function tags_changed() redis.call('SET', tags_version, time[1] .. ' ' .. time[2]) end
+local function log(member)
+  redis.call('XADD', changes, 'MAXLEN', '~', 4096, '*', time[2], member)
+  redis.call('EXPIRE', changes, 86400)
+end
+local function untrack(member)
+  redis.call('ZREM', logged, member)
+  log(member)
+end
+local function forget(member)
+  redis.call('HDEL', nodes, member)
+  redis.call('ZREM', expiry, member)
+  if redis.call('HDEL', tags, member) == 1 then tags_changed() end
+  untrack(member)
+end
+for _, member in ipairs(redis.call('ZRANGEBYSCORE', expiry, '-inf', now)) do forget(member) end
+for _, member in ipairs(redis.call('ZRANGEBYSCORE', logged, '-inf', now)) do untrack(member) end
+"""
+# Returns a true value if the node was not listed. A deletion comes first so that nodes stay listed when Redis is out of memory:
+# it rejects only the first write of a script.
+ANNOUNCE = (
+    PRUNE
+    + """
+local member, text, expires = ARGV[1], ARGV[2], now + ARGV[3]
+local is_new = redis.call('ZREM', expiry, member) == 0
+redis.call('ZADD', expiry, expires, member)
+redis.call('ZADD', logged, expires, member)
+if is_new or redis.call('HGET', nodes, member) ~= text then
+  redis.call('HSET', nodes, member, text)
+  log(member)
+end
+return is_new and 'new'
+"""
+)
+WITHDRAW = PRUNE + "forget(ARGV[1])"
+# Takes the ID and the microseconds of the reader's last entry. Returns the epoch, those of the newest entry, whether the list
+# that follows has all members, and the members to read again.
+# The first deletion does nothing, but lets the script write when Redis is out of memory, and makes it fail on a replica.
+_LIST_CHANGES = (
+    PRUNE
+    + """
+local epoch, copies, compared = unpack(KEYS, 8)
+redis.call('ZREM', logged, '')
+redis.call('SET', epoch, time[1] .. ' ' .. time[2], 'NX', 'EX', 86400)
+local num_nodes = redis.call('ZCARD', expiry)
+local has_silent_nodes = num_nodes ~= redis.call('ZCARD', logged) or redis.call('EXISTS', copies) == 1
+if has_silent_nodes and (num_nodes < 100 or redis.call('SET', compared, '', 'NX', 'PX', math.floor(num_nodes / 10))) then
+  local is_silent = {}
+  local members = redis.call('ZRANGE', expiry, 0, -1)
+  for _, member in ipairs(members) do is_silent[member] = true end
+  for _, member in ipairs(redis.call('ZRANGE', logged, 0, -1)) do
+    if not is_silent[member] then untrack(member) end
+    is_silent[member] = nil
+  end
+  for _, member in ipairs(members) do
+    local text = is_silent[member] and (redis.call('HGET', nodes, member) or '')
+    if text and text ~= redis.call('HGET', copies, member) then
+      redis.call('HSET', copies, member, text)
+      log(member)
+    end
+  end
+  for _, member in ipairs(redis.call('HKEYS', copies)) do
+    if not is_silent[member] then
+      redis.call('HDEL', copies, member)
+      log(member)
+    end
+  end
+end
+if redis.call('XLEN', changes) == 0 then log('') end
+local last = redis.call('XRANGE', changes, ARGV[1], ARGV[1])[1]
+local is_known = last and last[2][1] == ARGV[2]
+local members = is_known and {} or redis.call('ZRANGE', expiry, 0, -1)
+if is_known then
+  local entries = redis.call('XRANGE', changes, ARGV[1], '+')
+  for i = 2, #entries do members[i - 1] = entries[i][2][2] end
+end
+local newest = redis.call('XREVRANGE', changes, '+', '-', 'COUNT', 1)[1]
+return {redis.call('GET', epoch), {newest[1], newest[2][1]}, is_known and 0 or 1, members}
+"""
+)
+# Returns the epoch, and then each member's announcement, or nil if it is not listed. A copy that is older than what a reader
+# receives is spoiled, or the reader would miss a change back to it.
+_READ = (
+    PRUNE
+    + """
+local epoch, copies = unpack(KEYS, 8)
+redis.call('ZREM', logged, '')
+local found = {redis.call('GET', epoch) or ''}
+for i, member in ipairs(ARGV) do
+  local text = redis.call('ZSCORE', expiry, member) and (redis.call('HGET', nodes, member) or '')
+  if not redis.call('ZSCORE', logged, member) and text ~= redis.call('HGET', copies, member) then
+    redis.call('HSET', copies, member, 'outdated')
+  end
+  found[i + 1] = text
+end
+return found
+"""
+)
+
+
+class NodeMirror:
+    """The nodes in Redis. ``run`` runs a script there, and ``peer`` names the server in logs.
+
+    Attributes:
+        epoch: Identifies the data that was last read.
+    """
+
+    def __init__(self, run: Callable[[Script], Awaitable[list[Any]]], peer: str) -> None:
+        self.epoch = b""
+        self._run = run
+        self._peer = peer
+        self._cursor = [b"0-1", b""]
+        self._outdated: dict[bytes, None] = {}  # A call that is cancelled leaves these members to the next one.
+        self._text_hashes: dict[bytes, int] = {}  # By member, including those with invalid announcements.
+        self._sorted: list[NodeInfo] = []
+        self._listing: tuple[NodeInfo, ...] | None = ()
+        self._lock = asyncio.Lock()
+        self._last_error: KvferryError | None = None
+
+    async def list_nodes(self) -> tuple[NodeInfo, ...]:
+        """Return the live nodes in order. A listing or a node that has not changed is the same object as before. O(changes)."""
+        earlier_error = self._last_error
+        async with self._lock:
+            if self._last_error and self._last_error is not earlier_error:  # Otherwise the callers' timeouts would add up.
+                raise copy.copy(self._last_error)
+            try:
+                await self._update()
+            except KvferryError as error:
+                self._last_error = error
+                raise
+        if self._listing is None:
+            self._listing = tuple(self._sorted)
+        return self._listing
+
+    async def _update(self) -> None:
+        [result] = await self._run(Script(_LIST_CHANGES, _READER_KEYS, self._cursor))
+        self.epoch, self._cursor, is_complete, members = result
+        self._outdated.update(dict.fromkeys(members))
+        if is_complete:
+            self._outdated.update(dict.fromkeys(self._text_hashes))
+        while page := list(islice(self._outdated, _NODES_PER_PAGE)):
+            [result] = await self._run(Script(_READ, _READER_KEYS, page))
+            self.epoch, *texts = result
+            for member, text in zip(page, texts, strict=True):
+                self._apply(member, text)
+                del self._outdated[member]
+
+    def _apply(self, member: bytes, text: bytes | None) -> None:
+        """Replace or remove one node. An invalid announcement is logged and skipped."""
+        if text is not None and self._text_hashes.get(member) == hash(text):
+            return
+        self._listing = None
+        address = parse_member(member)
+        index = bisect_left(self._sorted, (address.node, address.incarnation), key=_get_sort_key)
+        if index < len(self._sorted) and self._sorted[index].address == address:
+            del self._sorted[index]
+        if text is None:
+            self._text_hashes.pop(member, None)
+            return
+        self._text_hashes[member] = hash(text)
+        try:
+            self._sorted.insert(index, _parse_announcement(address, text))
+        except (ValueError, RecursionError) as error:
+            log.warning("ignoring invalid node announcement %r in %s: %s", member.decode(errors="replace"), self._peer, error)
+
+
+def format_member(address: NodeAddress) -> str:
+    return f"{address.node}:{address.incarnation}"
+
+
+def parse_member(member: bytes) -> NodeAddress:
+    node, _, incarnation = member.decode(errors="replace").rpartition(":")
+    return NodeAddress(NodeId(node), Incarnation(incarnation))
+
+
+def _get_sort_key(node: NodeInfo) -> tuple[str, str]:
+    return node.address.node, node.address.incarnation
+
+
+def _parse_announcement(address: NodeAddress, text: bytes) -> NodeInfo:
+    if len(text) > _MAX_NODE_BYTES:
+        raise ValueError(f"its size of {len(text)} bytes exceeds the limit of {_MAX_NODE_BYTES}")
+    node = node_from_json(text)
+    if node.address != address:
+        raise ValueError(f"it describes a different node, {format_member(node.address)}")
+    return node
