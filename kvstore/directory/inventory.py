@@ -2,19 +2,18 @@
 
 from __future__ import annotations
 
-from itertools import islice
-
 from kvferry.keys import BlockKey
 from kvferry.kvstore.directory.placements import InventoryDigest, InventoryReport, key_bits
 from kvferry.kvstore.disk.record_table import RecordTable
 from kvferry.kvstore.disk.reported import ReportedKeys
 from kvferry.kvstore.pool.journal import Changes, Stored
+from kvferry.kvstore.pool.key_map import create_key_map
 from kvferry.types import NodeAddress
 
 __all__ = ["Inventory"]
 
-# A report of this size takes 2 ms in the embedded directory, and 5 ms across 16 scripts in Redis.
-_MAX_KEYS = 2048
+# A report of this size takes 1 ms in the embedded directory, and 5 ms across 16 scripts in Redis.
+_MAX_KEYS = 1024
 
 
 class Inventory:
@@ -32,53 +31,76 @@ class Inventory:
         self._reported = ReportedKeys(RecordTable(0)) if reported is None else reported
         self._reported.clear()
         self._xor = 0
-        self._unreported: dict[BlockKey, None] = {}  # These dictionaries serve as ordered sets.
-        self._removed: dict[BlockKey, None] = {}  # Reported, but no longer stored.
+        self._unreported = create_key_map()
+        self._removed = create_key_map()  # Reported, but no longer stored.
         self._resync = True
 
     def follow(self, changes: Changes) -> None:
         """Apply the pool's changes. O(events)."""
         self.position = changes.position
         if changes.anew:
-            stored = dict.fromkeys(event.key for event in changes.events)
-            self._removed = {key: None for key in self._reported.unmarked if key not in stored}
-            self._unreported = {key: None for key in stored if key not in self._reported}
-            return
+            for key in (*self._reported.unmarked, *self._unreported):
+                self.update(key, is_stored=False)
         for event in changes.events:
-            is_stored, is_told = isinstance(event, Stored), event.key in self._reported
-            (self._removed if is_stored else self._unreported).pop(event.key, None)
-            if is_stored != is_told:
-                (self._unreported if is_stored else self._removed)[event.key] = None
-            elif is_stored:
-                self._reported.add(event.key)  # It may have reached the disk since.
+            self.update(event.key, is_stored=isinstance(event, Stored))
+
+    def update(self, key: BlockKey, *, is_stored: bool) -> None:
+        """Record whether the node has a block now."""
+        (self._removed if is_stored else self._unreported).pop(key)
+        if is_stored != (key in self._reported):
+            (self._unreported if is_stored else self._removed).put(key)
+        elif is_stored:
+            self._reported.add(key)  # It may have reached the disk since.
+
+    def rotate(self, max_keys: int) -> list[BlockKey]:
+        """Return the oldest unreported keys and the oldest reported ones that are not on disk, and make them the newest."""
+        found = []
+        for keys in (self._unreported, self._reported.unmarked):
+            oldest = keys.list_oldest(max_keys)
+            keys.append_all(oldest, [b""] * len(oldest))
+            found += oldest
+        return found
 
     def report(self) -> InventoryReport:
         """Return the next batch of unreported changes, oldest first. An empty report still requests the directory's digest.
 
         Removals take priority, so that they make room in a full directory.
         """
-        removed = tuple(islice(self._removed, _MAX_KEYS))
-        return InventoryReport(self._address, tuple(islice(self._unreported, _MAX_KEYS - len(removed))), removed, self._resync)
+        removed = self._removed.list_oldest(_MAX_KEYS)
+        stored = self._unreported.list_oldest(_MAX_KEYS - len(removed))
+        return InventoryReport(self._address, tuple(stored), tuple(removed), self._resync)
 
     def answered(self, report: InventoryReport, digest: InventoryDigest) -> bool:
         """Record that the directory applied ``report``, and return whether its ``digest`` matches the local one.
 
-        A mismatch schedules a full resync.
+        A mismatch schedules a full resync, which takes O(keys).
         """
+        if self.confirm(report, digest):
+            return True
+        for key in self._reported.unmarked:
+            if key not in self._removed:
+                self._unreported.put(key)
+        self._reported.clear()
+        self._removed = create_key_map()
+        self._xor = 0
+        return False
+
+    def confirm(self, report: InventoryReport, digest: InventoryDigest) -> bool:
+        """Work like :meth:`answered`, for a caller that starts a new inventory after a mismatch."""
         for key in report.stored:
-            del self._unreported[key]
+            self._unreported.pop(key)
             self._reported.add(key)
             self._xor ^= key_bits(key)
         for key in report.removed:
-            del self._removed[key]
+            self._removed.pop(key)
             self._reported.remove(key)
             self._xor ^= key_bits(key)
         self._resync = digest != InventoryDigest(len(self._reported), self._xor)
-        if self._resync:
-            self._unreported = {key: None for key in (*self._reported.unmarked, *self._unreported) if key not in self._removed}
-            self._reported.clear()
-            self._removed, self._xor = {}, 0
         return not self._resync
+
+    @property
+    def num_unreported(self) -> int:
+        return len(self._unreported)
 
     @property
     def is_told(self) -> bool:

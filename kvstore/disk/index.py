@@ -156,6 +156,10 @@ class DiskIndex:
         """Return those of ``slots`` whose blocks have no children."""
         return self._victims.select_leaves(slots)
 
+    def get_ranks(self, slots: Slots) -> Slots:
+        """Return a number for each of ``slots``. Of two leaves, that with the higher one is evicted later."""
+        return self._victims.get_ranks(slots)
+
     def select_forks(self, slots: Slots) -> Slots:
         """Return those of the used ``slots`` that hold the first of a key's several children."""
         return self._children.select_forks(slots[has_parent(self.slots.rows[slots])])

@@ -8,6 +8,7 @@ from kvferry.keys import BlockKey
 from kvferry.kvstore.disk.key_table import NONE
 from kvferry.kvstore.disk.record_table import RecordTable
 from kvferry.kvstore.disk.records import Record
+from kvferry.kvstore.pool.key_map import create_key_map
 
 __all__ = ["ReportedKeys"]
 
@@ -21,7 +22,7 @@ class ReportedKeys:
     """
 
     def __init__(self, table: RecordTable) -> None:
-        self.unmarked: dict[BlockKey, None] = {}
+        self.unmarked = create_key_map()
         self.num_resets = 0
         self._table = table
         self._marks = np.zeros(len(table), np.bool_).data
@@ -36,19 +37,21 @@ class ReportedKeys:
     def add(self, key: BlockKey) -> None:
         """Add a key. Adding it again once it is on disk frees its memory."""
         if not len(self._marks) or (slot := self._table.find(key)) == NONE:
-            self.unmarked[key] = None
+            self.unmarked.put(key)
         elif not self._marks[slot]:
-            self.unmarked.pop(key, None)
+            self.unmarked.pop(key)
             self._marks[slot] = True
             self._num_marked += 1
 
     def remove(self, key: BlockKey) -> None:
         if key not in self.unmarked:
             self.unmark(self._table.read(self._table.find(key)))
-        del self.unmarked[key]
+        self.unmarked.pop(key)
 
     def clear(self) -> None:
-        self.unmarked, self._marks, self._num_marked = {}, np.zeros(len(self._table), np.bool_).data, 0
+        self.unmarked = create_key_map()
+        self._marks = np.zeros(len(self._table), np.bool_).data
+        self._num_marked = 0
         self.num_resets += 1
 
     def unmark(self, record: Record) -> None:
@@ -56,4 +59,4 @@ class ReportedKeys:
         if self._marks[record.slot]:
             self._marks[record.slot] = False
             self._num_marked -= 1
-            self.unmarked[record.key] = None
+            self.unmarked.put(record.key)

@@ -1,21 +1,19 @@
-"""A combined change feed of a pool and its disk tier, from which a node reports its inventory."""
+"""A combined change feed of a pool and its disk tier."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Protocol
 
 from kvferry.keys import BlockKey
 from kvferry.kvstore.disk.index import DiskIndex
-from kvferry.kvstore.disk.rows import list_keys
+from kvferry.kvstore.disk.listing import list_by_value
 from kvferry.kvstore.pool.journal import Changes, Removed, Stored
 from kvferry.types import BlockId
 
 __all__ = ["Tiers"]
 
-# A batch takes 6 ms on the event loop. At one batch per second, a disk with 100,000 blocks is listed in 25 s.
-_MAX_LISTED = 4096
-_MAX_SCANNED_SLOTS = 1 << 19
+_MAX_LISTED = 1024
 
 
 class Pool(Protocol):
@@ -41,7 +39,7 @@ class Tiers:
         self.is_listing = True
         self.pool = pool
         self._position = -1  # Position in the disk's journal.
-        self._num_unlisted = 0  # The slots below this one may have blocks from before that position that were not reported.
+        self._listing: Iterator[list[BlockKey]] = iter(())  # The blocks from before that position.
         self._num_resets: int | None = disk.reported.num_resets
 
     def from_now(self) -> Tiers:
@@ -65,9 +63,11 @@ class Tiers:
         written = disk.journal.since(self._position)
         changes = self.pool.changes(position if written is not None else -1)
         if written is None or changes.anew:
-            written, self._num_unlisted = Changes(disk.journal.position, ()), len(disk.slots)
+            written = Changes(disk.journal.position, ())
+            self._listing = list_by_value(disk, _MAX_LISTED)
         if self._num_resets not in (None, disk.reported.num_resets):
-            self._num_resets, self._num_unlisted = disk.reported.num_resets, len(disk.slots)
+            self._num_resets = disk.reported.num_resets
+            self._listing = list_by_value(disk, _MAX_LISTED)
         self._position = written.position
         keys = list({event.key: None for event in written.events})
         events = [event for event in changes.events if isinstance(event, Stored) or event.key not in disk]
@@ -77,9 +77,4 @@ class Tiers:
         return Changes(changes.position, tuple(events), changes.anew)
 
     def _list_batch(self) -> list[BlockKey]:
-        if not self._num_unlisted or not self.is_listing:
-            return []
-        start = max(0, self._num_unlisted - _MAX_SCANNED_SLOTS)
-        slots = self.disk.slots.list_used(start, self._num_unlisted - start)[: -_MAX_LISTED - 1 : -1]
-        self._num_unlisted = int(slots[-1]) if len(slots) == _MAX_LISTED else start
-        return list_keys(self.disk.slots.rows[slots])
+        return next(self._listing, []) if self.is_listing else []

@@ -79,6 +79,10 @@ class Victims:
     def select_leaves(self, slots: Slots) -> Slots:
         return self._leaves.select_queued(slots)
 
+    def get_ranks(self, slots: Slots) -> Slots:
+        ranks: Slots = np.asarray(self._leaves.ranks)[slots]
+        return ranks
+
     def choose(self, tenant: int | None = None) -> int | None:
         """Return the slot to evict next, if any. ``tenant`` restricts the choice to a tenant that has a quota."""
         return self._leaves.find_first(self._all_queues if tenant is None else (self._queue_of[tenant],))

@@ -12,7 +12,7 @@ from kvferry.common.waiting import wait_for_event
 from kvferry.errors import KvferryError, OverloadedError
 from kvferry.kvstore.daemon.pools.store import Store
 from kvferry.kvstore.directory import Directory, EmbeddedDirectory
-from kvferry.kvstore.directory.inventory import Inventory
+from kvferry.kvstore.directory.contents import Contents
 from kvferry.kvstore.disk.tiers import Tiers
 from kvferry.node import NodeInfo
 from kvferry.types import NodeAddress
@@ -32,6 +32,13 @@ CHECK_SECONDS = 10.0
 _REPORT_SECONDS = 1.0
 # A sidecar's own directory serves only its other pools, and takes more memory per block than the disk index does.
 _MAX_SLOTS_IN_OWN_DIRECTORY = 1 << 18
+_MAX_BLOCKS_WITHOUT_READER = 1 << 16
+# After a loss of data, all sidecars report at once. Each pauses for the square of a report's latency over this time, so that
+# lookups and announcements never queue behind all of them.
+_BUSY_LATENCY_SECONDS = 0.05
+_MIN_PACED_KEYS = 512
+_MIN_PAUSE_SECONDS = 0.001
+_MAX_PAUSE_SECONDS = 10.0
 
 
 class Announcer:
@@ -88,48 +95,80 @@ class Reporter:
         self._address = address
         self._content = content
         self._followed: Store | Tiers | None = None
-        self._inventory = Inventory(address)
+        self._contents: Contents | None = None
+        self._is_failing = False
+        self._num_joins = 0
+        self._report_at = 0.0  # No report is sent earlier. The journals are read meanwhile, or they would overflow.
+        self._check_at = 0.0
 
     async def run(self) -> None:
         """Report until cancelled."""
-        failing = False
-        idle_seconds = 0.0
         while True:
-            self._apply_journal(is_failing=failing)
-            if failing or idle_seconds >= CHECK_SECONDS or not self._inventory.is_told:
-                idle_seconds = 0.0
-                try:
-                    await self._sync()
-                except KvferryError as error:
-                    if not failing:
-                        log.warning("cannot report the block inventory, retrying: %s", error)
-                    failing = True
-                    if isinstance(error, OverloadedError):  # The directory is full, so back off.
-                        await asyncio.sleep(CHECK_SECONDS)
-                else:
-                    if failing:
-                        log.info("inventory reporting resumed")
-                    failing = False
-            await asyncio.sleep(_REPORT_SECONDS)
-            idle_seconds += _REPORT_SECONDS
+            seconds = await self._work()
+            await asyncio.sleep(seconds)
 
-    def _apply_journal(self, *, is_failing: bool) -> None:
-        content = self._content()
-        if content is None:
-            return
-        if isinstance(content, Tiers):
-            content.is_listing = not is_failing
-            if isinstance(self._directory, EmbeddedDirectory) and len(content.disk.slots) > _MAX_SLOTS_IN_OWN_DIRECTORY:
-                content = cast("Store", content.pool)
-        if content is not self._followed:
-            reported = content.disk.reported if isinstance(content, Tiers) else None
-            self._followed, self._inventory = content, Inventory(self._address, reported)
-        self._inventory.follow(content.changes(self._inventory.position))
+    async def _work(self) -> float:
+        """Do one short step, and return the seconds until the next."""
+        now = asyncio.get_running_loop().time
+        if (contents := await self._open_contents()) is None:
+            return _REPORT_SECONDS
+        if contents.has_work:
+            contents.step()
+        if (num_joins := getattr(self._directory, "num_joins", 0)) != self._num_joins:  # Only Redis counts them.
+            self._num_joins = num_joins
+            self._check_at = now()
+        is_due = self._is_failing or now() >= self._check_at or not contents.inventory.is_told
+        is_behind = contents.has_work  # Changes that arrive during the report wait for the next interval.
+        if is_due and now() >= self._report_at and not contents.is_in_doubt:
+            await asyncio.sleep(0)
+            pause = await self._report(contents)
+            self._report_at = now() + pause
+            self._check_at = now() + CHECK_SECONDS
+        if self._contents is contents:
+            if is_behind:
+                return 0.0
+            if contents.inventory.is_told and not contents.is_listing:
+                return _REPORT_SECONDS
+        return min(_REPORT_SECONDS, max(_MIN_PAUSE_SECONDS, self._report_at - now())) if self._report_at > now() else 0.0
 
-    async def _sync(self) -> None:
-        """Send reports until the directory is in sync, or ignores a full resync because it does not list this node yet."""
-        while True:
-            report = self._inventory.report()
-            agrees = self._inventory.answered(report, await self._directory.report(report))
-            if self._inventory.is_told or (report.anew and not agrees):
-                return
+    async def _open_contents(self) -> Contents | None:
+        if (content := self._content()) is None:
+            return None
+        pool = cast("Store", content.pool) if isinstance(content, Tiers) else content
+        if isinstance(self._directory, EmbeddedDirectory):
+            if isinstance(content, Tiers) and len(content.disk.slots) > _MAX_SLOTS_IN_OWN_DIRECTORY:
+                content = pool
+            is_new_and_large = self._followed is None and pool.counts().total > _MAX_BLOCKS_WITHOUT_READER
+            if is_new_and_large and not await self._has_reader():
+                return None
+        if content is not self._followed or self._contents is None:
+            self._followed = content
+            self._contents = Contents(self._address, pool, content.disk if isinstance(content, Tiers) else None)
+        return self._contents
+
+    async def _has_reader(self) -> bool:
+        return any(node.worker and node.address != self._address for node in await self._directory.nodes())
+
+    async def _report(self, contents: Contents) -> float:
+        """Send one report, and return the seconds until another may follow."""
+        now = asyncio.get_running_loop().time
+        report = contents.inventory.report()
+        started = now()
+        try:
+            digest = await self._directory.report(report)
+        except KvferryError as error:
+            if not self._is_failing:
+                log.warning("cannot report the block inventory, retrying: %s", error)
+            self._is_failing = True
+            return CHECK_SECONDS if isinstance(error, OverloadedError) else _REPORT_SECONDS
+        latency = now() - started
+        if self._is_failing:
+            log.info("inventory reporting resumed")
+        self._is_failing = False
+        if not contents.inventory.confirm(report, digest):
+            self._contents = None
+            if report.anew:  # The directory does not list this node yet.
+                return _REPORT_SECONDS
+        if len(report.stored) + len(report.removed) < _MIN_PACED_KEYS:
+            return 0.0
+        return min(latency**2 / _BUSY_LATENCY_SECONDS, _MAX_PAUSE_SECONDS)

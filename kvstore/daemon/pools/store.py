@@ -256,6 +256,11 @@ class Store:
         with self._lock:
             return self._pool.changes(position)
 
+    def read_changes(self, position: int, max_events: int) -> Changes:
+        """Return the next batch of :meth:`changes`."""
+        with self._lock:
+            return self._pool.read_changes(position, max_events)
+
     def stored_prompts(self, known: Collection[BlockKey]) -> tuple[tuple[BlockKey, ...], ...]:
         """Return the key chains of the cached prefixes whose last key is not in ``known``."""
         with self._lock:

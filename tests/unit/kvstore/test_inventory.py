@@ -7,9 +7,12 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
 from kvferry.keys import BlockKey, Fingerprint, Namespace, block_keys
+from kvferry.kvstore.directory import contents as contents_module
 from kvferry.kvstore.directory import inventory as inventory_module
+from kvferry.kvstore.directory.contents import Contents
 from kvferry.kvstore.directory.inventory import Inventory
 from kvferry.kvstore.directory.placements import InventoryReport, Placements
+from kvferry.kvstore.disk import listing
 from kvferry.kvstore.disk import tiers as tiers_module
 from kvferry.kvstore.disk.index import DiskIndex
 from kvferry.kvstore.disk.tiers import Tiers
@@ -23,12 +26,14 @@ CHAINS = [block_keys(Namespace(name), Fingerprint("m", "r", "float32"), 1, range
 
 
 class InventoryMachine(RuleBasedStateMachine):
-    @initialize(step=st.integers(1, 4), events=st.integers(2, 40), found=st.integers(0, 6))
-    def start(self, step: int, events: int, found: int) -> None:
+    @initialize(step=st.integers(1, 4), events=st.integers(2, 40), found=st.integers(0, 6), is_sidecar=st.booleans())
+    def start(self, step: int, events: int, found: int, is_sidecar: bool) -> None:
         self.patch = pytest.MonkeyPatch()
         self.patch.setattr(inventory_module, "_MAX_KEYS", step)
         self.patch.setattr(journal_module, "_MAX_EVENTS", events)
         self.patch.setattr(tiers_module, "_MAX_LISTED", step)
+        self.patch.setattr(contents_module, "_KEYS_PER_STEP", step)
+        self.patch.setattr(listing, "_MAX_RANKED_PREFIXES", step)
         self.pool = BlockPool(10)
         self.disk = DiskIndex(12)
         for key in CHAINS[0][:found]:
@@ -36,6 +41,13 @@ class InventoryMachine(RuleBasedStateMachine):
         self.tiers = Tiers(self.pool, self.disk)
         self.placements = Placements()
         self.inventory = Inventory(NODE, self.disk.reported)
+        self.contents: Contents | None = None
+        if is_sidecar:
+            self.resync()
+
+    def resync(self) -> None:
+        self.contents = Contents(NODE, self.pool, self.disk)
+        self.inventory = self.contents.inventory
 
     def teardown(self) -> None:
         self.patch.undo()
@@ -59,15 +71,20 @@ class InventoryMachine(RuleBasedStateMachine):
 
     @rule()
     def follow(self) -> None:
-        self.inventory.follow(self.tiers.changes(self.inventory.position))
+        if self.contents is None:
+            self.inventory.follow(self.tiers.changes(self.inventory.position))
+        elif self.contents.has_work:
+            self.contents.step()
 
     @rule(reaches=st.booleans(), answers=st.booleans())
     def tell(self, reaches: bool, answers: bool) -> None:
         report = self.inventory.report()
-        if reaches:
+        if reaches and not (self.contents and self.contents.is_in_doubt):
             digest = self.placements.report(report)
-            if answers:
+            if answers and self.contents is None:
                 self.inventory.answered(report, digest)
+            elif answers and not self.inventory.confirm(report, digest):
+                self.resync()
 
     @rule()
     def directory_is_lost(self) -> None:
@@ -83,10 +100,11 @@ class InventoryMachine(RuleBasedStateMachine):
             for _ in range(1 + 12):  # one part at a time of what was on disk before
                 self.follow()
             reports = 0
-            while reports == 0 or not self.inventory.is_told:
+            while reports == 0 or not self.inventory.is_told or (self.contents and self.contents.has_work):
+                self.follow()
                 self.tell(reaches=True, answers=True)
                 reports += 1
-                assert reports < 100
+                assert reports < 200
         assert not any(key in self.disk for key in self.disk.reported.unmarked), "keys on disk take no memory"
         stored = {event.key for event in self.pool.changes(-1).events} | set(self.disk.keys())
         for chain in CHAINS:

@@ -13,7 +13,10 @@ from kvferry.keys import BlockKey, Fingerprint, Namespace, block_keys
 from kvferry.kvstore.daemon.membership import announcer as reporter_module
 from kvferry.kvstore.daemon.membership.announcer import Reporter
 from kvferry.kvstore.directory import EmbeddedDirectory, InventoryDigest, InventoryReport, Replica
+from kvferry.kvstore.disk.index import DiskIndex
+from kvferry.kvstore.disk.tiers import Tiers
 from kvferry.kvstore.pool import BlockPool
+from kvferry.kvstore.pool.journal import Stored
 from kvferry.types import OwnerId
 from tests.unit.kvstore.test_directory import node
 
@@ -129,3 +132,38 @@ async def test_another_pool_is_another_inventory(running: Running) -> None:
     await running.until(lambda: OTHER[0] in running.directory.reports[-1].stored)
     await asyncio.sleep(0)
     assert (await running.located(ONE), await running.located(OTHER)) == (0, 5)
+
+
+async def test_a_disk_is_listed_without_intervals_and_its_latest_prefix_first(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(asyncio.get_running_loop(), "time", lambda: 0.0)
+    prefixes = [block_keys(Namespace(str(index)), Fingerprint("m", "r", "float32"), 1, range(500)) for index in range(12)]
+    disk = DiskIndex(6000)
+    for depth in range(500):  # Conversations grow side by side, so each is spread over the disk.
+        for keys in prefixes:
+            disk.place(Stored(keys[depth], keys[depth - 1] if depth else None), 0)
+    disk.find(prefixes[3])
+    tiers = Tiers(BlockPool(8), disk)
+    directory = Watched()
+    await directory.announce(NODE, 60)
+    task = asyncio.create_task(Reporter(directory, NODE.address, lambda: tiers).run())
+    for _ in range(100):
+        await asyncio.sleep(0)
+    task.cancel()
+    listed = [key for report in directory.reports for key in report.stored]
+    assert len(listed) == len(set(listed)) == len(disk)
+    assert set(listed[:500]) == set(prefixes[3])
+
+
+async def test_a_large_pool_fills_its_own_directory_only_for_another_pool(
+    running: Running, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(reporter_module, "_MAX_BLOCKS_WITHOUT_READER", 4)
+    directory = Watched()
+    await directory.announce(NODE, 60)
+    running.store(ONE)
+    reporter = Reporter(directory, NODE.address, lambda: running.pool)
+    await reporter._work()
+    assert not directory.reports
+    await directory.announce(node("b"), 60)
+    await reporter._work()
+    assert await directory.locate(ONE) == (Replica(NODE.address, 5),)

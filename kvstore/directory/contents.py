@@ -1,0 +1,103 @@
+"""Feeds an inventory with the contents of a pool and its disk, in steps whose cost does not depend on their size."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from itertools import islice
+from typing import Protocol
+
+from kvferry.keys import BlockKey
+from kvferry.kvstore.directory.inventory import Inventory
+from kvferry.kvstore.disk.index import DiskIndex
+from kvferry.kvstore.disk.listing import list_by_value
+from kvferry.kvstore.disk.record_table import RecordTable
+from kvferry.kvstore.disk.reported import ReportedKeys
+from kvferry.kvstore.pool.journal import Changes
+from kvferry.types import BlockId, NodeAddress
+
+# A step takes about 3 ms for each of the two journals and the scan.
+_KEYS_PER_STEP = 1024
+
+
+class Pool(Protocol):
+    @property
+    def position(self) -> int: ...
+
+    def read_changes(self, position: int, max_events: int) -> Changes: ...
+
+    def find(self, keys: Sequence[BlockKey]) -> tuple[BlockId | None, ...]: ...
+
+
+class Contents:
+    """Starts with an empty ``inventory``, and fills it from memory first. For a resync, create another."""
+
+    def __init__(self, address: NodeAddress, pool: Pool, disk: DiskIndex | None) -> None:
+        self._pool = pool
+        self._disk = disk
+        self._reported = ReportedKeys(RecordTable(0)) if disk is None else disk.reported
+        self.inventory = Inventory(address, self._reported)
+        self._pool_position = -1
+        self._disk_position = -1
+        self._listing: Iterator[list[BlockKey]] | None = None
+        self._num_doubtful = 0  # How far to rotate the inventory, to find the keys whose removal was missed.
+
+    @property
+    def has_work(self) -> bool:
+        """Whether :meth:`step` would do anything."""
+        if self._pool_position != self._pool.position or self._num_doubtful:
+            return True
+        if self._disk is not None and self._disk_position != self._disk.journal.position:
+            return True
+        return self._may_list()
+
+    @property
+    def is_listing(self) -> bool:
+        """Whether the disk has blocks that have yet to enter the inventory."""
+        return self._listing is not None
+
+    @property
+    def is_in_doubt(self) -> bool:
+        """Whether the inventory's keys are being checked. Send no report meanwhile, or some could escape the check."""
+        return self._num_doubtful > 0
+
+    def step(self) -> None:
+        """Update the inventory from the next changes, and from a scan if a journal does not reach back far enough."""
+        changes = self._pool.read_changes(self._pool_position, _KEYS_PER_STEP)
+        self._pool_position = changes.position
+        if changes.anew:
+            self._doubt_all()
+        self._refresh([event.key for event in changes.events])
+        if self._disk is not None:
+            self._follow_disk(self._disk)
+        if self._num_doubtful:
+            keys = self.inventory.rotate(_KEYS_PER_STEP)
+            self._num_doubtful = max(0, self._num_doubtful - _KEYS_PER_STEP)
+            self._refresh(keys)
+        elif self._listing is not None and self._may_list():
+            if (batch := next(self._listing, None)) is None:
+                self._listing = None
+            for key in batch or ():
+                self.inventory.update(key, is_stored=True)
+
+    def _may_list(self) -> bool:
+        """The disk is listed only as fast as the directory takes its blocks, so that they do not pile up."""
+        return self._listing is not None and self.inventory.num_unreported < _KEYS_PER_STEP
+
+    def _follow_disk(self, disk: DiskIndex) -> None:
+        entries = disk.journal.read(self._disk_position)
+        if entries is None:
+            if self._disk_position >= 0:
+                self._doubt_all()
+            self._disk_position = disk.journal.position
+            self._listing = list_by_value(disk, _KEYS_PER_STEP)
+            return
+        keys = [key for key, _ in islice(entries, _KEYS_PER_STEP)]
+        self._disk_position += len(keys)
+        self._refresh(keys)
+
+    def _doubt_all(self) -> None:
+        self._num_doubtful = max(len(self._reported.unmarked), self.inventory.num_unreported)
+
+    def _refresh(self, keys: Sequence[BlockKey]) -> None:
+        for key, block in zip(keys, self._pool.find(keys), strict=True):
+            self.inventory.update(key, is_stored=block is not None or (self._disk is not None and key in self._disk))
