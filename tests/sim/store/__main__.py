@@ -17,11 +17,14 @@ if __name__ == "__main__" and os.environ.get("PYTHONHASHSEED") != "0":
 
 from kvferry.common import open_files
 from tests.sim.many import new_seeds
+from tests.sim.store.fleet.plan import draw_fleet_plan
+from tests.sim.store.fleet.world import FleetWorld
 from tests.sim.store.plan import draw_plan
 from tests.sim.store.planted import PLANTED, plant
 from tests.sim.store.world import World
 
 _SEEDS_PER_PROCESS = 20
+_SCENARIOS = {"host": (World, draw_plan), "fleet": (FleetWorld, draw_fleet_plan)}
 
 
 def main():
@@ -30,6 +33,9 @@ def main():
     parser.add_argument("--first", type=int, help="the first seed; by default a random one")
     parser.add_argument("--seed", type=int, help="replay this seed and print its trace")
     parser.add_argument("--plant", choices=PLANTED, help="plant this bug, and stop at the first seed that finds it")
+    parser.add_argument(
+        "--scenario", choices=_SCENARIOS, help="by default, every fourth seed is a host and the others are fleets"
+    )
     options = parser.parse_args()
     seeds = new_seeds(options.seeds) if options.first is None else range(options.first, options.first + options.seeds)
     seeds = seeds if options.seed is None else range(options.seed, options.seed + 1)
@@ -52,7 +58,9 @@ def _run_in_child(seeds, options, worlds):
         return abs(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
     num_broken = 0
     for seed in seeds:
-        worlds.append(world := World(draw_plan(seed), is_traced=options.seed is not None))
+        kind, draw = _SCENARIOS[options.scenario or ("fleet" if seed % 4 else "host")]
+        world = kind(draw(seed), is_traced=options.seed is not None)
+        worlds.append(world)
         try:
             world.run()
         except Exception:  # noqa: BLE001 - reported with its seed

@@ -24,7 +24,7 @@ from tests.sim.store.oracle import VALUE_HEADER_BYTES, Chain, Value, Version, fi
 from tests.sim.store.plan import BLOCK_BYTES
 
 # A sidecar refuses to open a pool with a ConfigError if all of its drives have failed.
-_FAULT_ERRORS = (ConfigError, PeerUnavailableError, DeadlineExceededError, OverloadedError, CancelledByCallerError)
+FAULT_ERRORS = (ConfigError, PeerUnavailableError, DeadlineExceededError, OverloadedError, CancelledByCallerError)
 
 
 @dataclass
@@ -105,7 +105,7 @@ class Calls:
                 self._world.log(f"{method.method} of {chain}: {error}")
 
     async def _put_chain(self, tenant, chain):
-        memory, cache = tenant.host.memory, _as_cache(fill_blocks(chain.tags))
+        memory, cache = tenant.host.memory, as_cache(fill_blocks(chain.tags))
         memory.begin(chain.tags, writes=True)
         putting = tenant.client.put_blocks([str(tag) for tag in chain.tags], cache, **self._draw_options())
         if await self._call(f"put {chain}", putting) is not None:
@@ -115,7 +115,7 @@ class Calls:
         memory, out = tenant.host.memory, np.zeros((len(chain.tags), BLOCK_BYTES), np.uint8)
         memory.begin(chain.tags, writes=False)
         num_present = memory.count_present(chain.tags)
-        getting = tenant.client.get_blocks([str(tag) for tag in chain.tags], _as_cache(out), **self._draw_options())
+        getting = tenant.client.get_blocks([str(tag) for tag in chain.tags], as_cache(out), **self._draw_options())
         num_hits = await self._call(f"get {chain}", getting)
         is_right = (out == fill_blocks(chain.tags)).all(axis=1)
         if not is_right[: num_hits or 0].all():
@@ -163,7 +163,7 @@ class Calls:
             result = await call
         except KvferryError as error:
             world.log(f"{what}: {error!r}")
-            is_expected = isinstance(error, _FAULT_ERRORS) or "not all of its parts were written" in str(error)
+            is_expected = isinstance(error, FAULT_ERRORS) or "not all of its parts were written" in str(error)
             if (world.is_calm and not world.has_quarantine) or not is_expected:
                 world.violate(f"needless error: {what}: {type(error).__name__}: {error}")
             return None
@@ -174,7 +174,7 @@ class Calls:
         return {"retention_seconds": 30.0} if "retention" in self._world.plan.features and self._random.random() < 0.3 else {}
 
 
-def _as_cache(blocks):
+def as_cache(blocks):
     return blocks.reshape(1, 1, len(blocks), 1, 1, BLOCK_BYTES)
 
 

@@ -46,10 +46,12 @@ class FileSystem:
         self._unsynced = defaultdict(list)  # the offset and earlier content of each write, by path
 
     def get_drive(self, name):
-        return self._drives.setdefault(name, Drive(Path(self._prefix + name)))
+        if name not in self._drives:
+            self._drives[name] = Drive(Path(self._prefix + name))
+        return self._drives[name]
 
     def list_patches(self):
-        names = ("open", "close", "pread", "preadv", "pwrite", "fsync", "ftruncate", "fstatvfs")
+        names = ("open", "close", "pread", "preadv", "pwrite", "fsync", "ftruncate", "fstatvfs", "posix_fallocate")
         patches = [(os, name, getattr(self, f"_{name}_file")) for name in names]
         return [*patches, (os, "fdatasync", self._fsync_file), (io, "open", self._open_stream)]
 
@@ -86,7 +88,10 @@ class FileSystem:
 
     def _find_drive(self, path):
         name = os.fspath(path) if isinstance(path, str | Path) else ""
-        return self.get_drive(name[len(self._prefix) :].partition("/")[0]) if name.startswith(self._prefix) else None
+        if not name.startswith(self._prefix):
+            return None
+        parts = name[len(self._prefix) :].split("/")
+        return self._drives.get("/".join(parts[:2])) or self.get_drive(parts[0])  # A drive may be mounted inside another.
 
     def _wait(self, drive, *, writes=False, reads_index=False):
         self._loop.pause(self._io_seconds * self._random.random())
@@ -144,6 +149,11 @@ class FileSystem:
             self._wait(self._open[fd][0], writes=True)
         _REAL.ftruncate(fd, size)
 
+    def _posix_fallocate_file(self, fd, offset, size):
+        """Extend a file without allocating its pages, most of which a run never writes."""
+        if _REAL.fstat(fd).st_size < offset + size:
+            _REAL.ftruncate(fd, offset + size)
+
     def _fstatvfs_file(self, fd):
         """Report a full drive as short of space even for files that exist, as if --disk-bytes had been raised."""
         return SimpleNamespace(f_bavail=-(1 << 30) if self._open[fd][0].fault == "fill_up" else 1 << 30, f_frsize=BLOCK_BYTES)
@@ -151,7 +161,8 @@ class FileSystem:
 
 def list_formats(drive):
     """Return a drive's directories that have an index and blocks."""
-    return sorted(Path(folder) for folder, _, names in os.walk(drive.path) if "index" in names and "blocks" in names)
+    folders = [drive.path, *sorted(drive.path.glob("format-*"))]
+    return [each for each in folders if (each / "index").exists() and (each / "blocks").exists()]
 
 
 def read_file(path, offset, size=1 << 20):

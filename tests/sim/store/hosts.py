@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import shutil
 from contextlib import AsyncExitStack
 from dataclasses import replace
-from pathlib import Path
 
 import kvferry
 from kvferry.common.options import parse
@@ -29,6 +29,7 @@ class Host:
     def __init__(self, name, plan, loop, machine, violate):
         self.name = name
         self.drives = [machine.files.get_drive(f"{name}{rank}") for rank in range(plan.num_drives if plan.drive_blocks else 0)]
+        self.socket_dir = machine.root / f"run-{name}"
         self.clients = []
         self.process = None
         self.memory = Memory(0)
@@ -42,7 +43,12 @@ class Host:
     def is_up(self):
         return self.process is not None and self.process.life is not Life.DEAD
 
+    def clear_socket_dir(self):
+        """Lose what is there, as a reboot or a new pod does."""
+        shutil.rmtree(self.socket_dir, ignore_errors=True)
+
     def start(self):
+        self.socket_dir.mkdir(exist_ok=True)
         process = self.process = FreezingProcess(self.name, self._loop)
         process.at_end(lambda: self._files.unlock(process))
         self.memory = Memory(0 if "quota" in self._plan.features else self._plan.pool_blocks)
@@ -59,8 +65,11 @@ class Host:
 
     async def _serve(self, process, stop):
         try:
-            async with AsyncExitStack() as stack, Sidecar(self._configure(), stack).running():
-                await stop.wait()
+            async with AsyncExitStack() as stack:
+                sidecar = Sidecar(self._configure(), stack)
+                sidecar._host = self.name
+                async with sidecar.running():
+                    await stop.wait()
         except Exception as error:  # noqa: BLE001 - any error ends a sidecar
             self._violate(f"the sidecar crashed: {getattr(error, 'exceptions', [error])!r}", error)
             process.kill()
@@ -70,12 +79,13 @@ class Host:
         return replace(
             _WITH_QUOTA if "quota" in plan.features else _DEFAULTS,
             node=self.name,
-            socket_dir=Path("/", self.name),
+            socket_dir=self.socket_dir,
             store_bytes=plan.pool_blocks * BLOCK_BYTES // plan.num_drives,
             eviction=Eviction(plan.eviction),
             disk_dir=self.drives[0].path.with_name(self.name + "{rank}") if self.drives else None,
             disk_bytes=plan.drive_blocks * (BLOCK_BYTES + _RECORD_BYTES) or _DEFAULTS.disk_bytes,
             disk_write=DiskWrite(plan.disk_write if self.drives else "through"),
+            directory="directory:1" if "peer" in plan.features else _DEFAULTS.directory,
             object_url="s3://bucket" if "objects" in plan.features else "",
         )
 
@@ -95,7 +105,10 @@ class Tenant:
             shape = {"layers": 1, "heads": 1, "head_dim": BLOCK_BYTES, "dtype": "uint8", "block_tokens": 1, "latent": True}
             spec = kvferry.KVSpec(model, **shape, tp_rank=rank % plan.num_drives, tp_size=plan.num_drives)
             options["ranks_per_sidecar"] = plan.num_drives
-        self.client = kvferry.AsyncClient(spec, Path("/", host.name), **options)
+        self.client = kvferry.AsyncClient(spec, host.socket_dir, **options)
+
+    async def close(self):
+        await self.client.close()
 
     def owns(self, item):
         return (item.tenant, item.model) == (self.tenant, self.model)

@@ -1,11 +1,10 @@
-"""The operating system and network under real sidecars and clients: sockets, shared memory, clocks and an object store.
+"""The operating system and network under real sidecars and clients: sockets, shared memory and clocks.
 
 The sidecar's parts that the store does not use are replaced by stubs. Arenas and their descriptors are real.
 """
 
 from __future__ import annotations
 
-import asyncio
 import atexit
 import fcntl
 import os
@@ -15,25 +14,25 @@ import struct
 import time
 from concurrent import futures
 from contextlib import asynccontextmanager, contextmanager
+from dataclasses import replace
 from functools import partial
 from random import Random
 from types import SimpleNamespace
 
 import numpy as np
 
-from kvferry.clock import SystemClock
 from kvferry.kvstore import arena as arenas
 from kvferry.kvstore.daemon import sidecar, threads
 from kvferry.kvstore.daemon.attachment import sockets
+from kvferry.kvstore.daemon.membership import announcer
 from kvferry.kvstore.daemon.membership.announcer import Announcer, Reporter
 from kvferry.kvstore.daemon.pools import base, members
 from kvferry.kvstore.daemon.pools.store import GrantNumbers, PoolGeneration, Store
 from kvferry.kvstore.daemon.replication.replicator import Replicator
 from kvferry.kvstore.daemon.tiers import disk, disk_blocks, disk_threads, objects, restorer, slots
-from kvferry.kvstore.directory import EmbeddedDirectory
 from kvferry.kvstore.disk import stripes
 from kvferry.kvstore.eviction import policy_of
-from kvferry.kvstore.objects import bucket
+from kvferry.kvstore.objects import bucket, cooldown
 from kvferry.kvstore.pool import prefixes
 from kvferry.proto.codec import framed, rpc
 from kvferry.transfer.engine import Engine
@@ -41,13 +40,15 @@ from kvferry.transfer.protocol.wire import Identity
 from kvferry.types import Path as DataPath
 from kvferry.workers.client import jobs, operations, store
 from kvferry.workers.session import attachment, holds
-from tests.sim.control_net import TICK, ControlNet
+from tests.sim.control_net import TICK
 from tests.sim.data_net import DataNet, DataPort, SimLink, SimTransport
 from tests.sim.faults import NONE
 from tests.sim.loop import Life, current
 from tests.sim.nodes import run_link
+from tests.sim.store.bucket import ObjectStore
 from tests.sim.store.drives import FileSystem
-from tests.sim.store.plan import BLOCK_BYTES
+from tests.sim.store.network import Network, RemoteDirectory
+from tests.sim.store.plan import BLOCK_BYTES, EPOCH_SECONDS
 
 MAX_RETRY_SECONDS = 2.0
 POLL_SECONDS = 0.5
@@ -110,51 +111,27 @@ class _Pipe:
             self._protocol.buffer_updated(len(data))
 
 
-class ObjectStore:
-    """Replaces ``obstore``. ``objects`` has the content of each name."""
+class _Transport(SimTransport):
+    """Finds a pool by its node name, because the pools of a sidecar have one data address."""
 
-    def __init__(self, random):
-        self.objects = {}
-        self._random = random
-
-    async def head_async(self, _, name):
-        await self.get_async(_, name)
-        return {"path": name, "size": len(self.objects[name]), "last_modified": SimpleNamespace(timestamp=time.time)}
-
-    async def get_async(self, _, name):
-        await asyncio.sleep(0.02 * self._random.random())
-        if name not in self.objects:
-            raise FileNotFoundError(name)
-        return SimpleNamespace(bytes_async=partial(asyncio.sleep, 0, self.objects[name]))
-
-    async def put_async(self, _, name, parts, **__):
-        await asyncio.sleep(0.02 * self._random.random())
-        self.objects[name] = b"".join(parts)
-
-    async def delete_async(self, _, name):
-        await asyncio.sleep(0.02 * self._random.random())
-        self.objects.pop(name, None)
-
-    def damage(self):
-        for name, data in self.objects.items():
-            if self._random.random() < 0.8:
-                at = self._random.randrange(len(data))
-                self.objects[name] = data[:at] + bytes([data[at] ^ 4]) + data[at + 1 :]
+    def connect(self, endpoint, target, seconds):
+        return super().connect(replace(endpoint, tcp=target.node), target, seconds)
 
 
 class Machine:
     """What all processes of a run share. ``stores`` lists every pool generation with its process."""
 
-    def __init__(self, plan, loop, random, root, log):
-        self.net = ControlNet(loop, random, NONE, log)
+    def __init__(self, plan, loop, random, root):
+        self.net = Network(loop, random)
         self.files = FileSystem(root, loop, random, plan.io_seconds)
-        self.bucket = ObjectStore(random)
+        self.bucket = ObjectStore(loop, random)
+        self.directory = RemoteDirectory(self.net)
         self.stores = []
+        self.root = root
         self._plan = plan
         self._loop = loop
         self._random = random
         self._data = DataNet(loop, random, NONE, self.net.latency, self.net.parted, self.net.at)
-        self._directory = EmbeddedDirectory(SystemClock())
         self._listeners = {}  # the process and handler of each Unix socket other than gRPC's
         self._arenas = []
         self._doorbell = os.eventfd(0)
@@ -190,7 +167,11 @@ class Machine:
             (sidecar, "PoolMemory", self._allocate),
             (sidecar, "MemorySocket", self._open_memory_socket),
             (sidecar, "serve_framed", self._serve_framed),
-            (sidecar, "EmbeddedDirectory", lambda _: self._directory),
+            (sidecar, "open_directory", lambda *_, **__: self.directory),
+            (sidecar, "connect_ahead", _Stub().run),
+            (sidecar, "_warn_if_store_cannot_fit", lambda _: None),
+            (sidecar, "find_nodes", lambda *_, **__: ()),
+            (sidecar, "find_expected_ports", lambda _: ()),
             (sidecar, "SystemRandom", lambda: random),
             (base, "DoorbellReader", self._open_doorbell),
             (attachment, "Doorbell", _Stub),
@@ -207,16 +188,23 @@ class Machine:
             (disk_threads, "SimpleQueue", loop.make_queue),
             (futures, "wait", loop.wait_for_futures),
             (time, "monotonic", loop.time),
+            (time, "time", lambda: self._read_wall_clock() / 1e9),
+            (time, "time_ns", self._read_wall_clock),
+            (jobs, "Future", loop.make_future),
             (secrets, "token_bytes", random.randbytes),
             (secrets, "token_hex", lambda size: random.randbytes(size).hex()),
             (atexit, "register", lambda _: None),
             (jobs, "_start_loop", lambda _: loop),
             (operations, "FORK_GUARD", _Stub()),
-            (stripes, "CHUNK_SLOTS", (4, 32, 256)[plan.seed % 3]),  # Calls arrive while the index is partly read.
+            (stripes, "CHUNK_SLOTS", plan.index_chunk_slots),
             (prefixes, "_SEGMENT_BLOCKS", (1, 2, 3, 4, 64)[plan.seed % 5]),  # Chains are short here.
             (slots, "BATCH_BYTES", plan.batch_blocks * BLOCK_BYTES),
             (store, "_MAX_INLINE_BYTES", 0 if "threads" in plan.features else 1 << 30),
             *((part, "run", _Stub.run) for part in (Announcer, Reporter, Replicator) if "peer" not in plan.features),
+            (restorer, "_MAX_AT_ONCE", 1 if "queued_restores" in plan.features else 16),  # A run has few calls at once.
+            # Recovering sooner makes a run shorter.
+            (announcer, "CHECK_SECONDS", MAX_RETRY_SECONDS),
+            (cooldown, "_MAX_SECONDS", MAX_RETRY_SECONDS),
             # Polling less often saves most of a run's CPU time.
             (disk, "_POLL_SECONDS", POLL_SECONDS),
             (disk, "_BUSY_POLL_SECONDS", POLL_SECONDS / 2),
@@ -228,6 +216,11 @@ class Machine:
             (members, "_POLL_SECONDS", POLL_SECONDS),
             (holds, "_RETRY_SECONDS", 0.2),
         ]
+
+    def _read_wall_clock(self):
+        """Return the time of day on the current process's host, in nanoseconds."""
+        skew_seconds = getattr(current(), "skew_seconds", 0.0)
+        return EPOCH_SECONDS * 10**9 + round((self._loop.time() + skew_seconds) * 1e9)
 
     def _open_doorbell(self, *_):
         reader = _Stub()
@@ -261,11 +254,11 @@ class Machine:
             numbers, clock = GrantNumbers(Random(self._random.random())), node.clock
             port.store = Store(layout, fingerprint, numbers, clock, port, 0, settled, policy=policy, quotas=quotas)
             self.stores.append((process, port.store))
-            self._data.ports[node.endpoint.tcp] = port
-            paths = {path: SimTransport(self._data, path, port) for path in (DataPath.SHM, DataPath.TCP)}
+            self._data.ports[node.address.node] = port
+            paths = {path: _Transport(self._data, path, port) for path in (DataPath.SHM, DataPath.TCP)}
             start = partial(run_link, process)
             engine = Engine(node.address, layout, paths, config.path, node.endpoint.host, clock, self._random, start)
-            regions = SimpleNamespace(memory=lambda _: arena.array)
+            regions = SimpleNamespace(memory=lambda _: arena.array, rails=tuple)
             return PoolGeneration(regions, port.store, engine, port)
 
         return SimpleNamespace(arena=arena, open_generation=open_generation, ports=(), close=lambda: None)
@@ -323,9 +316,8 @@ class Machine:
             if address.startswith("unix:"):
                 self.net.listen(current(), address, services)
                 return address
-            call = SimpleNamespace(route="store0", peer="simulated", remaining_seconds=lambda: 3.0)
-            routed = [(method, lambda request, _, serve=serve: serve(request, call)) for method, serve in services[0]]
-            self.net.listen(current(), f"{current().name}:control#store0", [routed])
+            for route in ("", "#store0", "#store1", "#store2"):
+                self.net.listen(current(), f"{current().name}:control{route}", services)
             return f"{current().name}:control"
 
         async def do_nothing(*_):

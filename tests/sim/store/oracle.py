@@ -22,6 +22,14 @@ def fill_blocks(tags):
     return ((np.array(tags, np.uint64)[:, None] << np.uint64(16)) + np.arange(_WORDS, dtype=np.uint64)).view(np.uint8)
 
 
+def find_tags(data):
+    """Return the tags of which ``data`` has any sector. Blocks must begin at multiples of the sector size."""
+    sectors = np.frombuffer(data, np.uint64, len(data) // 512 * 64).reshape(-1, 64)
+    first = sectors[:, VALUE_HEADER_BYTES // 8]
+    second = sectors[:, VALUE_HEADER_BYTES // 8 + 1]
+    return set((first[second == first + np.uint64(1)] >> np.uint64(16)).tolist())
+
+
 @dataclass(eq=False)
 class Chain:
     """A prefix of immutable blocks. Chains of one tenant and model may begin with the same tags."""

@@ -1,4 +1,4 @@
-"""What a seed decides before a run: the pool, its tiers, its clients and the kinds of faults."""
+"""What a seed of the host scenario decides before a run: the pool, its tiers, its clients and the kinds of faults."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from random import Random
 
 BLOCK_BYTES = 4096
+EPOCH_SECONDS = 1_800_000_000  # the true time of day at which a run starts
 # Freezing is listed more often, because it must hit a short moment of a call.
 PROCESS_FAULTS = ("freeze", "freeze", "freeze", "kill_client", "freeze_sidecar", "stop", "crash")
 DRIVE_FAULTS = ("fail", "read_only", "stall", "slow_open", "fill_up", "damage", "power_loss", "power_loss")
@@ -31,6 +32,11 @@ class Plan:
     features: frozenset[str]
     faults: tuple[str, ...]
 
+    @property
+    def index_chunk_slots(self):
+        """The records that a disk reads at a time. With few, calls arrive while the index is partly read."""
+        return (4, 32, 256)[self.seed % 3]
+
 
 def draw_plan(seed: int) -> Plan:
     """Turn on a few features and faults, because a few often show what all of them together hide."""
@@ -41,7 +47,7 @@ def draw_plan(seed: int) -> Plan:
     odds = {"objects": 0.12, "peer": 0.06, "pins": 0.25, "quota": 0.1, "retention": 0.2, "threads": 0.3, "released": 0.2}
     features = {name for name, odd in odds.items() if random.random() < odd}
     if pool == "values":
-        features -= {"objects", "peer", "pins"}
+        features -= {"objects", "peer", "pins"}  # The fleet scenario gives values a bucket and peers.
     if pool == "own" and random.random() < 0.4:
         features.add("two_models")
     if pool == "shared" and "released" not in features and Random(f"joint {seed}").random() < 0.3:

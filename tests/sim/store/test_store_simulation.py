@@ -27,7 +27,7 @@ def test_invariants_hold_in_random_plans(first):
 @pytest.mark.extended
 @pytest.mark.parametrize("name", PLANTED)
 def test_planted_bug_is_found(name):
-    assert "finds the planted bug" in simulate("--first=0", "--seeds=200", f"--plant={name}").stdout
+    assert "finds the planted bug" in simulate("--first=0", "--seeds=200", "--scenario=host", f"--plant={name}").stdout
 
 
 @pytest.mark.slow

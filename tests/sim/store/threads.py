@@ -18,6 +18,8 @@ class FreezingProcess(Process):
     """A process that can also freeze after a number of its steps."""
 
     on_last_step = None
+    is_released = False
+    skew_seconds = 0.0
 
     def interrupt_after(self, num_steps, interrupt):
         self.steps_left, self.on_last_step = num_steps, interrupt
@@ -119,8 +121,23 @@ class ThreadLoop(SimLoop):
             get_ident=lambda: id(getcurrent()),
         )
 
+    def make_future(self):
+        """Return a future for whose result a simulated thread can wait."""
+        return _Future(self)
+
     def make_queue(self):
         return _Queue(self)
+
+
+class _Future(Future):
+    def __init__(self, loop):
+        super().__init__()
+        self._loop = loop
+
+    def result(self, timeout=None):
+        if not self.done():
+            self._loop.wait_for_futures([self], timeout)
+        return super().result(0)
 
 
 class _Lock:

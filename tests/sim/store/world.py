@@ -1,30 +1,17 @@
-"""One run: rounds of concurrent calls, during which faults strike, and quiet moments in which the store must be useful."""
+"""The host scenario: rounds of concurrent calls to one sidecar under faults, and quiet moments in which it must be useful."""
 
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
-import os
-import shutil
-import tempfile
-import traceback
-from contextlib import contextmanager
-from contextvars import Context
-from pathlib import Path
-from random import Random
 
-from kvferry.errors import KvferryError
-from kvferry.proto.codec import api
-from kvferry.types import member_owner
-from tests.sim.loop import Life, StuckError, current
+from tests.sim.loop import Life
 from tests.sim.store.calls import Calls, Part
-from tests.sim.store.hosts import TIMEOUT_SECONDS, Host, Tenant
-from tests.sim.store.machine import MAX_RETRY_SECONDS, POLL_SECONDS, Machine
+from tests.sim.store.hosts import Host, Tenant
+from tests.sim.store.machine import MAX_RETRY_SECONDS, POLL_SECONDS
 from tests.sim.store.oracle import Chain, Media, Value
-from tests.sim.store.threads import ThreadLoop
+from tests.sim.store.run import Run
 
-_SHM = "/dev/shm"
 _SESSION_SECONDS = 7.0  # after which a sidecar ends the session of a frozen client
 _WRITE_SECONDS = 1.2  # after which an idle disk has written everything
 _JOINT_SECONDS = 10.5  # after which a sidecar discards blocks that only some ranks wrote
@@ -33,18 +20,9 @@ _MAX_OVERTAKING_READS = 30
 _LASTING_FAULTS = ("fail", "read_only", "stall", "hang", "slow_open", "fill_up")
 
 
-class World:
-    """``violations`` lists what went wrong. While ``is_calm``, no fault is in effect, and so no call may fail."""
-
+class World(Run):
     def __init__(self, plan, *, is_traced=False):
-        self.plan = plan
-        self.random = Random(f"run {plan.seed}")
-        self.loop = ThreadLoop(self.random)
-        self.violations = []
-        self.trace = []
-        self.is_calm = True
-        self._is_traced = is_traced
-        self._is_over = False
+        super().__init__(plan, is_traced=is_traced)
         self._is_disturbed = False  # by a fault other than a dead drive
         self._has_failed_drives = False
         self._stopping = None
@@ -54,36 +32,10 @@ class World:
         self._frozen = []
         self._all_clients = []
 
-    def run(self):
-        root = self._root = Path(tempfile.mkdtemp(prefix="sim-store-", dir=_SHM if os.access(_SHM, os.W_OK) else None))
-        self._machine = Machine(self.plan, self.loop, self.random, root, lambda _: None)
-        try:
-            with self._machine.installed(), self._capturing_logs():
-                try:
-                    self.loop.run_until_complete(self._play())
-                except StuckError as error:
-                    self.violate(f"stuck: {error}")
-                finally:
-                    self.violations += self.loop.errors
-                    self._is_over = True
-        finally:
-            shutil.rmtree(root, ignore_errors=True)
-        return self
-
-    def log(self, line):
-        if self._is_traced and not self._is_over:
-            line = line.replace(str(self._root), "")
-            self.trace.append(f"{self.loop.time():9.4f} {getattr(current(), 'name', '-'):8} {line}")
-
-    def violate(self, what, error=None):
-        if not self._is_over:
-            self.violations.append(what)
-            self.log(what + "".join(traceback.format_exception(error) if error else ()))
-
     async def _play(self):
         plan, random = self.plan, self.random
-        self._host = Host("near", plan, self.loop, self._machine, self.violate)
-        self._hosts = [self._host, *[Host("far", plan, self.loop, self._machine, self.violate)] * ("peer" in plan.features)]
+        self._host = Host("near", plan, self.loop, self.machine, self.violate)
+        self._hosts = [self._host, *[Host("far", plan, self.loop, self.machine, self.violate)] * ("peer" in plan.features)]
         owners = [("a", "m"), ("b", "n" if "two_models" in plan.features else "m")]
         for _ in range(plan.num_chains):
             self._items.append(
@@ -148,7 +100,7 @@ class World:
     # Traffic.
 
     async def _put_all(self):
-        await self._run([(each, self._calls.put, item) for item in self._items for each in self._pick_client(item)], 0.02)
+        await self.run_calls([(each, self._calls.put, item) for item in self._items for each in self._pick_client(item)], 0.02)
 
     async def _put_new(self):
         """Have each client put something that no pool has yet, and that later rounds read."""
@@ -159,7 +111,7 @@ class World:
             else:
                 self._items.append(self._calls.make_chain(tenant.tenant, tenant.model, self.plan.max_chain_blocks))
             calls.append((tenant, self._calls.put, self._items[-1]))
-        await self._run(calls, 0.02)
+        await self.run_calls(calls, 0.02)
 
     async def _put_jointly(self):
         """Have the ranks of one or two engines write a chain in parts. A rank may abort, die, or be late or absent."""
@@ -170,7 +122,9 @@ class World:
         if not (ranks := [each for each in self._host.clients if each.owns(chain) and each.process.life is Life.RUNNING]):
             return
         fate, num_parts = random.choice(("", "", "abort", "die", "late", "absent")), random.choice((2, 3))
-        between = random.choice((None, None, self._evict_all, self._mix, lambda: self._run([(ranks[0], calls.evict, chain)], 0)))
+        between = random.choice(
+            (None, None, self._evict_all, self._mix, lambda: self.run_calls([(ranks[0], calls.evict, chain)], 0))
+        )
         num_engines, is_clean = random.choice((1, 1, 2)), was_calm and not (fate or between or self.has_quarantine)
         parts = [Part(chain, number, num_parts) for number in range(num_parts) for _ in range(num_engines)]
         writes = [(ranks[part.number % len(ranks)], calls.put_part, part) for part in random.sample(parts, len(parts))]
@@ -182,7 +136,7 @@ class World:
         if fate in ("abort", "die"):
             self.is_calm, self._is_disturbed = False, True
         if fate == "die":
-            self._interrupt(victim.process, 6, "death", victim.process.kill)
+            self.interrupt(victim.process, 6, "death", victim.process.kill)
         for _ in range(num_engines):
             memory.begin(chain.tags, writes=True)
         self._parts_linger_until, cut = math.inf, random.randint(1, len(writes))
@@ -190,15 +144,15 @@ class World:
         await asyncio.sleep(random.choice((9.99, 10.0, 11.0)) if fate == "late" else 0.005 * random.random())
         if between:
             await between()
-        await self._run(writes[cut:], 0.005)
-        await self._wait(started)
+        await self.run_calls(writes[cut:], 0.005)
+        await self.wait(started)
         # A part that finds the chain cached, because the other engine was faster, leaves the rest of its own engine waiting.
         self._parts_linger_until = self.loop.time() + _JOINT_SECONDS * (not is_clean or num_engines > 1)
         if is_clean and all(each.is_acknowledged for each in parts):
             memory.end_write(chain.tags)
         elif is_clean and num_engines == 1:
             self.violate(f"needless error: a part of {chain} was refused")
-        await self._run([(each, calls.get, chain) for each in self._pick_client(chain)], 0)
+        await self.run_calls([(each, calls.get, chain) for each in self._pick_client(chain)], 0)
         if was_calm and not self.is_calm:
             await self._recover()
 
@@ -210,7 +164,7 @@ class World:
                 (each, random.choice((calls.put, calls.put, calls.get, calls.get, other)), item)
                 for each in self._pick_client(item)
             ]
-        await self._run(chosen, random.choice((0.005, 0.05, 1.0)))
+        await self.run_calls(chosen, random.choice((0.005, 0.05, 1.0)))
 
     async def _evict_all(self):
         """Push most blocks out of memory with blocks that nothing reads again."""
@@ -223,7 +177,7 @@ class World:
                 ]
             else:
                 fillers = [self._calls.make_chain(tenant.tenant, tenant.model, self.plan.pool_blocks // 2) for _ in range(2)]
-            await self._run([(tenant, self._calls.put, each) for each in fillers], 0.0)
+            await self.run_calls([(tenant, self._calls.put, each) for each in fillers], 0.0)
 
     async def _contend(self):
         """Replace a value while readers loop on it."""
@@ -248,25 +202,7 @@ class World:
             is_done = True
 
         readers = [(each, read, value) for _ in range(3) for each in self._pick_client(value)]
-        await self._run([*readers, (writer, replace, value)], 0.002)
-
-    async def _run(self, calls, max_gap_seconds):
-        """Start the calls one after another, and wait for those whose processes run."""
-        started = []
-        for tenant, call, item in calls:
-            started.append((tenant, tenant.process.start(call(tenant, item))))
-            await asyncio.sleep(max_gap_seconds * self.random.random())
-        await self._wait(started)
-
-    async def _wait(self, started):
-        deadline = self.loop.time() + TIMEOUT_SECONDS + 10.0
-        while running := [task for tenant, task in started if not task.done() and tenant.process.life is Life.RUNNING]:
-            if self.loop.time() > deadline:
-                self.violate("stuck: a call has outlived its deadline")
-                return
-            await asyncio.wait(running, timeout=1.0)
-        for tenant, task in started:
-            task.result() if task.done() else tenant.calls.append(task)
+        await self.run_calls([*readers, (writer, replace, value)], 0.002)
 
     def _pick_client(self, item):
         """Return a list with one client that may use ``item``, or with none. A value is replaced on one sidecar only."""
@@ -294,7 +230,7 @@ class World:
                 self.violate(f"needless miss: {item} has {num_intact} intact blocks on disk, but {num_hits} hit")
 
         items = self._items * self.random.choice((1, 1, 1, 2 if plan.num_chains else 4))
-        await self._run([(each, read, item) for item in items for each in self._pick_client(item)], 0.0)
+        await self.run_calls([(each, read, item) for item in items for each in self._pick_client(item)], 0.0)
 
     async def _put_after_damage(self):
         """Damage the drives under a stopped sidecar. Putting everything once more must then repair them."""
@@ -311,7 +247,7 @@ class World:
         if self.plan.disk_write == "through":
             self._check_written("an idle disk")
         if self.random.random() < 0.8:
-            self._machine.files.write_back()
+            self.machine.files.write_back()
 
     async def _restart(self):
         self.log("the sidecar is stopped")
@@ -336,17 +272,14 @@ class World:
         for tenant in self._all_clients if "released" in self.plan.features else ():
             tenant.process.kill()  # The sidecar cannot tell apart released clients that attached together.
         await asyncio.sleep(_JOINT_SECONDS if "joint" in self.plan.features else 1.0)
-        for process, store in self._machine.stores:
-            store.check_invariants()
-            if process.life is Life.RUNNING and (holdings := store.holdings()):
-                self.violate(f"leak: {[each.owner for each in holdings]} still hold blocks")
+        self.check_pools()
 
     @property
     def has_quarantine(self):
         """Whether a client that has left, or an unfinished joint write, may still take up room. The final check finds leaks."""
         if self.loop.time() < self._parts_linger_until:
             return True
-        return any(store._fences for process, store in self._machine.stores if process.life is Life.RUNNING)
+        return any(store._fences for process, store in self.machine.stores if process.life is Life.RUNNING)
 
     @property
     def _has_roomy_disk(self):
@@ -373,43 +306,32 @@ class World:
         elif fault in ("freeze", "kill_client"):
             tenant = random.choice([each for each in host.clients if any(map(each.owns, self._items))] or host.clients)
             end = tenant.process.kill if fault == "kill_client" else lambda: self._freeze(tenant)
-            self._interrupt(tenant.process, self.random.choice((6, 6, 20)), fault, end)
+            self.interrupt(tenant.process, self.random.choice((6, 6, 20)), fault, end)
         elif fault == "freeze_sidecar":
-            self._interrupt(host.process, 100, fault, lambda: self._pause(host.process, random.choice((2.0, 9.0))))
+            self.interrupt(host.process, 100, fault, lambda: self.pause(host.process, random.choice((2.0, 9.0))))
         elif fault == "stop":
-            self._interrupt(host.process, 100, fault, lambda: setattr(self, "_stopping", self.loop.create_task(host.stop())))
+            self.interrupt(host.process, 100, fault, lambda: setattr(self, "_stopping", self.loop.create_task(host.stop())))
         else:
-            self._interrupt(host.process, 150, fault, lambda: self._crash(loses_power=fault == "power_loss"))
-
-    def _interrupt(self, process, max_steps, fault, strike):
-        def interrupt():
-            self.log(f"{fault} strikes {process.name}")
-            Context().run(strike)
-
-        process.interrupt_after(self.random.randint(1, max_steps), interrupt)
+            self.interrupt(host.process, 150, fault, lambda: self._crash(loses_power=fault == "power_loss"))
 
     def _freeze(self, tenant):
         tenant.process.stop()
-        self._machine.net.stopped(tenant.process)
+        self.machine.net.stopped(tenant.process)
         self._frozen.append(tenant)
-
-    def _pause(self, process, seconds):
-        process.stop()
-        self._machine.net.stopped(process)
-        self.loop.call_later(seconds, process.go_on)
 
     def _crash(self, *, loses_power):
         self.log("the power fails" if loses_power else "the sidecar is killed")
         self._host.process.kill()
         if loses_power:
-            self._machine.files.lose_power(self._host.drives)
+            self._host.clear_socket_dir()
+            self.machine.files.lose_power(self._host.drives)
 
     def _damage(self):
         self.log("stored blocks are damaged")
         self._host.memory.is_disk_suspect = True
-        self._machine.bucket.damage()
+        self.machine.bucket.damage()
         if self._host.drives:
-            self._machine.files.damage(self.random.choice(self._host.drives))
+            self.machine.files.damage(self.random.choice(self._host.drives))
 
     async def _outlast_frozen(self):
         """Let other tenants use the pool for longer than a frozen client's session lasts."""
@@ -433,15 +355,11 @@ class World:
         host = self._host
         before = host.clients.pop()
         if before.process.life is Life.RUNNING:
-            await self._close(before)
+            await self.close(before)
         owner = self.random.choice(self._owners)
         if owner[1] != before.model:
             host.memory.forget()
-        await self._attach([self._add_client(host, *owner, 0)], 3)
-
-    async def _close(self, tenant):
-        await self._wait([(tenant, tenant.process.start(tenant.client.close()))])
-        tenant.process.kill()
+        await self.attach([self._add_client(host, *owner, 0)], 3)
 
     async def _recover(self):
         """End all faults, and wait until every client is attached and the disks are back."""
@@ -454,10 +372,10 @@ class World:
         for drive in self._host.drives:
             drive.repair()
         for tenant in self._all_clients:
-            await self._wait([(tenant, task) for task in tenant.calls])
+            await self.wait([(tenant, task) for task in tenant.calls])
             tenant.calls.clear()
             if tenant not in tenant.host.clients and tenant.process.life is Life.RUNNING:
-                await self._close(tenant)
+                await self.close(tenant)
         if self._stopping is not None:
             await self._stopping
         if not await self._start_all():
@@ -476,48 +394,10 @@ class World:
             host.clients.remove(tenant)
             self._add_client(host, tenant.tenant, tenant.model, self.random.randrange(3))
         await asyncio.sleep(0.01)
-        return await self._attach([each for host in self._hosts for each in host.clients], 20)
-
-    async def _attach(self, tenants, max_tries):
-        """Return whether all running clients have attached."""
-
-        async def attach(tenant):
-            for _ in range(max_tries):
-                try:
-                    return await tenant.client.get_values([], timeout=2.0) == [] and await self._ping(tenant)
-                except KvferryError:
-                    await asyncio.sleep(POLL_SECONDS)
-            return False
-
-        started = [(each, each.process.start(attach(each))) for each in tenants if each.process.life is Life.RUNNING]
-        await self._wait(started)
-        return all(task.done() and task.result() for _, task in started)
-
-    async def _ping(self, tenant):
-        attachment = tenant.client._store.attachment
-        await attachment.ask(api.RELEASE, member_owner("ping", attachment.attached.membership))
-        return True
+        return await self.attach([each for host in self._hosts for each in host.clients], 20)
 
     def _add_client(self, host, tenant, model, rank):
         is_released = "released" in self.plan.features and self.random.random() < 0.7
         host.clients.append(Tenant(host, self.plan, self.loop, tenant, model, rank, is_released=is_released))
         self._all_clients.append(host.clients[-1])
         return host.clients[-1]
-
-    @contextmanager
-    def _capturing_logs(self):
-        """Trace the product's log, in which a traceback is a violation."""
-        handler, logger = logging.Handler(), logging.getLogger("kvferry")
-        handler.emit = lambda record: (
-            self.violate(f"internal error: {record.getMessage()}", record.exc_info[1])
-            if record.exc_info
-            else self.log(record.getMessage())
-        )
-        before = logger.handlers, logger.propagate, logger.level
-        logger.handlers, logger.propagate = [handler], False
-        logger.setLevel(logging.INFO if self._is_traced else logging.ERROR)
-        try:
-            yield
-        finally:
-            logger.handlers, logger.propagate = before[:2]
-            logger.setLevel(before[2])

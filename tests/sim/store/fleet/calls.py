@@ -1,0 +1,131 @@
+"""The calls of the fleet's clients, each recorded in the contract or checked against it."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import numpy as np
+
+from kvferry.errors import KvferryError
+from tests.sim.store.calls import FAULT_ERRORS, as_cache
+from tests.sim.store.fleet.contract import list_live
+from tests.sim.store.fleet.erasing import erase
+from tests.sim.store.oracle import VALUE_HEADER_BYTES, fill_blocks
+from tests.sim.store.plan import BLOCK_BYTES
+
+_FAILED = object()
+_VALUE_BLOCKS = (1, 1, 2, 3, 8, 8, 9)  # An object in the bucket has eight blocks.
+
+
+class Calls:
+    """``failed`` lists the writes that raised an error, as (client, call, item), so that they can be repeated."""
+
+    def __init__(self, world):
+        self.failed = []
+        self.erase = partial(erase, world)
+        self._world = world
+        self._contract = world.contract
+        self._copies = world.copies
+
+    def make_tags(self, num_blocks):
+        first = self._copies.num_blocks + 1
+        self._copies.num_blocks += num_blocks
+        return list(range(first, first + num_blocks))
+
+    async def put(self, client, item, num_blocks=None):
+        """Put a new version of a value, or a chain or its first half."""
+        random = self._world.random
+        if item.tags:
+            is_stored = True
+            write = self._contract.begin("add", client.host.name, [item])
+            write.tags = item.tags[: num_blocks or len(item.tags) // random.choice((1, 1, 2))]
+            call = client.client.put_blocks([str(tag) for tag in write.tags], as_cache(fill_blocks(write.tags)))
+        else:
+            dead = self._contract.find_dead(item, client.place)
+            is_stored = client.put_kind == "put" or all(each in dead for each in item.writes if each.tags)
+            write = self._contract.begin(client.put_kind, client.host.name, [item])
+            write.tags = self.make_tags(num_blocks or random.choice(_VALUE_BLOCKS))
+            write.data = fill_blocks(write.tags).tobytes()[VALUE_HEADER_BYTES : -random.randrange(1, BLOCK_BYTES // 2)]
+            call = client.put(item.name, write.data)
+        write.is_doubtful = not self._contract.has_all_erases(item, client.host.name)
+        if await self._call(f"put {item} as {write.tags[0]}..{write.tags[-1]}", call) is _FAILED:
+            self.failed.append((client, self.put, item))
+            return
+        self._contract.acknowledge(write)
+        if is_stored:
+            self._copies.add(write, client)
+
+    async def delete(self, client, item):
+        write = self._contract.begin("delete", client.host.name, [item])
+        if await self._call(f"delete {item}", client.delete(item.name)) is _FAILED:
+            self.failed.append((client, self.delete, item))
+        else:
+            self._contract.acknowledge(write)
+
+    async def remove_all(self, client, item):
+        """Remove the values of the tenant of ``item``, whatever block size they were stored with."""
+        world = self._world
+        contacts = world.list_contacts(client.host)
+        covered = [each for each in world.items if each.tenant == item.tenant]
+        write = self._contract.begin("remove_all", client.host.name, covered, contacts)
+        if await self._call("remove_all", client.remove_all()) is not _FAILED:
+            self._contract.acknowledge(write, contacts)
+            return
+        self.failed.append((client, self.remove_all, item))
+        if not client.host.is_disturbed:
+            self._contract.acknowledge_partly(write, contacts if world.is_directory_whole else ())
+
+    async def get(self, client, item, media=None):
+        """Read an item. ``media`` is the content of the drives if the fleet has settled, so that any copy must be found."""
+        world = self._world
+        dead = self._contract.find_dead(item, client.place)
+        live = list_live(item)
+        if media is None:
+            num_expected, where = self._copies.find_local(item, client)
+        else:
+            num_expected, where = self._copies.find_in_fleet(item, client, media)
+        num_hits = await (self._get_chain if item.tags else self._get_value)(client, item, dead)
+        world.log(f"{item} has {num_hits} blocks, and must have {num_expected} {where}")
+        if num_hits is not None and num_hits < num_expected and world.is_calm and live == list_live(item):
+            world.violate(f"needless miss: {item} has {num_expected} blocks {where}, but {num_hits} hit on {client.place}")
+
+    async def _get_chain(self, client, item, dead):
+        out = np.zeros((len(item.tags), BLOCK_BYTES), np.uint8)
+        num_hits = await self._call(f"get {item}", client.client.get_blocks([str(tag) for tag in item.tags], as_cache(out)))
+        if num_hits is _FAILED:
+            return None
+        sources = [each for each in item.writes if len(each.tags) >= num_hits]
+        if not np.array_equal(out[:num_hits], fill_blocks(item.tags)[:num_hits]):
+            self._world.violate(f"wrong bytes: {client.place} returns other blocks for {item}")
+        elif num_hits and all(each in dead for each in sources):
+            self._world.violate(f"stale blocks: {client.place} returns {item} in spite of {dead[sources[-1]]}")
+        return num_hits
+
+    async def _get_value(self, client, item, dead):
+        found = await self._call(f"get {item}", client.get(item.name))
+        if found is _FAILED:
+            return None
+        if found == [None]:
+            return 0
+        write = next((each for each in item.writes if [each.data] == found), None)
+        if write is None:
+            self._world.violate(f"wrong bytes: {item} was never put with the content that {client.place} returns")
+            return None
+        if write in dead:
+            self._world.violate(f"stale value: {client.place} returns {item} from {write} in spite of {dead[write]}")
+        self._contract.observe(write, client.host.name)
+        self._copies.add(write, client)
+        return len(write.tags)
+
+    async def _call(self, what, call):
+        world = self._world
+        world.log(what)
+        try:
+            result = await call
+        except KvferryError as error:
+            world.log(f"{what}: {error!r}")
+            if world.is_calm or not isinstance(error, FAULT_ERRORS):
+                world.violate(f"needless error: {what}: {type(error).__name__}: {error}")
+            return _FAILED
+        world.log(f"{what}: done")
+        return result

@@ -1,0 +1,152 @@
+"""What operators and faults do to a fleet. Each event takes a host that is up, and lasts until the world recovers."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+
+from kvferry.control import Drain
+from kvferry.errors import KvferryError
+from kvferry.proto.codec import api, rpc
+from tests.sim.store.fleet.plan import FAULTS
+
+_DRAIN_SECONDS = 8.0
+_MAX_FAULT_SECONDS = 12.0  # for the faults that a call may wait out
+
+
+class Events:
+    def __init__(self, world):
+        self._world = world
+        self._machine = world.machine
+        self._random = world.random
+
+    async def strike(self, name):
+        world = self._world
+        if hosts := [each for each in world.hosts if each.is_up]:
+            host = self._random.choice(hosts)
+            world.log(f"event: {name} on {host.name}")
+            if name in FAULTS:
+                world.is_calm = False
+            await getattr(self, name)(host)
+
+    def end_faults(self):
+        for process in self._world.loop.processes:
+            process.steps_left = None
+            process.go_on()
+        for host in self._world.hosts:
+            for drive in host.drives:
+                drive.repair()
+        self._machine.net.isolated.clear()
+        self._machine.directory.unreachable_from.clear()
+        self._machine.bucket.repair()
+
+    # Operations.
+
+    async def stop(self, host):
+        world = self._world
+        if world.is_calm:
+            world.copies.flush(host)
+        if not await host.stop() and world.is_calm:
+            world.violate(f"stuck: {host.name} did not stop in time")
+
+    async def restart(self, host):
+        await self.stop(host)
+        await self._world.start([host])
+
+    async def drain(self, host):
+        """Drain a host, perhaps into successors that have their own values only on disk."""
+        world = self._world
+        for other in world.hosts:
+            if other is not host and other.is_up and self._random.random() < 0.6:
+                await world.traffic.evict(other)
+        in_memory = world.copies.list_in_memory(host)
+        async with rpc.connect(f"{host.name}:control") as channel:
+            try:
+                async for progress in rpc.stream(channel, api.DRAIN, Drain(_DRAIN_SECONDS), _DRAIN_SECONDS + 2, host.name):
+                    world.log(str(progress))
+            except KvferryError as error:
+                if world.is_calm:
+                    world.violate(f"needless error: drain {host.name}: {error}")
+        await self.stop(host)
+        if world.is_calm:
+            world.copies.migrate(in_memory)
+
+    async def change_format(self, _):
+        """Restart all engines with other weights or another block size, or roll that back. Their sidecars keep running."""
+        world = self._world
+        world.model = "n" if world.model == "m" else "m"
+        for host in world.hosts:
+            for client in host.clients:
+                client.process.kill()
+            world.copies.lose_memory(host)
+        await asyncio.sleep(0.01)
+        await world.start([each for each in world.hosts if each.is_up])
+
+    async def expire_object(self, _):
+        self._machine.bucket.expire_oldest()
+
+    # Faults.
+
+    async def crash(self, host):
+        self._interrupt(host, host.process, "a crash", host.process.kill)
+
+    async def lose_power(self, host):
+        def cut():
+            host.process.kill()
+            self._machine.files.lose_power(host.drives)
+            self._world.copies.lose_disk(host)
+            self._world.contract.lose_power(host.name)
+            host.clear_socket_dir()
+
+        self._machine.files.write_back()
+        self._interrupt(host, host.process, "a power failure", cut)
+
+    async def freeze(self, host):
+        self._interrupt(host, host.process, "a freeze", partial(self._world.pause, host.process, self._random.choice((2.0, 9.0))))
+
+    async def kill_client(self, host):
+        process = self._random.choice(host.clients).process
+        self._interrupt(host, process, "a crash", process.kill)
+
+    async def partition(self, host):
+        host.is_disturbed = True
+        self._machine.net.isolated.add(host.name)
+        if self._random.random() < 0.3:
+            self._machine.directory.unreachable_from.add(host.name)
+
+    async def fail_directory(self, host):
+        await self.empty_directory(host)
+        self._machine.directory.unreachable_from.update(each.name for each in self._world.hosts)
+
+    async def empty_directory(self, _):
+        self._world.is_directory_whole = False
+        self._machine.directory.lose_data()
+
+    async def fail_drive(self, host):
+        if host.drives:
+            drive = self._random.choice(host.list_drives(self._random.choice(host.list_places())))
+            drive.fault = self._random.choice(("fail", "fail", "read_only", "stall"))
+            self._world.log(f"{drive.path} has the fault {drive.fault}")
+            self._world.loop.call_later(_MAX_FAULT_SECONDS, self._repair, drive)
+
+    async def damage(self, host):
+        host.is_disk_suspect = True
+        self._world.copies.lose_disk(host)
+        self._machine.bucket.damage()
+        for drive in host.drives:
+            self._machine.files.damage(drive)
+
+    async def fail_bucket(self, _):
+        self._machine.bucket.is_failing = self._random.random() < 0.5
+        self._machine.bucket.max_seconds = self._random.choice((0.3, 3.0))
+
+    def _repair(self, drive):
+        self._world.contract.end_faults()
+        drive.repair()
+
+    def _interrupt(self, host, process, what, strike):
+        host.is_disturbed = True
+        if self._random.random() < 0.4:
+            strike()
+        else:
+            self._world.interrupt(process, 80 if process is host.process else 20, what, strike)

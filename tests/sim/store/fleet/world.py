@@ -1,0 +1,183 @@
+"""One run of a fleet. In each round, data spreads, changes between two sets of events, and is read everywhere."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+
+from tests.sim.loop import Life
+from tests.sim.store.fleet.calls import Calls
+from tests.sim.store.fleet.contract import Contract, Item
+from tests.sim.store.fleet.copies import Copies
+from tests.sim.store.fleet.erasing import check_scrubbed
+from tests.sim.store.fleet.events import Events
+from tests.sim.store.fleet.members import FleetClient, FleetHost, MooncakeProgram, Place
+from tests.sim.store.fleet.plan import ROOMY_BLOCKS
+from tests.sim.store.fleet.traffic import Traffic
+from tests.sim.store.run import Run
+
+_SETTLE_SECONDS = 3.0  # after which puts are on disk and in the directory, and deletes have reached all holders
+_RECOVERY_SECONDS = 6.0  # after which dead sidecars have left the directory, and whatever failed has been tried again
+
+
+class FleetWorld(Run):
+    """``model`` is the format that the engines run now."""
+
+    def __init__(self, plan, *, is_traced=False):
+        super().__init__(plan, is_traced=is_traced)
+        self.hosts = []
+        self.items = []
+        self.model = "m"
+        self.is_directory_whole = True
+        self.contract = Contract(self.loop.time, plan.max_skew_seconds)
+        self._settled = set()  # the processes of the sidecars that have had time to find each other
+
+    def list_clients(self):
+        clients = [client for host in self.hosts if host.is_up for client in host.clients]
+        return [each for each in clients if each.process.life is Life.RUNNING]
+
+    def list_current_items(self):
+        return [each for each in self.items if each.model == self.model]
+
+    def list_contacts(self, host):
+        """Return the names of the other hosts that ``host`` can find and reach."""
+        hosts = [each for each in self.hosts if each.is_up and not each.is_disturbed]
+        if not self.is_directory_whole:
+            hosts = [each for each in hosts if each.process in self._settled]
+        return [each.name for each in hosts if each is not host] if host in hosts else []
+
+    async def start(self, hosts):
+        """Start whatever does not run on these hosts, and wait for their clients to attach."""
+        started = [each for each in hosts if not each.is_up]
+        for host in started:
+            self._start_sidecar(host)
+        for host in hosts:
+            self._start_clients(host)
+        await asyncio.sleep(0.01)
+        clients = [each for each in self.list_clients() if each.host in hosts]
+        if not await self.attach(clients, 4):
+            if self.is_calm:
+                self.violate("stuck: a client cannot attach although no fault is in effect")
+            for host in hosts:
+                host.is_disturbed = True
+        for host in started if self.is_calm else ():
+            self.contract.catch_up(host.name, set(self.list_contacts(host)) - {each.name for each in started})
+
+    async def _play(self):
+        self.copies = Copies(self.hosts, self.machine.bucket)
+        self.calls = Calls(self)
+        self.traffic = Traffic(self)
+        self._events = Events(self)
+        self._draw_items()
+        for name in "ABC"[: self.plan.num_hosts]:
+            has_disk = "diskless_hosts" not in self.plan.features or self.random.random() < 0.4
+            self.hosts.append(FleetHost(name, self.plan.draw_settings(self.random, has_disk=has_disk), self))
+        await self.start(self.hosts[:1] if "late_host" in self.plan.features else self.hosts)
+        for _ in range(self.plan.num_rounds):
+            await self._play_round()
+            if self.violations:
+                return
+        await check_scrubbed(self)
+        await self._check_holds()
+
+    async def _play_round(self):
+        random = self.random
+        await self.traffic.put_all()
+        if random.random() < 0.85:
+            await self._audit(share=random.choice((0.0, 0.5, 1.0)))
+        await self._strike(random.choice((0, 1, 1, 1, 2)))
+        if not any(each.is_up for each in self.hosts):
+            await self.start([random.choice(self.hosts)])
+        for change in random.sample(self.traffic.list_changes(), random.choice((1, 1, 2))):
+            self.log(f"round of {change.__name__}")
+            await change()
+        if random.random() < 0.3:
+            await self.traffic.repeat_failed()
+        await self.traffic.read_all(share=random.choice((0.0, 0.6)))
+        await self._strike(random.choice((0, 1, 1, 2)))
+        if self.is_calm and random.random() < 0.25:
+            await self._audit()
+        await self._recover()
+        await self._audit()
+
+    async def _strike(self, num_events):
+        for name in self.random.choices(self.plan.events, k=num_events):
+            await self._events.strike(name)
+
+    async def _recover(self):
+        """End all faults, bring back all hosts, and repeat the calls that failed. Some clients read at once."""
+        self._events.end_faults()
+        self.contract.end_faults()
+        if self.random.random() < 0.3:
+            await self._events.strike("empty_directory")
+        await self.start([each for each in self.hosts if not each.is_up])
+        await self.traffic.read_all(share=self.random.choice((0.0, 0.6)))
+        if not self.is_calm:
+            await asyncio.sleep(_RECOVERY_SECONDS)
+            self.is_calm = True
+            self.is_directory_whole = True
+            for host in self.hosts:
+                host.is_disturbed = False
+            await self.start(self.hosts)
+            self.log("all is calm")
+        await self.traffic.repeat_failed()
+
+    async def _audit(self, share=1.0):
+        """Let a calm fleet settle, after which each pool must find every copy and none that is dead."""
+        await asyncio.sleep(_SETTLE_SECONDS)
+        self.log("the fleet has settled")
+        hosts = [each for each in self.hosts if each.is_up]
+        self._settled = {each.process for each in hosts}
+        self.contract.settle([place for host in hosts for place in host.list_places()])
+        for host in hosts:
+            if host.settings.disk_write == "through":
+                self.copies.flush(host)
+        if share:
+            await self.traffic.read_all(self.copies.read_media(), share)
+
+    async def _check_holds(self):
+        """Wait for the replicas that the last reads may have caused, after which nothing may be held."""
+        for seconds in (0.05, 1.0, 10.0):
+            await asyncio.sleep(seconds)
+            if not any(store.holdings() for process, store in self.machine.stores if process.life is Life.RUNNING):
+                break
+        self.check_pools()
+
+    def _draw_items(self):
+        for model in "mn" if "change_format" in self.plan.events else "m":
+            for tenant, name in (("a", "x"), ("a", "y"), ("b", "x")):
+                is_chain = self.plan.has_chains and (tenant, name) != ("a", "x")
+                tags = self.calls.make_tags(self.random.choice((3, 8, 16))) if is_chain else []
+                self.items.append(Item(tenant, model, name, tags))
+
+    def _start_sidecar(self, host):
+        """Start a sidecar, either alone with its old settings or in a new pod with others."""
+        settings = host.settings
+        self.contract.end_sidecar(host.name, has_disk=bool(host.drives))  # Only now, because responses outlive their sidecar.
+        self.copies.lose_memory(host)
+        if host.process is not None and self.random.random() < 0.7:
+            settings = self.plan.draw_settings(self.random, has_disk=bool(host.drives))
+            host.clear_socket_dir()
+            while host.clients:
+                host.clients.pop().process.kill()
+        if settings.drive_blocks < ROOMY_BLOCKS:
+            self.copies.lose_disk(host)
+        self.log(f"{host.name} starts with {settings}")
+        host.start_with(settings)
+        host.process.at_end(partial(self.copies.lose_memory, host))
+
+    def _start_clients(self, host):
+        """Give every pool a client of the first tenant, and one pool of some hosts a client of the second."""
+        wanted = [(pool, "a") for pool in range(host.settings.num_pools)]
+        if self.plan.pool != "own" and host.name != "B":
+            wanted.append((0, "b"))
+        elif host.name == "A" and len(wanted) > 1:
+            wanted[1] = (1, "b")
+        host.clients = [each for each in host.clients if each.process.life is not Life.DEAD]
+        running = {(each.place.pool, each.tenant) for each in host.clients}
+        kind = MooncakeProgram if self.plan.pool == "mooncake" else FleetClient
+        for pool, tenant in wanted:
+            place = Place(host.name, pool, self.model)
+            self.contract.open_pool(place)
+            if (pool, tenant) not in running:
+                host.clients.append(kind(self, host, place, tenant))
