@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import ChainMap
 from collections.abc import Container, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from itertools import chain, islice
 from typing import Any, NamedTuple
 
 from kvferry.common.protocol.trails import Feature
+from kvferry.errors import OverloadedError
 from kvferry.keys import BlockKey, Fingerprint, Namespace
 from kvferry.node import NodeInfo
 from kvferry.router.api.bulk import offload
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
 from kvferry.router.backends.proxy.prefixes.adapter_digests import AdapterDigests
+from kvferry.router.backends.proxy.prefixes.next_turns import NextTurn, estimate_hits
 from kvferry.router.backends.proxy.prefixes.recent_blocks import RecentBlocks
 from kvferry.router.backends.proxy.prefixes.tokenizing import NotTokenizedError, Tokenizer
 from kvferry.router.fleet.cluster import Cluster
@@ -28,6 +32,7 @@ __all__ = ["PrefixFinder", "StoredPrefix"]
 
 _TOKENIZE_SECONDS = 0.25  # A long text gets more time.
 _QUEUED_TOKENIZE_SECONDS = 5.0  # The request does not wait for this.
+_LEARN_DELAY_SECONDS = 0.1  # By then, the API servers have tokenized the request itself.
 _NUM_TOKENIZERS = 16  # Compared per request.
 # With more publishers of KV events, small hits are not measured, because a common system prompt matches all of them.
 _MAX_FULL_SEARCHES = 128
@@ -120,15 +125,21 @@ class PrefixFinder:
         if tokenizer is None:
             self._count_fallback("no_cache_reports", is_queued=is_queued)
             return None
+        adapter = demand.model if demand.model in tokenizer.adapters else None
+        salt = body.get("cache_salt") or ""
+        root = tuple(filter(None, (adapter, salt)))
+        turn = self._tokenizer.recall(body, path)
+        if turn is not None and (estimate := self._estimate_turn(demand, root, turn)):
+            self._cluster.spawn(self._learn_turn(tokenizer, root, body, headers, path))
+            return estimate, None
         has_plugin = Feature.RENDER in tokenizer.features
         try:
             tokens = await self._tokenizer.tokenize(tokenizer.client, body, headers, seconds, path=path, has_plugin=has_plugin)
         except NotTokenizedError as error:
             self._count_fallback(str(error), is_queued=is_queued)
             return None
-        adapter = demand.model if demand.model in tokenizer.adapters else None
-        salt, hits = body.get("cache_salt") or "", dict(demand.hit_ratios)
-        chains, num_cached = self._apply_events(hits, tuple(filter(None, (adapter, salt))), tokens)
+        hits = dict(demand.hit_ratios)
+        chains, num_cached = self._apply_events(hits, root, tokens)
         longest, stored_ratios, fetchers = None, demand.stored_ratios, demand.fetchers
         spaces = (
             [] if self._cluster.directory_error else [each for each in self._stores if each.model in tokenizer.instance.models]
@@ -159,6 +170,28 @@ class PrefixFinder:
             fetchers=fetchers,
         )
         return refined, longest
+
+    def _estimate_turn(self, demand: Demand, root: tuple[str, ...], turn: NextTurn) -> Demand | None:
+        """Refine the demand from the known part of its prompt, or return None if the rest could change its placement."""
+        known_hits = dict(demand.hit_ratios)
+        chains, _ = self._apply_events(known_hits, root, turn.known)
+        hits = estimate_hits(turn, known_hits, self._cluster.registry.records, self._cluster.clock.now())
+        if hits is None or not hits.keys() <= self._publishers.keys():
+            return None
+        return replace(demand, hit_ratios=hits, prompt_tokens=turn.num_tokens, block_hashes=chains)
+
+    async def _learn_turn(
+        self, monitor: ProxyMonitor, root: tuple[str, ...], body: Mapping[str, Any], headers: Mapping[str, str], path: str
+    ) -> None:
+        """Tokenize a turn that has been placed already, so that it is known at the next one."""
+        await asyncio.sleep(_LEARN_DELAY_SECONDS)
+        has_plugin = Feature.RENDER in monitor.features
+        with suppress(NotTokenizedError, OverloadedError):
+            tokens = await self._tokenizer.tokenize(
+                monitor.client, body, headers, _TOKENIZE_SECONDS, path=path, has_plugin=has_plugin
+            )
+            _, num_cached = self._apply_events({}, root, tokens)
+            self._tokenizer.confirm(tokens, num_cached)
 
     def _count_fallback(self, cause: str, *, is_queued: bool) -> None:
         if not is_queued:  # Otherwise it was counted on arrival, or placement has no choice.

@@ -80,6 +80,10 @@ class KnownPrompts:
         self._num_first_turn_bytes = 0
         self._seen = RecentHashes[bool](_MAX_SEEN_PROMPTS)
 
+    @property
+    def is_empty(self) -> bool:
+        return not self._known
+
     def find(self, prompt: Prompt, now: float) -> tuple[KnownPrompt, int] | None:
         """Return a prompt that shares a long prefix with this one, and the size of that prefix."""
         while self._known and (oldest := next(iter(self._known))).expires <= now:
@@ -147,7 +151,7 @@ def cut_excerpts(old: bytes, new: bytes, num_common: int, num_omitted_bytes: int
     ``num_omitted_bytes`` is the size of the tools and the system prompt, as far as only a whole prompt needs them.
     """
     if new.startswith(b"["):
-        reply = _find_last_reply(new, num_common)
+        reply = find_last_reply(new, num_common)
         position = reply if reply >= 0 else _find_last(_INPUT_MARK, new, num_common)
         start = native.prompts.find_item(new, max(position, 1))
         if new.count(b"\\", start, num_common) > _MAX_ESCAPES:
@@ -170,7 +174,13 @@ def _keep_end(text: bytes) -> bytes:
     return text[found.start() :] if found else text
 
 
-def _find_last_reply(messages: bytes, end: int) -> int:
+def find_first_reply(messages: bytes) -> int:
+    """Return a position in the model's first reply, or -1."""
+    found = _OUTPUT_MARK.search(messages)
+    return found.start() if found else -1
+
+
+def find_last_reply(messages: bytes, end: int) -> int:
     """Return a position in the first item of the model's last reply before ``end``, or -1.
 
     Excerpts start there, because templates refuse a tool's result without its call, and rewrite a reply if they rewrite anything.

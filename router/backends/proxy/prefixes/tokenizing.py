@@ -11,6 +11,7 @@ from kvferry.router.api.bulk import offload
 from kvferry.router.backends.proxy.bodies import splice, write
 from kvferry.router.backends.proxy.client import Client
 from kvferry.router.backends.proxy.prefixes.known_prompts import KnownPrompts, Prompt, cut_excerpts, replace_end
+from kvferry.router.backends.proxy.prefixes.next_turns import NextTurn, describe_turn
 from kvferry.router.backends.proxy.prefixes.prompt_fields import CONTENT_FIELDS, has_media, hash_scope, shorten_preamble
 from kvferry.router.backends.proxy.prefixes.renderers import Renderer, TokenizeRenderer
 from kvferry.router.backends.proxy.raw import Raw, outline
@@ -52,7 +53,7 @@ class Tokenizer:
             path: The request's API. The default is chat or completions, whichever the body fits.
             has_plugin: The instance serves :mod:`kvferry.common.protocol.rendering`.
         """
-        path = path or ("/v1/chat/completions" if "messages" in body else "/v1/completions")
+        path = path or _guess_path(body)
         name = CONTENT_FIELDS[path]
         shape = outline(body)
         if has_media(shape):
@@ -77,15 +78,27 @@ class Tokenizer:
         except PeerUnavailableError:
             raise NotTokenizedError("unavailable") from None
 
+    def recall(self, body: Mapping[str, Any], path: str) -> NextTurn | None:
+        """Return what is known of a prompt without asking an instance, if it is the next turn of a long conversation."""
+        if self._known.is_empty or body.get("truncate_prompt_tokens") is not None:
+            return None
+        if not _MIN_KNOWN_BYTES <= len(splice(body)) <= _MAX_BYTES:
+            return None
+        prompt = _read_prompt(body, path or _guess_path(body))
+        found = self._known.find(prompt, self._clock.now())
+        if found is None:
+            return None
+        base, num_common = found
+        return describe_turn(base, prompt.text, num_common)
+
     def confirm(self, tokens: Tokens, num_cached: int) -> None:
         """Record that an engine has cached the first ``num_cached`` of the tokens that :meth:`tokenize` returned."""
         self._known.confirm(tokens, num_cached, self._clock.now())
 
     async def _tokenize_long(self, renderer: Renderer, body: Mapping[str, Any], size: int) -> Tokens:
         name = CONTENT_FIELDS[renderer.path]
-        content = body.get(name)
-        text = bytes(content.text) if type(content) is Raw else write(content)
-        prompt = Prompt(hash_scope(renderer.path, body), text)
+        prompt = _read_prompt(body, renderer.path)
+        text = prompt.text
         now = self._clock.now()
         if found := self._known.find(prompt, now):
             base, num_common = found
@@ -103,6 +116,16 @@ class Tokenizer:
         whole = await _render_whole(renderer, body)
         self._known.add(prompt, whole, now)
         return whole
+
+
+def _guess_path(body: Mapping[str, Any]) -> str:
+    return "/v1/chat/completions" if "messages" in body else "/v1/completions"
+
+
+def _read_prompt(body: Mapping[str, Any], path: str) -> Prompt:
+    content = body.get(CONTENT_FIELDS[path])
+    text = bytes(content.text) if type(content) is Raw else write(content)
+    return Prompt(hash_scope(path, body), text)
 
 
 async def _render_whole(renderer: Renderer, body: Mapping[str, Any]) -> Tokens:
