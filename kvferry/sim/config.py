@@ -159,6 +159,7 @@ class OfflineOptions(SimOptions):
     store_bytes: int = _cluster(
         256 << 30, "KV store per prefill instance, or 0 for none.", parse_size, variable="SIM_STORE_BYTES"
     )
+    routers: int = _routing(1, "Number of routers. Each request reaches one at random.", variable="SIM_ROUTERS", positive=True)
     kv_events: bool = _routing(True, "Instances publish KV events, so the router knows what they cache.")
     dispatch: Dispatch = _routing(
         Dispatch.VLLM, "Hand-off protocol: vLLM with KvferryConnector, SGLang, or decode strictly after prefill."

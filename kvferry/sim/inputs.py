@@ -17,6 +17,7 @@ from kvferry.sim.workload import Chats, convert_trace, measure_rate
 __all__ = ["build_cluster", "build_objectives", "build_routing", "load_windows"]
 
 _MAX_REQUESTS, _MAX_INSTANCES, _MAX_MEAN_TOKENS = 1_000_000, 4096, 1_000_000
+_MAX_ROUTERS = 64
 _USABLE_MEMORY = 0.9
 _RATE_TOKENS = 4096  # The prompt length that --prefill-rate refers to.
 
@@ -42,9 +43,11 @@ def build_objectives(options: SimOptions) -> Objectives:
 
 
 def build_routing(options: OfflineOptions, policy: str, seed: int) -> Routing:
-    """Describe the router. Raises ConfigError if the policy is unknown."""
+    """Describe the routers. Raises ConfigError if the policy is unknown, or if there are too many."""
+    if options.routers > _MAX_ROUTERS:
+        raise ConfigError(f"a simulation has at most {_MAX_ROUTERS} routers")
     name, objectives = resolve_policy(policy), build_objectives(options)
-    return Routing(name, objectives, options.dispatch, options.admission, has_kv_events=options.kv_events, seed=seed)
+    return Routing(name, objectives, options.dispatch, options.admission, options.kv_events, seed, options.routers)
 
 
 def load_windows(options: SimOptions, num_windows: int, max_requests: int) -> list[list[Request]]:

@@ -5,6 +5,8 @@ This module stands in for the router's HTTP backends. It gives the scheduler onl
 
 from __future__ import annotations
 
+from bisect import bisect_right
+from collections import ChainMap
 from collections.abc import Generator, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
@@ -18,6 +20,9 @@ from kvferry.router.backends.vllm.overlap import Overlap
 from kvferry.router.fleet.instances import VLLM, Instance, KvFormat
 from kvferry.router.fleet.registry import Registry
 from kvferry.router.scheduling.history import RoutingHistory, hash_prefixes
+from kvferry.router.scheduling.peers.messages import Batch
+from kvferry.router.scheduling.peers.mirror import Mirror
+from kvferry.router.scheduling.peers.outbox import Outbox
 from kvferry.router.scheduling.policy import Demand, Failures, Flight, PlacementPolicy
 from kvferry.router.scheduling.scheduler import Scheduler
 from kvferry.sim.admission import Gate
@@ -35,12 +40,15 @@ __all__ = ["Routing", "Simulation"]
 _MODEL = "simulated"
 _HIT_WEIGHT = 4.0
 _SCRAPE_SECONDS = 2.0
+_EXCHANGE_SECONDS = 0.005  # From a router's message to its peers.
+# Exact routing waits this long for each new token of a prompt. It is the speed of vLLM's default tokenizer.
+_TOKENIZE_SECONDS = 3.3e-6
 _CONNECTOR: dict[str, Any] = {"remote_other_ranks": []}  # Identifies KvferryConnector in a prefill response.
 
 
 @dataclass(frozen=True, slots=True)
 class Routing:
-    """The settings of the simulated router."""
+    """The settings of the simulated routers. Each request reaches one of them at random."""
 
     policy: str
     objectives: Objectives
@@ -48,26 +56,92 @@ class Routing:
     admission: Admission = Admission.OFF
     has_kv_events: bool = True
     seed: int = 0
+    num_routers: int = 1
 
 
 class Simulation:
     """One run. ``policy`` replaces the one that ``routing`` names, as for a parameter sweep."""
 
     def __init__(self, spec: ClusterSpec, routing: Routing, policy: PlacementPolicy | None = None) -> None:
-        self._env, self._spec, self._routing = Environment(), spec, routing
+        self._env = Environment()
         self.cluster = Cluster(self._env, spec)
-        self.scheduler = Scheduler(_register(spec), policy or create_policy(routing.policy, spec.engine, routing.objectives))
-        self._history = None if routing.policy == "load" else RoutingHistory()
-        self._overlap, self._rng = Overlap(), Random(routing.seed)
-        self._gate = None if routing.admission is Admission.OFF else Gate(self._env, self._create_controller())
-        self._usage: dict[str, float] = {}  # Of each KV cache, at the last scrape.
-        self._outcomes: dict[int, Outcome] = {}
+        self._routers = [_Router(self.cluster, routing, policy, number) for number in range(routing.num_routers)]
+        for router in self._routers:
+            router.connect([each for each in self._routers if each is not router])
+        self.scheduler = self._routers[0].scheduler
+        self._balancer = Random(routing.seed)
 
     def run(self, requests: Sequence[Request]) -> list[Outcome | None]:
         """Serve requests that are in arrival order, and return their outcomes. None stands for an unserved request."""
+        for number, router in enumerate(self._routers):
+            self._env.process(self._scrape(router, _SCRAPE_SECONDS * number / len(self._routers), requests))
         self._env.process(self._arrive(requests))
         self._env.run()
-        return [self._outcomes.get(each.number) for each in requests]
+        outcomes = ChainMap(*(router.outcomes for router in self._routers))
+        return [outcomes.get(each.number) for each in requests]
+
+    def _arrive(self, requests: Sequence[Request]) -> Generator[Event, Any, None]:
+        env = self._env
+        for request in requests:
+            yield env.timeout(max(0.0, request.seconds - env.now))
+            if request.num_prompt_tokens + request.num_output_tokens <= self.cluster.spec.engine.kv_tokens:
+                env.process(self._balancer.choice(self._routers).admit(request))
+
+    def _scrape(self, router: _Router, phase: float, requests: Sequence[Request]) -> Generator[Event, Any, None]:
+        """Scrape while any router has a queue, and before each arrival, so that a gap in the trace costs no events."""
+        env = self._env
+        arrivals = [each.seconds for each in requests]
+        yield env.timeout(phase)
+        while True:
+            router.scrape()
+            num_arrived = bisect_right(arrivals, env.now)
+            if any(each.num_waiting for each in self._routers):
+                num_periods = 1.0
+            elif num_arrived < len(arrivals):
+                num_periods = max(1.0, (arrivals[num_arrived] - env.now) // _SCRAPE_SECONDS)
+            else:
+                return
+            yield env.timeout(num_periods * _SCRAPE_SECONDS)
+
+
+class _Router:
+    """One router. It sends its flights and its routing history to its ``peers``, as through a directory."""
+
+    def __init__(self, cluster: Cluster, routing: Routing, policy: PlacementPolicy | None, number: int) -> None:
+        self.cluster = cluster
+        self.outcomes: dict[int, Outcome] = {}
+        self.num_waiting = 0
+        self._env = cluster.env
+        self._spec = cluster.spec
+        self._routing = routing
+        policy = policy or create_policy(routing.policy, self._spec.engine, routing.objectives)
+        self.scheduler = Scheduler(_register(self._spec), policy)
+        self._history = None if routing.policy == "load" else RoutingHistory()
+        self._overlap = Overlap()
+        self._rng = Random(routing.seed + (number << 32))
+        self._gate = None if routing.admission is Admission.OFF else Gate(self._env, self._create_controller())
+        self._usage: dict[str, float] = {}  # Of each KV cache, at the last scrape.
+        self._peers: Sequence[_Router] = ()
+        self._outbox = Outbox(str(number), lambda: self._env.process(self._send()))
+        self._mirror = Mirror(self.scheduler)
+
+    def connect(self, peers: Sequence[_Router]) -> None:
+        self._peers = peers
+        self._outbox.has_peers = bool(peers)
+        self.scheduler.outbox = self._outbox
+
+    def receive(self, batch: Batch) -> None:
+        self._mirror.apply(batch, self._env.now)
+        if self._history:
+            for route in batch.routes:
+                self._history.record(route.prefixes, route.names)
+
+    def _send(self) -> Generator[Event, Any, None]:
+        if not self._outbox.is_empty:
+            batch = self._outbox.take(self._env.now)
+            yield self._env.timeout(_EXCHANGE_SECONDS)
+            for peer in self._peers:
+                peer.receive(batch)
 
     def _create_controller(self) -> Controller:
         goals = self._routing.objectives
@@ -77,32 +151,26 @@ class Simulation:
         controller.num_decode_instances = self._spec.num_decodes
         return controller
 
-    def _arrive(self, requests: Sequence[Request]) -> Generator[Event, Any, None]:
-        env = self._env
-        for request in requests:
-            # Only the latest scrape before an arrival matters, so a gap in the trace costs no events.
-            if (scraped_at := request.seconds - request.seconds % _SCRAPE_SECONDS) > env.now:
-                yield env.timeout(scraped_at - env.now)
-                self._scrape()
-            yield env.timeout(max(0.0, request.seconds - env.now))
-            if request.num_prompt_tokens + request.num_output_tokens <= self._spec.engine.kv_tokens:
-                env.process(self._admit(request))
-
-    def _scrape(self) -> None:
+    def scrape(self) -> None:
         for name, engine in self.cluster.engines.items():
             self._usage[name] = engine.cache.num_used_tokens / engine.spec.kv_tokens
             self.scheduler.report_engine_load(
                 name, engine.num_running + len(engine.waiting), self._env.now, engine.spec.kv_tokens
             )
 
-    def _admit(self, request: Request) -> Generator[Event, Any, None]:
+    def admit(self, request: Request) -> Generator[Event, Any, None]:
         is_exact = self._routing.has_kv_events and self._routing.dispatch is not Dispatch.SGLANG  # Events replace the history.
         prefixes = [] if is_exact else _hash_prompt(request, self._spec.engine.block_tokens)
         entry = Entry(self._build_demand(request, prefixes), "", self._env.now)
+        self.num_waiting += 1
+        num_new = entry.demand.prompt_tokens * (1 - max(entry.demand.hit_ratios.values(), default=0.0))
+        yield self._env.timeout(num_new * _TOKENIZE_SECONDS)
         is_admitted = self._gate is None or (yield from self._gate.enter(entry))
+        self.num_waiting -= 1
         if is_admitted and (flight := self.scheduler.place(entry.demand, Failures(), self._env.now, self._rng)):
             if self._history:
                 self._history.record(prefixes, flight.pair.key)
+                self._outbox.add_route(prefixes, flight.pair.key, {}, self._env.now)
             yield from self._serve(request, flight)
         if self._gate:
             self._gate.leave(entry)
@@ -123,7 +191,7 @@ class Simulation:
         yield decode.finished
         flight.finish(env.now, request.num_output_tokens)
         num_cached = (prefill or decode).num_cached
-        self._outcomes[request.number] = Outcome(request, ttft, env.now - request.seconds, num_cached, handoff is None)
+        self.outcomes[request.number] = Outcome(request, ttft, env.now - request.seconds, num_cached, handoff is None)
 
     def _build_demand(self, request: Request, prefixes: Sequence[tuple[int, float]]) -> Demand:
         """Estimate hits from the routing history. KV events and stores make them exact."""

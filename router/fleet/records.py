@@ -51,7 +51,7 @@ class Record:
     """The mutable state of one instance.
 
     Attributes:
-        load: Requests that this router has in flight there.
+        load: Requests in flight there. ``num_mirrored`` of them are those that other routers have reported.
         last_chosen: Sequence number of the last request that was routed there. Negative, in listing order, before the first.
         pairs: Its tracked pairs as the prefill side and as the decode side, by partner name.
         num_ranks: Its data-parallel ranks. ``load`` and ``backlog`` are sums over them.
@@ -71,6 +71,7 @@ class Record:
     num_ranks: int = 1
     rejects_key: bool = False
     features_off: tuple[FeatureOff, ...] = ()
+    num_mirrored: int = 0
 
     @property
     def is_paused(self) -> bool:

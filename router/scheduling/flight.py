@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from enum import Enum
 
 from kvferry.router.fleet.instances import Pair
+from kvferry.router.fleet.records import Record
 from kvferry.router.scheduling.estimates.engines import prefill_features
 from kvferry.router.scheduling.estimates.network import Transfer
 from kvferry.router.scheduling.estimates.stalls import Stream
@@ -38,6 +39,8 @@ class Flight:
         decode_hit_weight: The number of requests in flight that a full hit on the receiver of the hand-off outweighs.
         times: When each kind of progress was reported.
         holds_prefill: Whether it counts as load on the prefill side.
+        is_mirrored: Whether it belongs to another router.
+        on_report: Called with the name and the numbers of each report that has an effect.
     """
 
     def __init__(
@@ -50,7 +53,10 @@ class Flight:
         fetch: bool,
         reason: str,
         had_prefills: bool,
+        is_mirrored: bool = False,
     ) -> None:
+        self.is_mirrored = is_mirrored
+        self.on_report: Callable[..., None] = lambda *_: None
         self.demand, self.prediction, self.runners_up, self.fetch = forecast.demand, prediction, runners_up, fetch
         self.prefill, self.decode = prediction.plan.record, prediction.decode
         self.pair = Pair(self.prefill.instance, self.decode.instance)
@@ -71,8 +77,8 @@ class Flight:
     def start(self, now: float) -> None:
         """Add the request to its instances and links. The scheduler calls this."""
         prediction, plan = self.prediction, self.prediction.plan
-        self.prefill.load += self.holds_prefill
-        self.decode.load += 1
+        self._add_load(self.prefill, self.holds_prefill)
+        self._add_load(self.decode, 1)
         self.decode.backlog.num_decodes += 1
         self.decode.backlog.decode_tokens += self.num_tokens
         self.prefill.backlog.streams.add_stall(now + plan.queue, plan.compute, now)
@@ -102,6 +108,7 @@ class Flight:
         if self.demand.needs_handoff:  # Such an engine responds only after the transfer.
             now -= min(self.prediction.transfer, (now - self.times[Progress.DISPATCHED]) / 2)
         if self._is_queued and self._note(Progress.PREFILL_DONE, now):
+            self.on_report("prefill_done", prompt_tokens, -1 if cached_tokens is None else cached_tokens)
             plan, num_tokens = self.prediction.plan, prompt_tokens or self.num_tokens
             if prompt_tokens:
                 self._profile.tokens_per_byte.add(prompt_tokens, self.demand.prompt_bytes)
@@ -123,7 +130,9 @@ class Flight:
 
     def release_prefill(self, now: float) -> None:
         """Report that the prefill instance no longer works on the request, whether or not it succeeded."""
-        self.prefill.load -= self.holds_prefill
+        if self.holds_prefill or self._is_queued:
+            self.on_report("release_prefill")
+        self._add_load(self.prefill, -self.holds_prefill)
         self.holds_prefill = False
         if self._is_queued:
             self._dequeue(None, now)
@@ -136,6 +145,7 @@ class Flight:
         is_valid = 0 <= seconds < math.inf and 0 <= tail_seconds < math.inf
         if self._transfer is None or not is_valid or not self._note(Progress.TRANSFER_DONE, now):
             return
+        self.on_report("transfer_done", num_tokens, num_bytes, seconds, tail_seconds)
         plan, self._tail_seconds = self.prediction.plan, tail_seconds
         self._network.close(self._transfer)
         if num_bytes and seconds > 0:
@@ -150,6 +160,7 @@ class Flight:
         if self.pair.is_aggregated:
             self.prefill_done(now)
         if self._note(Progress.FIRST_TOKEN, now):
+            self.on_report("first_token")
             stream = self._stream
             stream.start, stream.is_awaited, stream.stalled = now, False, max(0.0, self.decode.backlog.busy_until - now)
             self._batch_at_start = self._measure_batch()
@@ -159,14 +170,20 @@ class Flight:
         if not self._note(Progress.FINISHED, now):
             return
         self.release_prefill(now)
+        self.on_report("finish", output_tokens)
         for transfer in filter(None, (self._fetch, self._transfer)):
             self._network.close(transfer)
         if output_tokens > 0 and not self.demand.aggregated:
             self._learn_decode(now, output_tokens)
         self.decode.backlog.streams.pop(self._stream, None)
-        self.decode.load -= 1
+        self._add_load(self.decode, -1)
         self.decode.backlog.num_decodes -= 1
         self.decode.backlog.decode_tokens -= self.num_tokens
+
+    def _add_load(self, record: Record, count: int) -> None:
+        record.load += count
+        if self.is_mirrored:
+            record.num_mirrored += count
 
     def _note(self, progress: Progress, now: float) -> bool:
         if progress in self.times or Progress.FINISHED in self.times:

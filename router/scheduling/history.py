@@ -21,12 +21,18 @@ _ENDS = list(accumulate(range(160), lambda end, _: end + max(_MIN_STEP_BYTES, en
 _STEPS = [(slice(start, end), end) for start, end in pairwise(_ENDS)]
 
 
+def seed_scope(scope: Hashable) -> int:
+    """Hash a scope of strings, bytes and numbers to the same value in every process."""
+    return xxh3_64_intdigest(repr(scope).encode())
+
+
 def hash_prefixes(scope: Hashable, prompt: bytes | memoryview) -> list[_Prefix]:
     """Return (hash, fraction of the prompt) for prefixes of increasing length. Different scopes give unrelated hashes.
 
     Each prefix is an eighth longer than the previous one, so their number is logarithmic in the prompt's length.
     """
-    key, size = hash(scope) % (1 << 64), len(prompt)
+    key = seed_scope(scope)
+    size = len(prompt)
     text = prompt if size <= _MAX_COPIED_BYTES else memoryview(prompt)
     return [(key := xxh3_64_intdigest(text[step], key), end / size) for step, end in _STEPS[: bisect_right(_ENDS, size) - 1]]
 

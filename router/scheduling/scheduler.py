@@ -13,6 +13,7 @@ from kvferry.router.scheduling.estimates.network import Network
 from kvferry.router.scheduling.forecast import Prediction, PrefillPlan
 from kvferry.router.scheduling.joint import Joint
 from kvferry.router.scheduling.least_load import LeastLoad
+from kvferry.router.scheduling.peers.outbox import Outbox
 from kvferry.router.scheduling.policy import (
     MIN_HIT_RATIO,
     Candidates,
@@ -36,6 +37,7 @@ class Scheduler:
     def __init__(self, registry: Registry, policy: PlacementPolicy | None = None) -> None:
         self.registry, self.policy = registry, policy or _DEFAULT
         self.network = Network()
+        self.outbox: Outbox | None = None  # Set if the router has a directory to share.
         self._profiles: dict[tuple[str, str], Profile] = {}
         self._num_chosen = 0
 
@@ -44,7 +46,20 @@ class Scheduler:
         if (chosen := self._choose(demand, failures, now, rng)) is None:
             return None
         choice, forecast, had_prefills = chosen
-        return self._dispatch(choice, forecast, now, had_prefills=had_prefills)
+        flight = self._dispatch(choice, forecast, now, had_prefills=had_prefills)
+        if self.outbox is not None:
+            self.outbox.follow(flight, now)
+        return flight
+
+    def adopt(self, demand: Demand, prefill: str, decode: str, now: float) -> Flight | None:
+        """Count a request that another router has placed, or return None if this one does not know its instances."""
+        records = self.registry.records
+        if prefill not in records or decode not in records:
+            return None
+        choice = Choice(records[prefill], records[decode])
+        candidates = Candidates((choice.prefill,), (choice.decode,), allows_local=True)
+        forecast = self._create_forecast(demand, candidates, now)
+        return self._dispatch(choice, forecast, now, had_prefills=True, is_mirrored=True)
 
     def preview(self, demand: Demand, ahead: Collection[PrefillPlan], now: float, rng: Rng) -> tuple[PrefillPlan, bool] | None:
         """Return the prefill that the policy would choose after those ``ahead``, and whether it may fetch. Nothing is placed."""
@@ -120,17 +135,18 @@ class Scheduler:
         source = self.registry.records.get(max(stored, key=stored.__getitem__)) if stored else None
         return Forecast(demand, self.get_profile(candidates.decodes[0].instance), self.network, source, now)
 
-    def _dispatch(self, choice: Choice, forecast: Forecast, now: float, *, had_prefills: bool) -> Flight:
+    def _dispatch(self, choice: Choice, forecast: Forecast, now: float, *, had_prefills: bool, is_mirrored: bool = False) -> Flight:
         self._num_chosen += 2
         choice.prefill.last_chosen, choice.decode.last_chosen = self._num_chosen - 1, self._num_chosen
         flight = Flight(
             forecast,
             choice.prediction or forecast.predict(_plan_prefill(choice, forecast), choice.decode),
             choice.runners_up,
-            self.policy.observe,
+            (_DEFAULT if is_mirrored else self.policy).observe,
             fetch=choice.fetch,
             reason=choice.reason,
             had_prefills=had_prefills,
+            is_mirrored=is_mirrored,
         )
         flight.start(now)
         return flight

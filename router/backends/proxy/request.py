@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Any, ClassVar, Generic, TypeVar
 
 import msgspec
@@ -21,6 +21,7 @@ from kvferry.router.backends.proxy.failover.journal import Journal
 from kvferry.router.backends.proxy.failover.transcript import Transcript
 from kvferry.router.backends.proxy.miss_tracking import MissTracker
 from kvferry.router.backends.proxy.native import NativeStream
+from kvferry.router.backends.proxy.prefixes.homes import Conversation, identify_conversation
 from kvferry.router.backends.proxy.raw import outline
 from kvferry.router.backends.proxy.resume import trail as trails
 from kvferry.router.backends.proxy.resume.trail import Trail
@@ -131,6 +132,7 @@ class ProxyRequest(ABC, Generic[B]):
         has_adapter = isinstance(adapter, str) and backend.cluster.registry.serves(adapter, SGLANG)
         self.model = self._model = backend.resolve_model(str((adapter if has_adapter else call.body.get("model")) or ""))
         self._prefixes: list[tuple[int, float]] = []
+        self._conversation: Conversation | None = None
         self._prompt_size: tuple[int, int] | None = None
 
     @property
@@ -161,6 +163,9 @@ class ProxyRequest(ABC, Generic[B]):
             if self._backend.max_failovers:
                 self._start_recording(pair)
         attempt = self._create_attempt(pair)
+        cluster = self._backend.cluster
+        if cluster.scheduler.outbox is not None:
+            cluster.scheduler.outbox.add_route(self._prefixes, pair.key, self._ranks, cluster.clock.now())
         if self.misses and not self.is_resumed:
             name = pair.prefill.name
             self.misses.dispatch(self.model, self._backend.monitors[name], pair.decode.label, self._ranks.get(name))
@@ -211,7 +216,21 @@ class ProxyRequest(ABC, Generic[B]):
     def _create_attempt(self, pair: Pair) -> Attempt: ...
 
     def _hash_prompt(self, prompt: bytes) -> None:
-        self._prefixes = hash_prefixes((self._model, self.call.body.get("cache_salt")), prompt)
+        scope = self._model, self.call.body.get("cache_salt")
+        self._prefixes = hash_prefixes(scope, prompt)
+        self._conversation = identify_conversation(scope, prompt)
+
+    def _add_homes(self, demand: Demand) -> Demand:
+        """Expect a conversation on its home instances if it could not be looked up, and the history lacks its last turn."""
+        conversation = self._conversation
+        if conversation is None or conversation.is_known(demand.hit_ratios):
+            return demand
+        hits = dict(demand.hit_ratios)
+        for side in (0, 1):
+            home = conversation.choose_home(self._backend.cluster.registry.list_ready(demand.model, demand.engine, side))
+            if home is not None and self._backend.monitors[home].has_prefix_cache:
+                hits[home] = conversation.earlier_ratio
+        return replace(demand, hit_ratios=hits)
 
     async def _estimate_hits(self) -> dict[str, float]:
         """Refresh the model lists if necessary, and return the hit ratios that the routing history predicts."""

@@ -89,7 +89,8 @@ class SglangRequest(ProxyRequest[SglangBackend]):
         demand = replace(self._build_demand(hits, aggregated=not splits), needs_handoff=splits)
         if not splits or self._backend.history is None or self.is_sample or self.is_resumed:
             return demand
-        return await prefixes.refine(self._backend, demand, self.call)
+        refined = await prefixes.refine(self._backend, demand, self.call)
+        return self._add_homes(demand) if refined is demand else refined
 
     def _find_trail_obstacle(self) -> str | None:
         if name := next((each for each in _UNRECORDED_OUTPUTS if is_set(self.call.body, each)), None):

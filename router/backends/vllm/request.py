@@ -68,7 +68,7 @@ class VllmRequest(ProxyRequest[VllmBackend]):
 
         if self._backend.prefixes.has_stores:
             self.run.permit.lookahead = QueuedPrefetch(self._backend.prefetcher, look_up)
-        return found[0] if found else demand
+        return found[0] if found else self._add_homes(demand)
 
     def _create_attempt(self, pair: Pair) -> VllmAttempt:
         had_choice = (flight := self.run.feedback.flight) is not None and flight.had_prefills

@@ -58,10 +58,10 @@ class Backlog:
 
     Attributes:
         busy_until: When its prefill queue is expected to be empty.
-        num_prefills: This router's requests in that queue.
-        num_decodes: This router's requests that decode there, or will after their prefill.
+        num_prefills: The flights in that queue, of this router and mirrored.
+        num_decodes: The flights that decode there, or will after their prefill.
         decode_tokens: Their prompt tokens.
-        num_foreign: Requests from elsewhere, such as other routers, when the engine's metrics were last read.
+        num_foreign: Requests that are no flight here, when the engine's metrics were last read.
         capacity_tokens: The size of the engine's KV cache.
         total_prefill_seconds: The predicted time of all prefills that were ever sent there.
         streams: The responses of ``num_decodes``.
@@ -122,6 +122,10 @@ class Backlog:
         self.num_prefills -= 1
         self._queued_seconds -= seconds
         self._foreign_until = max(now, self._foreign_until) + seconds
+
+    def get_foreign_seconds(self, now: float) -> float:
+        """Return what is left of the prefills whose end this router will not see."""
+        return max(0.0, self._foreign_until - now)
 
     def set_foreign_prefills(self, seconds: float, now: float) -> None:
         """Replace the prefill time that requests from elsewhere add to the queue."""

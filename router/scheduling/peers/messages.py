@@ -1,0 +1,49 @@
+"""What routers send each other about their requests. Other releases read these too, so only add fields with defaults."""
+
+from __future__ import annotations
+
+from msgspec import Struct
+
+
+class Dispatch(Struct, omit_defaults=True):
+    """A flight has started. Its ``number`` is unique in its router, and the fields from ``model`` on are those of its demand."""
+
+    number: int
+    prefill: str
+    decode: str
+    model: str
+    engine: str
+    prompt_tokens: int
+    prompt_bytes: int
+    hit_ratios: dict[str, float]
+    stored_ratios: dict[str, float]
+    aggregated: bool = False
+    needs_handoff: bool = False
+    streams: bool = True
+
+
+class Report(Struct, array_like=True):
+    """A call of the method ``name`` of a flight, with the arguments behind the time. An unknown count is -1."""
+
+    number: int
+    name: str
+    values: tuple[float, ...]
+
+
+class Route(Struct, array_like=True):
+    """An entry of the routing history: these results of ``hash_prefixes`` went to these instances and data-parallel ranks."""
+
+    prefixes: list[tuple[int, float]]
+    names: tuple[str, ...]
+    ranks: dict[str, int]
+
+
+class Batch(Struct):
+    """A router's messages since its previous batch. Its batches are numbered, and ``sent_at`` is on its own clock."""
+
+    router: str
+    number: int
+    sent_at: float
+    dispatches: list[Dispatch]
+    reports: list[Report]
+    routes: list[Route]

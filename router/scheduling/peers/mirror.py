@@ -1,0 +1,107 @@
+"""Replays other routers' flights on this router's scheduler, where they count as load and train the estimates."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+
+from kvferry.router.scheduling.peers.messages import Batch, Dispatch, Report
+from kvferry.router.scheduling.policy import Demand, Flight
+from kvferry.router.scheduling.scheduler import Scheduler
+
+HEARTBEAT_SECONDS = 1.0
+"""A router with unfinished flights sends a batch at least this often."""
+
+_SILENT_SECONDS = 4 * HEARTBEAT_SECONDS
+_FORGOTTEN_SECONDS = 600.0
+# The timings of a batch that is later than this would mislead the estimates.
+_MAX_LATE_SECONDS = 0.5
+_MAX_CLOCK_DRIFT = 1e-3
+
+
+@dataclass(slots=True)
+class _Peer:
+    """Another router. ``min_delay`` is that of its fastest batch, including the difference between the two clocks."""
+
+    last_batch: int
+    received_at: float
+    min_delay: float
+    flights: dict[int, Flight] = field(default_factory=dict)
+
+
+class Mirror:
+    """The unfinished flights of the other routers. If a router's batches stop or have a gap, its flights are dropped."""
+
+    def __init__(self, scheduler: Scheduler) -> None:
+        self._scheduler = scheduler
+        self._peers: dict[str, _Peer] = {}
+
+    def apply(self, batch: Batch, now: float) -> None:
+        delay = now - batch.sent_at
+        peer = self._peers.setdefault(batch.router, _Peer(-1, now, delay))
+        if batch.number <= peer.last_batch:  # A write was retried.
+            return
+        has_gap = batch.number > peer.last_batch + 1
+        peer.min_delay = min(delay, peer.min_delay + _MAX_CLOCK_DRIFT * (now - peer.received_at))
+        peer.last_batch = batch.number
+        peer.received_at = now
+        is_late = delay > peer.min_delay + _MAX_LATE_SECONDS
+        if has_gap or is_late:
+            _drop_flights(peer, now)
+        if is_late:
+            return
+        for dispatch in batch.dispatches:
+            if flight := self._scheduler.adopt(_read_demand(dispatch), dispatch.prefill, dispatch.decode, now):
+                peer.flights[dispatch.number] = flight
+        for report in batch.reports:
+            if report.number in peer.flights:
+                _replay(peer.flights, report, now)
+
+    def clear(self, now: float) -> None:
+        for peer in self._peers.values():
+            _drop_flights(peer, now)
+
+    def expire(self, now: float) -> None:
+        """Drop the flights of routers that have died or lost the directory."""
+        for name, peer in list(self._peers.items()):
+            if now - peer.received_at > _SILENT_SECONDS:
+                _drop_flights(peer, now)
+            if now - peer.received_at > _FORGOTTEN_SECONDS:
+                del self._peers[name]
+
+
+def _read_demand(dispatch: Dispatch) -> Demand:
+    return Demand(
+        dispatch.model,
+        hit_ratios=dispatch.hit_ratios,
+        aggregated=dispatch.aggregated,
+        engine=dispatch.engine,
+        needs_handoff=dispatch.needs_handoff,
+        prompt_tokens=dispatch.prompt_tokens,
+        prompt_bytes=dispatch.prompt_bytes,
+        stored_ratios=dispatch.stored_ratios,
+        streams=dispatch.streams,
+    )
+
+
+def _replay(flights: dict[int, Flight], report: Report, now: float) -> None:
+    flight = flights[report.number]
+    match report.name, report.values:
+        case "prefill_done", (num_tokens, num_cached, *_):
+            flight.prefill_done(now, int(num_tokens), int(num_cached) if num_cached >= 0 else None, is_sending=True)
+        case "release_prefill", _:
+            flight.release_prefill(now)
+        case "transfer_done", (num_tokens, num_bytes, seconds, tail_seconds, *_):
+            flight.transfer_done(now, int(num_tokens), int(num_bytes), seconds, tail_seconds)
+        case "first_token", _:
+            flight.first_token(now)
+        case "finish", (num_outputs, *_):
+            flight.finish(now, int(num_outputs))
+            del flights[report.number]
+        case _:
+            pass
+
+
+def _drop_flights(peer: _Peer, now: float) -> None:
+    for flight in peer.flights.values():
+        flight.finish(now)
+    peer.flights.clear()
