@@ -519,6 +519,17 @@ class BlockPool:
         """
         return self._cache.changes(position)
 
+    def list_changed(self, position: int, max_events: int) -> list[BlockKey] | None:
+        """Return the keys of the next journal events, or None if ``position`` has left the journal."""
+        entries = self.tree.journal.read(position)
+        return None if entries is None else [key for key, _ in entries][:max_events]
+
+    def list_keys(self, start: int, count: int) -> list[BlockKey] | None:
+        """Return the keys that are stored in ``count`` blocks from the ID ``start`` on, or None beyond the last block."""
+        if start >= len(self._blocks):
+            return None
+        return [block.key for block in self._blocks[start : start + count] if block.key]
+
     def scan_keys(self, tenant: Namespace | None = None) -> Iterator[list[BlockKey]]:
         """Yield the stored keys, or those of one tenant, in short batches. The pool may change between two, and needs no lock."""
         blocks = list(self.stored().values())
