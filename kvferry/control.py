@@ -174,6 +174,8 @@ class TakeOver:
     source: NodeAddress
     keys: tuple[BlockKey, ...]
     timeout_seconds: float
+    namespace: Namespace = NO_NAMESPACE
+    stamp: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -236,6 +238,7 @@ class FetchBlocks:
     spare_only: bool
     namespace: Namespace = NO_NAMESPACE
     copy_id: str = ""
+    stamp: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -253,6 +256,7 @@ class OpenRank:
         store_rank: The local rank of the first of them.
         store_obstacle: Why the engine cannot use a store, if it cannot.
         pci_address: The address of the rank's GPU, whose NUMA node its pools prefer.
+        is_store_block_major: Whether every rank accesses all of the shared store pool, instead of a part of its own.
     """
 
     kind: str
@@ -267,6 +271,7 @@ class OpenRank:
     store_rank: int = 0
     store_obstacle: str = ""
     pci_address: str = ""
+    is_store_block_major: bool = False
 
 
 @dataclass(frozen=True, slots=True)

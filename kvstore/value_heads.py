@@ -33,10 +33,16 @@ __all__ = [
     "read_header",
 ]
 
+VALUES_MODEL = "kvferry values/"
 HEAD_MAGIC = b"kvfval01"
 NONCE_BYTES = 16
 _HEADER = struct.Struct(f"<8sQ{NONCE_BYTES}s32x")  # The padding aligns the value to a cache line.
 HEADER_BYTES = _HEADER.size
+_VERSION = struct.Struct(f"<8s24xQ{KEY_BYTES}s8x")  # Earlier releases leave these fields zero, and ignore them.
+_STAMP = struct.Struct("<Q")
+_STAMP_START = 32
+ALIAS_START = 40
+_NO_ALIAS = bytes(KEY_BYTES)
 MARKER_BYTES = 4
 _MARKER_START, _MARKER_END = 8, 8 + MARKER_BYTES
 
@@ -64,6 +70,18 @@ class Header(NamedTuple):
         """Return the keys of all blocks of the value."""
         seeds = (head + self.nonce + index.to_bytes(4, "little") for index in range(1, self.count_blocks(block_bytes)))
         return head, *(BlockKey(hashlib.blake2b(seed, digest_size=KEY_BYTES).digest()) for seed in seeds)
+
+
+class Version(NamedTuple):
+    """The part of a header that orders the puts of a value.
+
+    Attributes:
+        stamp: When a sidecar stored the value, or 0 if that was an earlier release.
+        alias: The key that the head would have with the default block size, if it has another. It orders puts across sizes.
+    """
+
+    stamp: int
+    alias: BlockKey | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,6 +112,19 @@ def is_head(arena: npt.NDArray[np.uint8], layout: Layout, block: BlockId) -> boo
     """Return whether a block of a pool begins like a head. Only clients store values, and their blocks are contiguous."""
     start = block * layout.block_bytes
     return layout.order == CROSS_LAYER and arena[start : start + len(HEAD_MAGIC)].tobytes() == HEAD_MAGIC
+
+
+def read_version(arena: npt.NDArray[np.uint8], layout: Layout, block: BlockId) -> Version | None:
+    """Return the version in a block of a pool, or None if it is not a head."""
+    block_bytes = layout.block_bytes
+    if block_bytes < HEADER_BYTES or layout.order != CROSS_LAYER:
+        return None
+    magic, stamp, alias = _VERSION.unpack_from(arena.data, block * block_bytes)
+    return Version(stamp, None if alias == _NO_ALIAS else alias) if magic == HEAD_MAGIC else None
+
+
+def write_stamp(arena: npt.NDArray[np.uint8], layout: Layout, block: BlockId, stamp: int) -> None:
+    _STAMP.pack_into(arena.data, block * layout.block_bytes + _STAMP_START, stamp)
 
 
 def read_header(arena: npt.NDArray[np.uint8], layout: Layout, block: BlockId) -> Header | None:

@@ -99,6 +99,288 @@ HANDOFF_OUTCOME_FAILED: HandoffOutcome.ValueType  # 2
 Global___HandoffOutcome: _TypeAlias = HandoffOutcome  # noqa: Y015
 
 @_typing.final
+class FloorScope(_message.Message):
+    """What an erase covers. Without any field, that is everything."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TENANT_FIELD_NUMBER: _builtins.int
+    WEIGHTS_FIELD_NUMBER: _builtins.int
+    MARKER_FIELD_NUMBER: _builtins.int
+    tenant: _builtins.int
+    """The 8-byte BLAKE2b of a tenant's name as a big-endian number, or 0 for the blocks without a tenant."""
+    weights: _builtins.str
+    """The digest of a model's fingerprint, as 16 hex digits."""
+    marker: _builtins.bytes
+    """Only the values whose keys have these bytes 8 to 11. It excludes the other fields."""
+    def __init__(
+        self,
+        *,
+        tenant: _builtins.int | None = ...,
+        weights: _builtins.str = ...,
+        marker: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_tenant", b"_tenant", "tenant", b"tenant"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_tenant", b"_tenant", "marker", b"marker", "tenant", b"tenant", "weights", b"weights"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__tenant: _TypeAlias = _typing.Literal["tenant"]  # noqa: Y015
+    _WhichOneofArgType__tenant: _TypeAlias = _typing.Literal["_tenant", b"_tenant"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__tenant) -> _WhichOneofReturnType__tenant | None: ...
+
+Global___FloorScope: _TypeAlias = FloorScope  # noqa: Y015
+
+@_typing.final
+class Floor(_message.Message):
+    """Whatever was stored in the scope before the stamp is dead. A stamp is a reading of the fleet's clock in nanoseconds."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SCOPE_FIELD_NUMBER: _builtins.int
+    STAMP_FIELD_NUMBER: _builtins.int
+    KEPT_FIELD_NUMBER: _builtins.int
+    stamp: _builtins.int
+    kept: _builtins.bytes
+    """The values that are spared: for each, its 16-byte key and the little-endian stamp that applies to it instead."""
+    @_builtins.property
+    def scope(self) -> Global___FloorScope: ...
+    def __init__(
+        self,
+        *,
+        scope: Global___FloorScope | None = ...,
+        stamp: _builtins.int = ...,
+        kept: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["scope", b"scope"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["kept", b"kept", "scope", b"scope", "stamp", b"stamp"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___Floor: _TypeAlias = Floor  # noqa: Y015
+
+@_typing.final
+class SyncOrderRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SENDER_FIELD_NUMBER: _builtins.int
+    CONTROL_FIELD_NUMBER: _builtins.int
+    RECEIVER_FIELD_NUMBER: _builtins.int
+    CLOCK_FIELD_NUMBER: _builtins.int
+    FLOORS_FIELD_NUMBER: _builtins.int
+    PUTS_FIELD_NUMBER: _builtins.int
+    DELETES_FIELD_NUMBER: _builtins.int
+    WANTS_NEWS_FIELD_NUMBER: _builtins.int
+    control: _builtins.str
+    """The sender's control address."""
+    receiver: _builtins.str
+    """The name of the sidecar that the message is for."""
+    clock: _builtins.int
+    puts: _builtins.bytes
+    """For each change, the value's 16-byte key and a little-endian stamp. Versions below the stamp are dead."""
+    deletes: _builtins.bytes
+    wants_news: _builtins.bool
+    """Before it responds, the receiver is to send what the sender lacks."""
+    @_builtins.property
+    def sender(self) -> _types_pb2.NodeAddress: ...
+    @_builtins.property
+    def floors(self) -> _containers.RepeatedCompositeFieldContainer[Global___Floor]: ...
+    def __init__(
+        self,
+        *,
+        sender: _types_pb2.NodeAddress | None = ...,
+        control: _builtins.str = ...,
+        receiver: _builtins.str = ...,
+        clock: _builtins.int = ...,
+        floors: _abc.Iterable[Global___Floor] | None = ...,
+        puts: _builtins.bytes = ...,
+        deletes: _builtins.bytes = ...,
+        wants_news: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["sender", b"sender"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "control", b"control", "deletes", b"deletes", "floors", b"floors", "puts", b"puts", "receiver", b"receiver", "sender", b"sender", "wants_news", b"wants_news"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SyncOrderRequest: _TypeAlias = SyncOrderRequest  # noqa: Y015
+
+@_typing.final
+class SyncOrderResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INCARNATION_FIELD_NUMBER: _builtins.int
+    CLOCK_FIELD_NUMBER: _builtins.int
+    HAS_MORE_FIELD_NUMBER: _builtins.int
+    incarnation: _builtins.str
+    clock: _builtins.int
+    has_more: _builtins.bool
+    """The time was too short to send all news."""
+    def __init__(
+        self,
+        *,
+        incarnation: _builtins.str = ...,
+        clock: _builtins.int = ...,
+        has_more: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "has_more", b"has_more", "incarnation", b"incarnation"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___SyncOrderResponse: _TypeAlias = SyncOrderResponse  # noqa: Y015
+
+@_typing.final
+class EraseScopeRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SCOPE_FIELD_NUMBER: _builtins.int
+    STAMP_FIELD_NUMBER: _builtins.int
+    IS_POLL_FIELD_NUMBER: _builtins.int
+    stamp: _builtins.int
+    """The stamp that another sidecar has returned for this erase. Without one, a new erase begins."""
+    is_poll: _builtins.bool
+    """Only return the progress of the scope's latest erase."""
+    @_builtins.property
+    def scope(self) -> Global___FloorScope: ...
+    def __init__(
+        self,
+        *,
+        scope: Global___FloorScope | None = ...,
+        stamp: _builtins.int = ...,
+        is_poll: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["scope", b"scope"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_poll", b"is_poll", "scope", b"scope", "stamp", b"stamp"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___EraseScopeRequest: _TypeAlias = EraseScopeRequest  # noqa: Y015
+
+@_typing.final
+class TierErasure(_message.Message):
+    """The progress of an erase in one tier of one pool or sidecar."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TIER_FIELD_NUMBER: _builtins.int
+    IS_DONE_FIELD_NUMBER: _builtins.int
+    NUM_ERASED_FIELD_NUMBER: _builtins.int
+    NUM_UNATTRIBUTED_FIELD_NUMBER: _builtins.int
+    PROBLEM_FIELD_NUMBER: _builtins.int
+    tier: _builtins.str
+    is_done: _builtins.bool
+    num_erased: _builtins.int
+    """In blocks."""
+    num_unattributed: _builtins.int
+    """The blocks that were kept because they name no tenant."""
+    problem: _builtins.str
+    """Why the erase cannot finish for now. The sidecar keeps trying."""
+    def __init__(
+        self,
+        *,
+        tier: _builtins.str = ...,
+        is_done: _builtins.bool = ...,
+        num_erased: _builtins.int = ...,
+        num_unattributed: _builtins.int = ...,
+        problem: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_done", b"is_done", "num_erased", b"num_erased", "num_unattributed", b"num_unattributed", "problem", b"problem", "tier", b"tier"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___TierErasure: _TypeAlias = TierErasure  # noqa: Y015
+
+@_typing.final
+class EraseScopeResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    STAMP_FIELD_NUMBER: _builtins.int
+    TIERS_FIELD_NUMBER: _builtins.int
+    ABSENT_FIELD_NUMBER: _builtins.int
+    stamp: _builtins.int
+    @_builtins.property
+    def tiers(self) -> _containers.RepeatedCompositeFieldContainer[Global___TierErasure]: ...
+    @_builtins.property
+    def absent(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The names of recently seen sidecars that do not respond. They erase the scope when they return."""
+
+    def __init__(
+        self,
+        *,
+        stamp: _builtins.int = ...,
+        tiers: _abc.Iterable[Global___TierErasure] | None = ...,
+        absent: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent", b"absent", "stamp", b"stamp", "tiers", b"tiers"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___EraseScopeResponse: _TypeAlias = EraseScopeResponse  # noqa: Y015
+
+@_typing.final
+class RemoveValuesRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CALL_ID_FIELD_NUMBER: _builtins.int
+    MARKER_FIELD_NUMBER: _builtins.int
+    KEPT_FIELD_NUMBER: _builtins.int
+    call_id: _builtins.str
+    """A repeated call has the same ID."""
+    marker: _builtins.bytes
+    """Bytes 8 to 11 of the keys."""
+    @_builtins.property
+    def kept(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
+        """The keys of values to spare."""
+
+    def __init__(
+        self,
+        *,
+        call_id: _builtins.str = ...,
+        marker: _builtins.bytes = ...,
+        kept: _abc.Iterable[_builtins.bytes] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["call_id", b"call_id", "kept", b"kept", "marker", b"marker"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RemoveValuesRequest: _TypeAlias = RemoveValuesRequest  # noqa: Y015
+
+@_typing.final
+class RemoveValuesResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NUM_REMOVED_FIELD_NUMBER: _builtins.int
+    PROBLEMS_FIELD_NUMBER: _builtins.int
+    num_removed: _builtins.int
+    """The values that this sidecar had."""
+    @_builtins.property
+    def problems(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """What could not be done. The rest has been."""
+
+    def __init__(
+        self,
+        *,
+        num_removed: _builtins.int = ...,
+        problems: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["num_removed", b"num_removed", "problems", b"problems"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RemoveValuesResponse: _TypeAlias = RemoveValuesResponse  # noqa: Y015
+
+@_typing.final
 class PrefetchRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -588,6 +870,7 @@ class OpenRankRequest(_message.Message):
     STORE_RANK_FIELD_NUMBER: _builtins.int
     STORE_OBSTACLE_FIELD_NUMBER: _builtins.int
     PCI_ADDRESS_FIELD_NUMBER: _builtins.int
+    IS_STORE_BLOCK_MAJOR_FIELD_NUMBER: _builtins.int
     kind: _builtins.str
     """The engine's protocol, such as "vllm"."""
     local_rank: _builtins.int
@@ -608,6 +891,8 @@ class OpenRankRequest(_message.Message):
     """Why the engine cannot use a store, if it cannot."""
     pci_address: _builtins.str
     """The address of the rank's GPU, such as 0000:1b:00.0. The rank's pools prefer the memory of its NUMA node."""
+    is_store_block_major: _builtins.bool
+    """Every rank accesses all of the shared store pool, as with MLA, instead of a part of its own."""
     def __init__(
         self,
         *,
@@ -623,10 +908,11 @@ class OpenRankRequest(_message.Message):
         store_rank: _builtins.int = ...,
         store_obstacle: _builtins.str = ...,
         pci_address: _builtins.str = ...,
+        is_store_block_major: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["dp_rank", b"dp_rank", "kind", b"kind", "local_rank", b"local_rank", "num_shards", b"num_shards", "num_store_ranks", b"num_store_ranks", "pci_address", b"pci_address", "pp_size", b"pp_size", "rank", b"rank", "store_obstacle", b"store_obstacle", "store_rank", b"store_rank", "tp_size", b"tp_size", "wants_store", b"wants_store"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dp_rank", b"dp_rank", "is_store_block_major", b"is_store_block_major", "kind", b"kind", "local_rank", b"local_rank", "num_shards", b"num_shards", "num_store_ranks", b"num_store_ranks", "pci_address", b"pci_address", "pp_size", b"pp_size", "rank", b"rank", "store_obstacle", b"store_obstacle", "store_rank", b"store_rank", "tp_size", b"tp_size", "wants_store", b"wants_store"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -762,6 +1048,64 @@ class RevokeGrantResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___RevokeGrantResponse: _TypeAlias = RevokeGrantResponse  # noqa: Y015
+
+@_typing.final
+class ListPoolsRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODES_FIELD_NUMBER: _builtins.int
+    MAX_HANDOFFS_FIELD_NUMBER: _builtins.int
+    FOR_METRICS_FIELD_NUMBER: _builtins.int
+    max_handoffs: _builtins.int
+    """For each pool."""
+    for_metrics: _builtins.bool
+    """Return `series` and `values`, and of the statuses only what the savings are computed from."""
+    @_builtins.property
+    def nodes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The pools' node names. Unknown ones are ignored."""
+
+    def __init__(
+        self,
+        *,
+        nodes: _abc.Iterable[_builtins.str] | None = ...,
+        max_handoffs: _builtins.int = ...,
+        for_metrics: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["for_metrics", b"for_metrics", "max_handoffs", b"max_handoffs", "nodes", b"nodes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListPoolsRequest: _TypeAlias = ListPoolsRequest  # noqa: Y015
+
+@_typing.final
+class ListPoolsResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    POOLS_FIELD_NUMBER: _builtins.int
+    SERIES_FIELD_NUMBER: _builtins.int
+    VALUES_FIELD_NUMBER: _builtins.int
+    series: _builtins.bytes
+    """A JSON array with [metric, [label value, ...]] for each of `values`, ordered by metric."""
+    @_builtins.property
+    def pools(self) -> _containers.RepeatedCompositeFieldContainer[Global___GetStatusResponse]: ...
+    @_builtins.property
+    def values(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
+    def __init__(
+        self,
+        *,
+        pools: _abc.Iterable[Global___GetStatusResponse] | None = ...,
+        series: _builtins.bytes = ...,
+        values: _abc.Iterable[_builtins.int] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["pools", b"pools", "series", b"series", "values", b"values"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___ListPoolsResponse: _TypeAlias = ListPoolsResponse  # noqa: Y015
 
 @_typing.final
 class GetStatusRequest(_message.Message):
@@ -1753,9 +2097,14 @@ class TakeOverRequest(_message.Message):
     SOURCE_FIELD_NUMBER: _builtins.int
     KEYS_FIELD_NUMBER: _builtins.int
     TIMEOUT_SECONDS_FIELD_NUMBER: _builtins.int
+    NAMESPACE_FIELD_NUMBER: _builtins.int
+    STAMP_FIELD_NUMBER: _builtins.int
     request: _builtins.str
     """A unique ID for this transfer."""
     timeout_seconds: _builtins.float
+    namespace: _builtins.str
+    stamp: _builtins.int
+    """The stamp of the value that the blocks hold, if any."""
     @_builtins.property
     def source(self) -> _types_pb2.NodeAddress:
         """The draining node."""
@@ -1771,10 +2120,12 @@ class TakeOverRequest(_message.Message):
         source: _types_pb2.NodeAddress | None = ...,
         keys: _abc.Iterable[_builtins.bytes] | None = ...,
         timeout_seconds: _builtins.float = ...,
+        namespace: _builtins.str = ...,
+        stamp: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["source", b"source"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["keys", b"keys", "request", b"request", "source", b"source", "timeout_seconds", b"timeout_seconds"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["keys", b"keys", "namespace", b"namespace", "request", b"request", "source", b"source", "stamp", b"stamp", "timeout_seconds", b"timeout_seconds"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1935,10 +2286,13 @@ class FetchBlocksRequest(_message.Message):
     SPARE_ONLY_FIELD_NUMBER: _builtins.int
     NAMESPACE_FIELD_NUMBER: _builtins.int
     COPY_ID_FIELD_NUMBER: _builtins.int
+    STAMP_FIELD_NUMBER: _builtins.int
     spare_only: _builtins.bool
     """Evict only idle blocks to make room."""
     namespace: _builtins.str
     copy_id: _builtins.str
+    stamp: _builtins.int
+    """The stamp of the value that the blocks hold, if any."""
     @_builtins.property
     def source(self) -> _types_pb2.NodeAddress:
         """The node to read from. The directory must list it."""
@@ -1955,10 +2309,11 @@ class FetchBlocksRequest(_message.Message):
         spare_only: _builtins.bool = ...,
         namespace: _builtins.str = ...,
         copy_id: _builtins.str = ...,
+        stamp: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["source", b"source"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["copy_id", b"copy_id", "keys", b"keys", "namespace", b"namespace", "source", b"source", "spare_only", b"spare_only"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copy_id", b"copy_id", "keys", b"keys", "namespace", b"namespace", "source", b"source", "spare_only", b"spare_only", "stamp", b"stamp"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -51,6 +51,11 @@ class DaemonServiceStub(object):
                 request_serializer=kvferry_dot_proto_dot_daemon__pb2.GetStatusRequest.SerializeToString,
                 response_deserializer=kvferry_dot_proto_dot_daemon__pb2.GetStatusResponse.FromString,
                 _registered_method=True)
+        self.ListPools = channel.unary_unary(
+                '/kvferry.v1.DaemonService/ListPools',
+                request_serializer=kvferry_dot_proto_dot_daemon__pb2.ListPoolsRequest.SerializeToString,
+                response_deserializer=kvferry_dot_proto_dot_daemon__pb2.ListPoolsResponse.FromString,
+                _registered_method=True)
         self.GetLookups = channel.unary_unary(
                 '/kvferry.v1.DaemonService/GetLookups',
                 request_serializer=kvferry_dot_proto_dot_daemon__pb2.GetLookupsRequest.SerializeToString,
@@ -116,6 +121,16 @@ class DaemonServiceStub(object):
                 request_serializer=kvferry_dot_proto_dot_daemon__pb2.PrefetchRequest.SerializeToString,
                 response_deserializer=kvferry_dot_proto_dot_daemon__pb2.PrefetchResponse.FromString,
                 _registered_method=True)
+        self.SyncOrder = channel.unary_unary(
+                '/kvferry.v1.DaemonService/SyncOrder',
+                request_serializer=kvferry_dot_proto_dot_daemon__pb2.SyncOrderRequest.SerializeToString,
+                response_deserializer=kvferry_dot_proto_dot_daemon__pb2.SyncOrderResponse.FromString,
+                _registered_method=True)
+        self.EraseScope = channel.unary_unary(
+                '/kvferry.v1.DaemonService/EraseScope',
+                request_serializer=kvferry_dot_proto_dot_daemon__pb2.EraseScopeRequest.SerializeToString,
+                response_deserializer=kvferry_dot_proto_dot_daemon__pb2.EraseScopeResponse.FromString,
+                _registered_method=True)
 
 
 class DaemonServiceServicer(object):
@@ -139,6 +154,13 @@ class DaemonServiceServicer(object):
 
     def GetStatus(self, request, context):
         """Return block counts, holders and recent hand-offs.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListPools(self, request, context):
+        """Return the statuses or the metrics of several of the sidecar's pools.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -237,6 +259,20 @@ class DaemonServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def SyncOrder(self, request, context):
+        """Receive another sidecar's clock, floors and changes to values. It applies to the whole sidecar.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def EraseScope(self, request, context):
+        """Erase a scope from all pools and tiers, and return the progress. The erase spreads to the other sidecars.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_DaemonServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -254,6 +290,11 @@ def add_DaemonServiceServicer_to_server(servicer, server):
                     servicer.GetStatus,
                     request_deserializer=kvferry_dot_proto_dot_daemon__pb2.GetStatusRequest.FromString,
                     response_serializer=kvferry_dot_proto_dot_daemon__pb2.GetStatusResponse.SerializeToString,
+            ),
+            'ListPools': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListPools,
+                    request_deserializer=kvferry_dot_proto_dot_daemon__pb2.ListPoolsRequest.FromString,
+                    response_serializer=kvferry_dot_proto_dot_daemon__pb2.ListPoolsResponse.SerializeToString,
             ),
             'GetLookups': grpc.unary_unary_rpc_method_handler(
                     servicer.GetLookups,
@@ -319,6 +360,16 @@ def add_DaemonServiceServicer_to_server(servicer, server):
                     servicer.Prefetch,
                     request_deserializer=kvferry_dot_proto_dot_daemon__pb2.PrefetchRequest.FromString,
                     response_serializer=kvferry_dot_proto_dot_daemon__pb2.PrefetchResponse.SerializeToString,
+            ),
+            'SyncOrder': grpc.unary_unary_rpc_method_handler(
+                    servicer.SyncOrder,
+                    request_deserializer=kvferry_dot_proto_dot_daemon__pb2.SyncOrderRequest.FromString,
+                    response_serializer=kvferry_dot_proto_dot_daemon__pb2.SyncOrderResponse.SerializeToString,
+            ),
+            'EraseScope': grpc.unary_unary_rpc_method_handler(
+                    servicer.EraseScope,
+                    request_deserializer=kvferry_dot_proto_dot_daemon__pb2.EraseScopeRequest.FromString,
+                    response_serializer=kvferry_dot_proto_dot_daemon__pb2.EraseScopeResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -404,6 +455,33 @@ class DaemonService(object):
             '/kvferry.v1.DaemonService/GetStatus',
             kvferry_dot_proto_dot_daemon__pb2.GetStatusRequest.SerializeToString,
             kvferry_dot_proto_dot_daemon__pb2.GetStatusResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListPools(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvferry.v1.DaemonService/ListPools',
+            kvferry_dot_proto_dot_daemon__pb2.ListPoolsRequest.SerializeToString,
+            kvferry_dot_proto_dot_daemon__pb2.ListPoolsResponse.FromString,
             options,
             channel_credentials,
             insecure,
@@ -765,6 +843,60 @@ class DaemonService(object):
             metadata,
             _registered_method=True)
 
+    @staticmethod
+    def SyncOrder(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvferry.v1.DaemonService/SyncOrder',
+            kvferry_dot_proto_dot_daemon__pb2.SyncOrderRequest.SerializeToString,
+            kvferry_dot_proto_dot_daemon__pb2.SyncOrderResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def EraseScope(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvferry.v1.DaemonService/EraseScope',
+            kvferry_dot_proto_dot_daemon__pb2.EraseScopeRequest.SerializeToString,
+            kvferry_dot_proto_dot_daemon__pb2.EraseScopeResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
 
 class AttachmentServiceStub(object):
     """The API for the local worker, served only on each pool's Unix socket.
@@ -870,6 +1002,11 @@ class AttachmentServiceStub(object):
                 '/kvferry.v1.AttachmentService/ListValues',
                 request_serializer=kvferry_dot_proto_dot_daemon__pb2.ListValuesRequest.SerializeToString,
                 response_deserializer=kvferry_dot_proto_dot_daemon__pb2.ListValuesResponse.FromString,
+                _registered_method=True)
+        self.RemoveValues = channel.unary_unary(
+                '/kvferry.v1.AttachmentService/RemoveValues',
+                request_serializer=kvferry_dot_proto_dot_daemon__pb2.RemoveValuesRequest.SerializeToString,
+                response_deserializer=kvferry_dot_proto_dot_daemon__pb2.RemoveValuesResponse.FromString,
                 _registered_method=True)
 
 
@@ -1015,6 +1152,13 @@ class AttachmentServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def RemoveValues(self, request, context):
+        """Remove the values with a marker from the fleet. While that takes longer, the call fails as overloaded and is to be repeated.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_AttachmentServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -1112,6 +1256,11 @@ def add_AttachmentServiceServicer_to_server(servicer, server):
                     servicer.ListValues,
                     request_deserializer=kvferry_dot_proto_dot_daemon__pb2.ListValuesRequest.FromString,
                     response_serializer=kvferry_dot_proto_dot_daemon__pb2.ListValuesResponse.SerializeToString,
+            ),
+            'RemoveValues': grpc.unary_unary_rpc_method_handler(
+                    servicer.RemoveValues,
+                    request_deserializer=kvferry_dot_proto_dot_daemon__pb2.RemoveValuesRequest.FromString,
+                    response_serializer=kvferry_dot_proto_dot_daemon__pb2.RemoveValuesResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -1628,6 +1777,33 @@ class AttachmentService(object):
             '/kvferry.v1.AttachmentService/ListValues',
             kvferry_dot_proto_dot_daemon__pb2.ListValuesRequest.SerializeToString,
             kvferry_dot_proto_dot_daemon__pb2.ListValuesResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RemoveValues(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvferry.v1.AttachmentService/RemoveValues',
+            kvferry_dot_proto_dot_daemon__pb2.RemoveValuesRequest.SerializeToString,
+            kvferry_dot_proto_dot_daemon__pb2.RemoveValuesResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -41,6 +41,8 @@ class DaemonServiceStub:
     """Revoke a grant. Its blocks are freed, or quarantined until a write in flight has ended."""
     GetStatus: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.GetStatusRequest, _daemon_pb2.GetStatusResponse]
     """Return block counts, holders and recent hand-offs."""
+    ListPools: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.ListPoolsRequest, _daemon_pb2.ListPoolsResponse]
+    """Return the statuses or the metrics of several of the sidecar's pools."""
     GetLookups: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.GetLookupsRequest, _daemon_pb2.GetLookupsResponse]
     """Return a recent request's cache hits, and the reasons for its misses."""
     FindBlocks: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.FindBlocksRequest, _daemon_pb2.FindBlocksResponse]
@@ -71,6 +73,10 @@ class DaemonServiceStub:
     """Read blocks from the calling node at background priority, and cache them."""
     Prefetch: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.PrefetchRequest, _daemon_pb2.PrefetchResponse]
     """Start to restore a prefix from disk, peers or the object store, for a request that is about to arrive. Returns at once."""
+    SyncOrder: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.SyncOrderRequest, _daemon_pb2.SyncOrderResponse]
+    """Receive another sidecar's clock, floors and changes to values. It applies to the whole sidecar."""
+    EraseScope: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.EraseScopeRequest, _daemon_pb2.EraseScopeResponse]
+    """Erase a scope from all pools and tiers, and return the progress. The erase spreads to the other sidecars."""
 
 @_typing.type_check_only
 class DaemonServiceAsyncStub(DaemonServiceStub):
@@ -85,6 +91,8 @@ class DaemonServiceAsyncStub(DaemonServiceStub):
     """Revoke a grant. Its blocks are freed, or quarantined until a write in flight has ended."""
     GetStatus: _aio.UnaryUnaryMultiCallable[_daemon_pb2.GetStatusRequest, _daemon_pb2.GetStatusResponse]  # type: ignore[assignment]
     """Return block counts, holders and recent hand-offs."""
+    ListPools: _aio.UnaryUnaryMultiCallable[_daemon_pb2.ListPoolsRequest, _daemon_pb2.ListPoolsResponse]  # type: ignore[assignment]
+    """Return the statuses or the metrics of several of the sidecar's pools."""
     GetLookups: _aio.UnaryUnaryMultiCallable[_daemon_pb2.GetLookupsRequest, _daemon_pb2.GetLookupsResponse]  # type: ignore[assignment]
     """Return a recent request's cache hits, and the reasons for its misses."""
     FindBlocks: _aio.UnaryUnaryMultiCallable[_daemon_pb2.FindBlocksRequest, _daemon_pb2.FindBlocksResponse]  # type: ignore[assignment]
@@ -115,6 +123,10 @@ class DaemonServiceAsyncStub(DaemonServiceStub):
     """Read blocks from the calling node at background priority, and cache them."""
     Prefetch: _aio.UnaryUnaryMultiCallable[_daemon_pb2.PrefetchRequest, _daemon_pb2.PrefetchResponse]  # type: ignore[assignment]
     """Start to restore a prefix from disk, peers or the object store, for a request that is about to arrive. Returns at once."""
+    SyncOrder: _aio.UnaryUnaryMultiCallable[_daemon_pb2.SyncOrderRequest, _daemon_pb2.SyncOrderResponse]  # type: ignore[assignment]
+    """Receive another sidecar's clock, floors and changes to values. It applies to the whole sidecar."""
+    EraseScope: _aio.UnaryUnaryMultiCallable[_daemon_pb2.EraseScopeRequest, _daemon_pb2.EraseScopeResponse]  # type: ignore[assignment]
+    """Erase a scope from all pools and tiers, and return the progress. The erase spreads to the other sidecars."""
 
 class DaemonServiceServicer(metaclass=_abc_1.ABCMeta):
     """The control API for routers, peers and operators. No message carries KV. The metadata key kvferry-route-bin selects a pool;
@@ -144,6 +156,14 @@ class DaemonServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_daemon_pb2.GetStatusResponse, _abc.Awaitable[_daemon_pb2.GetStatusResponse]]:
         """Return block counts, holders and recent hand-offs."""
+
+    @_abc_1.abstractmethod
+    def ListPools(
+        self,
+        request: _daemon_pb2.ListPoolsRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_daemon_pb2.ListPoolsResponse, _abc.Awaitable[_daemon_pb2.ListPoolsResponse]]:
+        """Return the statuses or the metrics of several of the sidecar's pools."""
 
     @_abc_1.abstractmethod
     def GetLookups(
@@ -253,6 +273,22 @@ class DaemonServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_daemon_pb2.PrefetchResponse, _abc.Awaitable[_daemon_pb2.PrefetchResponse]]:
         """Start to restore a prefix from disk, peers or the object store, for a request that is about to arrive. Returns at once."""
 
+    @_abc_1.abstractmethod
+    def SyncOrder(
+        self,
+        request: _daemon_pb2.SyncOrderRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_daemon_pb2.SyncOrderResponse, _abc.Awaitable[_daemon_pb2.SyncOrderResponse]]:
+        """Receive another sidecar's clock, floors and changes to values. It applies to the whole sidecar."""
+
+    @_abc_1.abstractmethod
+    def EraseScope(
+        self,
+        request: _daemon_pb2.EraseScopeRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_daemon_pb2.EraseScopeResponse, _abc.Awaitable[_daemon_pb2.EraseScopeResponse]]:
+        """Erase a scope from all pools and tiers, and return the progress. The erase spreads to the other sidecars."""
+
 def add_DaemonServiceServicer_to_server(servicer: DaemonServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
 
 class AttachmentServiceStub:
@@ -310,6 +346,8 @@ class AttachmentServiceStub:
     """Remove blocks and their descendants from memory and disk, except those that are held or have a hard pin."""
     ListValues: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.ListValuesRequest, _daemon_pb2.ListValuesResponse]
     """List the values in memory and on disk whose heads have a marker. Waits for a disk that is opening, and fails if one has failed."""
+    RemoveValues: _grpc.UnaryUnaryMultiCallable[_daemon_pb2.RemoveValuesRequest, _daemon_pb2.RemoveValuesResponse]
+    """Remove the values with a marker from the fleet. While that takes longer, the call fails as overloaded and is to be repeated."""
 
 @_typing.type_check_only
 class AttachmentServiceAsyncStub(AttachmentServiceStub):
@@ -364,6 +402,8 @@ class AttachmentServiceAsyncStub(AttachmentServiceStub):
     """Remove blocks and their descendants from memory and disk, except those that are held or have a hard pin."""
     ListValues: _aio.UnaryUnaryMultiCallable[_daemon_pb2.ListValuesRequest, _daemon_pb2.ListValuesResponse]  # type: ignore[assignment]
     """List the values in memory and on disk whose heads have a marker. Waits for a disk that is opening, and fails if one has failed."""
+    RemoveValues: _aio.UnaryUnaryMultiCallable[_daemon_pb2.RemoveValuesRequest, _daemon_pb2.RemoveValuesResponse]  # type: ignore[assignment]
+    """Remove the values with a marker from the fleet. While that takes longer, the call fails as overloaded and is to be repeated."""
 
 class AttachmentServiceServicer(metaclass=_abc_1.ABCMeta):
     """The API for the local worker, served only on each pool's Unix socket."""
@@ -529,5 +569,13 @@ class AttachmentServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_daemon_pb2.ListValuesResponse, _abc.Awaitable[_daemon_pb2.ListValuesResponse]]:
         """List the values in memory and on disk whose heads have a marker. Waits for a disk that is opening, and fails if one has failed."""
+
+    @_abc_1.abstractmethod
+    def RemoveValues(
+        self,
+        request: _daemon_pb2.RemoveValuesRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_daemon_pb2.RemoveValuesResponse, _abc.Awaitable[_daemon_pb2.RemoveValuesResponse]]:
+        """Remove the values with a marker from the fleet. While that takes longer, the call fails as overloaded and is to be repeated."""
 
 def add_AttachmentServiceServicer_to_server(servicer: AttachmentServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -25,6 +25,7 @@ from typing import Any, cast
 
 from kvferry.clock import SystemClock
 from kvferry.common import logs, open_files
+from kvferry.common.protocol.pool_lists import ListPools, PoolList, build_pool_list
 from kvferry.config import DEFAULT_POOL_BYTES, DaemonConfig
 from kvferry.config.daemon import NO_ENGINE_URL
 from kvferry.control import OpenedPool, OpenPool, OpenRank, PoolPurpose, RankPools
@@ -40,9 +41,12 @@ from kvferry.kvstore.daemon.membership.drain import Drain
 from kvferry.kvstore.daemon.monitoring.exporter import Exporter
 from kvferry.kvstore.daemon.monitoring.fabric import FabricMonitor
 from kvferry.kvstore.daemon.monitoring.rdma_fallbacks import RdmaFallbacks
+from kvferry.kvstore.daemon.order.service import OrderService
+from kvferry.kvstore.daemon.order.state import Order
 from kvferry.kvstore.daemon.pools.base import BasePool
 from kvferry.kvstore.daemon.pools.cache import CachePool
 from kvferry.kvstore.daemon.pools.memory import PoolMemory, find_nodes
+from kvferry.kvstore.daemon.pools.placement import StorePlacement
 from kvferry.kvstore.daemon.replication.migration import Migration
 from kvferry.kvstore.daemon.rpc.connector import ConnectorService
 from kvferry.kvstore.daemon.rpc.services import PoolServices, with_low_priority
@@ -101,6 +105,7 @@ class Sidecar:
         self._opening = asyncio.Lock()
         self._store_ranks: defaultdict[int, RankGroup] = defaultdict(RankGroup)  # by engine, unless engines share their pools
         self._shared_stores: dict[str, str] = {}  # the pool that each rank has instead of its own
+        self._placement = StorePlacement()
         self._first_rank: OpenRank | None = None
         self._data_port = stack.enter_context(closing(DataPort(config.data_listen, config.data_advertise)))
         self._directory: Directory = EmbeddedDirectory(SystemClock())
@@ -111,6 +116,10 @@ class Sidecar:
         stack.push_async_callback(self._channels.close)
         self._host = Path("/proc/sys/kernel/random/boot_id").read_text().strip()  # Containers on one host share it.
         self._incarnation = Incarnation(secrets.token_hex(8))
+        self._order = Order(SystemClock())
+        address = NodeAddress(NodeId(config.node), self._incarnation)
+        socket_dir = resolve_socket_dir(config.socket_dir)
+        self._ordering = OrderService(self._order, address, self._directory, self._channels, socket_dir, config.disk_dir)
         self._connector = ConnectorService(self._channels, self._data_port, f"handoffs-{self._incarnation}", config.role)
         stack.push_async_callback(self._connector.close)
         limiter = RateLimiter(config.max_send_rate) if config.max_send_rate else None
@@ -136,21 +145,25 @@ class Sidecar:
             prober = Prober(config, node, self._data_port, self._fabric, self._links.list_ports)
             self._servers.push_async_callback(prober.close)
             routed = [(method, partial(self._dispatch, method.method)) for method, _ in await self._serve_pool(_PRIMARY, primary)]
+            routed.append((api.LIST_POOLS, partial(self._list_pools)))
             services: list[rpc.Handlers] = [routed, self._connector.inbound_handlers(), self._links.build_handlers(prober)]
             max_connections = open_files.count_control_connections()
             server = await rpc.new_server(services, node.refusals.at(Port.CONTROL), max_connections=max_connections)
             node.control = rpc.bind(server, config.listen, config.advertise, flag="--listen")
+            self._ordering.exchange.control = node.control
             await server.start()
             self._servers.push_async_callback(server.stop, _STOP_SECONDS)
             fields = logs.shown(address=node.address, control=node.control, data=node.endpoint.tcp, unix=primary.sockets.path)
             log.info("ready for an engine to attach: %s", fields)
             async with self._group:
                 self._spawn(*primary.loops, self._drain.run, partial(self._links.run, prober), self._fabric.run)
+                self._spawn(self._ordering.run)
                 self._spawn(partial(self._data_port.run, lambda: [pool.node for pool in self._pools.values()]))
                 if config.directory:
                     self._spawn(partial(connect_ahead, self._directory, self._connector, node.address))
                 yield node
                 await asyncio.gather(*(pool.services.flush(_FLUSH_SECONDS) for pool in self._pools.values()))
+                await self._ordering.flush()
                 for task in self._tasks:
                     task.cancel()
                 self._tasks.clear()
@@ -162,6 +175,7 @@ class Sidecar:
         transfer = f"rank{request.local_rank}" if request.local_rank else _PRIMARY
         first = request.store_rank if request.num_store_ranks else request.local_rank
         store = f"store{first}" if config.store_bytes and request.wants_store else ""
+        store_nodes = await self._placement.choose_nodes(request) if store and store not in self._pools else ()
         self._require_serving()
         async with self._opening:
             nbytes = mmap.PAGESIZE if config.pool_bytes == DEFAULT_POOL_BYTES else config.pool_bytes  # Attach grows the former.
@@ -172,9 +186,7 @@ class Sidecar:
                 num_ranks = request.tp_size * request.pp_size
                 rank = request.dp_rank * num_ranks + request.rank - (request.local_rank - first)
                 is_only = bool(request.num_store_ranks) and request.pp_size == 1
-                opened = await self._ensure_store(
-                    store, rank, first, request.num_store_ranks or 1, request.pci_address, is_only=is_only
-                )
+                opened = await self._ensure_store(store, rank, first, request.num_store_ranks or 1, store_nodes, is_only=is_only)
                 self._shared_stores[f"store{request.local_rank}"] = store
                 per_pool = min(request.num_store_ranks or 1, request.tp_size)
                 engine, index = divmod(first, num_ranks)
@@ -199,7 +211,8 @@ class Sidecar:
                 pool = await self._ensure_pool(CachePool, name, growing)
                 pool.node.min_bytes = request.min_bytes
             elif config.store_bytes:
-                pool = await self._ensure_store(name, request.rank, request.local_rank, request.num_ranks or 1)
+                nodes = find_nodes("", is_shared=request.num_ranks > 1)
+                pool = await self._ensure_store(name, request.rank, request.local_rank, request.num_ranks or 1, nodes)
             else:
                 raise ConfigError(f"the sidecar {config.node} has no KV store", hint="Start it with --store-bytes.")
         if not request.num_ranks:
@@ -219,7 +232,7 @@ class Sidecar:
         return any(node.pushes.num_in_flight or node.incoming.is_busy for node in nodes)
 
     async def _ensure_store(
-        self, name: str, rank: int, local_rank: int, num_ranks: int, pci_address: str = "", *, is_only: bool = False
+        self, name: str, rank: int, local_rank: int, num_ranks: int, nodes: tuple[NumaNode, ...], *, is_only: bool = False
     ) -> _Pool:
         """Return the store pool of ``num_ranks`` ranks, with the memory and disks of all. The arguments describe the first.
 
@@ -232,7 +245,7 @@ class Sidecar:
             further = (config.disk_dir / f"rank{each}" for each in count(local_rank + num_ranks))
             disk_dirs += takewhile(Path.is_dir, further)
         try:
-            pool = await self._ensure_pool(CachePool, name, config, disk_dirs, find_nodes(pci_address, is_shared=num_ranks > 1))
+            pool = await self._ensure_pool(CachePool, name, config, disk_dirs, nodes)
         except MemoryUnavailableError as error:  # The engine raises this, where the setting may have either spelling.
             hint = error.hint.replace("--pool-bytes", "store_bytes (--store-bytes), which is per rank")
             log.warning("the store cannot be created: %s: %s. %s", error.what, error.why, hint)
@@ -280,6 +293,9 @@ class Sidecar:
 
             has_tiers = bool(config.disk_dir or config.object_url)  # A tier holds a view of the arena, which must then stay.
             can_grow = not has_tiers and (config.grow_pool or self._config.pool_bytes == DEFAULT_POOL_BYTES)
+            is_ordered = kind is CachePool and not _holds_weights(name)
+            if is_ordered:
+                kind = partial(kind, order=self._order)
             if has_tiers:
                 opening = partial(
                     open_tiers, config, memory.arena.array, stack, disk_dirs=disk_dirs, hung=await find_hung(disk_dirs)
@@ -301,6 +317,8 @@ class Sidecar:
             stack.push_async_callback(node.close)
             if isinstance(node, CachePool):
                 node.max_retention_seconds = config.max_retention
+                if is_ordered:
+                    self._ordering.add_pool(node)
             directory = EmbeddedDirectory(SystemClock()) if _holds_weights(name) else self._directory
             services = PoolServices(node, directory, self._channels, SystemRandom())
             pool = _Pool(node, services, sockets, [partial(memory_socket.run, node.doorbell, node.mappings), services.run])
@@ -325,11 +343,16 @@ class Sidecar:
 
     async def _serve_pool(self, name: str, pool: _Pool) -> rpc.Handlers:
         """Serve a pool's Unix socket, make its DaemonService routable, and return that service's handlers."""
-        handlers = pool.services.build_daemon_handlers(self._drain)
+        handlers: rpc.Handlers = [
+            *pool.services.build_daemon_handlers(self._drain),
+            (api.SYNC_ORDER, self._ordering.exchange.serve),
+            (api.ERASE, self._ordering.erase),
+        ]
         attachment: rpc.Handlers = [
             *pool.services.build_attachment_handlers(),
             (api.OPEN_RANK, self._open_rank),
             (api.OPEN_POOL, self._open_pool),
+            (api.REMOVE_VALUES, self._ordering.remove_values),
         ]
         if _holds_weights(name):
             handlers, attachment = (with_low_priority(each, self._is_moving_kv) for each in (handlers, attachment))
@@ -343,6 +366,14 @@ class Sidecar:
         await server.start()
         self._servers.push_async_callback(server.stop, _STOP_SECONDS)
         return handlers
+
+    async def _list_pools(self, request: ListPools, _: rpc.Call) -> PoolList:
+        nodes = [pool.node for pool in self._pools.values() if pool.node.address.node in request.nodes]
+        statuses = []
+        for node in nodes:
+            statuses.append(node.status())
+            await asyncio.sleep(0)  # Let hand-offs run.
+        return build_pool_list(request, statuses)
 
     def _dispatch(self, method: str, request: object, call: rpc.Call) -> object:
         """Pass a DaemonService call to the pool that its route names."""

@@ -8,14 +8,16 @@ from google.protobuf.message_factory import GetMessageClass
 
 from kvferry import control
 from kvferry.common.protocol.generation import Token, WorkerLoad
+from kvferry.common.protocol.pool_lists import ListPools, PoolList
 from kvferry.errors import Stage
 from kvferry.handoff import HandoffReport, Ticket
 from kvferry.keys import BlockKey
 from kvferry.kvstore.directory.placements import InventoryDigest, Replica
+from kvferry.kvstore.order.messages import Erasure, RemovedValues
 from kvferry.kvstore.value_heads import ListedValues, ListValues
 from kvferry.node import NodeStatus
 from kvferry.proto import daemon_pb2, directory_pb2, worker_pb2
-from kvferry.proto.codec import messages
+from kvferry.proto.codec import messages, order
 from kvferry.proto.codec.derive import derive
 from kvferry.proto.codec.rpc import Rpc, Wire
 from kvferry.stored import LocateBlocks, LocatedBlocks, Lookup, MapBlocks, StoredPrompts, TierMap
@@ -48,6 +50,7 @@ __all__ = [
     "HAND_OVER",
     "LEASE",
     "LIST_NODES",
+    "LIST_POOLS",
     "LIST_PROMPTS",
     "LIST_VALUES",
     "LOCATE",
@@ -100,6 +103,7 @@ def _define(
 OPEN_GRANT = _define(_DAEMON, "OpenGrant", messages.OPEN_GRANT, Ticket, Stage.GRANT)
 REVOKE_GRANT = _define(_DAEMON, "RevokeGrant", control.RevokeGrant, control.Empty, Stage.GRANT)
 GET_STATUS = _define(_DAEMON, "GetStatus", control.Empty, NodeStatus)
+LIST_POOLS = _define(_DAEMON, "ListPools", ListPools, PoolList)
 GET_LOOKUPS = _define(_DAEMON, "GetLookups", RequestId, tuple[Lookup, ...])
 FIND_BLOCKS = _define(_DAEMON, "FindBlocks", control.FindBlocks, int)
 LIST_PROMPTS = _define(_DAEMON, "ListPrompts", control.ListPrompts, StoredPrompts)
@@ -113,6 +117,8 @@ READ_BLOCKS = _define(_DAEMON, "ReadBlocks", messages.READ_BLOCKS, control.Block
 COPY_PROMPT = _define(_DAEMON, "CopyPrompt", control.CopyPrompt, control.CopyProgress)
 FETCH_BLOCKS = _define(_DAEMON, "FetchBlocks", messages.FETCH_BLOCKS, int)
 PREFETCH = _define(_DAEMON, "Prefetch", messages.PREFETCH, control.Empty)
+SYNC_ORDER = _define(_DAEMON, "SyncOrder", order.ORDER_UPDATE, order.ORDER_RECEIPT)
+ERASE = _define(_DAEMON, "EraseScope", order.ERASE, Erasure)
 
 OPEN_RANK = _define(_ATTACHMENT, "OpenRank", messages.OPEN_RANK, control.RankPools, Stage.ATTACH)
 ATTACH = _define(_ATTACHMENT, "Attach", messages.ATTACH, control.Attached, Stage.ATTACH)
@@ -133,6 +139,7 @@ COMMIT = _define(_ATTACHMENT, "Commit", messages.COMMIT, control.Empty)
 PROBE_BLOCKS = _define(_ATTACHMENT, "ProbeBlocks", messages.PROBE_BLOCKS, bytes)
 DELETE_BLOCKS = _define(_ATTACHMENT, "DeleteBlocks", messages.DELETE_BLOCKS, int)
 LIST_VALUES = _define(_ATTACHMENT, "ListValues", ListValues, ListedValues)
+REMOVE_VALUES = _define(_ATTACHMENT, "RemoveValues", order.REMOVE_VALUES, RemovedValues)
 
 PULL = _define(_CONNECTOR, "Pull", messages.PULL, control.Pulled, Stage.HANDOFF)
 HAND_OVER = _define(_CONNECTOR, "HandOver", control.HandOver, HandoffReport, Stage.HANDOFF)

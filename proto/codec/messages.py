@@ -19,6 +19,7 @@ from kvferry.kvstore.directory.placements import InventoryReport
 from kvferry.node import Holding, NodeInfo, ShardFormat, WorkerInfo
 from kvferry.proto import daemon_pb2, directory_pb2, worker_pb2
 from kvferry.proto.codec.derive import Wire, derive, register
+from kvferry.proto.codec.order import read_stamp
 from kvferry.proto.codec.shared import NODE_INFO, REPORT, WORKER_INFO, read_axis, read_keys, read_name, write_axis
 from kvferry.stored import Lookup, LookupPart, MissCount, MissReason, NamespaceUse
 
@@ -174,6 +175,7 @@ TAKE_OVER = derive(
     daemon_pb2.TakeOverRequest,
     control.TakeOver,
     (lambda m: m.request and m.timeout_seconds > 0, "a migration needs a request ID and a positive timeout"),
+    stamp=read_stamp,
     request=read_name,
     keys=read_keys,
 )
@@ -184,7 +186,11 @@ READ_BLOCKS = derive(
     namespace=read_name,
 )
 FETCH_BLOCKS = derive(
-    daemon_pb2.FetchBlocksRequest, control.FetchBlocks, (lambda m: m.keys, "a fetch needs at least one key"), keys=read_keys
+    daemon_pb2.FetchBlocksRequest,
+    control.FetchBlocks,
+    (lambda m: m.keys, "a fetch needs at least one key"),
+    keys=read_keys,
+    stamp=read_stamp,
 )
 PREFETCH = derive(daemon_pb2.PrefetchRequest, control.Prefetch, keys=read_keys)
 _EVICTION = derive(daemon_pb2.EvictPromptRequest, control.EvictPrompt)

@@ -14,7 +14,7 @@ import pytest
 
 from kvferry import errors
 from kvferry.control import FindBlocks
-from kvferry.kvstore.daemon.rpc import cache
+from kvferry.kvstore.daemon.order import service
 from kvferry.proto.codec import api
 from kvferry.workers import store_adapters
 from kvferry.workers.client.value_format import hash_heads, make_value_spec
@@ -39,6 +39,18 @@ def test_stored_keys(open_mooncake, start_sidecar):
     spec, scope = make_value_spec(4096), hashlib.sha256(b'["mooncake", "model", "default"]').digest()
     [head] = hash_heads(spec, "model", [scope + hash_heads(spec, "model", ["key"])[0]])
     assert sidecar.call(api.FIND_BLOCKS, FindBlocks((head[:8] + scope[:4] + head[12:],)), "store0") == 1
+
+
+def test_lookups_accept_exist_options(open_mooncake):
+    from kvferry.workers.mooncake.overlay.mooncake.store import ExistOptions
+
+    options = ExistOptions()
+    assert options.prefetch_to_memory is False
+    options.prefetch_to_memory = True
+    store = open_mooncake()
+    store.put("key", b"value")
+    assert store.is_exist("key", options) == 1
+    assert store.batch_is_exist(["key", "other"], options=options) == [1, 0]
 
 
 def test_lease_ends(open_mooncake, monkeypatch):
@@ -80,7 +92,7 @@ def test_concurrent_puts_leave_one_whole_value(open_mooncake, start_sidecar):
 
 
 def test_remove_all_covers_the_disk_and_only_its_namespace(open_mooncake, start_sidecar, connect, tmp_path, monkeypatch):
-    monkeypatch.setattr(cache, "_MAX_LISTED_HEADS", 2)
+    monkeypatch.setattr(service, "_MAX_LISTED_HEADS", 2)
     sidecar = start_sidecar(disk_dir=tmp_path / "disk", disk_bytes="4MiB")
 
     def open_all():
@@ -102,19 +114,6 @@ def test_remove_all_covers_the_disk_and_only_its_namespace(open_mooncake, start_
         for store in (ours, *others):
             store.close()
     assert connect(None, sidecar, namespace="model", value_block_bytes=4096).get_value("a") == b"plain"
-
-
-def test_peer_serves_values_so_remove_all_fails(open_mooncake, start_sidecar):
-    sidecar = start_sidecar()
-    near, far = (open_mooncake(sidecar, local_rank=rank) for rank in range(2))  # two pools with one directory
-    far.put("key", make(125_000))
-    wait_until(lambda: near.get("key") == make(125_000))
-    with pytest.raises(errors.PeerUnavailableError, match="removed its 1 values, but its peers may have more"):
-        near.remove_all(force=True)
-    far.close()
-    wait_until(lambda: sidecar.status("store1").info.worker is None)
-    with pytest.raises(errors.PeerUnavailableError, match="peers may have more"):
-        near.remove_all(force=True)
 
 
 def test_calls_fail_while_the_sidecar_is_away(open_mooncake, start_sidecar, caplog, monkeypatch):

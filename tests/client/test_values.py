@@ -5,6 +5,7 @@ import hashlib
 import json
 import random
 import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
 
 import numpy as np
@@ -17,6 +18,7 @@ from kvferry.control import FindBlocks
 from kvferry.keys import BlockKey
 from kvferry.proto.codec import api
 from kvferry.workers.client import values
+from kvferry.workers.client.value_format import hash_heads, make_value_spec
 from kvferry.workers.session.holds import Hold
 from tests.client.conftest import SPEC, random_kv, run, wait_until
 
@@ -175,9 +177,9 @@ def test_value_comes_from_a_peer_and_never_mixes_with_a_local_one(connect, start
     far.put_values(["both", "far"], [make(600_000, 2), make(125_000)])
     wait_until(lambda: near.get_value("far") == make(125_000))
     near.put_value("filler", make(500_000))
-    assert near.get_value("both") is None
-    near.delete_value("both")
     assert near.get_value("both") == make(600_000, 2)
+    near.delete_value("both")
+    assert (near.get_value("both"), far.get_value("both")) == (None, None)
 
 
 def test_stored_format(connect, start_sidecar):
@@ -190,7 +192,10 @@ def test_stored_format(connect, start_sidecar):
     head = hashlib.blake2b(hashlib.sha256(json.dumps(root).encode()).digest() + "kéy".encode(), digest_size=16).digest()
     stored = client._store.attachment.arena.array[: 2 * BLOCK].tobytes()
     nonce = stored[16:32]
-    assert stored == b"kvfval01" + BLOCK.to_bytes(8, "little") + nonce + bytes(32) + value + bytes(BLOCK - 64)
+    stamp = stored[32:40]
+    assert abs(int.from_bytes(stamp, "little") / 1e9 - time.time()) < 600
+    [alias] = hash_heads(make_value_spec(65536), "tenant", ["kéy"])
+    assert stored == b"kvfval01" + BLOCK.to_bytes(8, "little") + nonce + stamp + alias + bytes(8) + value + bytes(BLOCK - 64)
     second = hashlib.blake2b(head + nonce + b"\1\0\0\0", digest_size=16).digest()
     assert sidecar.call(api.FIND_BLOCKS, FindBlocks((BlockKey(head), BlockKey(second))), "store0") == 2
 

@@ -7,6 +7,7 @@ import atexit
 import math
 import os
 import re
+import weakref
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from concurrent.futures import Future
 from contextlib import ExitStack, contextmanager
@@ -49,8 +50,10 @@ __all__ = ["BaseClient", "Engine", "Keys"]
 
 Keys = Sequence[str | bytes]
 
-_VALUE_BLOCK_BYTES = "64KiB"
+_VALUE_BLOCK_BYTES = "64KiB"  # The aliases in stored values depend on it.
 _PAGE_BYTES = 4096
+
+_serving: set[BaseClient] = set()
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,6 +72,22 @@ class Engine:
     model_dir: str = ""
     context: int = 0
     count_requests: Callable[[], int] = lambda: 0
+
+
+class _SidecarStart:
+    """Starts an embedded sidecar on first use. Sessions refer to this and not to their client, which can thus be collected."""
+
+    def __init__(self, jobs: Jobs, embedded: EmbeddedSidecar | None) -> None:
+        self._jobs = jobs
+        self._embedded = embedded
+        self._starting: asyncio.Task[None] | None = None
+
+    async def wait(self) -> None:
+        FORK_GUARD.record_grpc_use()
+        if self._embedded is not None:
+            if self._starting is None:
+                self._starting = self._jobs.spawn(self._embedded.start())
+            await asyncio.shield(self._starting)
 
 
 class BaseClient:
@@ -126,15 +145,25 @@ class BaseClient:
         self._jobs = Jobs(timeout)
         self._embedded = EmbeddedSidecar(sidecar or {}) if address is None else None
         socket_dir = self._embedded.socket_dir if self._embedded else _parse_address(address or "")
-        self._context = Context(self._jobs, socket_dir, local_rank, self._wait_for_sidecar)
+        self._context = Context(self._jobs, socket_dir, local_rank, _SidecarStart(self._jobs, self._embedded).wait)
         self._store = StoreSession(self._context, stored, self._namespace, replaces=replace, sharing=sharing)
+        default_spec = make_value_spec(_parse_block_bytes(None))
+        self._alias_spec = None if spec or stored.model == default_spec.model else default_spec
         self._values = Values(self._store)
         self._weights = WeightsSession(self._context)
         self._transfer: TransferSession | None = None
         self._is_registering = False
-        self._starting: asyncio.Task[None] | None = None
         self._closing: Future[None] | None = None
-        atexit.register(self._close_and_wait)
+        self._at_exit = partial(_close_at_exit, weakref.ref(self))
+        atexit.register(self._at_exit)
+        if sidecar and sidecar.get("directory"):
+            self._keep_open()
+
+    def __del__(self) -> None:
+        """Close in the background, because the garbage collector may run on the client's own thread."""
+        if hasattr(self, "_at_exit") and self._closing is None:  # The constructor may have failed.
+            atexit.register(self._close_and_wait)
+            self._close().add_done_callback(lambda _: atexit.unregister(self._close_and_wait))
 
     @property
     def spec(self) -> KVSpec:
@@ -186,11 +215,13 @@ class BaseClient:
         return Job(self._jobs, "lookup_blocks", partial(store.lookup, space.hash_names(names)), timeout)
 
     def _put_values(self, keys: Keys, values: Sequence[object], retention: float, timeout: float | None) -> Job[None]:
+        keys = _materialize(keys)
         heads = self._hash_heads(keys)
         if len(set(heads)) < len(heads):
             raise InvalidRequestError("keys must be distinct", field="keys")
         salt = self._key_space.name_salt if self._key_space else ""
-        work = partial(self._values.put, heads, _view_buffers(values, len(heads), "value"), salt, _check_retention(retention))
+        buffers = _view_buffers(values, len(heads), "value")
+        work = partial(self._values.put, heads, buffers, salt, _check_retention(retention), self._hash_aliases(keys))
         return Job(self._jobs, "put_values", work, timeout)
 
     def _get_values(self, keys: Keys, retention: float, timeout: float | None) -> Job[list[bytes | None]]:
@@ -210,7 +241,9 @@ class BaseClient:
         return Job(self._jobs, "lookup_values", partial(self._values.lookup, self._hash_heads(keys)), timeout)
 
     def _delete_values(self, keys: Keys, timeout: float | None) -> Job[list[bool]]:
-        return Job(self._jobs, "delete_values", partial(self._values.delete, self._hash_heads(keys)), timeout)
+        keys = _materialize(keys)
+        work = partial(self._values.delete, self._hash_heads(keys), self._hash_aliases(keys))
+        return Job(self._jobs, "delete_values", work, timeout)
 
     def _register(
         self, cache: KV, staging_bytes: int | str, device_path: DevicePath | str, engine: Engine, timeout: float | None
@@ -253,11 +286,13 @@ class BaseClient:
                 raise
             return PagedCache(session, tensors, lambda: self.weight_version)
 
+        self._keep_open()
         return Job(self._jobs, "register", register, timeout)
 
     def _publish_weights(self, version: str, state_dict: Mapping[str, Array], timeout: float | None) -> Job[str]:
         tensors = check_state_dict(state_dict)
         work = partial(self._weights.publish, _parse_version(version), tensors, record_events(tensors.values()))
+        self._keep_open()
         return Job(self._jobs, "publish_weights", work, timeout)
 
     def _fetch_weights(self, handle: str, state_dict: Mapping[str, Array], timeout: float | None) -> Job[str]:
@@ -271,10 +306,12 @@ class BaseClient:
             self.weight_version = version
             return relayed
 
+        self._keep_open()
         return Job(self._jobs, "fetch_weights", fetch, timeout)
 
     @contextmanager
     def _open_weights(self, handle: str, timeout: float | None) -> Iterator[Job[Weights]]:
+        self._keep_open()
         stack = ExitStack()
         job = Job(self._jobs, "open_weights", partial(self._weights.open, Handle.parse(handle), stack), timeout)
         try:
@@ -282,12 +319,18 @@ class BaseClient:
         finally:
             self._jobs.loop.call_soon_threadsafe(stack.close)
 
+    def _keep_open(self) -> None:
+        """Stay open even if the program drops this client, because peers may depend on it."""
+        if self._closing is None:
+            _serving.add(self)
+
     def _close(self) -> Future[None]:
         if self._jobs.is_inherited:  # The resources are the parent's.
             self._closing = Future()
             self._closing.set_result(None)
         elif self._closing is None:
-            atexit.unregister(self._close_and_wait)
+            atexit.unregister(self._at_exit)
+            _serving.discard(self)
             self._closing = asyncio.run_coroutine_threadsafe(self._release(), self._jobs.loop)
         return self._closing
 
@@ -302,13 +345,6 @@ class BaseClient:
         if self._embedded is not None:
             await self._embedded.stop()
 
-    async def _wait_for_sidecar(self) -> None:
-        FORK_GUARD.record_grpc_use()
-        if self._embedded is not None:
-            if self._starting is None:
-                self._starting = self._jobs.spawn(self._embedded.start())
-            await asyncio.shield(self._starting)
-
     async def _count_tokens(self, count_blocks: Callable[[], Awaitable[int]]) -> int:
         return await count_blocks() * self.spec.block_tokens
 
@@ -320,15 +356,31 @@ class BaseClient:
     def _hash_heads(self, keys: Keys) -> list[BlockKey]:
         if self._store.spec.layout.block_bytes < HEADER_BYTES:
             raise InvalidRequestError(f"values need a spec whose blocks have at least {HEADER_BYTES} bytes", field="spec")
-        return hash_heads(self._store.spec, self._namespace, keys)
+        return self._hash_for(self._store.spec, keys)
+
+    def _hash_aliases(self, keys: Keys) -> list[BlockKey]:
+        return self._hash_for(self._alias_spec, keys) if self._alias_spec else []
+
+    def _hash_for(self, spec: KVSpec, keys: Keys) -> list[BlockKey]:
+        return hash_heads(spec, self._namespace, keys)
 
     def _hash_tokens(self, tokens: Integers) -> tuple[StoreSession, tuple[BlockKey, ...]]:
         store, space = self._get_store()
         return store, space.hash_tokens(tokens.tolist() if hasattr(tokens, "tolist") else tokens)
 
 
+def _close_at_exit(reference: weakref.ref[BaseClient]) -> None:
+    if (client := reference()) is not None:
+        client._close_and_wait()
+
+
 def _make_no_spec_error() -> InvalidRequestError:
     return InvalidRequestError("this operation needs a client that was created with a KVSpec", field="spec")
+
+
+def _materialize(keys: Keys) -> Keys:
+    """Return keys that can be read twice."""
+    return list(keys) if isinstance(keys, Iterator) else keys
 
 
 def _check_retention(seconds: float) -> float:

@@ -13,12 +13,10 @@ from collections.abc import Iterable
 
 from kvferry.errors import InvalidRequestError
 from kvferry.keys import NAMED_SALT, BlockKey, Namespace, hash_names
-from kvferry.kvstore.value_heads import HEADER_BYTES, NONCE_BYTES, Header
+from kvferry.kvstore.value_heads import HEADER_BYTES, NONCE_BYTES, VALUES_MODEL, Header
 from kvferry.workers.client.spec import KVSpec
 
 __all__ = ["HEADER_BYTES", "NONCE_BYTES", "VALUES_MODEL", "Header", "hash_heads", "make_value_spec"]
-
-VALUES_MODEL = "kvferry values/"
 
 
 def make_value_spec(block_bytes: int) -> KVSpec:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import secrets
 import time
-from collections.abc import Awaitable, Callable, Container, Sequence
+from collections.abc import Awaitable, Callable, Collection, Container, Sequence
 from contextlib import nullcontext, suppress
 from functools import partial
 from typing import Any, TypeVar
@@ -14,9 +14,10 @@ import numpy as np
 
 from kvferry.common.backoff import double_delay
 from kvferry.control import Attached
-from kvferry.errors import ContextLengthError, InvalidRequestError, OverloadedError, PeerUnavailableError
+from kvferry.errors import ContextLengthError, InvalidRequestError, OverloadedError, PeerUnavailableError, ProtocolError
 from kvferry.keys import BlockKey
-from kvferry.kvstore.value_heads import ListedValues, ListValues
+from kvferry.kvstore.order.messages import RemovedValues, RemoveValues
+from kvferry.kvstore.value_heads import ALIAS_START, ListedValues, ListValues
 from kvferry.proto.codec import api, rpc
 from kvferry.workers.client.store import MAX_KEYS, StoreSession, confirm_read, count_max_keys, run_copy
 from kvferry.workers.client.stream import BlockStream
@@ -47,12 +48,29 @@ class Values:
         self._block_bytes = store.worker.layout.block_bytes
         self._with_open_disk: Attached | None = None
 
-    async def put(self, heads: Sequence[BlockKey], values: Sequence[Bytes], key_salt: str, retention: float) -> None:
-        """Replace the values one by one. If one is too large, nothing changes. The pool goes on announcing ``key_salt``."""
-        await self.put_parts(heads, [(value,) for value in values], key_salt, retention, keeps_old=False)
+    async def put(
+        self,
+        heads: Sequence[BlockKey],
+        values: Sequence[Bytes],
+        key_salt: str,
+        retention: float,
+        aliases: Sequence[BlockKey] = (),
+    ) -> None:
+        """Replace the values one by one. If one is too large, nothing changes. The pool goes on announcing ``key_salt``.
+
+        ``aliases`` are the keys that the heads would have with the default block size, if the pool has another.
+        """
+        await self.put_parts(heads, [(value,) for value in values], key_salt, retention, keeps_old=False, aliases=aliases)
 
     async def put_parts(
-        self, heads: Sequence[BlockKey], values: Sequence[Parts], key_salt: str, retention: float, *, keeps_old: bool
+        self,
+        heads: Sequence[BlockKey],
+        values: Sequence[Parts],
+        key_salt: str,
+        retention: float,
+        *,
+        keeps_old: bool,
+        aliases: Sequence[BlockKey] = (),
     ) -> None:
         """Do the same as :meth:`put`. With ``keeps_old``, skip the keys of which the sidecar has a whole value."""
         attachment = await self._store.use()
@@ -65,7 +83,8 @@ class Values:
             await _remove(attachment, heads, is_strict=False)
 
         async def put_one(index: int) -> None:
-            write = partial(self._try_write, attachment, heads[index], values[index], key_salt, retention)
+            alias = aliases[index] if aliases else b""
+            write = partial(self._try_write, attachment, heads[index], alias, values[index], key_salt, retention)
             verifies, has_old = replaces, keeps_old and found[index]
             while has_old or not await write(verifies=verifies):
                 if keeps_old and await self.lookup(heads[index : index + 1]) != [None]:
@@ -108,12 +127,29 @@ class Values:
         """Restore each value into the pool, and return its size."""
         return await self._read_each(heads, lambda _, __, nbytes: nbytes, retention, copies=False)
 
-    async def delete(self, heads: Sequence[BlockKey]) -> list[bool]:
-        """Remove the values from this sidecar, and return whether it had any part of each."""
+    async def delete(self, heads: Sequence[BlockKey], aliases: Sequence[BlockKey] = ()) -> list[bool]:
+        """Remove the values, and return whether this sidecar had any part of each."""
         attachment = await self._store.use()
         found = await self._find(attachment, heads)
-        await _remove(attachment, heads, is_strict=True)
+        await _remove(attachment, [*heads, *aliases], is_strict=True)
         return found
+
+    async def remove_all(self, marker: bytes, kept: Collection[BlockKey]) -> int:
+        """Remove the values with ``marker`` from the fleet, except ``kept``, and return how many of them this sidecar had.
+
+        Raises PeerUnavailableError, which says what is left, after it has done the rest.
+        """
+        request = RemoveValues(secrets.token_hex(8), marker, tuple(kept))
+        try:
+            removed: RemovedValues = await _ask_patiently(await self._store.use(), api.REMOVE_VALUES, request)
+        except ProtocolError:
+            num_removed, may_have_peers = await self.delete_marked(marker, set(kept))
+            problem = "the sidecar runs an earlier release, and its peers may have more"
+            removed = RemovedValues(num_removed, (problem,) if may_have_peers else ())
+        if removed.problems:
+            what = f"{removed.num_removed} values were removed, but the removal is incomplete"
+            raise PeerUnavailableError(what, why="; ".join(removed.problems), hint="Repeat the call once that is resolved.")
+        return removed.num_removed
 
     async def delete_marked(self, marker: bytes, kept: Container[BlockKey]) -> tuple[int, bool]:
         """Remove the values with ``marker`` from this sidecar, except ``kept``. Return their number and ``may_have_peers``."""
@@ -135,7 +171,15 @@ class Values:
         return await _probe(attachment, heads)
 
     async def _try_write(
-        self, attachment: Attachment, head: BlockKey, value: Parts, key_salt: str, retention: float, *, verifies: bool
+        self,
+        attachment: Attachment,
+        head: BlockKey,
+        alias: bytes,
+        value: Parts,
+        key_salt: str,
+        retention: float,
+        *,
+        verifies: bool,
     ) -> bool:
         """Return False if the pool has another head. ``verifies`` also notices one that a reader restores during the copy."""
         header = Header(count_bytes(value), secrets.token_bytes(NONCE_BYTES))
@@ -143,7 +187,7 @@ class Values:
         with self._store.hold(attachment, keys, retention) as hold:
             if await hold.reserve(key_salt):
                 return False
-            await run_copy(partial(self._fill, self._view(attachment, hold), header, value), header.nbytes)
+            await run_copy(partial(self._fill, self._view(attachment, hold), header, alias, value), header.nbytes)
             if not verifies:
                 await hold.commit(0)
                 return True
@@ -151,8 +195,9 @@ class Values:
             with self._store.hold(attachment, keys) as visible:
                 return await visible.lease() == hold.blocks
 
-    def _fill(self, stream: BlockStream, header: Header, value: Parts) -> None:
-        stream.copy(0, np.frombuffer(header.pack(), np.uint8), to_stream=True)
+    def _fill(self, stream: BlockStream, header: Header, alias: bytes, value: Parts) -> None:
+        packed = (header.pack()[:ALIAS_START] + alias).ljust(HEADER_BYTES, b"\0")
+        stream.copy(0, np.frombuffer(packed, np.uint8), to_stream=True)
         _copy_parts(stream, value, header.nbytes, to_stream=True)
         end = HEADER_BYTES + header.nbytes
         for padding in stream.list_views(end, -end % self._block_bytes):

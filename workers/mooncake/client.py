@@ -12,10 +12,12 @@ from functools import partial
 from typing import Any
 
 from kvferry.keys import BlockKey
+from kvferry.kvstore.order.messages import MAX_KEPT
 from kvferry.kvstore.value_heads import MARKER_BYTES, mark_head
 from kvferry.workers.client import Client
 from kvferry.workers.client.jobs import Job
 from kvferry.workers.client.operations import Keys
+from kvferry.workers.client.spec import KVSpec
 from kvferry.workers.client.values import Parts
 
 __all__ = ["MooncakeClient"]
@@ -35,7 +37,10 @@ class MooncakeClient(Client):
 
     def add(self, values: Mapping[str, Parts]) -> None:
         """Store the values whose keys have none."""
-        work = partial(self._values.put_parts, self._hash_heads(list(values)), list(values.values()), "", 0.0, keeps_old=True)
+        keys = list(values)
+        heads = self._hash_heads(keys)
+        aliases = self._hash_aliases(keys)
+        work = partial(self._values.put_parts, heads, list(values.values()), "", 0.0, keeps_old=True, aliases=aliases)
         Job(self._jobs, "put", work, None).result()
 
     def read(self, key: str) -> bytes | None:
@@ -69,18 +74,18 @@ class MooncakeClient(Client):
         return self.delete_value(key)
 
     def clear(self, *, keeps_leased: bool) -> tuple[int, bool]:
-        """Return the result of :meth:`Values.delete_marked` for this client's marker."""
+        """Call :meth:`Values.remove_all` for this client's marker. Return its count, and False because no peer has any left."""
         with self._lock:
             self._expire_leases()
             if not keeps_leased:
                 self._read_at.clear()
-            kept = set(self._read_at)
-        work = partial(self._values.delete_marked, self._scope[:MARKER_BYTES], kept)
-        return Job(self._jobs, "remove_all", work, _CLEAR_SECONDS).result()
+            kept = list(self._read_at)[-MAX_KEPT:]
+        work = partial(self._values.remove_all, self._scope[:MARKER_BYTES], kept)
+        return Job(self._jobs, "remove_all", work, _CLEAR_SECONDS).result(), False
 
-    def _hash_heads(self, keys: Keys) -> list[BlockKey]:
-        scoped = [self._scope + head for head in super()._hash_heads(keys)]
-        return [mark_head(head, self._scope[:MARKER_BYTES]) for head in super()._hash_heads(scoped)]
+    def _hash_for(self, spec: KVSpec, keys: Keys) -> list[BlockKey]:
+        scoped = [self._scope + head for head in super()._hash_for(spec, keys)]
+        return [mark_head(head, self._scope[:MARKER_BYTES]) for head in super()._hash_for(spec, scoped)]
 
     def _lease(self, heads: Sequence[BlockKey], results: Sequence[object]) -> None:
         with self._lock:

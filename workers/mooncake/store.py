@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from types import SimpleNamespace
 from typing import TypeVar
 
-from kvferry.errors import ContextLengthError, DeadlineExceededError, InvalidRequestError, KvferryError, PeerUnavailableError
+from kvferry.errors import ContextLengthError, DeadlineExceededError, InvalidRequestError, KvferryError
 from kvferry.workers.client.arrays import as_buffer
 from kvferry.workers.client.values import Parts, count_bytes
 from kvferry.workers.mooncake.client import MooncakeClient
@@ -16,7 +16,7 @@ from kvferry.workers.mooncake.memory import HostBuffers
 from kvferry.workers.mooncake.settings import read_client_options
 from kvferry.workers.store_adapters import ProblemLog, find_socket_dir, wait_for_store
 
-__all__ = ["MooncakeDistributedStore", "ReplicateConfig"]
+__all__ = ["ExistOptions", "MooncakeDistributedStore", "ReplicateConfig"]
 
 log = logging.getLogger(__name__)
 
@@ -37,6 +37,12 @@ _CODES = {ContextLengthError: _NO_AVAILABLE_HANDLE, InvalidRequestError: _INVALI
 
 class ReplicateConfig(SimpleNamespace):
     """Accepts Mooncake's placement options, which have no effect: the sidecar places and replicates values."""
+
+
+class ExistOptions(SimpleNamespace):
+    """Accepts the lookup options of later Mooncake builds, which have no effect: every lookup prefetches."""
+
+    prefetch_to_memory = False
 
 
 class MooncakeDistributedStore:
@@ -123,27 +129,24 @@ class MooncakeDistributedStore:
     def get_size(self, key: str) -> int:
         return self._call(lambda client: client.find([key])[0] or _OBJECT_NOT_FOUND)
 
-    def is_exist(self, key: str) -> int:
+    def is_exist(self, key: str, options: object = None) -> int:
         return self.batch_is_exist([key])[0]
 
-    def batch_is_exist(self, keys: Sequence[str]) -> list[int]:
+    def batch_is_exist(self, keys: Sequence[str], options: object = None) -> list[int]:
         """Return 1 or 0 for each key, after prefetching its value from disk or peers."""
         return self._call_batch(keys, lambda client: [int(size is not None) for size in client.find(keys)])
 
     def remove(self, key: str, force: bool = False) -> int:
-        """Remove a value from this sidecar. Without ``force``, that fails if this object has read or found it recently."""
+        """Remove a value. Without ``force``, that fails if this object has read or found it recently."""
         codes = {True: _OK, False: _OBJECT_NOT_FOUND, None: _OBJECT_HAS_LEASE}
         return self._call(lambda client: codes[client.remove(key, keeps_leased=not force)])
 
     def remove_all(self, force: bool = False) -> int:
-        """Do :meth:`remove` for all keys of the namespace, and return the number of removed values.
+        """Do :meth:`remove` for all keys of the namespace in the fleet, and return the number that this sidecar had.
 
-        Raises KvferryError if a disk or a peer may still have some. Engines ignore the result, and would read KV of old weights.
+        Raises KvferryError if a disk or a peer could not be reached. Engines ignore the result, and would not notice.
         """
-        num_removed, may_have_peers = self._get_client().clear(keeps_leased=not force)
-        if may_have_peers:
-            why = f"this sidecar has removed its {num_removed} values, but its peers may have more"
-            raise PeerUnavailableError("cannot remove all values", why=why, hint="Restart the engine with a new namespace.")
+        num_removed, _ = self._get_client().clear(keeps_leased=not force)
         return num_removed
 
     def _add(self, client: MooncakeClient, keys: Sequence[str], values: Sequence[Parts]) -> list[int]:

@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Collection, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from enum import Enum
 from typing import TYPE_CHECKING
 
+from kvferry.clock import SystemClock
 from kvferry.control import OpenGrant
 from kvferry.errors import PeerUnavailableError, Stage, Where
 from kvferry.handoff import Grant
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
+from kvferry.kvstore.daemon.order.gate import Gate
+from kvferry.kvstore.daemon.order.state import Order
 from kvferry.kvstore.daemon.pools.base import BasePool
 from kvferry.kvstore.daemon.pools.deletions import Deletions
 from kvferry.kvstore.daemon.pools.store import Store
@@ -49,6 +52,7 @@ class CachePool(BasePool):
 
     open_tiers: Callable[[CachePool], tuple[DiskTier | None, ObjectTier | None]] = lambda pool: (None, None)
     max_retention_seconds: float = 24 * 3600.0
+    order: Order = field(default_factory=lambda: Order(SystemClock()))
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -58,6 +62,7 @@ class CachePool(BasePool):
         self.prefetches = dict.fromkeys(PrefetchOutcome, 0)
         self.links = KeyLinks(self._is_stored)
         self._deletions = Deletions()
+        self.gate = Gate(self)
         self.disk, self.objects = self.open_tiers(self)
 
     def describe(self) -> NodeInfo:
@@ -112,6 +117,16 @@ class CachePool(BasePool):
         blocks = self.last_generation.store.lease(owner, keys, seconds, namespace, counts=counts, extends=extends)
         self._sweep_within(seconds)
         return blocks
+
+    def is_dead(self, key: BlockKey) -> bool:
+        """Return whether memory has a block under ``key`` that was replaced, deleted or erased."""
+        return self.gate.is_dead(key)
+
+    def discard(self, keys: Collection[BlockKey]) -> int:
+        """Evict dead blocks and their descendants whatever their pins, unless they are held. Returns the count."""
+        store = self.last_generation.store
+        store.ask(lambda pool, _: pool.unpin(keys) if pool.pinned else 0)
+        return store.evict(keys)
 
     async def delete(self, keys: Collection[BlockKey], *, is_repeated: bool = False) -> int:
         """Remove ``keys`` and their descendants from memory and disk, except held and hard-pinned blocks. Returns the count.

@@ -33,6 +33,7 @@ from kvferry.handoff import Grant, PagesReady
 from kvferry.keys import NO_NAMESPACE, BlockKey, Fingerprint, Namespace
 from kvferry.kvstore.daemon.pools.ledger import GrantLedger, GrantNumbers, Windows
 from kvferry.kvstore.eviction import Policy
+from kvferry.kvstore.holds import Block
 from kvferry.kvstore.pool import BlockPool
 from kvferry.kvstore.pool.journal import Changes
 from kvferry.layout import Layout
@@ -101,6 +102,7 @@ class Store:
         self.layout = layout
         self.stored_layout = layout
         self.fingerprint = fingerprint
+        self.weights = fingerprint.digest()
         self._clock = clock
         self._settled = settled
         self._checksum_every = CHECKSUM_EVERY[verify]
@@ -112,6 +114,7 @@ class Store:
         self.counted: set[GrantId] = set()
         """The grants for which ``settled`` is called on every arrival."""
         self._fences: dict[OwnerId, bool] = {}  # whether a peer may also still read the owner's blocks
+        self._void: dict[OwnerId, float] = {}  # the start of each hold that an erase has overtaken
         self.num_refusals = 0
         """The number of allocations that have failed for lack of free blocks."""
 
@@ -151,10 +154,20 @@ class Store:
         """Cache blocks under ``keys``. With sliding windows nothing is cached, because hand-offs leave such blocks incomplete."""
         with self._lock:
             self._ledger.require_adopted(owner)
-            if any(self.layout.windows):
+            if any(self.layout.windows) or (self._void and self._is_void(owner)):
                 return
             self._pool.pass_time(self._clock.now())
             self._pool.seal(owner, blocks, keys, after)
+
+    def void_holds(self, is_erased: Callable[[Namespace, float], bool]) -> None:
+        """Ignore all further seals of the holds for whose namespace and start time ``is_erased`` is true."""
+        with self._lock:
+            starts = {owner: self._pool.held_since(owner) for owner in self._pool.owners()}
+            self._void = {owner: since for owner, since in starts.items() if is_erased(self._pool.namespace_of(owner), since)}
+
+    def has_void_holds(self) -> bool:
+        with self._lock:
+            return any(map(self._is_void, self._void))
 
     def release(self, owner: OwnerId, *, wanted: bool = False) -> None:
         """Release the owner's blocks, or revoke its grant if not yet adopted. Quarantined blocks stay in quarantine.
@@ -270,6 +283,11 @@ class Store:
         """Return the block cached under each key, or None for a miss."""
         with self._lock:
             return self._pool.find(keys)
+
+    def peek(self, key: BlockKey) -> Block | None:
+        """Return a live view of the block cached under ``key``, or None."""
+        with self._lock:
+            return self._pool.stored().get(key)
 
     def count_prefix(self, keys: Sequence[BlockKey]) -> int:
         """Return the length of the stored prefix of ``keys``."""
@@ -477,6 +495,9 @@ class Store:
         with self._lock:
             self._pool.check_invariants()
             self._grants.check_invariants()
+
+    def _is_void(self, owner: OwnerId) -> bool:
+        return owner in self._void and bool(self._pool.blocks_of(owner)) and self._pool.held_since(owner) == self._void[owner]
 
     def _adopt(self, grant: GrantId, epoch: Epoch) -> OwnerId | None:
         if (failure := self._ledger.failures.get(grant)) is not None:

@@ -35,6 +35,9 @@ def lease_prefix(node: CachePool, owner: OwnerId, keys: Sequence[BlockKey], name
 
     If ``keys`` is a suffix, its ancestors are leased too and released last, so that they are not evicted before it.
     """
+    if not node.gate.clear(keys, namespace):
+        yield 0
+        return
     ancestors = node.last_generation.store.ask(lambda pool, _: prompts.keys_up_to(pool, keys[0]))[:-1]
     with contextlib.ExitStack() as held:
         if ancestors:
@@ -65,6 +68,8 @@ def receiving(
         yield Ticket(grant, node.address, node.endpoint, store.layout, store.fingerprint)
     finally:
         store.release(decode_owner(request), wanted=True)
+        if keys and not grant.cached_tokens and store is node.store_or_none:
+            node.gate.check_arrival(keys[0], grant.blocks[0])
 
 
 async def store_received(node: CachePool, grant: Grant, keys: Sequence[BlockKey]) -> None:

@@ -150,11 +150,15 @@ class Migration:
         self.lease, missing = owner, 0
         with lease_prefix(self._node, owner, keys) as stored:
             if not stored:
+                self._moved.add(keys[-1])
                 return 0
-            wanted = TakeOver(request, self._node.address, tuple(keys[:stored]), _PREFIX_SECONDS)
+            namespace, stamp = self._node.gate.describe_chain(keys[0])
+            wanted = TakeOver(request, self._node.address, tuple(keys[:stored]), _PREFIX_SECONDS, namespace, stamp)
             async with contextlib.aclosing(rpc.stream(channel, api.TAKE_OVER, wanted, _PREFIX_SECONDS, str(target))) as tickets:
                 async for ticket in tickets:  # One ticket; the stream ends when the blocks are cached.
                     missing = ticket.grant.tokens - ticket.grant.cached_tokens
+                    if missing and self._node.is_dead(keys[0]):  # The successor has just sent its floors.
+                        return 0
                     if missing:
                         await self._node.pushes.copy(life, owner, ticket, _PREFIX_SECONDS, TrafficClass.BACKGROUND)
         self._moved.add(keys[stored - 1])
@@ -171,7 +175,7 @@ class MigrationReceiver:
     def __init__(self, node: CachePool, directory: Directory) -> None:
         self._node = node
         self._directory = directory
-        self._known: NodeAddress | None = None  # The last verified source. A drain cannot be undone.
+        self._known: NodeInfo | None = None  # The last verified source. A drain cannot be undone.
 
     async def take(self, request: TakeOver) -> AsyncIterator[Ticket]:
         """Yield a ticket for the missing blocks of a prefix, and return once they are cached.
@@ -180,19 +184,20 @@ class MigrationReceiver:
             PeerUnavailableError: The source is not a compatible draining node.
             KvferryError: The grant could not be opened, or failed.
         """
-        await self._require_draining(request.source)
-        with receiving(self._node, request.request, request.keys, request.timeout_seconds) as ticket:
+        gate = self._node.gate
+        await gate.require_source(await self._require_draining(request.source), request.namespace)
+        keys = await gate.select_offered(request.keys, request.stamp, request.namespace)
+        with receiving(self._node, request.request, keys, request.timeout_seconds, request.namespace) as ticket:
             yield ticket
-            await store_received(self._node, ticket.grant, request.keys)
+            await store_received(self._node, ticket.grant, keys)
 
-    async def _require_draining(self, source: NodeAddress) -> None:
-        if source == self._known:
-            return
+    async def _require_draining(self, source: NodeAddress) -> NodeInfo:
         ours = self._node.worker
-        for info in await self._directory.nodes():
+        known = [self._known] if self._known is not None and self._known.address == source else []
+        for info in known or await self._directory.nodes():
             if info.address == source and info.draining and info.worker is not None and can_use(ours, info.worker):
-                self._known = source
-                return
+                self._known = info
+                return info
         raise PeerUnavailableError(
             f"{self._node.address} rejected the migration from {source}",
             where=Where(stage=Stage.GRANT, peer=str(self._node.address)),

@@ -65,6 +65,7 @@ class StripedRead:
     Attributes:
         until: Deadline of the whole read.
         asked: Number of peer requests made so far.
+        first_peer: The peer that delivered the first block of ``keys``, if any.
     """
 
     store: Store
@@ -73,6 +74,7 @@ class StripedRead:
     until: float
     namespace: Namespace
     asked: int = 0
+    first_peer: NodeInfo | None = field(default=None, init=False)
     _parts: dict[int, _ReceivedStripe] = field(default_factory=dict)  # by index of the first transferred block
 
     def take(self, first: int, there: int, owner: OwnerId, blocks: tuple[BlockId, ...], held: ExitStack) -> None:
@@ -112,12 +114,18 @@ class PeerReader:
         node, store = self._node, self._node.generation.store
         if (len(keys) - stored) * node.costs.computing() <= READ_OVERHEAD_SECONDS or not node.lifecycle.takes_work:
             return stored
-        with closing(StripedRead(store, keys, stored, self._clock.now() + _MAX_SECONDS, namespace)) as reading:
-            try:
-                await self._read_range(reading, stored, len(keys), await self._find_offers(keys, stored))
-            finally:
-                num_cached = reading.seal(stored)  # Keep what arrived, even after cancellation.
-        return num_cached
+        until = self._clock.now() + _MAX_SECONDS
+        offers = await self._find_offers(keys, stored)
+        while True:
+            with closing(StripedRead(store, keys, stored, until, namespace)) as reading:
+                try:
+                    await self._read_range(reading, stored, len(keys), offers)
+                finally:
+                    num_cached = reading.seal(stored)  # Keep what arrived, even after cancellation.
+            if reading.first_peer is None or store.count_prefix(keys[:1]):
+                return num_cached
+            # That peer had an outdated value, which was dropped on arrival.
+            offers = [offer for offer in offers if offer.peer is not reading.first_peer]
 
     async def _read_range(self, reading: StripedRead, first: int, end: int, offers: Sequence[Offer]) -> None:
         """Read as much of blocks [first, end) as is faster than recomputing."""
@@ -139,6 +147,7 @@ class PeerReader:
         reading.asked += 1
         peer, why = stripe.peer.address, MissReason.STALE_INDEX
         try:
+            await self._node.gate.require_source(stripe.peer, reading.namespace)
             num_cached = stripe.first + await self._read(reading, stripe)
             detail = f"the directory listed it on {peer}"
         except OutOfBlocksError:  # Other local requests took the free blocks.
@@ -180,6 +189,8 @@ class PeerReader:
                 node.costs.read(stripe.peer.address, num_missing, self._clock.now() - started)
                 node.reads.complete(report.path, num_missing)
             reading.take(first, there, decode_owner(request), blocks, held.pop_all())
+            if not stripe.first:
+                reading.first_peer = stripe.peer
             return len(keys) - there
 
     async def _find_offers(self, keys: Sequence[BlockKey], stored: int) -> list[Offer]:
@@ -192,7 +203,7 @@ class PeerReader:
             async with asyncio.timeout(_LOCATE_SECONDS):
                 # A pool evicts a block before its ancestors, so a peer that has the missing blocks has the others too.
                 replicas = [Replica(each.address, stored + each.blocks) for each in await self._directory.locate(keys[stored:])]
-                await self._refresh_listing([replica.address for replica in replicas], now)
+                await self._refresh_listing(replicas, now)
         except (TimeoutError, KvferryError) as error:
             timeout = DeadlineExceededError("the directory lookup timed out")
             self._start_cooldown(_DIRECTORY, error if isinstance(error, KvferryError) else timeout)
@@ -205,9 +216,12 @@ class PeerReader:
             for info, blocks in rank_sources(ours, replicas, known)[:_MAX_PEERS]
         ]
 
-    async def _refresh_listing(self, addresses: Collection[NodeAddress], now: float) -> None:
-        """Refresh the cached node list if an address is unknown, at most once per _LISTING_SECONDS."""
-        if not self._listing.keys() >= set(addresses) and now - self._listed_at > _LISTING_SECONDS:
+    async def _refresh_listing(self, replicas: Collection[Replica], now: float) -> None:
+        """Refresh the cached node list if a holder is unknown or listed in another format, at most once per _LISTING_SECONDS."""
+        others = [replica for replica in replicas if replica.address.node != self._node.address.node]
+        if not others or now - self._listed_at <= _LISTING_SECONDS:
+            return
+        if len(rank_sources(self._node.describe(), others, self._listing)) < len(others):
             self._listing = {info.address: info for info in await self._directory.nodes()}
             self._listed_at = now
             await self._channels.close_idle(())

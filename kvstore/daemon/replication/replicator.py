@@ -27,7 +27,6 @@ from kvferry.errors import (
     PeerUnavailableError,
     Where,
 )
-from kvferry.keys import NO_NAMESPACE
 from kvferry.kvstore.daemon.pools.cache import CachePool
 from kvferry.kvstore.daemon.pools.store import Store
 from kvferry.kvstore.daemon.replication.copying import count_missing, fetch_pool_counts, read, receiving
@@ -96,7 +95,7 @@ class Replicator:
         keys = store.ask(lambda pool, _: prompts.keys_of(pool, wanted.key))
         if not keys:
             raise InvalidRequestError(f"{here} has no cached prefix {wanted.key!r}", field="key")
-        namespace = store.ask(lambda pool, _: block.namespace if (block := pool.stored().get(keys[0])) else NO_NAMESPACE)
+        namespace, stamp = self._node.gate.describe_chain(keys[0])
         listing = {info.address.node: info for info in await self._directory.nodes()}
         info = listing.get(wanted.node)
         if info is None or wanted.node == here:
@@ -105,7 +104,7 @@ class Replicator:
         if info.worker is not None:  # A node without a worker reports that itself.
             _require_usable(store, info.worker, info.address)
         audit.info("%s", logs.shown(did="copy", key=wanted.key, blocks=len(keys), to=info.address, by=by))
-        whole = FetchBlocks(self._node.address, keys, False, namespace, wanted.copy_id)
+        whole = FetchBlocks(self._node.address, keys, False, namespace, wanted.copy_id, stamp)
         async with contextlib.aclosing(self._copy(info, whole)) as steps:
             async for progress in steps:
                 yield progress
@@ -123,7 +122,8 @@ class Replicator:
         info = choose_replica_target(zip(sample, await asyncio.gather(*map(fetch_pool_counts, sample)), strict=True), len(keys))
         if info is None:
             return
-        async for _ in self._copy(info, FetchBlocks(self._node.address, keys, spare_only=True)):
+        namespace, stamp = self._node.gate.describe_chain(keys[0])
+        async for _ in self._copy(info, FetchBlocks(self._node.address, keys, spare_only=True, namespace=namespace, stamp=stamp)):
             pass
         self._node.replicas += 1
         shown = logs.shown(prefix=keys[-1].hex()[:12], blocks=len(keys), to=info.address, readers=len(hot.readers))
@@ -170,6 +170,9 @@ class Fetcher:
         source = next((info for info in await self._directory.nodes() if info.address == request.source), None)
         if source is None:
             raise PeerUnavailableError(f"{request.source} cannot be read", why="the directory lists no such node")
+        await node.gate.require_source(source, request.namespace)
+        if len(await node.gate.select_offered(keys, request.stamp, request.namespace)) < len(keys):
+            return 0
         if request.spare_only:
             self._make_room(request)
         name = RequestId(f"fetch-{node.address.incarnation}-{next(self._numbers)}")

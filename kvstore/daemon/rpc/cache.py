@@ -27,6 +27,7 @@ from kvferry.errors import (
     InvalidRequestError,
     KvferryError,
     OverloadedError,
+    PeerUnavailableError,
     ProtocolError,
     Stage,
     Where,
@@ -35,6 +36,7 @@ from kvferry.errors import (
 from kvferry.handoff import Ticket
 from kvferry.keys import KEY_BYTES, BlockKey
 from kvferry.kvstore.daemon.membership.announcer import Reporter
+from kvferry.kvstore.daemon.order.sweeper import Sweeper
 from kvferry.kvstore.daemon.pools.cache import CachePool
 from kvferry.kvstore.daemon.pools.joint_writes import JointWrites
 from kvferry.kvstore.daemon.pools.members import Members
@@ -80,6 +82,7 @@ class CacheServices:
         sources: list[Source] = [source for source in (node.disk, peers, node.objects) if source is not None]
         self._restorer = Restorer(node, sources, node.disk)
         self._prefetcher = Prefetcher(node, self._restorer)
+        self._sweeper = Sweeper(node)
         self.keeper = Keeper(node, node.disk) if node.disk else None
         get_contents = node.disk.stored if node.disk else lambda: node.store_or_none
         self._reporter, evictions = Reporter(directory, node.address, get_contents), EvictionFeed(get_contents)
@@ -115,6 +118,7 @@ class CacheServices:
             self._node.lookups,
             self._replicator,
             self._prefetcher,
+            self._sweeper,
             self.keeper,
             self._node.disk,
             self._node.objects,
@@ -151,6 +155,8 @@ class CacheServices:
                 why=f"the model's context is {worker.context}",
                 field="prompt",
             )
+        if not node.gate.clear(request.keys, request.namespace):
+            request = replace(request, keys=())
         node.count_lookup(decode_owner(request.request), request.keys)
         grant = node.open_grant(request)
         node.lookups.answered(decode_owner(request.request), request.namespace, request.keys)
@@ -159,6 +165,7 @@ class CacheServices:
     async def _acquire(self, request: Acquire, _: rpc.Call) -> Acquired:
         self._node.require_allocator(engine=False)  # A worker may still call after another has replaced it.
         await self._prefetcher.make_room(request.keys, request.blocks)
+        request = self._avoid_erased(request)
         if request.skip_restore:
             self._node.note_use(request.keys)
             acquired = self._node.generation.store.acquire(request.owner, request.keys, request.blocks, request.namespace)
@@ -186,8 +193,10 @@ class CacheServices:
         if set(map(len, request.keys)) - {KEY_BYTES}:  # One bad key would make the directory reject the inventory.
             why = f"every block key must have {KEY_BYTES} bytes"
             raise ProtocolError(f"{request.owner} cannot store blocks", where=Where(stage=Stage.ATTACH), why=why)
-        await self._prepare_seal(request)
+        is_value = await self._prepare_seal(request)
         self._store_blocks(request)
+        if is_value:
+            self._node.gate.stamp_put(request.keys[0], request.blocks[0])
         self._node.costs.computed(request.owner, len(request.blocks), self._node.clock.now())
         return Empty()
 
@@ -200,6 +209,9 @@ class CacheServices:
         store = node.generation.store
         if keys and node.is_being_deleted(keys[0]):
             return ()
+        if not node.gate.clear(keys, request.namespace):
+            return self._refuse_dead(keys[0])
+        checked = node.order.version, store.position
         header = self._read_header(store.find(keys)[0]) if request.whole_value and len(keys) == 1 else None
         if header is not None and header.count_blocks(store.layout.block_bytes) <= store.layout.blocks:
             chain = header.list_keys(keys[0], store.layout.block_bytes)
@@ -217,6 +229,9 @@ class CacheServices:
             # An engine leases only tails, and recomputes them rather than wait.
             held = await self._restorer.acquire(wanted, hits_only=True, waits=request.after is None, named=named)
         self.members.require(request.owner)
+        if held.blocks and checked != (node.order.version, store.position) and node.gate.is_dead(keys[0]):
+            self._release(request.owner)
+            return self._refuse_dead(keys[0])
         self._retain(request)
         # The statistics are recorded after the response, while the client copies.
         outcome = request.owner, request.namespace, request.keys, held.restored, node.clock.now() - started
@@ -231,6 +246,7 @@ class CacheServices:
         self.members.require(request.owner)
         self._node.links.salt = request.key_salt
         self._node.note_use(request.keys)
+        request = self._avoid_erased(request)
         reserved = self._node.generation.store.acquire(request.owner, request.keys, request.blocks, request.namespace)
         self._retain(request)
         return reserved
@@ -244,13 +260,16 @@ class CacheServices:
             self._node.note_use(request.keys)
         self.members.require(request.owner)
         self._node.links.salt = request.key_salt
+        self._node.gate.clear(request.keys, request.namespace)
         return self._joint_writes.reserve(request)
 
     async def _commit(self, request: Seal, _: rpc.Call) -> Empty:
-        await self._prepare_seal(request)
+        is_value = await self._prepare_seal(request)
         if self._joint_writes.commit(request.owner):
             return Empty()
         self._node.generation.store.seal(request.owner, request.blocks, request.keys)
+        if is_value:
+            self._node.gate.stamp_put(request.keys[0], request.blocks[0])
         self.forget(request.owner)
         # This runs after the response, while the client prepares its next call.
         asyncio.get_running_loop().call_soon(self._node.pushes.release, request.owner, self._node.generation)
@@ -266,8 +285,22 @@ class CacheServices:
         return bytes(block is not None or key in disk for key, block in zip(keys, found, strict=True))
 
     async def _delete_blocks(self, keys: tuple[BlockKey, ...], _: rpc.Call) -> int:
+        node = self._node
+        storage = node.order.storage if keys else None
+        node.gate.record_deletes(keys)
+        if storage is not None:
+            storage.hurry()
         async with _limit_wait():
-            return await self._node.delete(keys, is_repeated=True)
+            try:
+                num_removed = await node.delete(keys, is_repeated=True)
+            except PeerUnavailableError:  # A put goes on without the failed drive, so the others must have the record.
+                if storage is not None:
+                    await storage.save()
+                raise
+            if storage is not None and (why := await storage.save()):
+                where = Where(peer=str(node.address))
+                raise PeerUnavailableError("the delete cannot be recorded on disk", where=where, why=why, hint="Retry.")
+        return num_removed
 
     async def _list_values(self, request: ListValues, call: rpc.Call) -> ListedValues:
         node = self._node
@@ -296,6 +329,20 @@ class CacheServices:
             async for progress in steps:
                 yield progress
 
+    def _avoid_erased(self, request: Acquire) -> Acquire:
+        """Return the request, without its keys if they would find erased blocks that are still in use."""
+        node = self._node
+        return request if not node.order.floors or node.gate.clear(request.keys, request.namespace) else replace(request, keys=())
+
+    def _refuse_dead(self, key: BlockKey) -> tuple[()]:
+        """Miss a dead block. Raises OverloadedError instead if a peer may have a later version of its value."""
+        order = self._node.order
+        version = self._node.gate.read_version(key)
+        self._node.discard((key,))
+        if version is not None and order.puts.find(key) > max(version.stamp, order.deletes.find(key)):
+            raise OverloadedError("the value has been replaced", why="its earlier version is still in use", hint="Retry.")
+        return ()
+
     def _read_header(self, block: BlockId | None) -> Header | None:
         generation = self._node.generation
         return None if block is None else read_header(generation.regions.memory(_ARENA_REGION), generation.store.layout, block)
@@ -304,17 +351,23 @@ class CacheServices:
         if seconds := min(request.retention_seconds, self._node.max_retention_seconds):
             self._node.generation.store.ask(lambda pool, _: pool.retain(request.owner, seconds))
 
-    async def _prepare_seal(self, request: Seal) -> None:
-        """Require a current member, and remove every earlier head of the value that it seals, if any. Seal right afterwards."""
+    async def _prepare_seal(self, request: Seal) -> bool:
+        """Require a current member, and return whether it seals a new value, whose earlier heads this removes.
+
+        Seal right afterwards.
+        """
         self.members.require(request.owner)
         generation = self._node.generation
         store, first = generation.store, request.blocks[:1]
         if self._node.worker.role is not Role.STORE or not first or not request.keys or store.find(request.keys[:1]) == first:
-            return
-        if is_head(generation.regions.memory(_ARENA_REGION), store.layout, first[0]):
+            return False
+        if not is_head(generation.regions.memory(_ARENA_REGION), store.layout, first[0]):
+            return False
+        if store.count_prefix(request.keys[:1]) or (self._node.disk and self._node.disk.may_have(request.keys[0])):
             async with _limit_wait():
                 await self._node.retire_head(request.keys[0])
             self.members.require(request.owner)
+        return True
 
     def _store_blocks(self, request: Seal) -> None:
         store, after = self._node.generation.store, request.after

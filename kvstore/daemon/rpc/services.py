@@ -35,7 +35,7 @@ from kvferry.kvstore.directory import Directory
 from kvferry.node import NodeStatus, Port, WorkerInfo
 from kvferry.proto.codec import api, rpc
 from kvferry.proto.codec.channels import Channels
-from kvferry.types import OwnerId, decode_owner
+from kvferry.types import OwnerId, Role, decode_owner
 
 __all__ = ["PoolServices", "with_low_priority"]
 
@@ -120,6 +120,8 @@ class PoolServices:
         return Empty()
 
     async def _attach(self, worker: WorkerInfo, _: rpc.Call) -> AsyncIterator[Attached]:
+        if isinstance(self._node, CachePool) and not worker.gives_blocks and (exchange := self._node.order.exchange):
+            await exchange.wait_until_current(for_values=worker.role is Role.STORE and not worker.pool_order)
         if self._is_stopping:
             raise self._make_stopping_error()
         if self._cache is not None and not worker.gives_blocks:

@@ -159,6 +159,8 @@ class Restorer:
                 if request.skip_peer_fetch and source is not self._local:
                     continue
                 if stored < len(keys) and await source.bring(keys, stored, namespace) > stored:
+                    if not stored:  # The next source may have a later version of a value.
+                        self._node.gate.clear(keys, namespace)
                     before, stored = stored, self._hold(lease, keys)
                     tier = 0 if source is self._local else 2 if source is self._node.objects else 1
                     self._restored.setdefault(lease, [0, 0, 0])[tier] += max(0, stored - before)

@@ -1,0 +1,336 @@
+"""Sends a sidecar's clock, floors and changes to the other sidecars, and receives theirs.
+
+A sidecar sends its own changes to every peer. It relays everything that it knows to its next few peers in the order of their
+addresses, so that a change or floor still spreads after its origin has gone. The directory only helps to find peers.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+
+from kvferry.common.waiting import wait_for_event
+from kvferry.errors import KvferryError, OverloadedError, PeerUnavailableError, ProtocolError
+from kvferry.kvstore.daemon.order.state import Order
+from kvferry.kvstore.daemon.order.storage import Storage
+from kvferry.kvstore.directory import Directory
+from kvferry.kvstore.order.changes import FROM_PEER, parse_rows
+from kvferry.kvstore.order.floors import Floor, Scope
+from kvferry.kvstore.order.messages import OrderReceipt, OrderUpdate
+from kvferry.kvstore.order.stamps import SECOND
+from kvferry.node import NodeInfo
+from kvferry.proto.codec import api, rpc
+from kvferry.proto.codec.channels import Channels
+from kvferry.types import NodeAddress
+
+_BATCH_SECONDS = 0.25
+_CALL_SECONDS = 1.0
+_RETRY_SECONDS = 1.0
+_LIST_SECONDS = 2.0
+_CATCH_UP_SECONDS = 10.0
+_FORGET_SECONDS = 600.0
+# In a large fleet, each sidecar lists and calls its peers less often.
+_NODES_PER_SECOND = 25
+_CALLS_PER_SECOND = 100
+_MAX_BATCH_SECONDS = 2.0
+_NUM_RELAYS = 3
+_PAGE_ROWS = 8192
+_PAGE_FLOOR_BYTES = 1 << 20
+_FLOOR_BYTES = 64
+
+
+@dataclass(eq=False)
+class _Sent:
+    """What one run of a peer has received: the logs up to ``ends``, and ``floors``."""
+
+    ends: list[int] = field(default_factory=lambda: [1, 1])
+    floors: dict[Scope, Floor] = field(default_factory=dict)
+    floors_version: int = 0
+
+
+@dataclass(eq=False)
+class Peer:
+    """Another sidecar.
+
+    Attributes:
+        seen_at: When it last responded or was listed, on the event loop's clock.
+        pools: Its entries in the latest listing.
+        error: Why the last call failed, if it did.
+    """
+
+    control: str
+    name: str
+    seen_at: float
+    incarnation: str = ""
+    pools: list[NodeInfo] = field(default_factory=list)
+    error: KvferryError | None = None
+    retry_at: float = 0.0
+    is_met: bool = False
+    is_relay: bool = False
+    is_busy: bool = False
+    sent: _Sent = field(default_factory=_Sent)
+
+    @property
+    def is_released(self) -> bool:
+        """Whether it runs a release without SyncOrder."""
+        return isinstance(self.error, ProtocolError)
+
+
+class Exchange:
+    """Exchanges ``order`` for the sidecar at ``address``. Set ``control`` before :meth:`run`. Event loop only."""
+
+    def __init__(self, order: Order, storage: Storage, directory: Directory, channels: Channels, address: NodeAddress) -> None:
+        self.control = ""
+        self.peers: dict[str, Peer] = {}
+        self._order = order
+        self._storage = storage
+        self._directory = directory
+        self._channels = channels
+        self._address = address
+        self._now = asyncio.get_running_loop().time
+        self._changed = order.watch()
+        self._loaded = asyncio.Event()
+        self._has_floors = asyncio.Event()
+        self._uses_values = asyncio.Event()
+        self._has_changes = asyncio.Event()
+        self._num_nodes = 0
+
+    async def run(self) -> None:
+        """Catch up, and then send news until cancelled."""
+        await self._storage.wait_until_loaded()
+        self._loaded.set()
+        for control, name in list(self._storage.peers.items()):
+            if control != self.control:
+                self._ensure_peer(control, name)
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._catch_up())
+            group.create_task(self._keep_listing())
+            while True:
+                self._changed.clear()
+                self._choose_relays()
+                behind = [peer for peer in self.peers.values() if self._has_news(peer) and not peer.is_released]
+                for peer in behind:
+                    if not peer.is_busy and peer.retry_at <= self._now():
+                        peer.is_busy = True
+                        group.create_task(self._send_in_background(peer))
+                await asyncio.sleep(min(max(_BATCH_SECONDS, len(behind) / _CALLS_PER_SECOND), _MAX_BATCH_SECONDS))
+                await wait_for_event(self._changed, _RETRY_SECONDS if behind else None)
+
+    async def wait_until_current(self, *, for_values: bool) -> None:
+        """Wait until a sidecar that has just started has the fleet's floors, and ``for_values`` also its changes."""
+        if for_values:
+            self._uses_values.set()
+        await (self._has_changes if for_values else self._has_floors).wait()
+
+    async def refresh_peers(self) -> str:
+        """List the fleet, and return why that failed, or ""."""
+        try:
+            async with asyncio.timeout(_CALL_SECONDS):
+                nodes = await self._directory.nodes()
+        except (TimeoutError, KvferryError) as error:
+            return str(error) or "the call timed out"
+        self._num_nodes = len(nodes)
+        for peer in self.peers.values():
+            peer.pools = []
+        for info in nodes:
+            if (listed := self._find_peer(info)) is not None:
+                listed.pools.append(info)
+        for peer in list(self.peers.values()):
+            if peer.is_released and all(info.address.incarnation != peer.incarnation for info in peer.pools):
+                peer.error = None
+            if self._now() - peer.seen_at > _FORGET_SECONDS:
+                del self.peers[peer.control]
+                self._storage.peers.pop(peer.control, None)
+        return ""
+
+    async def send_to(self, peers: Iterable[Peer], *, wants_news: bool = False) -> None:
+        """Bring peers up to date, and with ``wants_news`` have them do the same. A failure sets the peer's ``error``."""
+        await asyncio.gather(*(self._send(peer, wants_news=wants_news) for peer in peers if not peer.is_released))
+
+    async def flush(self) -> None:
+        """Send the last changes of a sidecar that is stopping."""
+        await self.send_to([peer for peer in self.peers.values() if self._has_news(peer) and not peer.error])
+
+    async def prepare_source(self, info: NodeInfo) -> bool:
+        """Send a pool's sidecar the floors that it lacks, before blocks are taken from it. Return whether it has them all."""
+        if self._order.is_empty or (peer := self._find_peer(info)) is None:
+            return True
+        is_new = not peer.is_met or peer.incarnation != info.address.incarnation
+        if is_new or peer.error or peer.sent.floors_version != self._order.floors.version:
+            self._order.doubt = self._order.deletes.horizon if is_new or peer.error else self._order.doubt
+            await self.send_to([peer], wants_news=is_new)
+        return peer.error is None
+
+    async def serve(self, update: OrderUpdate, _: rpc.Call) -> OrderReceipt:
+        """Serve SyncOrder."""
+        order = self._order
+        if update.receiver != self._address.node:  # The address may have passed to a sidecar of another fleet.
+            raise PeerUnavailableError(f"this sidecar is not {update.receiver}")
+        lead = order.clock.stamp() - update.clock
+        if not self._loaded.is_set() and not await wait_for_event(self._loaded, _CALL_SECONDS / 2):
+            raise OverloadedError(f"{self._address.node} is starting", hint="Retry.")
+        for floor in update.floors:
+            order.learn(floor, lead if lead > SECOND else 0)
+        order.merge(order.puts, parse_rows(update.puts))
+        order.merge(order.deletes, parse_rows(update.deletes))
+        peer = self._ensure_peer(update.control, update.sender.node)
+        self._identify(peer, update.sender.incarnation)
+        has_more = False
+        if update.wants_news:
+            self._choose_relays()
+            has_more = await self._send_briefly(peer)
+        order.clock.observe(update.clock)  # Only now, so that the peer could measure its lead over this sidecar's floors.
+        return OrderReceipt(self._address.incarnation, order.clock.stamp(), has_more)
+
+    async def _catch_up(self) -> None:
+        await self.refresh_peers()
+        preceding = self._list_ring()[-2 * _NUM_RELAYS :]
+        await self.send_to(preceding, wants_news=True)
+        self._has_floors.set()
+        finished_at = self._now()
+        await self._uses_values.wait()
+        just_failed = [peer for peer in preceding if peer.error and self._now() - finished_at < _RETRY_SECONDS]
+        await self.refresh_peers()
+        await self.send_to([peer for peer in self.peers.values() if peer not in just_failed], wants_news=True)
+        self._has_changes.set()
+
+    async def _keep_listing(self) -> None:
+        changed = self._order.watch()
+        while self._order.is_empty:  # Sidecars that have something to send will find this one.
+            changed.clear()
+            await changed.wait()
+        while True:
+            await asyncio.sleep(max(_LIST_SECONDS, self._num_nodes / _NODES_PER_SECOND))
+            await self.refresh_peers()
+            await self._channels.close_idle(())
+
+    def _find_peer(self, info: NodeInfo) -> Peer | None:
+        """Return the sidecar of a listed pool, or None if that is this one."""
+        control = info.control.partition("#")[0]
+        if control == self.control or info.address.incarnation == self._address.incarnation:
+            return None
+        peer = self._ensure_peer(control, info.sidecar or info.address.node)
+        if info.address.incarnation != peer.incarnation and peer.is_met:  # It has restarted, or the entry is old.
+            peer.is_met = False
+            self._changed.set()
+        return peer
+
+    def _ensure_peer(self, control: str, name: str) -> Peer:
+        if control not in self.peers:
+            self.peers[control] = Peer(control, name, self._now())
+            self._order.notify()
+        peer = self.peers[control]
+        peer.name = name
+        peer.seen_at = self._now()
+        self._storage.peers[control] = name
+        return peer
+
+    def _identify(self, peer: Peer, incarnation: str) -> None:
+        """Note which run of a peer has been heard from. A new one gets everything again."""
+        peer.retry_at = 0.0
+        if incarnation != peer.incarnation:
+            if peer.incarnation:
+                peer.sent = _Sent()
+            peer.incarnation = incarnation
+            peer.is_met = False
+            peer.error = None
+            self._order.notify()
+
+    def _list_ring(self) -> list[Peer]:
+        return sorted(self.peers.values(), key=lambda peer: (peer.control < self.control, peer.control))
+
+    def _choose_relays(self) -> None:
+        num_working = 0
+        for peer in self._list_ring():
+            is_relay = num_working < _NUM_RELAYS
+            if is_relay and not peer.is_relay:
+                peer.sent = _Sent(floors=peer.sent.floors, floors_version=peer.sent.floors_version)
+            peer.is_relay = is_relay
+            num_working += peer.error is None and bool(peer.pools)
+
+    def _has_news(self, peer: Peer) -> bool:
+        sent = peer.sent if peer.is_met else _Sent()
+        if (peer.is_relay or peer.error) and sent.floors_version != self._order.floors.version:
+            return True
+        ends = (changes.end if peer.is_relay else changes.own_end for changes in self._order.logs)
+        return any(end > position for end, position in zip(ends, sent.ends, strict=True))
+
+    async def _send_in_background(self, peer: Peer) -> None:
+        await self._send(peer)
+        peer.is_busy = False
+        if not peer.error and self._has_news(peer):
+            self._changed.set()
+
+    async def _send_briefly(self, peer: Peer) -> bool:
+        """Send news to a peer that waits for them, and return whether it should ask again."""
+        if not self._has_news(peer) and peer.sent.floors_version == self._order.floors.version:
+            return False
+        before = list(peer.sent.ends)
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_CALL_SECONDS * 0.7):
+                await self._send(peer)
+                return False
+        return peer.sent.ends != before
+
+    async def _send(self, peer: Peer, *, wants_news: bool = False) -> None:
+        deadline = self._now() + _CATCH_UP_SECONDS
+        try:
+            while await self._send_page(peer, wants_news=wants_news) and self._now() < deadline:
+                pass
+        except KvferryError as error:
+            peer.error = error
+            peer.retry_at = self._now() + max(_RETRY_SECONDS, (self._now() - peer.seen_at) / 30)
+            if peer.is_released and peer.pools:
+                peer.incarnation = peer.pools[-1].address.incarnation
+            self._changed.set()
+
+    async def _send_page(self, peer: Peer, *, wants_news: bool) -> bool:
+        """Make one call, and return whether another is needed."""
+        order = self._order
+        sent = peer.sent
+        version = order.floors.version
+        floors, has_all_floors = self._select_floors(sent)
+        if sent.ends[1] < order.deletes.start or not peer.is_met:
+            order.doubt = order.deletes.horizon
+        pages = []
+        ends = []
+        for changes, position in zip(order.logs, sent.ends, strict=True):
+            start = max(position, changes.start) if peer.is_relay or position < changes.own_end else changes.end
+            ends.append(min(start + _PAGE_ROWS, changes.end))
+            rows, origins = changes.read(start, ends[-1])
+            pages.append((rows if peer.is_relay else rows[origins != FROM_PEER]).tobytes())
+        is_last = has_all_floors and ends == [changes.end for changes in order.logs]
+        update = OrderUpdate(self._address, self.control, peer.name, order.clock.stamp(), floors, pages[0], pages[1], wants_news)
+        receipt = await self._call(peer, update)
+        order.clock.observe(receipt.clock)
+        self._identify(peer, receipt.incarnation)
+        peer.error = None
+        peer.is_met = True
+        peer.seen_at = self._now()
+        sent.ends = list(map(max, sent.ends, ends))
+        sent.floors.update((floor.scope, floor) for floor in floors)
+        if has_all_floors:
+            sent.floors_version = max(sent.floors_version, version)
+        return not is_last or receipt.has_more or sent is not peer.sent
+
+    async def _call(self, peer: Peer, update: OrderUpdate) -> OrderReceipt:
+        if peer.is_met and not peer.error:
+            return await rpc.call(self._channels.to(peer.control), api.SYNC_ORDER, update, _CALL_SECONDS, peer.name)
+        # A channel that has failed rejects calls until its back-off ends, even if the peer is back.
+        async with rpc.connect(peer.control) as channel:
+            return await rpc.call(channel, api.SYNC_ORDER, update, _CALL_SECONDS, peer.name)
+
+    def _select_floors(self, sent: _Sent) -> tuple[tuple[Floor, ...], bool]:
+        """Return the floors for the next message, and whether they are all that the peer lacks."""
+        selected: list[Floor] = []
+        nbytes = 0
+        for floor in self._order.floors if sent.floors_version != self._order.floors.version else ():
+            if sent.floors.get(floor.scope) is floor:
+                continue
+            if nbytes > _PAGE_FLOOR_BYTES:
+                return tuple(selected), False
+            selected.append(floor)
+            nbytes += _FLOOR_BYTES + len(floor.kept)
+        return tuple(selected), True

@@ -1,0 +1,165 @@
+"""Stamps the values that a pool stores, and decides which blocks in its memory are dead.
+
+Every tier and peer delivers into memory, so checking a chain's first block there, before it is handed out, covers them all.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Sequence
+from functools import lru_cache
+from typing import TYPE_CHECKING
+
+from kvferry.errors import PeerUnavailableError, Where
+from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace, get_tenant
+from kvferry.kvstore.disk.records import tenant_of
+from kvferry.kvstore.pool.journal import Removal
+from kvferry.kvstore.value_heads import Version, read_header, read_version, write_stamp
+from kvferry.layout import CROSS_LAYER
+from kvferry.node import NodeInfo
+from kvferry.transfer.regions import Bytes
+from kvferry.types import BlockId, Pin, Role
+
+if TYPE_CHECKING:
+    from kvferry.kvstore.daemon.pools.cache import CachePool
+
+_ARENA_REGION = 0
+
+
+@lru_cache(maxsize=1024)
+def hash_tenant(namespace: Namespace) -> int:
+    """Return the ID by which floors and disk records name a namespace's tenant."""
+    return tenant_of(get_tenant(namespace))
+
+
+class Gate:
+    """Applies the sidecar's order to ``node``. ``origin`` marks the pool's own changes. Event loop only."""
+
+    def __init__(self, node: CachePool) -> None:
+        self._node = node
+        self._order = node.order
+        self.origin = next(node.order.origins)
+
+    def stamp_put(self, head: BlockKey, block: BlockId) -> None:
+        """Make a head that a client has just sealed the latest version of its value."""
+        order = self._order
+        store = self._node.generation.store
+        arena = self._get_arena()
+        version = read_version(arena, store.layout, block)
+        if version is None or version.stamp or store.find((head,)) != (block,):
+            return
+        stamp = order.clock.stamp()
+        write_stamp(arena, store.layout, block, stamp)
+        order.record(order.puts, head, stamp, self.origin)
+        if version.alias is not None:
+            order.record(order.puts, version.alias, stamp, self.origin)
+
+    def record_deletes(self, heads: Iterable[BlockKey]) -> None:
+        """Declare all versions so far dead, except those of values with a hard pin, for which the caller waits."""
+        order = self._order
+        stored = self._node.last_generation.store.ask(lambda pool, _: pool.stored())
+        stamp = order.clock.stamp()
+        for head in heads:
+            if (block := stored.get(head)) is None or block.pin is not Pin.HARD:
+                order.record(order.deletes, head, stamp, self.origin)
+
+    def read_version(self, key: BlockKey) -> Version | None:
+        """Return the version of the head that memory has under ``key``, if it has one."""
+        store = self._node.last_generation.store
+        if store.layout.order != CROSS_LAYER or (block := store.find((key,))[0]) is None:
+            return None
+        return read_version(self._get_arena(), store.layout, block)
+
+    def describe_chain(self, first: BlockKey) -> tuple[Namespace, int]:
+        """Return the namespace and the stamp to send with a chain. Only a value has a stamp other than 0."""
+        block = self._node.last_generation.store.ask(lambda pool, _: pool.stored().get(first))
+        version = self.read_version(first)
+        return block.namespace if block else NO_NAMESPACE, version.stamp if version else 0
+
+    def is_dead(self, key: BlockKey, namespace: Namespace = NO_NAMESPACE) -> bool:
+        """Return whether memory has a block under ``key`` that was replaced, deleted or erased."""
+        order = self._order
+        if order.is_empty or (store := self._node.store_or_none) is None:
+            return False
+        version = self.read_version(key)
+        if version is not None:
+            if version.stamp < order.find_change(key):
+                return True
+            if version.alias is not None and version.stamp < order.find_change(version.alias):
+                return True
+        if not order.floors or (block := store.peek(key)) is None:
+            return False
+        tenant = hash_tenant(namespace or block.namespace)
+        for floor in order.floors.select(store.weights, tenant, key if version else None):
+            if version is not None and version.stamp < floor.get_stamp(key):
+                return True
+            if block.stored_at <= order.erased_at.get(floor.scope, -math.inf) and key not in floor.kept_heads:
+                return True
+        return False
+
+    def clear(self, keys: Sequence[BlockKey], namespace: Namespace = NO_NAMESPACE) -> bool:
+        """Discard a chain if its first block is dead. Return False if that block stays, because it is in use."""
+        if not keys or not self.is_dead(keys[0], namespace):
+            return True
+        self._node.discard(keys[:1])
+        return not self._node.last_generation.store.count_prefix(keys[:1])
+
+    def is_erased_since(self, namespace: Namespace, since: float) -> bool:
+        """Return whether a namespace was erased after the monotonic time ``since``."""
+        floors = self._order.floors.select(self._node.last_generation.store.weights, hash_tenant(namespace))
+        return any(since <= self._order.erased_at[floor.scope] for floor in floors)
+
+    async def require_source(self, source: NodeInfo, namespace: Namespace) -> None:
+        """Exchange floors with a peer. Raises PeerUnavailableError if it may send blocks that were erased."""
+        exchange = self._order.exchange
+        if exchange is None or await exchange.prepare_source(source):
+            return
+        weights = self._node.last_generation.store.weights
+        for floor in self._order.floors:
+            # The drains and replicas of earlier releases do not name their tenant.
+            if floor.scope.covers(weights, hash_tenant(namespace) if namespace else floor.scope.tenant or 0):
+                why = "it is unreachable or runs an earlier release, so it has not applied an erase"
+                raise PeerUnavailableError("the peer may have erased blocks", where=Where(peer=str(source.address)), why=why)
+
+    async def select_offered(self, keys: Sequence[BlockKey], stamp: int, namespace: Namespace) -> Sequence[BlockKey]:
+        """Return the keys to accept of a chain that a peer offers. Of two versions of a value, the older one is dropped."""
+        node = self._node
+        store = node.generation.store
+        if not keys:
+            return keys
+        head = keys[0]
+        self._order.note_put(head, stamp)
+        may_be_value = node.worker.role is Role.STORE and store.layout.order == CROSS_LAYER
+        if may_be_value and node.disk is not None and not store.count_prefix((head,)) and node.disk.may_have(head):
+            await node.disk.bring((head,), 0, namespace)
+        if not self.clear(keys, namespace):
+            return keys[:1]
+        block = store.find((head,))[0]
+        header = read_header(self._get_arena(), store.layout, block) if may_be_value and block is not None else None
+        if header is None or header.list_keys(head, store.layout.block_bytes)[: len(keys)] == tuple(keys):
+            return keys
+        return keys[:1]
+
+    def check_arrival(self, key: BlockKey, block: BlockId) -> None:
+        """Drop a head that has just come from a peer into ``block``, unless it is known to be the latest one."""
+        store = self._node.last_generation.store
+        if (version := self.read_version(key)) is None or store.find((key,)) != (block,):
+            return
+        if self.is_dead(key) or self._is_doubtful(key, version.stamp):
+            store.ask(lambda pool, _: pool.evict((key,), Removal.NEEDED))  # The disk keeps its own version.
+        else:
+            self._order.note_put(key, version.stamp)
+
+    def _is_doubtful(self, head: BlockKey, stamp: int) -> bool:
+        """Return whether this sidecar may have acknowledged a later change that its logs lack."""
+        order = self._order
+        if stamp < order.doubt:
+            return True
+        storage = order.storage
+        if storage is not None and not storage.is_complete and order.clock.to_monotonic(stamp) < storage.started_at:
+            return True
+        disk = self._node.disk
+        return disk is not None and not order.find_change(head) and disk.may_have(head)
+
+    def _get_arena(self) -> Bytes:
+        return self._node.last_generation.regions.memory(_ARENA_REGION)

@@ -1,0 +1,205 @@
+"""Serves Erase and RemoveValues, each of which issues a floor and spreads it through the fleet."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Collection
+from pathlib import Path
+
+from kvferry.common import logs
+from kvferry.errors import NotFoundError, OverloadedError
+from kvferry.keys import BlockKey
+from kvferry.kvstore.daemon.membership.announcer import TTL_SECONDS
+from kvferry.kvstore.daemon.order.exchange import Exchange, Peer
+from kvferry.kvstore.daemon.order.state import Order
+from kvferry.kvstore.daemon.order.storage import Storage
+from kvferry.kvstore.daemon.pools.cache import CachePool
+from kvferry.kvstore.daemon.rpc.catalog import Catalog
+from kvferry.kvstore.directory import Directory
+from kvferry.kvstore.order.floors import KEPT, Floor, Scope
+from kvferry.kvstore.order.messages import Erase, Erasure, RemovedValues, RemoveValues
+from kvferry.kvstore.value_heads import VALUES_MODEL
+from kvferry.proto.codec import rpc
+from kvferry.proto.codec.channels import Channels
+from kvferry.types import NodeAddress
+
+audit = logging.getLogger("kvferry.audit")
+
+_CALL_SECONDS = 3.0  # A client repeats its call, whose timeout would end its session.
+_OPEN_SECONDS = 3.0
+_DISK_SECONDS = 10.0
+_FLUSH_SECONDS = 2.0
+_RETRY_SECONDS = 0.5
+_RESULT_SECONDS = 60.0
+_MAX_LISTED_HEADS = 1 << 15
+_SLICE = 512
+
+
+class OrderService:
+    """Connects ``order`` to a sidecar's files, peers and callers. Event loop only."""
+
+    def __init__(
+        self,
+        order: Order,
+        address: NodeAddress,
+        directory: Directory,
+        channels: Channels,
+        socket_dir: Path,
+        disk_dir: Path | None,
+    ) -> None:
+        self._order = order
+        self._storage = order.storage = Storage(order, socket_dir, disk_dir)
+        self.exchange = order.exchange = Exchange(order, self._storage, directory, channels, address)
+        self._pools: list[CachePool] = []
+        self._removals: dict[str, asyncio.Task[RemovedValues]] = {}
+
+    def add_pool(self, node: CachePool) -> None:
+        self._pools.append(node)
+        if node.disk is not None:
+            self._storage.adopt(node.disk.directories)
+
+    async def run(self) -> None:
+        """Work until cancelled."""
+        try:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(self._storage.run())
+                group.create_task(self.exchange.run())
+        finally:
+            for task in self._removals.values():
+                task.cancel()
+
+    async def flush(self) -> None:
+        """Save and send the last changes of a sidecar that is stopping."""
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_FLUSH_SECONDS):
+                await asyncio.gather(self._storage.save(), self.exchange.flush())
+
+    async def erase(self, request: Erase, call: rpc.Call) -> Erasure:
+        """Serve Erase."""
+        order = self._order
+        scope = request.scope
+        await self.exchange.wait_until_current(for_values=False)
+        if not request.is_poll:
+            known = order.floors.get(scope)
+            if not request.stamp or (known is not None and known.stamp > request.stamp):
+                await self._issue(scope)
+            else:
+                order.add_floor(Floor(scope, request.stamp), max(request.stamp, order.clock.stamp()))
+            tenant = None if scope.tenant is None else f"{scope.tenant:016x}"
+            audit.info("%s", logs.shown(did="erase", tenant_id=tenant, weights=scope.weights or None, by=call.peer))
+            await self._storage.save()
+        if (floor := order.floors.get(scope)) is None:
+            raise NotFoundError("the sidecar has no record of this erase", why="it has restarted", hint="Repeat the erase.")
+        peers = self.exchange.peers.values()
+        present = {peer.name for peer in peers if not peer.error or peer.is_released}
+        absent = sorted({peer.name for peer in peers} - present)
+        return Erasure(floor.stamp, tuple(report(floor) for report in order.reporters), tuple(absent))
+
+    async def remove_values(self, request: RemoveValues, _: rpc.Call) -> RemovedValues:
+        """Serve RemoveValues. Raises OverloadedError while the removal continues."""
+        if (task := self._removals.get(request.call_id)) is None:
+            loop = asyncio.get_running_loop()
+            task = self._removals[request.call_id] = asyncio.create_task(self._remove_values(request))
+            task.add_done_callback(lambda _: loop.call_later(_RESULT_SECONDS, self._removals.pop, request.call_id))
+        await asyncio.wait([task], timeout=_CALL_SECONDS)
+        if not task.done() or task.cancelled():
+            raise OverloadedError("the values are still being removed", hint="Retry.")
+        return task.result()
+
+    async def _issue(self, scope: Scope, kept: Collection[BlockKey] = ()) -> str:
+        """Apply a new floor, and send it to all peers. Return why they could not be listed, or ""."""
+        exchange = self.exchange
+        listing_error = await exchange.refresh_peers()
+        await exchange.send_to(exchange.peers.values())  # The floor must lie above the clock of each.
+        floor = Floor(scope, self._order.clock.stamp(), b"".join(KEPT.pack(head, 0) for head in kept))
+        self._order.add_floor(floor, floor.stamp)
+        await exchange.send_to(peer for peer in exchange.peers.values() if not peer.error)
+        return listing_error
+
+    async def _remove_values(self, request: RemoveValues) -> RemovedValues:
+        await self.exchange.wait_until_current(for_values=True)
+        pools = list(self._pools)
+        found = await asyncio.gather(*(_list_values(pool, request.marker) for pool in pools))
+        listing_error = await self._issue(Scope(marker=request.marker), request.kept)
+        problems = []
+        if why := await self._storage.save():
+            problems.append(f"the removal may not outlast a power failure ({why})")
+        failures = await asyncio.gather(*map(_remove_dead, pools, found))
+        problems += (f"a disk still has their bytes ({why})" for why in failures if why)
+        problems += await self._wait_for_peers(listing_error)
+        removed = set[BlockKey]().union(*found).difference(request.kept)
+        return RemovedValues(len(removed), tuple(problems))
+
+    async def _wait_for_peers(self, listing_error: str) -> list[str]:
+        """Retry the listed peers that lack a floor, until the entry of one that has died would expire. Describe what is left."""
+        exchange = self.exchange
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + TTL_SECONDS + 1.0
+        version = self._order.floors.version
+        while True:
+            left = [peer for peer in exchange.peers.values() if peer.sent.floors_version < version and _may_have_values(peer)]
+            if (not listing_error and all(peer.is_released for peer in left)) or loop.time() > deadline:
+                break
+            await exchange.send_to(left)
+            if listing_error or any(peer.error for peer in left):
+                await asyncio.sleep(_RETRY_SECONDS)
+                listing_error = await exchange.refresh_peers()
+        problems = [f"the directory cannot list the other sidecars ({listing_error})"] if listing_error else []
+        for peer in left:
+            state = "runs an earlier release" if peer.is_released else "does not respond"
+            problems.append(f"the sidecar {peer.name} {state}, and may still serve its copies to its own clients")
+        return problems
+
+
+def _may_have_values(peer: Peer) -> bool:
+    """Return whether a peer has a listed pool of values. A pool without a worker does not announce its format."""
+    return any(
+        info.worker.fingerprint.model.startswith(VALUES_MODEL) if info.worker else "#store" in info.control for info in peer.pools
+    )
+
+
+async def _list_values(node: CachePool, marker: bytes) -> list[BlockKey]:
+    """Return the heads with ``marker`` that a pool has in memory or on a working disk."""
+    store = node.store_or_none
+    if store is None or not store.fingerprint.model.startswith(VALUES_MODEL):
+        return []
+    if node.disk is not None:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_OPEN_SECONDS):
+                await node.disk.find_format_dirs()
+    catalog = Catalog(store.ask(lambda pool, _: pool), node.disk.index() if node.disk else None)
+    heads: list[BlockKey] = []
+    while True:
+        page = await catalog.find_heads(marker, heads[-1] if heads else b"", _MAX_LISTED_HEADS)
+        heads += page
+        if len(page) < _MAX_LISTED_HEADS:
+            return heads
+
+
+async def _remove_dead(node: CachePool, heads: list[BlockKey]) -> str:
+    """Remove those of ``heads`` that lie below a floor from a pool. Return why its disk may still have values, or ""."""
+    disk = node.disk
+    store = node.store_or_none
+    if store is None or not store.fingerprint.model.startswith(VALUES_MODEL):
+        return ""
+    batches = [heads[first : first + _SLICE] for first in range(0, len(heads), _SLICE)]
+    for batch in batches:
+        node.discard(list(filter(node.gate.is_dead, batch)))
+        await asyncio.sleep(0)
+    if disk is None:
+        return ""
+
+    def is_dead_on_disk(head: BlockKey) -> bool:
+        record = index.get(head) if (index := disk.index()) is not None else None
+        return record is None or record.turn < node.order.floors.find_cutoff(store.weights, record.tenant, head)
+
+    for batch in batches or [[]]:
+        num_removed = None
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_DISK_SECONDS):
+                num_removed = await disk.delete(list(filter(is_dead_on_disk, batch)))
+        if num_removed is None:
+            return disk.describe_failure() or "it is opening or slow"
+    return ""

@@ -1,0 +1,308 @@
+"""Keeps a sidecar's floors and changes across restarts.
+
+Every disk directory has a full copy, which a thread of its own writes, so that a drive can fail or hang. The socket directory has
+the floors and the sidecar's own latest changes. Those reach its page cache before they are acknowledged, so they outlive a crash.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import glob
+import logging
+import os
+import time
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+
+import numpy as np
+
+from kvferry.common import logs
+from kvferry.common.waiting import wait_for_event
+from kvferry.keys import BlockKey
+from kvferry.kvstore.daemon.order.state import Order
+from kvferry.kvstore.daemon.threads import in_own_thread
+from kvferry.kvstore.order import files
+from kvferry.kvstore.order.changes import FROM_EARLIER_RUN, FROM_PEER, Rows
+from kvferry.kvstore.order.files import IS_DELETE, IS_OWN, LOG_FILE, RECORD_BYTES, STATE_FILE, SavedState
+from kvferry.kvstore.order.stamps import SECOND
+
+log = logging.getLogger(__name__)
+
+_BATCH_SECONDS = 0.5
+_RETRY_SECONDS = 1.0
+_WAIT_SECONDS = 2.0
+# The saved clock is at most this old.
+_CLOCK_SECONDS = 60
+_MERGE_ROWS = 4096  # About 2 ms.
+_RECENT_RECORDS = 1 << 15  # For each of puts and deletes.
+
+
+@dataclass(eq=False)
+class _Copy:
+    """The files in one directory.
+
+    Attributes:
+        is_ours: The sidecar has locked the directory, and may write to it.
+        ends: The position in each log up to which the copy is durable.
+        log_bytes: The size of the log file, or 0 if it must be written afresh.
+        summary: Identifies what the state file has.
+    """
+
+    directory: Path
+    changed: asyncio.Event
+    is_ours: bool = False
+    is_read: bool = False
+    error: str = ""
+    ends: tuple[int, ...] = (1, 1)
+    log_bytes: int = 0
+    floors_version: int = 0
+    summary: object = None
+    urgent: asyncio.Event = field(default_factory=asyncio.Event)
+
+
+class RecentChanges:
+    """The log file of the socket directory: a ring in which puts have the even slots and deletes the odd ones."""
+
+    def __init__(self, path: Path) -> None:
+        self._path = path
+        self._fd: int | None = None
+        self._slots = [0, 1]
+
+    def resume(self, slots: Rows) -> None:
+        """Continue after the records of an earlier run, which are in ``slots`` from oldest to newest."""
+        for parity in (0, 1):
+            if len(used := slots[slots % 2 == parity]):
+                self._slots[parity] = int(used[-1]) + 2
+
+    def add(self, head: BlockKey, stamp: int, *, is_delete: bool) -> None:
+        slot = self._slots[is_delete] % (2 * _RECENT_RECORDS)
+        self._slots[is_delete] = slot + 2
+        try:
+            if self._fd is None:
+                self._fd = os.open(self._path, os.O_RDWR | os.O_CREAT, 0o600)
+            os.pwrite(self._fd, files.encode_record(head, stamp, IS_OWN | is_delete), slot * RECORD_BYTES)
+        except OSError:  # Disks and peers still get the change. Saving the state file reports the cause.
+            return
+
+    def close(self) -> None:
+        if self._fd is not None:
+            os.close(self._fd)
+            self._fd = None
+
+
+class Storage:
+    """Loads and saves ``order``. ``disk_dir`` is the sidecar's setting. Event loop only.
+
+    Attributes:
+        peers: The name of each known sidecar, by control address.
+        started_at: The monotonic time at which this run began.
+    """
+
+    def __init__(self, order: Order, socket_dir: Path, disk_dir: Path | None) -> None:
+        self.recent = RecentChanges(socket_dir / LOG_FILE)
+        self.peers: dict[str, str] = {}
+        self.started_at = time.monotonic()
+        self._order = order
+        self._disk_dir = disk_dir
+        self._local = _Copy(socket_dir, order.watch(), is_ours=True)
+        self._copies: dict[Path, _Copy] = {}
+        self._unstarted: asyncio.Queue[_Copy] = asyncio.Queue()
+        self._progress = asyncio.Event()
+        self._has_searched = disk_dir is None
+        self._num_merging = 0
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether all files of earlier runs have been read."""
+        return self._has_searched and self._local.is_read and all(copy.is_read for copy in self._copies.values())
+
+    async def run(self) -> None:
+        """Work until cancelled."""
+        with contextlib.closing(self.recent):
+            async with asyncio.TaskGroup() as group:
+                group.create_task(self._keep(self._local))
+                group.create_task(self._search())
+                while True:
+                    group.create_task(self._keep(await self._unstarted.get()))
+
+    async def wait_until_loaded(self) -> None:
+        """Wait for the files of earlier runs, except those on drives that fail or hang."""
+
+        def is_settled() -> bool:
+            return self._has_searched and all(copy.is_read or copy.error for copy in (self._local, *self._copies.values()))
+
+        await self._wait_until(is_settled, _WAIT_SECONDS)
+        await self._wait_until(lambda: not self._num_merging, None)
+
+    def adopt(self, directories: Iterable[Path]) -> None:
+        """Keep a copy in each of a pool's disk directories from now on."""
+        for copy in map(self._ensure_copy, directories):
+            copy.is_ours = True
+            copy.changed.set()
+
+    async def reopen(self, directories: Sequence[Path]) -> None:
+        """Read the files of directories that are about to serve, and write them again in case a drive was replaced."""
+        copies = [self._ensure_copy(directory) for directory in directories]
+        for copy in copies:
+            copy.error = ""
+            copy.summary = None
+            copy.urgent.set()
+            copy.changed.set()
+        await self._wait_until(lambda: all(copy.is_read or copy.error for copy in copies), _WAIT_SECONDS)
+
+    def hurry(self) -> None:
+        """Start to save without waiting for further changes."""
+        for copy in (self._local, *self._copies.values()):
+            copy.urgent.set()
+
+    async def save(self) -> str:
+        """Wait until all changes and floors so far are durable on a disk, if there is one. Return why they are not, or ""."""
+        ends = [each.end for each in self._order.logs]
+        version = self._order.floors.version
+        disks = [copy for copy in self._copies.values() if copy.is_ours]
+
+        def has_all(copy: _Copy) -> bool:
+            return copy.floors_version >= version and all(saved >= end for saved, end in zip(copy.ends, ends, strict=True))
+
+        def is_settled() -> bool:
+            if self._local.floors_version < version and not self._local.error:
+                return False
+            return any(map(has_all, disks)) or all(copy.error for copy in disks)
+
+        if not disks and is_settled():
+            return ""
+        for copy in disks:
+            copy.error = ""
+        self.hurry()
+        await self._wait_until(is_settled, _WAIT_SECONDS)
+        if not disks or any(map(has_all, disks)):
+            return ""
+        return f"{disks[0].directory}: {disks[0].error or 'the disk is not responding'}"
+
+    async def _wait_until(self, condition: Callable[[], bool], seconds: float | None) -> None:
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                while not condition():
+                    self._progress.clear()
+                    await self._progress.wait()
+
+    def _ensure_copy(self, directory: Path) -> _Copy:
+        if directory not in self._copies:
+            self._copies[directory] = _Copy(directory, self._order.watch())
+            self._unstarted.put_nowait(self._copies[directory])
+        return self._copies[directory]
+
+    async def _search(self) -> None:
+        """Find the directories of earlier runs, whose pools may open much later or never."""
+        if self._disk_dir is not None:
+            for directory in await in_own_thread(partial(_find_directories, self._disk_dir)):
+                self._ensure_copy(directory)
+        self._has_searched = True
+        self._progress.set()
+
+    async def _keep(self, copy: _Copy) -> None:
+        has_failed = False
+        while True:
+            copy.changed.clear()
+            copy.urgent.clear()
+            try:
+                if not copy.is_read:
+                    await self._read(copy)
+                if copy.is_ours:
+                    await self._write_state(copy)
+                if copy.is_ours and copy is not self._local:
+                    await self._write_log(copy)
+                copy.error = ""
+            except OSError as error:
+                copy.error = error.strerror or str(error)
+                copy.log_bytes = 0
+                if not has_failed and not self._order.is_empty:
+                    log.warning("cannot record deletes and erases: %s", logs.shown(folder=copy.directory, why=copy.error))
+            has_failed = bool(copy.error)
+            self._progress.set()
+            if not has_failed:
+                await wait_for_event(copy.changed, _CLOCK_SECONDS)
+            if has_failed or copy.floors_version == self._order.floors.version:
+                await wait_for_event(copy.urgent, _RETRY_SECONDS if has_failed else _BATCH_SECONDS)
+
+    async def _read(self, copy: _Copy) -> None:
+        order = self._order
+        state, (rows, flags, slots) = await in_own_thread(partial(_read_directory, copy.directory))
+        if state is not None:
+            elapsed = time.time_ns() - state.wall_time
+            order.clock.observe(state.stamp + (elapsed if elapsed >= 0 else 2 * _CLOCK_SECONDS * SECOND))
+            order.deletes.horizon = max(order.deletes.horizon, state.horizon)
+            self.peers.update(state.peers)
+            for floor, cutoff in state.floors:
+                order.add_floor(floor, cutoff)
+        if copy is self._local:
+            self.recent.resume(slots)
+        self._num_merging += 1
+        for first in range(0, len(rows), _MERGE_ROWS):
+            batch = slice(first, first + _MERGE_ROWS)
+            for kind in (IS_OWN, IS_OWN | IS_DELETE, 0, IS_DELETE):
+                changes = order.deletes if kind & IS_DELETE else order.puts
+                order.merge(changes, rows[batch][flags[batch] == kind], FROM_EARLIER_RUN if kind & IS_OWN else FROM_PEER)
+            await asyncio.sleep(0)
+        self._num_merging -= 1
+        copy.is_read = True
+        self._progress.set()
+
+    async def _write_state(self, copy: _Copy) -> None:
+        order = self._order
+        stamp = order.clock.stamp()
+        wall_time = time.time_ns()
+        version = order.floors.version
+        skew_seconds = round((stamp - wall_time) / SECOND)
+        summary = (version, dict(self.peers), skew_seconds, stamp // (_CLOCK_SECONDS * SECOND))
+        if summary == copy.summary or (order.is_empty and not skew_seconds):
+            return
+        floors = [(floor, order.floors.get_cutoff(floor.scope)) for floor in order.floors]
+        state = SavedState(stamp, wall_time, order.deletes.horizon, floors, dict(self.peers))
+        await in_own_thread(lambda: files.replace_file(copy.directory / STATE_FILE, state.encode()))
+        copy.summary = summary
+        copy.floors_version = version
+
+    async def _write_log(self, copy: _Copy) -> None:
+        order = self._order
+        ends = tuple(each.end for each in order.logs)
+        if ends == copy.ends:
+            return
+        max_bytes = 2 * RECORD_BYTES * sum(each.capacity for each in order.logs)
+        offset = copy.log_bytes if copy.log_bytes < max_bytes else 0
+
+        def write() -> int:
+            data = b""
+            for changes, start, end in zip(order.logs, copy.ends, ends, strict=True):
+                rows, origins = changes.read(start if offset else 1, end)
+                flags = np.where(origins == FROM_PEER, 0, IS_OWN) | (IS_DELETE if changes is order.deletes else 0)
+                data += files.encode_records(rows, flags)
+            if offset:
+                files.write_file(copy.directory / LOG_FILE, data, offset)
+            else:
+                files.replace_file(copy.directory / LOG_FILE, data)
+            return offset + len(data)
+
+        try:
+            copy.log_bytes = await in_own_thread(write)
+        except FileNotFoundError:  # The drive was replaced.
+            offset = 0
+            copy.log_bytes = await in_own_thread(write)
+        copy.ends = ends
+
+
+def _read_directory(directory: Path) -> tuple[SavedState | None, tuple[Rows, Rows, Rows]]:
+    data = files.read_file(directory / STATE_FILE)
+    state = SavedState.decode(data)
+    if data and state is None:
+        log.warning("ignoring a corrupt record of erases: %s", logs.shown(path=directory / STATE_FILE))
+    return state, files.decode_records(files.read_file(directory / LOG_FILE))
+
+
+def _find_directories(base: Path) -> list[Path]:
+    pattern = glob.escape(str(base))
+    patterns = [pattern.replace("{rank}", "[0-9]*")] if "{rank}" in pattern else [pattern, f"{pattern}/rank[0-9]*"]
+    return [Path(found) for each in patterns for found in sorted(glob.glob(each))]  # noqa: PTH207 - the patterns are absolute

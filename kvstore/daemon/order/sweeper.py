@@ -1,0 +1,146 @@
+"""Removes a pool's dead blocks in the background. The gate hides them until then."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+
+from kvferry.common.waiting import wait_for_event
+from kvferry.keys import NO_NAMESPACE, BlockKey
+from kvferry.kvstore.daemon.order.gate import hash_tenant
+from kvferry.kvstore.daemon.pools.cache import CachePool
+from kvferry.kvstore.daemon.pools.store import Store
+from kvferry.kvstore.order.changes import STAMP, ChangeLog, list_heads
+from kvferry.kvstore.order.floors import Floor, Scope
+from kvferry.kvstore.order.messages import TierErasure
+from kvferry.kvstore.value_heads import get_marker
+
+_BATCH_SECONDS = 0.1
+_RETRY_SECONDS = 0.5
+_SLICE = 256  # A few milliseconds.
+
+
+class Sweeper:
+    """Follows the sidecar's floors and changes for ``node``. Event loop only."""
+
+    def __init__(self, node: CachePool) -> None:
+        self._node = node
+        self._order = node.order
+        self._swept: dict[Scope, Floor] = {}
+        self._num_erased: dict[Scope, int] = {}
+        self._held: dict[BlockKey, None] = {}  # dead blocks that are still in use
+        self._order.on_floor.append(self._void_writes)
+        self._order.reporters.append(self.report)
+
+    async def run(self) -> None:
+        """Sweep until cancelled."""
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._sweep_memory())
+            group.create_task(self._sweep_disk())
+
+    def report(self, floor: Floor) -> TierErasure:
+        store = self._node.store_or_none
+        scope = floor.scope
+        if store is None or self._node.is_engine_managed:
+            return TierErasure("memory", is_done=True)
+        num_unattributed = 0
+        if scope.tenant and scope.weights in ("", store.weights):
+            num_unattributed = store.ask(lambda pool, _: pool.quotas.blocks(NO_NAMESPACE))
+        is_done = self._swept.get(scope) == floor and not self._held and not store.has_void_holds()
+        return TierErasure("memory", is_done, self._num_erased.get(scope, 0), num_unattributed)
+
+    def _void_writes(self) -> None:
+        """Keep the writes, restores and transfers that began before an erase from caching their blocks."""
+        if (store := self._node.store_or_none) is not None and not self._node.is_engine_managed:
+            store.void_holds(self._node.gate.is_erased_since)
+
+    async def _sweep_memory(self) -> None:
+        changed = self._order.watch()
+        positions = dict.fromkeys(self._order.logs, 1)
+        floors_version = 0
+        while True:
+            changed.clear()
+            if floors_version != self._order.floors.version:
+                floors_version = self._order.floors.version
+                await self._apply_floors()
+            for changes in self._order.logs:
+                end = changes.end
+                for start in range(max(positions[changes], changes.start), end, _SLICE):
+                    self._discard_dead(self._read_changes(changes, start, end))
+                    await asyncio.sleep(0)
+                positions[changes] = end
+            held = list(self._held)
+            for start in range(0, len(held), _SLICE):
+                self._discard_dead(held[start : start + _SLICE])
+                await asyncio.sleep(0)
+            await asyncio.sleep(_BATCH_SECONDS)
+            await wait_for_event(changed, _RETRY_SECONDS if self._held else None)
+
+    async def _apply_floors(self) -> None:
+        for floor in self._order.floors:
+            if self._swept.get(floor.scope) != floor:
+                self._num_erased[floor.scope] = 0
+                if (store := self._node.store_or_none) is not None and store.ask(lambda pool, _: len(pool.stored())):
+                    await self._apply_floor(store, floor.scope)
+                self._swept[floor.scope] = floor
+
+    async def _apply_floor(self, store: Store, scope: Scope) -> None:
+        def is_covered(key: BlockKey) -> bool:
+            if scope.marker:
+                return get_marker(key) == scope.marker
+            block = store.peek(key)
+            return block is not None and scope.covers(store.weights, hash_tenant(block.namespace))
+
+        if scope.weights not in ("", store.weights):
+            return
+        batches = store.ask(lambda pool, _: pool.scan_keys())
+        while (keys := store.ask(lambda *_: next(batches, None))) is not None and store is self._node.store_or_none:
+            for start in range(0, len(keys), _SLICE):
+                self._num_erased[scope] += self._discard_dead(filter(is_covered, keys[start : start + _SLICE]))
+                await asyncio.sleep(0)
+            await asyncio.sleep(0)
+
+    def _discard_dead(self, keys: Iterable[BlockKey]) -> int:
+        """Discard those of ``keys`` that are dead, and return the number of blocks that this frees or will free."""
+        dead = []
+        for key in keys:
+            self._held.pop(key, None)
+            if self._node.gate.is_dead(key):
+                dead.append(key)
+        if not dead:
+            return 0
+        num_discarded = self._node.discard(dead)
+        blocks = self._node.last_generation.store.find(dead)
+        held = [key for key, block in zip(dead, blocks, strict=True) if block is not None]
+        self._held.update(dict.fromkeys(held))
+        return num_discarded + len(held)
+
+    async def _sweep_disk(self) -> None:
+        """Remove the heads that were written before their latest change. The disk tier itself applies floors."""
+        if (disk := self._node.disk) is None:
+            return
+        changed = self._order.watch()
+        followed = None
+        positions: dict[ChangeLog, int] = {}
+        while True:
+            await wait_for_event(changed, None if self._order.is_empty else 2 * _RETRY_SECONDS)
+            await asyncio.sleep(_BATCH_SECONDS)
+            changed.clear()
+            if (index := disk.index()) is None:
+                continue
+            if index is not followed:
+                followed = index
+                positions = dict.fromkeys(self._order.logs, 1)
+            for changes in self._order.logs:
+                end = changes.end
+                for start in range(max(positions[changes], changes.start), end, _SLICE):
+                    stamps = self._read_changes(changes, start, end)
+                    dead = [head for head, stamp in stamps.items() if (record := index.get(head)) and record.turn < stamp]
+                    await (disk.delete(dead) if dead and disk.index() is index else asyncio.sleep(0))
+                positions[changes] = end
+
+    def _read_changes(self, changes: ChangeLog, start: int, end: int) -> dict[BlockKey, int]:
+        """Return the stamps in a slice of a log, except for the changes that the pool has made itself."""
+        rows, origins = changes.read(start, min(start + _SLICE, end))
+        rows = rows[origins != self._node.gate.origin]
+        return dict(zip(list_heads(rows), rows[:, STAMP].tolist(), strict=True))

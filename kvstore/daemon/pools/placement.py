@@ -1,0 +1,43 @@
+"""Collects the GPUs of the ranks that share a store pool, so that each rank's part of it lies on its own NUMA node.
+
+The first rank's OpenRank allocates the whole pool, and pages that a NIC has pinned cannot move. That call therefore waits briefly
+for those of the other ranks, which an engine makes at about the same time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from contextlib import suppress
+
+from kvferry.control import OpenRank
+from kvferry.kvstore.daemon.pools.memory import find_nodes
+from kvferry.kvstore.numa import NumaNode, assign_parts
+
+_MAX_WAIT_SECONDS = 2.0
+
+
+class StorePlacement:
+    """Event loop only."""
+
+    def __init__(self) -> None:
+        self._gpu_nodes: dict[int, NumaNode | None] = {}  # by local rank
+        self._arrivals: defaultdict[int, asyncio.Event] = defaultdict(asyncio.Event)
+
+    async def choose_nodes(self, request: OpenRank) -> tuple[NumaNode, ...]:
+        """Return the nodes for the store pool of a rank, which does not exist yet."""
+        own = find_nodes(request.pci_address)
+        if request.num_store_ranks <= 1:
+            return own
+        self._gpu_nodes[request.local_rank] = own[0] if own else None
+        self._arrivals[request.local_rank].set()
+        nodes = find_nodes(request.pci_address, is_shared=True)
+        has_several_engines = request.num_store_ranks > request.tp_size  # Each part then has a GPU in every engine.
+        if not own or has_several_engines or request.is_store_block_major:
+            return nodes
+        ranks = range(request.store_rank, request.store_rank + request.num_store_ranks)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_MAX_WAIT_SECONDS):
+                for rank in ranks:
+                    await self._arrivals[rank].wait()
+        return assign_parts(nodes, [self._gpu_nodes.get(rank) for rank in ranks])

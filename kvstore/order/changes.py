@@ -1,0 +1,143 @@
+"""A bounded log of changes to values, with no Python object per entry. Pure.
+
+A change is a row of three words: the two of a head's key, and the stamp below which that value is dead.
+"""
+
+from __future__ import annotations
+
+import mmap
+from struct import Struct
+
+import numpy as np
+import numpy.typing as npt
+
+from kvferry.keys import KEY_BYTES, BlockKey
+
+Rows = npt.NDArray[np.int64]
+
+STAMP = 2
+ROW_WORDS = 3
+ROW_BYTES = 8 * ROW_WORDS
+FROM_PEER = 0
+FROM_EARLIER_RUN = 1
+"""The origins of changes. Higher numbers name the pools of this sidecar."""
+
+_ORIGIN = 3
+_PREVIOUS = 4
+_KEY = Struct("=qq")
+_ENTRY = Struct("=5q")
+
+
+class ChangeLog:
+    """A ring of the latest ``capacity`` changes, with a hash index. Positions count from 1.
+
+    Each entry links to the previous one of its bucket, and a chain ends where the ring has overwritten it.
+
+    Attributes:
+        end: The position of the next change.
+        own_end: The position after the last change that this sidecar made.
+        horizon: The highest stamp that the log has forgotten.
+    """
+
+    def __init__(self, capacity: int) -> None:
+        self.end = 1
+        self.own_end = 1
+        self.horizon = 0
+        self.capacity = capacity
+        self._memory = mmap.mmap(-1, capacity * _ENTRY.size, mmap.MAP_PRIVATE)  # Pages take memory once they are written.
+        self._entries = np.frombuffer(self._memory, np.int64).reshape(capacity, -1)
+        self._buckets = memoryview(mmap.mmap(-1, capacity * 8, mmap.MAP_PRIVATE)).cast("q")
+
+    @property
+    def start(self) -> int:
+        """The position of the oldest change."""
+        return max(1, self.end - self.capacity)
+
+    def find(self, head: BlockKey) -> int:
+        """Return the stamp of a value's latest change, or 0."""
+        low, high = _KEY.unpack(head)
+        position = self._buckets[low % self.capacity]
+        while position and position >= self.end - self.capacity:
+            entry: tuple[int, ...] = _ENTRY.unpack_from(self._memory, position % self.capacity * _ENTRY.size)
+            if entry[0] == low and entry[1] == high:
+                return entry[STAMP]
+            position = entry[_PREVIOUS]
+        return 0
+
+    def append(self, head: BlockKey, stamp: int, origin: int) -> None:
+        """Add a change whose stamp is above that of :meth:`find`."""
+        low, high = _KEY.unpack(head)
+        bucket = low % self.capacity
+        previous = self._buckets[bucket]
+        if previous and previous >= self.end - self.capacity:
+            entry = _ENTRY.unpack_from(self._memory, previous % self.capacity * _ENTRY.size)
+            if entry[0] == low and entry[1] == high:  # A value that changes often must not lengthen the chain.
+                previous = entry[_PREVIOUS]
+        offset = self.end % self.capacity * _ENTRY.size
+        if self.end > self.capacity:
+            self.horizon = max(self.horizon, _ENTRY.unpack_from(self._memory, offset)[STAMP])
+        _ENTRY.pack_into(self._memory, offset, low, high, stamp, origin, previous)
+        self._buckets[bucket] = self.end
+        self.end += 1
+        if origin != FROM_PEER:
+            self.own_end = self.end
+
+    def merge(self, rows: Rows, origin: int) -> None:
+        """Add those of ``rows`` that are later than what the log has for their values."""
+        for first in range(0, len(rows), self.capacity):
+            batch = _keep_latest(rows[first : first + self.capacity])
+            news = batch[batch[:, STAMP] > self._find_all(batch)]
+            if len(news):
+                self._append_all(news, origin)
+
+    def read(self, start: int, end: int) -> tuple[Rows, Rows]:
+        """Return the changes at the positions [start, end) that the log still has, and their origins."""
+        entries = self._entries[np.arange(max(start, self.start), end) % self.capacity]
+        return entries[:, :ROW_WORDS], entries[:, _ORIGIN]
+
+    def _find_all(self, rows: Rows) -> Rows:
+        stamps = np.zeros(len(rows), np.int64)
+        pending = np.arange(len(rows))
+        positions = np.asarray(self._buckets)[rows[:, 0] % self.capacity]
+        while (is_live := positions >= self.start).any():
+            pending = pending[is_live]
+            entries = self._entries[positions[is_live] % self.capacity]
+            is_match = (entries[:, :STAMP] == rows[pending, :STAMP]).all(axis=1)
+            stamps[pending[is_match]] = entries[is_match, STAMP]
+            positions = np.where(is_match, 0, entries[:, _PREVIOUS])
+        return stamps
+
+    def _append_all(self, rows: Rows, origin: int) -> None:
+        rows = rows[np.argsort(rows[:, 0] % self.capacity, kind="stable")]
+        buckets = rows[:, 0] % self.capacity
+        latest = np.asarray(self._buckets)
+        positions = np.arange(self.end, self.end + len(rows))
+        previous = latest[buckets]
+        entries = self._entries[previous % self.capacity]
+        is_same_value = (previous >= self.start) & (entries[:, :STAMP] == rows[:, :STAMP]).all(axis=1)
+        previous = np.where(is_same_value, entries[:, _PREVIOUS], previous)
+        shares_bucket = buckets[1:] == buckets[:-1]
+        previous[1:] = np.where(shares_bucket, positions[:-1], previous[1:])
+        slots = positions % self.capacity
+        self.horizon = max(self.horizon, int(self._entries[slots, STAMP].max()))
+        self._entries[slots] = np.column_stack((rows, np.full(len(rows), origin), previous))
+        is_last = np.append(~shares_bucket, True)
+        latest[buckets[is_last]] = positions[is_last]
+        self.end += len(rows)
+        if origin != FROM_PEER:
+            self.own_end = self.end
+
+
+def parse_rows(data: bytes) -> Rows:
+    return np.frombuffer(data, np.int64).reshape(-1, ROW_WORDS)
+
+
+def list_heads(rows: Rows) -> list[BlockKey]:
+    packed = rows[:, :STAMP].tobytes()
+    return [BlockKey(packed[at : at + KEY_BYTES]) for at in range(0, len(packed), KEY_BYTES)]
+
+
+def _keep_latest(rows: Rows) -> Rows:
+    rows = rows[np.lexsort((rows[:, STAMP], rows[:, 1], rows[:, 0]))]
+    is_last = np.append((rows[1:, :STAMP] != rows[:-1, :STAMP]).any(axis=1), True)
+    return rows[is_last]

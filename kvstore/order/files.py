@@ -1,0 +1,134 @@
+"""Reads and writes the files in which a sidecar keeps its floors and changes. docs/design/formats.md describes them."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from struct import Struct
+
+import numpy as np
+import xxhash
+
+from kvferry.keys import BlockKey
+from kvferry.kvstore.order.changes import ROW_WORDS, STAMP, Rows
+from kvferry.kvstore.order.floors import Floor, Scope
+
+STATE_FILE = "order.state"
+LOG_FILE = "order.log"
+IS_DELETE = 1
+IS_OWN = 2
+"""The flags of a record."""
+
+_FLAGS = IS_DELETE | IS_OWN
+_RECORD = Struct("<4q")
+RECORD_BYTES = _RECORD.size
+_KEY = Struct("<2q")
+_SALT = 0x6B76_666F_7264_6572
+
+
+@dataclass(frozen=True, slots=True)
+class SavedState:
+    """The content of the state file.
+
+    Attributes:
+        stamp: The fleet's clock at the time of writing.
+        wall_time: The host's clock at that time, in nanoseconds.
+        horizon: The stamp of the latest delete that the log has forgotten.
+        floors: Each floor with its cutoff.
+        peers: The name of each known sidecar, by control address.
+    """
+
+    stamp: int
+    wall_time: int
+    horizon: int
+    floors: list[tuple[Floor, int]]
+    peers: dict[str, str]
+
+    def encode(self) -> bytes:
+        floors = []
+        for floor, cutoff in self.floors:
+            scope = floor.scope
+            floors.append([scope.tenant, scope.weights, scope.marker.hex(), floor.stamp, floor.kept.hex(), cutoff])
+        clock = {"stamp": self.stamp, "wall_time": self.wall_time, "horizon": self.horizon}
+        text = json.dumps({**clock, "floors": floors, "peers": self.peers}).encode()
+        line = b"%s %s\n" % (xxhash.xxh3_64_hexdigest(text).encode(), text)
+        return line + b"\n" + line  # One flipped bit must not undo an erase.
+
+    @staticmethod
+    def decode(data: bytes) -> SavedState | None:
+        """Return the first intact copy, if there is one."""
+        for line in data.split(b"\n"):
+            checksum, _, text = line.partition(b" ")
+            if checksum != xxhash.xxh3_64_hexdigest(text).encode():
+                continue
+            fields = json.loads(text)
+            floors = []
+            for tenant, weights, marker, stamp, kept, cutoff in fields["floors"]:
+                scope = Scope(tenant, weights, bytes.fromhex(marker))
+                floors.append((Floor(scope, stamp, bytes.fromhex(kept)), cutoff))
+            return SavedState(fields["stamp"], fields["wall_time"], fields["horizon"], floors, fields["peers"])
+        return None
+
+
+def encode_record(head: BlockKey, stamp: int, flags: int) -> bytes:
+    low, high = _KEY.unpack(head)
+    return _RECORD.pack(low, high, stamp, (low ^ high ^ stamp ^ _SALT) & ~_FLAGS | flags)
+
+
+def encode_records(rows: Rows, flags: Rows) -> bytes:
+    return np.column_stack((rows, _compute_checks(rows) | flags)).tobytes()
+
+
+def decode_records(data: bytes) -> tuple[Rows, Rows, Rows]:
+    """Return the intact changes, oldest first, with their flags and their indices in ``data``."""
+    whole = data[: len(data) - len(data) % RECORD_BYTES]
+    records = np.frombuffer(whole, np.int64).reshape(-1, ROW_WORDS + 1)
+    indices = np.flatnonzero(records[:, ROW_WORDS] & ~_FLAGS == _compute_checks(records))
+    indices = indices[np.argsort(records[indices, STAMP], kind="stable")]
+    return records[indices, :ROW_WORDS], records[indices, ROW_WORDS] & _FLAGS, indices
+
+
+def read_file(path: Path) -> bytes:
+    """Return a file's content, or no bytes if it does not exist. Raises OSError."""
+    try:
+        with _opened(path, os.O_RDONLY) as fd:
+            return os.pread(fd, os.fstat(fd).st_size, 0)
+    except (FileNotFoundError, NotADirectoryError):
+        return b""
+
+
+def write_file(path: Path, data: bytes, offset: int, flags: int = 0) -> None:
+    """Write durably at an offset. Raises OSError."""
+    with _opened(path, os.O_RDWR | flags) as fd:
+        left = memoryview(data)
+        while left:
+            num_written = os.pwrite(fd, left, offset)
+            offset += num_written
+            left = left[num_written:]
+        os.fdatasync(fd)
+
+
+def replace_file(path: Path, data: bytes) -> None:
+    """Replace a file atomically and durably. Raises OSError."""
+    temporary = path.with_name(f"{path.name}.new")
+    write_file(temporary, data, 0, os.O_CREAT | os.O_TRUNC)
+    temporary.replace(path)
+    with _opened(path.parent, os.O_RDONLY | os.O_DIRECTORY) as fd:
+        os.fsync(fd)
+
+
+@contextmanager
+def _opened(path: Path, flags: int) -> Iterator[int]:
+    fd = os.open(path, flags, 0o600)
+    try:
+        yield fd
+    finally:
+        os.close(fd)
+
+
+def _compute_checks(rows: Rows) -> Rows:
+    return (rows[:, 0] ^ rows[:, 1] ^ rows[:, STAMP] ^ _SALT) & ~_FLAGS

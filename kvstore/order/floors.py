@@ -1,0 +1,127 @@
+"""Floors, which record erases: whatever was stored in a floor's scope before its stamp is dead. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from functools import cached_property
+from struct import Struct
+
+from kvferry.keys import BlockKey
+from kvferry.kvstore.value_heads import get_marker
+
+KEPT = Struct("<16sQ")
+
+
+@dataclass(frozen=True, slots=True)
+class Scope:
+    """What an erase covers. The default is everything.
+
+    Attributes:
+        tenant: Only the tenant with this ID, as in disk records.
+        weights: Only the fingerprint with this digest.
+        marker: Only the values whose heads have this marker. It excludes the other fields.
+    """
+
+    tenant: int | None = None
+    weights: str = ""
+    marker: bytes = b""
+
+    def covers(self, weights: str, tenant: int) -> bool:
+        """Return whether the scope has all blocks of a tenant in a pool with these weights."""
+        return not self.marker and self.weights in ("", weights) and self.tenant in (None, tenant)
+
+
+@dataclass(frozen=True)
+class Floor:
+    """An erase. ``kept`` packs the heads that it spares, each with the stamp of the last floor that did not."""
+
+    scope: Scope
+    stamp: int
+    kept: bytes = b""
+
+    @cached_property
+    def kept_heads(self) -> dict[BlockKey, int]:
+        return dict(KEPT.iter_unpack(self.kept))
+
+    def get_stamp(self, head: BlockKey) -> int:
+        """Return the stamp below which a value in the scope is dead."""
+        return self.kept_heads.get(head, self.stamp)
+
+    def merge(self, other: Floor) -> Floor:
+        """Return the floor that has the effect of both."""
+        later = max(self, other, key=lambda floor: floor.stamp)
+        kept = (KEPT.pack(head, max(self.get_stamp(head), other.get_stamp(head))) for head in later.kept_heads)
+        return replace(later, kept=b"".join(kept))
+
+
+class Floors:
+    """The latest floor of each scope. Other threads may read it.
+
+    Each has a *cutoff*, which is at least its stamp: the copies that this sidecar made before then are dead. It is later if the
+    sidecar heard of the floor late, and may have copied dead blocks between its tiers in the meantime.
+
+    Attributes:
+        version: Counts the changes.
+    """
+
+    def __init__(self) -> None:
+        self.version = 0
+        self._floors: dict[Scope, Floor] = {}
+        self._cutoffs: dict[Scope, int] = {}
+        self._by_marker: dict[bytes, Floor] = {}
+        self._by_owner: dict[tuple[str, int | None], Floor] = {}
+
+    def __len__(self) -> int:
+        return len(self._floors)
+
+    def __iter__(self) -> Iterator[Floor]:
+        return iter(list(self._floors.values()))
+
+    def get(self, scope: Scope) -> Floor | None:
+        return self._floors.get(scope)
+
+    def get_cutoff(self, scope: Scope) -> int:
+        return self._cutoffs.get(scope, 0)
+
+    def add(self, floor: Floor, cutoff: int = 0) -> bool:
+        """Merge a floor, and return whether that changed anything. ``cutoff`` counts only if the floor is the scope's latest."""
+        scope = floor.scope
+        known = self._floors.get(scope)
+        merged = floor if known in (None, floor) else floor.merge(self._floors[scope])
+        if merged == known:
+            return False
+        if known is None or floor.stamp > known.stamp:
+            self._cutoffs[scope] = max(cutoff, floor.stamp, self.get_cutoff(scope))
+        self._floors[scope] = merged
+        if scope.marker:
+            self._by_marker[scope.marker] = merged
+        else:
+            self._by_owner[scope.weights, scope.tenant] = merged
+        self.version += 1
+        return True
+
+    def select(self, weights: str, tenant: int, root: BlockKey | None = None) -> list[Floor]:
+        """Return the floors that cover a block. ``root`` is its key if it has no parent, and so may be the head of a value."""
+        found: list[Floor] = []
+        if self._by_owner:
+            owners = (("", None), ("", tenant), (weights, None), (weights, tenant))
+            found += filter(None, map(self._by_owner.get, owners))
+        if root is not None and (floor := self._by_marker.get(get_marker(root))):
+            found.append(floor)
+        return found
+
+    def find_stamp(self, weights: str, tenant: int, root: BlockKey | None = None) -> int:
+        """Return the stamp below which a block is dead, whichever sidecar stamped it, or 0."""
+        stamp = 0
+        for floor in self.select(weights, tenant, root):
+            stamp = max(stamp, floor.get_stamp(root) if root else floor.stamp)
+        return stamp
+
+    def find_cutoff(self, weights: str, tenant: int, root: BlockKey | None = None) -> int:
+        """Return the stamp before which this sidecar's own copy of a block is dead, or 0."""
+        cutoff = 0
+        for floor in self.select(weights, tenant, root):
+            is_kept = root in floor.kept_heads
+            cutoff = max(cutoff, floor.get_stamp(root) if root and is_kept else self._cutoffs[floor.scope])
+        return cutoff

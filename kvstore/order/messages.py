@@ -1,0 +1,66 @@
+"""The messages of SyncOrder, Erase and RemoveValues. daemon.proto documents their fields."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from kvferry.keys import BlockKey
+from kvferry.kvstore.order.floors import Floor, Scope
+from kvferry.types import NodeAddress
+
+MAX_KEPT = 1 << 16  # keeps a floor within the size limit of a control message
+
+
+@dataclass(frozen=True, slots=True)
+class OrderUpdate:
+    sender: NodeAddress
+    control: str
+    receiver: str
+    clock: int
+    floors: tuple[Floor, ...] = ()
+    puts: bytes = b""
+    deletes: bytes = b""
+    wants_news: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class OrderReceipt:
+    incarnation: str
+    clock: int
+    has_more: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Erase:
+    scope: Scope
+    stamp: int = 0
+    is_poll: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class TierErasure:
+    tier: str
+    is_done: bool
+    num_erased: int = 0
+    num_unattributed: int = 0
+    problem: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class Erasure:
+    stamp: int
+    tiers: tuple[TierErasure, ...] = ()
+    absent: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class RemoveValues:
+    call_id: str
+    marker: bytes
+    kept: tuple[BlockKey, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class RemovedValues:
+    num_removed: int
+    problems: tuple[str, ...] = ()

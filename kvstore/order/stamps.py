@@ -1,0 +1,35 @@
+"""The fleet's clock. A *stamp* is a reading of it in nanoseconds, and 0 is the stamp of what earlier releases stored."""
+
+from __future__ import annotations
+
+from kvferry.clock import Clock
+
+SECOND = 10**9
+MAX_STAMP = 7 << 60  # The year 2225, which leaves the clock room within 63 bits.
+
+
+class FleetClock:
+    """Starts at the stamp ``start``, runs with a monotonic clock, and jumps ahead to every later stamp that it sees.
+
+    Sidecars that have met therefore agree to within a message's latency, whatever their hosts' clocks show.
+    """
+
+    def __init__(self, clock: Clock, start: int) -> None:
+        self._clock = clock
+        self._offset = start - int(clock.now() * SECOND)
+        self._last = 0
+
+    def stamp(self) -> int:
+        """Return a stamp above all that were returned or observed before."""
+        self._last = max(self._last + 1, int(self._clock.now() * SECOND) + self._offset)
+        return self._last
+
+    def observe(self, stamp: int) -> None:
+        """Jump ahead to ``stamp`` if it lies in the future."""
+        if stamp > self._last:
+            self._last = stamp
+            self._offset = max(self._offset, stamp - int(self._clock.now() * SECOND))
+
+    def to_monotonic(self, stamp: int) -> float:
+        """Return the reading of the monotonic clock, in seconds, that corresponds to a stamp."""
+        return (stamp - self._offset) / SECOND

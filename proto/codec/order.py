@@ -1,0 +1,69 @@
+"""The validated messages of SyncOrder, Erase and RemoveValues."""
+
+from __future__ import annotations
+
+import re
+
+from kvferry.kvstore.order.changes import ROW_BYTES, STAMP, parse_rows
+from kvferry.kvstore.order.floors import KEPT, Floor, Scope
+from kvferry.kvstore.order.messages import MAX_KEPT, Erase, OrderReceipt, OrderUpdate, RemoveValues
+from kvferry.kvstore.order.stamps import MAX_STAMP
+from kvferry.kvstore.value_heads import MARKER_BYTES
+from kvferry.proto import daemon_pb2
+from kvferry.proto.codec.derive import derive, register
+from kvferry.proto.codec.shared import read_keys
+
+
+def read_stamp(stamp: int) -> int:
+    if stamp > MAX_STAMP:
+        raise ValueError("a stamp lies too far in the future")
+    return stamp
+
+
+def _read_changes(data: bytes) -> bytes:
+    if len(data) % ROW_BYTES:
+        raise ValueError(f"each change must have {ROW_BYTES} bytes")
+    read_stamp(int(parse_rows(data)[:, STAMP].max(initial=0)))
+    return data
+
+
+register(
+    derive(
+        daemon_pb2.FloorScope,
+        Scope,
+        (lambda m: re.fullmatch("([0-9a-f]{16})?", m.weights), "weights must be a fingerprint's digest of 16 hex digits"),
+        (lambda m: len(m.marker) in (0, MARKER_BYTES), f"a marker must have {MARKER_BYTES} bytes"),
+        (lambda m: not (m.marker and (m.weights or m.HasField("tenant"))), "a marker excludes tenant and weights"),
+    )
+)
+register(
+    derive(
+        daemon_pb2.Floor,
+        Floor,
+        (lambda m: m.HasField("scope") and m.stamp, "a floor needs a scope and a stamp"),
+        (lambda m: not len(m.kept) % KEPT.size, f"each kept value must have {KEPT.size} bytes"),
+        stamp=read_stamp,
+    )
+)
+ORDER_UPDATE = derive(
+    daemon_pb2.SyncOrderRequest,
+    OrderUpdate,
+    (lambda m: m.control, "the sender's control address is required"),
+    clock=read_stamp,
+    puts=_read_changes,
+    deletes=_read_changes,
+)
+ORDER_RECEIPT = derive(daemon_pb2.SyncOrderResponse, OrderReceipt, clock=read_stamp)
+ERASE = derive(
+    daemon_pb2.EraseScopeRequest,
+    Erase,
+    (lambda m: m.HasField("scope"), "a scope is required; an empty one erases everything"),
+    stamp=read_stamp,
+)
+REMOVE_VALUES = derive(
+    daemon_pb2.RemoveValuesRequest,
+    RemoveValues,
+    (lambda m: m.call_id and len(m.marker) == MARKER_BYTES, f"a call ID and a marker of {MARKER_BYTES} bytes are required"),
+    (lambda m: len(m.kept) <= MAX_KEPT, f"at most {MAX_KEPT} values can be kept"),
+    kept=read_keys,
+)
