@@ -14,6 +14,7 @@ import socket
 import ssl
 from collections.abc import Awaitable, Callable
 from functools import partial
+from http import HTTPStatus
 from itertools import islice
 from typing import Any, cast
 
@@ -36,6 +37,9 @@ _WARNING_SECONDS = 60.0
 # At the limit, this many connections at a time make room for waiting ones, once they have been idle for this long.
 _MAX_CLOSED_AT_ONCE = 32
 _MIN_IDLE_SECONDS = 1.0
+# A stopping router keeps an idle connection for this part of its grace period. httpx, and so the OpenAI SDK, reuses one for 5 s.
+_LINGER_FRACTION = 0.01
+_MAX_LINGER_SECONDS = 6.0
 # The parser's own words. After the colon it quotes the request, which may hold a key or a prompt.
 _PARSER_REASON = re.compile(r"[A-Z][\w `-]{1,60}(?=:)")
 
@@ -43,6 +47,14 @@ _PARSER_REASON = re.compile(r"[A-Z][\w `-]{1,60}(?=:)")
 def count_max_requests() -> int:
     """Return the number of concurrent requests that the open-file limit allows."""
     return open_files.count_usable() * 3 // 10
+
+
+async def announce_close(request: web.BaseRequest, response: web.StreamResponse) -> None:
+    """Make a response of a stopping router the last on its connection. This handles ``on_response_prepare``."""
+    connection = request.protocol
+    if isinstance(connection, ClientConnection) and connection.is_draining and response.status != HTTPStatus.SWITCHING_PROTOCOLS:
+        response.headers["connection"] = "close"
+        response.force_close()
 
 
 class ClientSite(web.BaseSite):
@@ -87,17 +99,22 @@ class ClientSite(web.BaseSite):
         await super().stop()
 
     async def drain(self, seconds: float) -> None:
-        """Stop, and wait up to ``seconds`` for the requests in progress. Each connection closes once it is idle.
+        """Stop, and wait up to ``seconds`` for the requests in progress.
+
+        A client may reuse its connection at any moment, unless a response has told it not to. Responses now do that, and other
+        connections stay open until they have been idle for a while.
 
         aiohttp's own shutdown stops reading at once, which would cut off a request's body and a WebSocket's messages.
         """
         await self.stop()
         self._pool.is_draining = True
         await asyncio.sleep(0)  # Requests that have just been parsed start now.
-        for connection in list(self._pool.idle_since):
-            connection.force_close()
+        linger_seconds = min(seconds * _LINGER_FRACTION, _MAX_LINGER_SECONDS)
         deadline = self._loop.time() + seconds
-        while self._pool.has_requests and self._loop.time() < deadline:  # noqa: ASYNC110 - An event would cost every request.
+        while self._loop.time() < deadline:
+            is_lingering = self._pool.close_unused(linger_seconds)
+            if not (is_lingering or self._pool.has_requests):
+                return
             await asyncio.sleep(_PAUSE_SECONDS)
 
     def _handle(
@@ -173,6 +190,14 @@ class _Pool:
         if connection in self.sockets:
             self.idle_since[connection] = self._now()
 
+    def close_unused(self, seconds: float) -> bool:
+        """Close the connections that have been idle for ``seconds``, and return whether other idle ones remain."""
+        for connection, since in list(self.idle_since.items()):
+            if self._now() - since < seconds:
+                return True
+            connection.force_close()
+        return False
+
     def close_idle(self) -> None:
         """Shut down the oldest idle connections. Their transports then read EOF and close, even in a TLS handshake."""
         for connection, since in list(islice(self.idle_since.items(), _MAX_CLOSED_AT_ONCE)):
@@ -206,6 +231,10 @@ class ClientConnection(web.RequestHandler):
         )
         self._pool = pool
 
+    @property
+    def is_draining(self) -> bool:
+        return self._pool.is_draining
+
     def connection_lost(self, exc: BaseException | None) -> None:
         if self.recall:
             self.recall()
@@ -215,7 +244,7 @@ class ClientConnection(web.RequestHandler):
     async def finish_response(
         self, request: web.BaseRequest, resp: web.StreamResponse, start_time: float | None
     ) -> tuple[web.StreamResponse, bool]:
-        if self._pool.is_draining or (self._pool.is_crowded and not resp.prepared):
+        if self._pool.is_crowded and not resp.prepared:
             resp.force_close()
         try:
             return await super().finish_response(request, resp, start_time)

@@ -114,3 +114,13 @@ async def test_stopping_router_reads_the_rest_of_a_body_and_then_exits():
                 await fleet.cluster.stop()
         assert response.json()["text"] == ANSWER
         assert response.headers["connection"] == "close"
+
+
+async def test_stopping_router_serves_a_client_that_reuses_its_connection_after_a_stream():
+    async with vllm_cluster([{}], [{"token_seconds": 0.02}], stop_seconds=600) as fleet:
+        async with fleet.http.stream("POST", "/v1/completions", json=REQUEST | {"stream": True}) as first:
+            fleet.cluster.router.stop()
+            await first.aread()
+        second = await fleet.ask(stream=True)
+        assert second.text == first.text
+        assert [each.headers.get("connection") for each in (first, second)] == [None, "close"]
