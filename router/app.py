@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import socket
 from functools import partial
@@ -17,13 +18,12 @@ from kvferry.errors import UnknownModelError
 from kvferry.kvstore.directory import Directory
 from kvferry.proto.codec.channels import Channels
 from kvferry.router.admin import page, views
-from kvferry.router.admin.features import export_feature_metrics
 from kvferry.router.admin.link_reports import export_link_metrics
 from kvferry.router.admin.service import AdminService
 from kvferry.router.admin.transports import create_http_route
 from kvferry.router.admin.watch import Watch
 from kvferry.router.api.auth import Authenticator, KeyRole, get_engine_headers, has_role
-from kvferry.router.api.connections import ClientSite
+from kvferry.router.api.connections import ClientSite, announce_close
 from kvferry.router.api.cors import Cors
 from kvferry.router.api.errors import handle_errors, json_response
 from kvferry.router.api.exchange import Admission
@@ -64,6 +64,7 @@ class Router:
         self.application = web.Application(middlewares=[handle_errors, *preflight, self.authenticator.check])
         self.application[NATIVE_RELAY] = NativeRelay(metrics)
         self.application.on_response_prepare.append(cors.add_headers)
+        self.application.on_response_prepare.append(announce_close)
         for endpoint in self.backend.endpoints:
             self.application.router.add_route(endpoint.method, endpoint.path, partial(self._admission.serve, endpoint))
         self.application.add_routes(
@@ -85,6 +86,7 @@ class Router:
     async def watch_cluster(self) -> None:
         """Keep the registry current until cancelled. :meth:`serve` runs this itself."""
         async with asyncio.TaskGroup() as tasks:
+            _ = tasks.create_task(self.cluster.shared.run())
             _ = tasks.create_task(self.authenticator.watch_keys())
             _ = tasks.create_task(self.admin.run())
             _ = tasks.create_task(self.admin.features.run())
@@ -97,6 +99,7 @@ class Router:
         """Serve HTTP until :meth:`stop` is called and the requests in flight have finished or used up their grace period."""
         runner = web.AppRunner(self.application, handler_cancellation=True, shutdown_timeout=_ABORT_SECONDS)
         await runner.setup()
+        await self.cluster.shared.sync_now()  # The first request must already avoid suspended pairs.
         site = ClientSite(runner, listener, self._tls)
         async with asyncio.TaskGroup() as tasks:
             watching = tasks.create_task(self.watch_cluster())
@@ -121,6 +124,7 @@ class Router:
         """Finish releasing the KV blocks of ended requests, then close all connections."""
         self.application[NATIVE_RELAY].close()
         await self.admin.close()
+        await self.cluster.shared.sync_now()
         await self.cluster.close()
         await self.backend.close()
 
@@ -137,22 +141,39 @@ class Router:
         return json_response({"status": "ok"})
 
     async def _get_ready(self, request: web.Request) -> web.Response:
-        body = views.readiness(self.cluster.registry, self.cluster.directory_error)
-        return json_response(
-            body if has_role(request, KeyRole.VIEWER) else {"ready": body["ready"]}, 200 if body["ready"] else 503
-        )
+        if not has_role(request, KeyRole.VIEWER):  # The details take time in a large fleet, and probes are frequent.
+            is_ready = self.cluster.registry.is_ready()
+            return json_response({"ready": is_ready}, 200 if is_ready else 503)
+        body = views.readiness(self.cluster.registry, self.cluster.directory_error, self.cluster.peers.sum_work())
+        return json_response(body, 200 if body["ready"] else 503)
 
-    async def _get_metrics(self, _: web.Request) -> web.Response:
-        self.admin.update_savings(self.admin.fleet.group([each.pool for each in await self._watch.answers()]))
-        self.cluster.gate.update_gauges()
+    async def _get_metrics(self, request: web.Request) -> web.StreamResponse:
+        node_metrics, pools = await self._watch.scrape()
+        await self.admin.update_savings_in_slices(await self.admin.fleet.group_in_slices(pools))
+        await asyncio.sleep(0)
+        self.cluster.gate.update_gauges(self.cluster.peers.sum_work())
         export_link_metrics(self.admin.links.tracker, self.cluster.metrics)
-        export_feature_metrics(self.cluster.registry.records.values(), self.cluster.metrics)
+        await asyncio.sleep(0)
         views.count_nodes(self.cluster.registry, self.cluster.metrics)
-        return web.Response(body=generate_latest(self.cluster.metrics.registry), headers={"content-type": CONTENT_TYPE_LATEST})
+        await asyncio.sleep(0)
+        own_metrics = generate_latest(self.cluster.metrics.registry)
+        response = web.StreamResponse(headers={"content-type": CONTENT_TYPE_LATEST})
+        if request.method == "HEAD":
+            return response
+        with contextlib.suppress(ConnectionError):
+            await response.prepare(request)
+            await response.write(own_metrics)
+            for chunk in node_metrics.list_chunks():
+                await response.write(chunk)
+                await asyncio.sleep(0)
+        return response
 
     async def _get_state(self, _: web.Request) -> web.Response:
         statuses = await self._watch.answers()
-        body = views.state(self.cluster.registry, statuses, len(self._admission.running), self.cluster.directory_error)
+        peers = self.cluster.peers
+        body = views.state(
+            self.cluster.registry, statuses, peers.count_requests(), self.cluster.directory_error, peers.sum_work()
+        )
         return json_response(body, headers={"cache-control": "no-store"})
 
 

@@ -12,6 +12,7 @@ import itertools
 import json
 import ssl
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from functools import partial
 from typing import Any, TypeVar
 
 from google.protobuf import json_format
@@ -24,6 +25,7 @@ from kvferry.errors import (
     ConfigError,
     InvalidRequestError,
     KvferryError,
+    NotFoundError,
     PeerUnavailableError,
     ProtocolError,
     UnauthenticatedError,
@@ -155,7 +157,18 @@ async def connect(router: RouterApi, daemons: Sequence[str], *, needs_admin: boo
         yield AdminClient(router.send)
         return
     async with connect_directly(router, {} if daemons else await router.list_targets(), daemons) as client:
-        yield client
+        yield client if daemons else AdminClient(partial(_send_with_fallback, client, router))
+
+
+async def _send_with_fallback(sidecars: AdminClient, router: RouterApi, method: str, request: Message) -> Message:
+    """Call the sidecars, and then the router if they do not know a request. Only routers know all of its IDs."""
+    try:
+        return await sidecars.call(request, Message)
+    except NotFoundError:
+        if method == "ExplainRequest":
+            with contextlib.suppress(KvferryError):
+                return await router.send(method, request)
+        raise
 
 
 @contextlib.asynccontextmanager

@@ -16,10 +16,10 @@ from weakref import WeakKeyDictionary
 
 import msgspec
 
-from kvferry.common.metrics import Metrics
 from kvferry.common.protocol.features import PATHS, FeatureOff, FeatureReport
 from kvferry.errors import KvferryError
 from kvferry.router.admin.events import EventLog
+from kvferry.router.admin.node_metrics import NodeMetrics
 from kvferry.router.backends.proxy.backend import ProxyBackend
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
 from kvferry.router.fleet.cluster import Cluster
@@ -34,6 +34,7 @@ _POLL_SECONDS = 10.0
 _FAULT_POLL_SECONDS = 1.0  # Most faults, such as a restart of the sidecar, pass quickly.
 _TIMEOUT_SECONDS = 5.0
 _MAX_NAMED_INSTANCES = 3
+_RECORDS_PER_SLICE = 256
 
 
 @dataclass(slots=True)
@@ -99,7 +100,7 @@ class FeatureTracker:
         label = record.instance.label
         for message in _describe((label, each) for each in features_off if each not in record.features_off):
             log.warning("%s", message)
-            self._events.add("instance", "warning", label, message)
+            self._events.add("instance", "warning", label, message, subject=message)
         record.features_off = features_off
         if report is not None and not all(each.expected for each in report.off):
             schedule = self._schedules[monitor]
@@ -111,12 +112,13 @@ def list_feature_warnings(records: Iterable[Record]) -> list[str]:
     return _describe((record.instance.label, each) for record in records for each in record.features_off)
 
 
-def export_feature_metrics(records: Iterable[Record], metrics: Metrics) -> None:
-    gauge = metrics.gauge("feature_off")
-    gauge.clear()
-    for record in records:
-        for each in record.features_off:
-            gauge.labels(record.instance.label, each.feature, str(each.expected).lower()).set(1)
+async def export_feature_metrics(records: Sequence[Record], metrics: NodeMetrics) -> None:
+    for number, record in enumerate(records, 1):
+        label = record.instance.label
+        series = sorted({("feature_off", (label, each.feature, str(each.expected).lower())) for each in record.features_off})
+        metrics.add(msgspec.json.encode(series), (1,) * len(series))
+        if number % _RECORDS_PER_SLICE == 0:
+            await asyncio.sleep(0)
 
 
 async def _fetch_report(monitor: ProxyMonitor) -> tuple[FeatureReport | None, frozenset[str]]:

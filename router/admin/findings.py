@@ -5,14 +5,15 @@ from __future__ import annotations
 import asyncio
 import logging
 import math
-from collections import deque
+import time
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from typing import Any
 
 from kvferry.common.protocol.audits import Action
+from kvferry.common.values import format_count
 from kvferry.control import EvictPrompt
-from kvferry.errors import KvferryError, PeerUnavailableError, Stage, Where
+from kvferry.errors import KvferryError, NotFoundError, PeerUnavailableError, Stage, Where
 from kvferry.proto import admin_pb2 as pb
 from kvferry.proto.codec import api
 from kvferry.router.admin.control.fleet import Fleet, Pool
@@ -39,10 +40,20 @@ class Findings:
         self._fleet = fleet
         self._auditor = auditor
         self._events = events
-        self._recent: deque[tuple[float, str]] = deque(maxlen=_MAX_WARNINGS)
+        self._recent = cluster.shared.add_topic("findings", str, _WARNING_SECONDS, _MAX_WARNINGS)
 
     def list_warnings(self) -> Iterator[str]:
-        return (message for time, message in self._recent if self._cluster.clock.now() - time < _WARNING_SECONDS)
+        return (message for _, message in sorted(self._recent.read().items()))
+
+    def lift_suspensions(self, label: str) -> int:
+        """End the suspensions of one instance's pairs or of all, and return the number of pairs. Raises NotFoundError."""
+        names = {record.instance.label: name for name, record in self._cluster.registry.records.items()}
+        if label and label not in names:
+            raise NotFoundError(f"there is no instance {label!r}", hint="Use a name from ListInstances.", field="instance")
+        num_pairs = self._cluster.suspensions.lift(names.get(label))
+        if num_pairs:
+            self._events.add("operation", "info", label, f"lifted the suspension of {format_count(num_pairs, 'pair')}")
+        return num_pairs
 
     async def act(self, audit: Audit, request: ProxyRequest[Any]) -> None:
         if (finding := audit.finding) is None:
@@ -60,7 +71,7 @@ class Findings:
         message = f"An audit found wrong KV: {finding}. {' '.join(steps)}"
         log.error("%s", message)
         self._events.add("audit", "error", finding.served.target.name, message)
-        self._recent.append((self._cluster.clock.now(), message))
+        self._recent.put(str(time.time_ns()), message)
 
     async def _evict_stored(self, finding: Finding, salt: str, request_id: str, pauses: Sequence[float]) -> str:
         """Evict the first wrong block and all that extend it from every tier of every store, and describe the result."""

@@ -5,11 +5,15 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 
+from msgspec import Struct
+
 from kvferry.common.redact import redact
 from kvferry.node import NodeInfo
 from kvferry.router.admin.events import EventLog
 from kvferry.router.fleet.cluster import Cluster
+from kvferry.router.fleet.instances import Instance, KvFormat
 from kvferry.router.fleet.records import Record
+from kvferry.types import Role
 
 __all__ = [
     "Health",
@@ -22,6 +26,8 @@ __all__ = [
 ]
 
 _GONE_SECONDS = 600.0
+_MAX_GONE = 4096
+_GONE_CAUSE = "its sidecar has left the directory"
 _STATES = {
     "ready": ("info", "is ready"),
     "draining": ("warning", "is draining"),
@@ -67,6 +73,19 @@ class Health:
     gone_at: float = 0.0
 
 
+class _Missing(Struct):
+    """An instance that has left the registry without a drain, for routers that have never seen it."""
+
+    name: str
+    role: Role
+    model: str
+    engine: str
+    standalone: bool
+
+    def build_record(self) -> Record:
+        return Record(Instance(self.name, self.role, (self.model,), KvFormat(engine=self.engine), self.standalone))
+
+
 class HealthTracker:
     """Tracks the instances that take requests. Add a name to ``drained`` if its disappearance is expected."""
 
@@ -76,21 +95,43 @@ class HealthTracker:
         self._cluster = cluster
         self._events = events
         self._is_directory_down = False
+        self._missing = cluster.shared.add_topic("missing", _Missing, _GONE_SECONDS, _MAX_GONE)
 
     def update(self) -> bool:
         """Compare with the registry, and return whether any state has changed."""
+        self._adopt_missing()
         before, self.instances = self.instances, dict(self._read_registry())
         changed = [name for name, each in self.instances.items() if name not in before or before[name].state != each.state]
         for name in changed:
             health = self.instances[name]
             severity = get_severity(health.state) if name in before else "info"
-            self._events.add("instance", severity, name, describe_state(name, health.state, health.cause))
+            self._share(name, health)
+            is_unchecked = health.state == "not_ready" and not health.record.was_probed
+            if not (is_unchecked and self._events.has_subject(name)):  # Other routers may have long been using it.
+                message = describe_state(name, health.state, health.cause)
+                self._events.add("instance", severity, name, message, subject=name, state=health.state)
+        for name in before.keys() - self.instances.keys():
+            self._missing.remove(name)
         if (is_down := self._cluster.directory_error is not None) != self._is_directory_down:
             self._is_directory_down = is_down
             message = "the directory is unreachable" if is_down else "the directory is reachable again"
-            self._events.add("directory", "error" if is_down else "info", "", message)
+            self._events.add("directory", "error" if is_down else "info", "", message, subject="the directory", state=message)
         self.drained &= self.instances.keys() - {name for name in changed if self.instances[name].state == "ready"}
         return bool(changed) or before.keys() != self.instances.keys()
+
+    def _adopt_missing(self) -> None:
+        """Take in the instances that have vanished before this router could see them."""
+        for name, missing in self._missing.read().items():
+            if name not in self.instances:
+                gone_at = self._cluster.clock.now() + self._missing.get_seconds_left(name) - _GONE_SECONDS
+                self.instances[name] = Health(missing.build_record(), "gone", _GONE_CAUSE, gone_at)
+
+    def _share(self, name: str, health: Health) -> None:
+        if health.state != "gone":
+            self._missing.remove(name)
+            return
+        known = health.record.instance
+        self._missing.put(name, _Missing(known.name, known.role, known.models[0], known.kv_format.engine, known.standalone))
 
     def _read_registry(self) -> Iterator[tuple[str, Health]]:
         registry, now = self._cluster.registry, self._cluster.clock.now()
@@ -104,13 +145,13 @@ class HealthTracker:
                 cause = "" if node.draining else "the engine has exited or detached from its sidecar"
                 yield name, Health(last.record, "draining" if node.draining else "no_engine", cause)
             elif last.state == "draining" or name in self.drained:
-                self._events.add("instance", "info", name, f"{name} has drained and left")
+                self._events.add("instance", "info", name, f"{name} has drained and left", subject=name, state="drained")
             elif last.state == "gone":
                 is_replaced = last.record.instance.name in registry.records  # Another sidecar announces the same URL.
                 if now - last.gone_at < _GONE_SECONDS and not is_replaced:
                     yield name, last
             elif name not in registry.records:  # Otherwise a sidecar has given a name to an instance known by its URL.
-                yield name, replace(last, state="gone", cause="its sidecar has left the directory", gone_at=now)
+                yield name, replace(last, state="gone", cause=_GONE_CAUSE, gone_at=now)
 
 
 def _assess(record: Record) -> Health:

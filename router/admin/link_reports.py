@@ -12,6 +12,7 @@ from kvferry.router.admin.events import EventLog
 from kvferry.router.fleet.cluster import Cluster
 from kvferry.router.links.incidents import Incident
 from kvferry.router.links.monitor import LinkMonitor
+from kvferry.router.links.sharing import IncidentSharing
 from kvferry.router.links.tracker import LinkTracker
 
 __all__ = ["create_link_monitor", "export_link_metrics"]
@@ -23,7 +24,9 @@ def create_link_monitor(config: RouterConfig, cluster: Cluster, events: EventLog
     def publish(incident: Incident) -> None:
         message = f"{incident.summary} ({incident.resolution})" if incident.resolution else incident.summary
         end = incident.culprit.sender or incident.culprit.receiver
-        events.add("link", "info" if incident.resolution else "warning", end.sidecar if end else "", message)
+        severity = "info" if incident.resolution else "warning"
+        events.add("link", severity, end.sidecar if end else "", message, subject=str(incident.culprit), state=severity)
+        sharing.publish(incident)
         if incident.resolution:
             log.info("link incident closed: %s", shown(id=incident.id, summary=message))
         else:
@@ -31,6 +34,7 @@ def create_link_monitor(config: RouterConfig, cluster: Cluster, events: EventLog
             cluster.metrics.counter("link_incidents").labels(incident.culprit.scope.value, incident.cause).inc()
 
     tracker = LinkTracker(config.link_probe_interval, steers=config.link_steering)
+    sharing = IncidentSharing(cluster.shared, tracker.incidents)
     monitor = LinkMonitor(tracker, cluster.registry.nodes, cluster.channels, cluster.clock)
     monitor.on_incident, monitor.on_health = publish, cluster.set_link_health
     return monitor
@@ -44,6 +48,7 @@ def export_link_metrics(tracker: LinkTracker, metrics: Metrics) -> None:
         metrics.gauge("links").labels(state).set(states[state])
     metrics.gauge("rails_avoided").set(sum(map(len, tracker.avoided_rails.values())))
     (ratios := metrics.gauge("link_incident_bandwidth_ratio")).clear()
-    for (scope, path, sender, receiver), incident in tracker.incidents.open.items():
+    for incident in tracker.incidents.list_open():
+        scope, path, sender, receiver = incident.culprit
         names, end = (each.sidecar if each else "" for each in (sender, receiver)), sender or receiver
         ratios.labels(scope.value, *names, path, end.rail if end else "", incident.cause).set(incident.factor)

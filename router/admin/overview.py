@@ -13,6 +13,7 @@ from kvferry.router.admin.control.fleet import Member, list_pools
 from kvferry.router.admin.control.usage import describe_member
 from kvferry.router.admin.health import Health, describe_rejected_key, describe_state, get_severity, list_node_warnings
 from kvferry.router.admin.views import is_whole
+from kvferry.router.admission.pressure import Work
 from kvferry.router.fleet.cluster import Cluster
 from kvferry.router.fleet.coverage import list_gaps
 from kvferry.router.fleet.registry import Registry
@@ -26,7 +27,9 @@ _MAX_WARNINGS = 100
 _COPY_PREFIXES = ("fetch-", "migration-", "pull-", "read-")
 
 
-def describe_instances(members: Sequence[Member], health: Mapping[str, Health], *, with_gone: bool) -> list[pb.Instance]:
+def describe_instances(
+    members: Sequence[Member], health: Mapping[str, Health], *, with_gone: bool, others: Work | None = None
+) -> list[pb.Instance]:
     instances = [describe_member(each) for each in members]
     if with_gone:
         parts = {each.name for each in members if each.is_follower and not each.stores}  # They have nothing of their own to show.
@@ -37,7 +40,9 @@ def describe_instances(members: Sequence[Member], health: Mapping[str, Health], 
             continue
         known = observed.record.instance
         instance.role, instance.engine = known.role.value, known.kv_format.engine
-        instance.num_requests = observed.record.load + observed.record.backlog.num_foreign
+        num_reported = others.get_sent(known.name).num_requests if others else 0
+        num_unmirrored = num_reported - observed.record.num_mirrored
+        instance.num_requests = observed.record.load + max(observed.record.backlog.num_foreign, num_unmirrored)
         instance.model, instance.url = instance.model or known.models[0], known.name if known.standalone else ""
         for off in observed.record.features_off if observed.record.is_ready else ():
             instance.features_off.add(feature=off.feature, reason=off.reason, expected=off.expected)

@@ -1,4 +1,4 @@
-"""The router's recent requests, for waterfalls and routing explanations. No prompt or output is retained."""
+"""The recent requests of all routers, for waterfalls and routing explanations. No prompt or output is retained."""
 
 from __future__ import annotations
 
@@ -20,11 +20,16 @@ from kvferry.router.fleet.instances import Pair
 from kvferry.router.misses.causes import Miss
 from kvferry.router.request.timeline import Span, Timeline
 from kvferry.router.request.ttft import TtftStage
+from kvferry.router.shared.state import DAY, SharedState
 
 __all__ = ["FinishedRequest", "RequestLog"]
 
 _MAX_REQUESTS = 2048
-_ORDERS: dict[str, Callable[[FinishedRequest], float]] = {
+_BATCH_SIZE = 16
+_MAX_BATCHES = 256
+# Per exchange with the directory. This bounds the cost at request rates at which the log covers only seconds anyway.
+_MAX_UNSHARED = 128
+_ORDERS: dict[str, Callable[[FinishedRequest | _SharedRequest], float]] = {
     "duration": lambda each: each.seconds,
     "ttft": lambda each: each.ttft or 0,
 }
@@ -83,46 +88,121 @@ class FinishedRequest(msgspec.Struct):
         return summary
 
 
+class _SharedRequest(msgspec.Struct, array_like=True):
+    """What other routers search and sort a request by, and its serialized ``RequestRecord``."""
+
+    id: str
+    response_id: str
+    time: float
+    seconds: float
+    ttft: float | None
+    outcome: str
+    instances: tuple[str, ...]
+    record: bytes
+
+
 class RequestLog:
-    def __init__(self) -> None:
+    """This router's requests are described only when they are read or shared."""
+
+    def __init__(self, shared: SharedState | None = None) -> None:
+        shared = shared or SharedState()
+        self._router = shared.router_id
         self._requests: deque[FinishedRequest] = deque(maxlen=_MAX_REQUESTS)
+        self._unshared: deque[FinishedRequest] = deque(maxlen=_MAX_UNSHARED)
+        self._batches = shared.add_topic("requests", list[_SharedRequest], 7 * DAY, _MAX_BATCHES)
+        self._num_shared = 0
 
     def add(self, request: FinishedRequest) -> None:
         self._requests.appendleft(request)
+        self._unshared.append(request)
+
+    def share(self) -> None:
+        """Pass the new requests on to the other routers. Their misses must have been attributed."""
+        while self._unshared:
+            number, num_used = divmod(self._num_shared, _BATCH_SIZE)
+            key = f"{self._router}/{number}"
+            count = min(_BATCH_SIZE - num_used, len(self._unshared))
+            added = [_pack(self._unshared.popleft()) for _ in range(count)]
+            self._batches.put(key, (self._batches.get(key) or []) + added)
+            self._num_shared += count
 
     def list_requests(self, request: pb.ListRequestsRequest) -> pb.ListRequestsResponse:
-        found = [each for each in self._requests if each.outcome != "ok"] if request.failed_only else list(self._requests)
+        found = self._list_all()[:_MAX_REQUESTS]
+        if request.failed_only:
+            found = [each for each in found if each.outcome != "ok"]
         if name := request.instance:
-            found = [each for each in found if each.pair and name in (each.pair.prefill.label, each.pair.decode.label)]
+            found = [each for each in found if name in _list_instances(each)]
         if request.order_by not in ("", "recent"):
             if request.order_by not in _ORDERS:
                 raise InvalidRequestError("order_by: must be recent, duration or ttft", field="order_by")
             found.sort(key=_ORDERS[request.order_by], reverse=True)
         response = pb.ListRequestsResponse()
-        response.requests.extend(map(_describe, take_page(found, request, response)))
+        response.requests.extend(map(_summarize, take_page(found, request, response)))
         return response
 
     def get_response_id(self, request_id: str) -> str:
-        """Return the ID that a request's response had on the Responses or Messages API, or an empty string."""
-        return next((each.response_id for each in reversed(self._requests) if each.id == request_id), "")
+        """Return the ID that a request's response had, or an empty string."""
+        request = self._find(request_id)
+        return request.response_id if request else ""
 
     def find(self, request_id: str) -> pb.RequestRecord | None:
         """Return a request with its routing, given its ID, its response's, or a derived one such as ``cmpl-ID-0``."""
-        derived = f"-{request_id.partition('-')[2]}-", f"-{request_id}-"
-        found = [each for each in self._requests if request_id and each.response_id == request_id]
-        found = found or [each for each in self._requests if any(text.startswith(f"-{each.id}-") for text in derived)]
+        request = self._find(request_id)
+        if isinstance(request, _SharedRequest):
+            return pb.RequestRecord.FromString(request.record)
+        return _describe_with_routing(request) if request else None
+
+    def _find(self, request_id: str) -> FinishedRequest | _SharedRequest | None:
+        requests = self._list_all()
+        found = [each for each in requests if request_id and request_id in (each.id, each.response_id)]
         if not found:
-            return None
-        request = max(found, key=lambda each: len(each.id))
-        record, timeline = _describe(request), request.timeline
-        record.routing.reason = timeline.explain_choice() or "The request ended before it was routed."
-        if reason := request.aggregation_reason:
-            record.routing.reason += f" There was no hand-off, because {_AGGREGATION_REASONS.get(reason, reason)}."
-        record.routing.candidates.extend(pb.RoutingCandidate(**each._asdict()) for each in timeline.candidates)
-        record.routing.options.extend(pb.RoutingOption(**each._asdict()) for each in timeline.list_options())
-        if (ttft := timeline.measure_ttft()) is not None:
-            record.routing.actual_ttft_seconds = ttft
-        return record
+            derived = f"-{request_id.partition('-')[2]}-", f"-{request_id}-"
+            found = [each for each in requests if each.id in request_id]
+            found = [each for each in found if any(text.startswith(f"-{each.id}-") for text in derived)]
+        return max(found, key=lambda each: len(each.id), default=None)
+
+    def _list_all(self) -> list[FinishedRequest | _SharedRequest]:
+        """Return all routers' requests, those that have finished last first."""
+        found: list[FinishedRequest | _SharedRequest] = list(self._requests)
+        for key, batch in self._batches.read().items():
+            if not key.startswith(self._router):
+                found += batch
+        if len(found) > len(self._requests):
+            found.sort(key=lambda each: each.time + each.seconds, reverse=True)
+        return found
+
+
+def _list_instances(request: FinishedRequest | _SharedRequest) -> tuple[str, ...]:
+    if isinstance(request, _SharedRequest):
+        return request.instances
+    return (request.pair.prefill.label, request.pair.decode.label) if request.pair else ()
+
+
+def _pack(request: FinishedRequest) -> _SharedRequest:
+    record = _describe_with_routing(request).SerializeToString()
+    times = request.time, request.seconds, request.ttft
+    return _SharedRequest(request.id, request.response_id, *times, request.outcome, _list_instances(request), record)
+
+
+def _summarize(request: FinishedRequest | _SharedRequest) -> pb.RequestRecord:
+    if isinstance(request, FinishedRequest):
+        return _describe(request)
+    record = pb.RequestRecord.FromString(request.record)
+    record.ClearField("routing")
+    return record
+
+
+def _describe_with_routing(request: FinishedRequest) -> pb.RequestRecord:
+    record = _describe(request)
+    timeline = request.timeline
+    record.routing.reason = timeline.explain_choice() or "The request ended before it was routed."
+    if reason := request.aggregation_reason:
+        record.routing.reason += f" There was no hand-off, because {_AGGREGATION_REASONS.get(reason, reason)}."
+    record.routing.candidates.extend(pb.RoutingCandidate(**each._asdict()) for each in timeline.candidates)
+    record.routing.options.extend(pb.RoutingOption(**each._asdict()) for each in timeline.list_options())
+    if (ttft := timeline.measure_ttft()) is not None:
+        record.routing.actual_ttft_seconds = ttft
+    return record
 
 
 def _describe(request: FinishedRequest) -> pb.RequestRecord:

@@ -1,4 +1,4 @@
-"""Adds up the prefill that caches have saved and that misses have cost. Pure.
+"""Adds up the prefill that caches have saved and that misses have cost.
 
 The savings come from the counters of engines and sidecars, so they include the requests of other routers.
 """
@@ -6,21 +6,26 @@ The savings come from the counters of engines and sidecars, so they include the 
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Hashable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
-from enum import Enum
 
 from kvferry.common.metrics import Metrics
+from kvferry.keys import namespace_label
 from kvferry.node import NodeStatus
 from kvferry.proto import admin_pb2 as pb
 from kvferry.router.admin.control.fleet import Member
+from kvferry.router.admin.latency import add_totals
+from kvferry.router.admin.token_ledger import PROMPT, REQUEST_MISS, SAVED, STORE_MISS, Counts, ModelTotals, Reading, TokenLedger
 from kvferry.router.fleet.engine_cache import PromptTotals
 from kvferry.router.misses.causes import Cause, Miss
+from kvferry.router.shared.state import DAY, SharedState
 from kvferry.stored import STORE_SOURCES, MissReason, NamespaceUse
 from kvferry.types import Role
 
 __all__ = ["Savings"]
 
+_RETENTION_SECONDS = 30 * DAY
+_MAX_ROUTERS = 1024
 _MAX_REPORTERS = 1 << 14
 _MAX_NAMED = 3
 _SOURCES = {
@@ -44,53 +49,65 @@ _STORE_CAUSES = {
 }
 
 
-class _Kind(Enum):
-    """What a count of tokens stands for. The values of the misses are metric labels."""
-
-    __hash__ = object.__hash__  # Enum's own is Python code.
-
-    PROMPT = "prompt"
-    SAVED = "saved"
-    REQUEST_MISS = "router"
-    STORE_MISS = "store"
-
-
-_Counts = Counter[tuple[_Kind, str]]  # Tokens by their kind, and by source or cause.
-
-
 class Savings:
-    """Totals that only grow, although instances restart and leave. Tokens are priced once their model has been timed."""
+    """Totals that only grow, although instances and routers restart. Tokens are priced once their model has been timed."""
 
-    def __init__(self, metrics: Metrics) -> None:
+    def __init__(self, metrics: Metrics, shared: SharedState | None = None) -> None:
         self._metrics = metrics
-        self._tokens: _Counts = Counter()
-        self._seconds: dict[tuple[_Kind, str], float] = defaultdict(float)
-        self._unpriced: dict[str, _Counts] = defaultdict(Counter)  # By model.
-        self._token_seconds: dict[str, float] = {}  # By model.
-        self._reports: dict[Hashable, tuple[int, _Counts]] = {}  # Each reporter's last total, and what was counted of it.
+        self._shared = shared or SharedState()
+        self._ledgers = self._shared.add_topic("savings", TokenLedger, _RETENTION_SECONDS, 1)
+        self._misses = self._shared.add_topic("misses", dict[str, Counts], _RETENTION_SECONDS, _MAX_ROUTERS)  # By router.
+        self._own_misses: dict[str, Counts] = {}  # By model.
+        self._readings: dict[str, Reading] = {}  # Those that the next update adds, by reporter.
+        self._speeds: dict[str, list[float]] = defaultdict(list)  # Likewise, by model.
+        self._last_totals: dict[str, int] = {}  # By reporter.
+        self._exported: dict[tuple[str, ...], float] = {}  # By metric and labels.
 
     def add_miss(self, model: str, miss: Miss) -> None:
         """Count tokens that one of this router's requests had to compute."""
-        key = _Kind.REQUEST_MISS, str(miss.cause)
-        self._tokens[key] += miss.num_tokens
-        self._unpriced[model][key] += miss.num_tokens
+        add_totals(self._own_misses.setdefault(model, {}), {(REQUEST_MISS, str(miss.cause)): miss.num_tokens})
+        self._misses.put(self._shared.router_id, self._own_misses)
 
     def update(self, members: Sequence[Member]) -> None:
         """Add what the instances have counted since the last call, and update the metrics."""
-        speeds: dict[str, list[float]] = defaultdict(list)
+        self.read(members)
+        self.add_readings()
+        self.export_predictions(members)
+
+    def read(self, members: Sequence[Member]) -> None:
+        """Take the counters of some instances, for :meth:`add_readings`."""
         for member in filter(_is_counted, members):
             model = member.model
             for reporter, totals in _read_totals(member):
-                counts = Counter({(_Kind.SAVED, source): count for source, count in totals.saved.items()})
-                counts[_Kind.PROMPT, ""] = totals.num_tokens
-                self._add_report(model, reporter, totals.num_tokens, counts)
-                speeds[model] += [totals.token_seconds] if totals.token_seconds else []
+                counts = {(SAVED, source): count for source, count in totals.saved.items() if count}
+                counts[PROMPT, ""] = totals.num_tokens
+                time = 0.0 if totals.read_at is None else self._shared.to_fleet_time(totals.read_at)
+                self._readings[reporter] = Reading(reporter, model, totals.num_tokens, counts, time)
+                if totals.token_seconds:
+                    self._speeds[model].append(totals.token_seconds)
             for reporter, total, counts in _read_store_misses(member):
-                self._add_report(model, reporter, total, counts)
-        self._token_seconds |= {model: sum(each) / len(each) for model, each in speeds.items() if each}
-        for model in self._unpriced.keys() & self._token_seconds.keys():
-            for (kind, name), num_tokens in self._unpriced.pop(model).items():
-                self._add_seconds(model, kind, name, num_tokens * self._token_seconds[model])
+                self._readings[reporter] = Reading(reporter, model, total, counts)
+
+    def add_readings(self) -> None:
+        """Add those counters and all routers' misses to the totals, and update the metrics."""
+        ledger = self._get_ledger()
+        progress = ledger.count_progress()
+        for reading in (*self._readings.values(), *self._read_request_misses()):
+            ledger.add(reading, self._last_totals.pop(reading.reporter, 0))
+            self._last_totals[reading.reporter] = reading.total
+            if len(self._last_totals) > _MAX_REPORTERS:
+                del self._last_totals[next(iter(self._last_totals))]
+        for model, totals in ledger.models.items():
+            if speeds := self._speeds.get(model):
+                totals.token_seconds = sum(speeds) / len(speeds)
+            totals.price()
+            self._export(model, totals)
+        self._readings.clear()
+        self._speeds.clear()
+        if ledger.count_progress() > progress:
+            self._ledgers.put("", ledger, version=ledger.count_progress())
+
+    def export_predictions(self, members: Sequence[Member]) -> None:
         gauge = self._metrics.gauge("fleet_predicted_hit_ratio")
         gauge.clear()
         for each in _predict(members)[0]:
@@ -98,57 +115,62 @@ class Savings:
 
     def describe(self, members: Sequence[Member], *, is_admin: bool) -> pb.GetSavingsResponse:
         predictions, store_bytes = _predict(members)
+        totals = ModelTotals()
+        for each in self._get_ledger().models.values():
+            add_totals(totals.tokens, each.tokens)
+            add_totals(totals.seconds, each.seconds)
         return pb.GetSavingsResponse(
-            num_prompt_tokens=self._tokens[_Kind.PROMPT, ""],
-            saved=[self._describe_share(_Kind.SAVED, [source], source, text) for source, text in _SOURCES.items()],
-            request_misses=self._list_misses(_Kind.REQUEST_MISS, _REQUEST_CAUSES, {} if is_admin else _PUBLIC_CAUSES),
-            store_misses=self._list_misses(_Kind.STORE_MISS, _STORE_CAUSES, {}),
+            num_prompt_tokens=totals.tokens.get((PROMPT, ""), 0),
+            saved=[_describe_share(totals, SAVED, [source], source, text) for source, text in _SOURCES.items()],
+            request_misses=_list_misses(totals, REQUEST_MISS, _REQUEST_CAUSES, {} if is_admin else _PUBLIC_CAUSES),
+            store_misses=_list_misses(totals, STORE_MISS, _STORE_CAUSES, {}),
             predictions=predictions,
             store_bytes=store_bytes,
             notes=_list_notes(members),
         )
 
-    def _add_report(self, model: str, reporter: Hashable, total: int, counts: _Counts) -> None:
-        """Add the growth of a reporter's counters. If its ``total`` has fallen, it has restarted."""
-        last_total, before = self._reports.pop(reporter, (0, Counter()))
-        before = before if total >= last_total else Counter()
-        growth = counts - before
-        # An estimated split can move tokens to another source, where they must not count again.
-        num_left = sum(counts[key] - before[key] for key in counts | before if key[0] is _Kind.SAVED)
-        for key in growth:
-            if key[0] is _Kind.SAVED:
-                growth[key] = max(0, min(growth[key], num_left))
-                num_left -= growth[key]
-        self._reports[reporter] = total, before + growth
-        if len(self._reports) > _MAX_REPORTERS:
-            del self._reports[next(iter(self._reports))]
-        for (kind, name), num_tokens in (+growth).items():
-            self._tokens[kind, name] += num_tokens
-            self._unpriced[model][kind, name] += num_tokens
-            if kind is _Kind.PROMPT:
-                self._metrics.counter("fleet_prompt_tokens").labels(model).inc(num_tokens)
-            elif kind is _Kind.SAVED:
-                self._metrics.counter("fleet_saved_tokens").labels(model, name).inc(num_tokens)
+    def _get_ledger(self) -> TokenLedger:
+        return self._ledgers.get("") or TokenLedger()
 
-    def _add_seconds(self, model: str, kind: _Kind, name: str, seconds: float) -> None:
-        self._seconds[kind, name] += seconds
-        if kind is _Kind.SAVED:
-            self._metrics.counter("fleet_saved_seconds").labels(model, name).inc(seconds)
-        elif kind is not _Kind.PROMPT:
-            self._metrics.counter("fleet_lost_seconds").labels(model, kind.value, _PUBLIC_CAUSES.get(name, name)).inc(seconds)
+    def _read_request_misses(self) -> Iterator[Reading]:
+        for router, models in self._misses.read().items():
+            for model, counts in models.items():
+                yield Reading(f"{router} {model}", model, sum(counts.values()), counts)
 
-    def _list_misses(self, wanted: _Kind, descriptions: Mapping[str, str], shown_as: Mapping[str, str]) -> list[pb.TokenShare]:
-        groups: dict[str, list[str]] = defaultdict(list)
-        for kind, cause in self._tokens:
-            if kind is wanted:
-                groups[shown_as.get(cause, cause)].append(cause)
-        shares = (self._describe_share(wanted, causes, name, descriptions.get(name, "")) for name, causes in groups.items())
-        return sorted(shares, key=lambda each: -each.num_tokens)
+    def _export(self, model: str, totals: ModelTotals) -> None:
+        """Raise the counters to a model's totals. In another router's ledger, one of those can briefly be lower."""
+        values: dict[tuple[str, ...], float] = defaultdict(float)
+        for (kind, name), num_tokens in totals.tokens.items():
+            if kind == PROMPT:
+                values["fleet_prompt_tokens", model] = num_tokens
+            elif kind == SAVED:
+                values["fleet_saved_tokens", model, name] = num_tokens
+        for (kind, name), seconds in totals.seconds.items():
+            if kind == SAVED:
+                values["fleet_saved_seconds", model, name] = seconds
+            elif kind != PROMPT:
+                values["fleet_lost_seconds", model, kind, _PUBLIC_CAUSES.get(name, name)] += seconds
+        for series, value in values.items():
+            if (growth := value - self._exported.get(series, 0.0)) > 0:
+                self._metrics.counter(series[0]).labels(*series[1:]).inc(growth)
+                self._exported[series] = value
 
-    def _describe_share(self, kind: _Kind, parts: Sequence[str], name: str, description: str) -> pb.TokenShare:
-        num_tokens = sum(self._tokens[kind, each] for each in parts)
-        seconds = sum(self._seconds.get((kind, each), 0.0) for each in parts) or (None if num_tokens else 0.0)
-        return pb.TokenShare(name=name, description=description, num_tokens=num_tokens, seconds=seconds)
+
+def _list_misses(
+    totals: ModelTotals, wanted: str, descriptions: Mapping[str, str], shown_as: Mapping[str, str]
+) -> list[pb.TokenShare]:
+    groups: dict[str, list[str]] = defaultdict(list)
+    for kind, cause in sorted(totals.tokens):
+        if kind == wanted:
+            groups[shown_as.get(cause, cause)].append(cause)
+    shares = (_describe_share(totals, wanted, causes, name, descriptions.get(name, "")) for name, causes in groups.items())
+    return sorted(shares, key=lambda each: -each.num_tokens)
+
+
+def _describe_share(totals: ModelTotals, kind: str, parts: Sequence[str], name: str, description: str) -> pb.TokenShare:
+    num_tokens = sum(totals.tokens.get((kind, each), 0) for each in parts)
+    seconds = sum(totals.seconds.get((kind, each), 0.0) for each in parts) or (None if num_tokens else 0.0)
+    return pb.TokenShare(name=name, description=description, num_tokens=num_tokens, seconds=seconds)
 
 
 def _is_counted(member: Member) -> bool:
@@ -156,15 +178,15 @@ def _is_counted(member: Member) -> bool:
     return not member.is_follower and not member.error
 
 
-def _list_first_stores(member: Member) -> Iterator[tuple[Hashable, NodeStatus]]:
+def _list_first_stores(member: Member) -> Iterator[tuple[str, NodeStatus]]:
     """Yield the status of the first store of each of an instance's data-parallel engines, unless it only decodes."""
     if member.worker is None or member.worker.role is not Role.DECODE:
         for pool in (pool for engine in member.engines for pool in member.stores[engine][:1]):
             if pool.status:
-                yield pool.status.info.address, pool.status
+                yield str(pool.status.info.address), pool.status
 
 
-def _read_totals(member: Member) -> Iterator[tuple[Hashable, PromptTotals]]:
+def _read_totals(member: Member) -> Iterator[tuple[str, PromptTotals]]:
     """Yield the engine's counters or, if it has none, those of its stores, which cannot tell what the engine had cached."""
     cache, size = member.cache, member.block_tokens
     if cache is not None and cache.totals is not None:
@@ -193,12 +215,12 @@ def _split_stored(totals: PromptTotals, member: Member) -> PromptTotals:
     return replace(totals, saved=saved, num_stored_tokens=0)
 
 
-def _read_store_misses(member: Member) -> Iterator[tuple[Hashable, int, _Counts]]:
+def _read_store_misses(member: Member) -> Iterator[tuple[str, int, Counts]]:
     """Yield, for each tenant of each store, its key, its lookups and its missed tokens."""
     for address, status in _list_first_stores(member):
         for use in status.namespaces if status.reuse and status.reuse.num_blocks else ():
-            counts = Counter({(_Kind.STORE_MISS, each.reason.value): each.blocks * member.block_tokens for each in use.missed})
-            yield (address, use.namespace), _count_lookups(use), counts
+            counts = {(STORE_MISS, each.reason.value): each.blocks * member.block_tokens for each in use.missed}
+            yield f"{address} {namespace_label(use.namespace)}", _count_lookups(use), counts
 
 
 def _predict(members: Sequence[Member]) -> tuple[list[pb.SizePrediction], int]:

@@ -1,42 +1,50 @@
-"""One hour of request rates and latencies, so that the dashboard's charts need no Prometheus."""
+"""One hour of all routers' request rates and latencies, so that the dashboard's charts need no Prometheus."""
 
 from __future__ import annotations
 
 import math
-from collections import Counter
-from dataclasses import dataclass, field
+from collections import Counter, defaultdict
+
+from msgspec import Struct, field
 
 from kvferry.proto import admin_pb2 as pb
-from kvferry.router.admin.latency import Latency
+from kvferry.router.admin.latency import Latency, add_totals
 from kvferry.router.admin.requests import FinishedRequest
 from kvferry.router.admin.slow_paths import SlowPathCounts, describe_slow_paths
+from kvferry.router.shared.state import DAY, SharedState
 
 __all__ = ["TimeSeries"]
 
 _BUCKET_SECONDS = 5
 _DEFAULT_WINDOW_SECONDS, _MAX_WINDOW_SECONDS = 300, 3600
 _MAX_SAMPLES = 60
+_MAX_BUCKETS = 1 << 15
 _RATES = ("requests", "errors", "prompt_tokens", "output_tokens", "transfer_bytes")
 
 
-@dataclass(slots=True)
-class _Bucket:
-    totals: Counter[str] = field(default_factory=Counter)
+class _Bucket(Struct):
+    totals: dict[str, int] = field(default_factory=lambda: defaultdict(int))
     latency: Latency = field(default_factory=Latency)
-    slow_paths: SlowPathCounts = field(default_factory=Counter)
+    slow_paths: dict[tuple[str, str], int] = {}
 
     def merge(self, other: _Bucket) -> None:
-        self.totals.update(other.totals)
+        add_totals(self.totals, other.totals)
         self.latency.merge(other.latency)
-        self.slow_paths.update(other.slow_paths)
+        add_totals(self.slow_paths, other.slow_paths)
 
 
 class TimeSeries:
     """Counts each request at the time it finishes. Times are Unix seconds."""
 
-    def __init__(self, started: float) -> None:
-        self._started = started
-        self._buckets: dict[int, _Bucket] = {}
+    def __init__(self, started: float, shared: SharedState | None = None) -> None:
+        shared = shared or SharedState()
+        self._router = shared.router_id
+        self._buckets = shared.add_topic("series", _Bucket, _MAX_WINDOW_SECONDS, _MAX_BUCKETS)  # By "INDEX/ROUTER".
+        self._starts = shared.add_topic("start", float, 30 * DAY, 1)
+        self._starts.put("", started, version=-round(started * 1000))  # The earliest wins.
+        self._added: dict[int, _Bucket] = {}  # What is not in `_buckets` yet.
+        self._steps: dict[range, tuple[list[_Bucket], _Bucket]] = {}  # The last window's steps, with their parts.
+        shared.publishers.append(self._flush)
 
     def add(self, request: FinishedRequest) -> None:
         bucket = self._get_bucket(request.time + request.seconds)
@@ -54,7 +62,7 @@ class TimeSeries:
 
     def add_slow_paths(self, counts: SlowPathCounts, now: float) -> None:
         if counts:
-            self._get_bucket(now).slow_paths.update(counts)
+            add_totals(self._get_bucket(now).slow_paths, counts)
 
     def sample(self, window_seconds: int, now: float) -> pb.GetTimeSeriesResponse:
         """Return the samples of a window. The last one covers the step in progress."""
@@ -63,10 +71,9 @@ class TimeSeries:
         step = width * _BUCKET_SECONDS
         response, last = pb.GetTimeSeriesResponse(step_seconds=step), int(now // step)
         whole = _Bucket()
-        for index in range(max(int(self._started // step), last + 1 - math.ceil(window / step)), last + 1):
-            merged = _Bucket()
-            for bucket in filter(None, map(self._buckets.get, range(index * width, (index + 1) * width))):
-                merged.merge(bucket)
+        started = min(self._starts.get("") or 0.0, now)
+        indexes = range(max(int(started // step), last + 1 - math.ceil(window / step)), last + 1)
+        for index, merged in zip(indexes, self._merge_steps(indexes, width), strict=True):
             whole.merge(merged)
             totals, end = merged.totals, min(now, (index + 1) * step)
             response.samples.add(
@@ -80,14 +87,39 @@ class TimeSeries:
                 latency=merged.latency.describe(),
             )
         response.latency.CopyFrom(whole.latency.describe())
-        response.slow_paths.extend(describe_slow_paths(whole.slow_paths))
+        response.slow_paths.extend(describe_slow_paths(Counter(whole.slow_paths)))
         response.advice.extend(whole.latency.list_advice())
         return response
 
+    def _merge_steps(self, indexes: range, width: int) -> list[_Bucket]:
+        """Return the sum of each step of ``width`` buckets. Only those that have changed since the last call are added up."""
+        self._flush()
+        parts: dict[int, list[_Bucket]] = defaultdict(list)
+        for key, bucket in sorted(self._buckets.read().items()):
+            parts[int(key.partition("/")[0]) // width].append(bucket)
+        known = self._steps
+        self._steps = {}
+        for index in indexes:
+            span = range(index * width, (index + 1) * width)
+            known_parts, merged = known.get(span, ([], _Bucket()))
+            if known_parts != parts[index]:
+                merged = _Bucket()
+                for bucket in parts[index]:
+                    merged.merge(bucket)
+            self._steps[span] = parts[index], merged
+        return [merged for _, merged in self._steps.values()]
+
+    def _flush(self) -> None:
+        for index, bucket in self._added.items():
+            key = f"{index}/{self._router}"
+            if earlier := self._buckets.get(key):
+                bucket.merge(earlier)
+            self._buckets.put(key, bucket)
+        self._added.clear()
+
     def _get_bucket(self, time: float) -> _Bucket:
         index = int(time // _BUCKET_SECONDS)
-        if (bucket := self._buckets.get(index)) is None:
-            bucket = self._buckets[index] = _Bucket()
-            if len(self._buckets) > _MAX_WINDOW_SECONDS // _BUCKET_SECONDS:
-                del self._buckets[next(iter(self._buckets))]
-        return bucket
+        if index not in self._added:
+            self._flush()
+            self._added[index] = _Bucket()
+        return self._added[index]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import socket
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -32,6 +31,7 @@ from kvferry.router.admin.features import FeatureTracker, list_feature_warnings
 from kvferry.router.admin.findings import Findings
 from kvferry.router.admin.health import HealthTracker, describe_rejected_key
 from kvferry.router.admin.link_reports import create_link_monitor
+from kvferry.router.admin.operations import OperationLog
 from kvferry.router.admin.privacy import conceal, needs_admin
 from kvferry.router.admin.requests import FinishedRequest, RequestLog
 from kvferry.router.admin.savings import Savings
@@ -61,6 +61,7 @@ _POLLED_METHODS = (
     "ListTenants",
 )
 _MAX_CACHED_REPLIES = 64
+_MEMBERS_PER_SLICE = 32
 _TRACK_SECONDS = 0.5
 _TRACK_SECONDS_PER_INSTANCE = 0.002
 _UNLOGGED_ENDPOINTS = ("tokenize", "detokenize", "messages_count_tokens")
@@ -89,7 +90,7 @@ class AdminService:
     ) -> None:
         cluster = self._cluster = admission.cluster
         self.grpc_address = ""
-        self.events = EventLog()
+        self.events = EventLog(cluster.shared)
         self.links = create_link_monitor(config, cluster, self.events)
         self.fleet = Fleet(
             cluster.channels,
@@ -110,13 +111,16 @@ class AdminService:
         self._vllm_monitors = backend.vllm.monitors
         self._plane = ControlPlane(self.fleet, self._record_operation)
         self._health = HealthTracker(cluster, self.events)
-        self._requests = RequestLog()
-        self._series = TimeSeries(time.time())
+        self._requests = RequestLog(cluster.shared)
+        self._operations = OperationLog(cluster, self._apply_operation)
+        self._series = TimeSeries(time.time(), cluster.shared)
         self._slow_paths = SlowPathReader(cluster.metrics, backend.vllm.monitors)
-        self._savings = Savings(cluster.metrics)
+        self._savings = Savings(cluster.metrics, cluster.shared)
         self._miss_ledgers = backend.vllm.misses, backend.sglang.misses
         self._replies: Memo[Reply] = Memo(_MAX_CACHED_REPLIES)
         admission.on_finish = self._record_request
+        cluster.peers.count_own_requests = lambda: len(admission.running)
+        cluster.shared.publishers += (self._collect_misses, self._requests.share)
 
     async def run(self) -> None:
         """Track the instances' health and the slow paths until cancelled. This calls no sidecar."""
@@ -147,9 +151,18 @@ class AdminService:
         """Add up what all instances have reported, and have their engines' counters read again for the next call."""
         self._collect_misses()
         self._savings.update(members)
-        for member in members:
-            if member.cache is not None:
-                member.cache.wants_totals = True
+        _request_totals(members)
+
+    async def update_savings_in_slices(self, members: list[Member]) -> None:
+        """As :meth:`update_savings`, but requests run in between."""
+        for start in range(0, len(members), _MEMBERS_PER_SLICE):
+            self._savings.read(members[start : start + _MEMBERS_PER_SLICE])
+            await asyncio.sleep(0)
+        self._collect_misses()
+        self._savings.add_readings()
+        await asyncio.sleep(0)
+        self._savings.export_predictions(members)
+        _request_totals(members)
 
     async def _respond(self, method: str, request: Any, caller: str, *, is_admin: bool) -> Reply:
         response: Message
@@ -169,34 +182,60 @@ class AdminService:
             case "GetTimeSeries":
                 response = self._sample_series(request.window_seconds)
             case "GetSavings":
-                self.update_savings(members := await self.fleet.select())
+                members = await self.fleet.select()
+                await self.update_savings_in_slices(members)
                 response = self._savings.describe(members, is_admin=is_admin)
             case "ListRequests":
                 response = self._requests.list_requests(request)
             case "ListEvents":
                 response = self.events.list_events(request)
             case "ExplainRequest":
-                record = self._requests.find(request.request_id.strip())
+                record = await self._find_request(request.request_id)
                 response_id = self._requests.get_response_id(request.request_id.strip())
                 response = await explain_request(self.fleet, request, record, response_id, compares=is_admin)
+            case "GetOperation":
+                response = await self._operations.get(request.id)
+            case "ListOperations":
+                response = self._operations.list_operations(request)
+            case "LiftSuspensions":
+                response = await self._lift_suspensions(request.instance, caller)
             case "LocatePrefix":
                 response = await self._locate_prefix(request, caller)
             case _:
                 response = await self._plane.call(method, request, caller)
+        if method in ACTIONS:  # The caller's next call may reach another router.
+            await self._cluster.shared.sync_now()
         if not is_admin:
             conceal(response)
         if isinstance(response, pb.ExplainRequestResponse):  # Only now, or they would betray a concealed cause.
             response.miss_descriptions.update({each.cause: Cause(each.cause).description for each in response.request.misses})
         return Reply(response)
 
+    async def _find_request(self, request_id: str) -> pb.RequestRecord | None:
+        if not request_id.strip():
+            return None
+        find = partial(self._requests.find, request_id.strip())
+        await self._cluster.shared.wait_for(find)
+        return find()
+
     async def _locate_prefix(self, request: pb.LocatePrefixRequest, caller: str) -> Message:
-        """On the Responses API, an engine may know a request only by its response's ID."""
-        found = await self._plane.call("LocatePrefix", request, caller)
-        response_id = self._requests.get_response_id(request.prefix.request_id.strip())
-        if not response_id or cast("pb.LocatePrefixResponse", found).key:
+        """An engine may know a request only by the router's ID, or only by its response's."""
+        found = cast("pb.LocatePrefixResponse", await self._plane.call("LocatePrefix", request, caller))
+        given = request.prefix.request_id.strip()
+        if found.key or (record := await self._find_request(given)) is None:
             return found
-        request.prefix.request_id = response_id
-        return await self._plane.call("LocatePrefix", request, caller)
+        for name in (record.id, self._requests.get_response_id(given)):
+            if name not in ("", given) and not found.key:
+                request.prefix.request_id = name
+                found = cast("pb.LocatePrefixResponse", await self._plane.call("LocatePrefix", request, caller))
+        return found
+
+    async def _lift_suspensions(self, instance: str, caller: str) -> pb.LiftSuspensionsResponse:
+        await self._cluster.shared.sync_now()
+        num_pairs = self._findings.lift_suspensions(instance)
+        audit.info("%s", shown(did="lift_suspensions", by=caller, instance=instance or None, pairs=num_pairs))
+        await self._cluster.shared.sync_now()
+        return pb.LiftSuspensionsResponse(num_pairs=num_pairs)
 
     def _describe_session(self, principal: Principal) -> pb.GetSessionResponse:
         config = self._config
@@ -212,7 +251,7 @@ class AdminService:
         self._track_health()
         config, members = self._config, await self.fleet.select()
         addresses = (config.admin_listen, config.directory_listen, *self.fleet.list_targets().values())
-        incidents = (each.summary for each in self.links.tracker.incidents.open.values())
+        incidents = (each.summary for each in self.links.tracker.incidents.list_open())
         reloads = (f"The router's {failure}" for failure in self._cluster.metrics.list_reload_failures())
         exposures, expiries = list_warnings(addresses), list[str]()
         if get_credentials() is not None:  # With mTLS on, the warnings are about certificates, which need attention.
@@ -222,24 +261,24 @@ class AdminService:
         response = overview.describe_cluster(self._cluster, members, self._health.instances, notices)
         for message in (*exposures, *list_http_warnings(config)):
             response.warnings.add(severity="warning", message=message, is_security=True)
-        response.num_requests_running, response.refresh_seconds = len(self._admission.running), self.fleet.get_refresh_seconds()
+        response.num_requests_running = self._cluster.peers.count_requests()
+        response.refresh_seconds = self.fleet.get_refresh_seconds()
         return response
 
     async def _list_instances(self, request: pb.ListInstancesRequest) -> pb.ListInstancesResponse:
         self._track_health()
         members, response = await self.fleet.select(request.instance), pb.ListInstancesResponse()
-        instances = overview.describe_instances(members, self._health.instances, with_gone=not request.instance)
+        others = self._cluster.peers.sum_work()
+        instances = overview.describe_instances(members, self._health.instances, with_gone=not request.instance, others=others)
         response.instances.extend(take_page(instances, request, response))
         return response
 
     def _sample_series(self, window_seconds: int) -> pb.GetTimeSeriesResponse:
         self._track_slow_paths()
-        response = self._series.sample(window_seconds, time.time())
-        response.router = socket.gethostname()
-        return response
+        return self._series.sample(window_seconds, time.time())
 
     def _track_slow_paths(self) -> None:
-        self._series.add_slow_paths(self._slow_paths.take_new(), time.time())
+        self._series.add_slow_paths(self._slow_paths.take_new(with_instances=self._cluster.peers.is_oldest), time.time())
 
     def _track_health(self) -> None:
         if self._config.engine_api_key_file:
@@ -275,10 +314,21 @@ class AdminService:
     def _record_operation(self, operation: pb.Operation) -> None:
         details = {name: getattr(operation, name) or None for name in ("instance", "destination", "key", "summary", "error")}
         audit.info("%s", shown(did=operation.action, outcome=operation.state, by=operation.caller, id=operation.id, **details))
+        self._operations.record(operation)
         if operation.state == "running":
             return
-        self._clear_caches()
-        if operation.action == "drain" and not operation.error:
-            self._health.drained.add(operation.instance)
+        self._apply_operation(operation)
         severity, message = ("warning", f"{operation.action} failed") if operation.error else ("info", operation.summary)
         self.events.add("operation", severity, operation.instance, message)
+
+    def _apply_operation(self, operation: pb.Operation) -> None:
+        """Take note of an operation that has ended on any router."""
+        self._clear_caches()
+        if operation.action == "drain" and not operation.error and operation.instance in self._health.instances:
+            self._health.drained.add(operation.instance)
+
+
+def _request_totals(members: list[Member]) -> None:
+    for member in members:
+        if member.cache is not None:
+            member.cache.wants_totals = True

@@ -40,7 +40,7 @@ SLOW_PATHS = {
     "sequential_dispatches": SlowPath(
         "Dispatched sequentially",
         {
-            "new_engine": "this router has had no response from the prefill engine yet",
+            "new_engine": "the router has had no response from the prefill engine yet",
             "address_changed": "the prefill engine has a new address, or kept no KV for its last request",
             "other_connector": "the prefill instance uses another KV connector",
             "checksums": "the decode instance needs the checksums in the prefill response",
@@ -66,7 +66,7 @@ SLOW_PATHS = {
         },
     ),
     _FIRST_TOKENS: SlowPath(
-        "First token sampled again (all routers)",
+        "First token sampled again",
         {
             "model": "the model's hand-offs do not include the last prompt token",
             "engine": "the decode instance's release or settings rule out the prefill instance's token",
@@ -95,9 +95,12 @@ class SlowPathReader:
         self._own = SlowPathCounts()
         self._instances: dict[str, Counter[str]] = {}
 
-    def take_new(self) -> SlowPathCounts:
+    def take_new(self, *, with_instances: bool = True) -> SlowPathCounts:
         """Return what has been counted since the last call."""
-        added = self._take_own() + self._take_first_tokens()
+        added = self._take_own()
+        first_tokens = self._take_first_tokens()
+        if with_instances:
+            added += first_tokens
         return Counter({(name, cause): count for (name, cause), count in added.items() if cause not in HARMLESS_CAUSES})
 
     def _take_own(self) -> SlowPathCounts:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import asdict
 from typing import Any
@@ -16,6 +17,7 @@ from kvferry.node import Holding, NodeInfo, NodeState, NodeStatus, WorkerInfo
 from kvferry.router.admin.features import list_feature_warnings
 from kvferry.router.admin.health import describe_rejected_key, list_node_warnings
 from kvferry.router.admin.watch import Answer
+from kvferry.router.admission.pressure import Work
 from kvferry.router.fleet.coverage import assess_models, explain_pause, list_gaps
 from kvferry.router.fleet.registry import Incompatible, PairState, PairStatus, Record, Registry
 from kvferry.types import PoolCounts, Role, is_probe, request_of
@@ -25,7 +27,7 @@ __all__ = ["count_nodes", "is_whole", "readiness", "state"]
 _MAX_HANDOFFS = 40
 
 
-def readiness(members: Registry, directory_error: KvferryError | None) -> dict[str, Any]:
+def readiness(members: Registry, directory_error: KvferryError | None, others: Work | None = None) -> dict[str, Any]:
     """Return the body of ``/ready``. ``ready`` means that requests are served, and ``whole`` that nothing is degraded."""
     statuses, incompatible = members.statuses(), members.incompatible()
     why = _explain_degradation(members, statuses, incompatible)
@@ -44,7 +46,7 @@ def readiness(members: Registry, directory_error: KvferryError | None) -> dict[s
         "warnings": node_warnings + list_feature_warnings(members.records.values()),
         "prefill": {name: record.is_ready for name, record in records if record.instance.role.prefills},
         "decode": {name: record.is_ready for name, record in records if record.instance.role.decodes},
-        "instances": [_instance(record, errors.get(name)) for name, record in records],
+        "instances": [_instance(record, errors.get(name), _count_sent(others, name)) for name, record in records],
         "pairs": [_pair(status) for status in statuses if not status.pair.is_aggregated],
         "incompatible": [
             {"prefill": each.prefill.name, "decode": each.decode.name, "error": str(each.error)} for each in incompatible
@@ -59,16 +61,20 @@ def is_whole(registry: Registry) -> bool:
 
 
 def state(
-    registry: Registry, answers: Sequence[Answer], requests_running: int, directory_error: KvferryError | None
+    registry: Registry,
+    answers: Sequence[Answer],
+    requests_running: int,
+    directory_error: KvferryError | None,
+    others: Work | None = None,
 ) -> dict[str, Any]:
     """Return the body of ``/admin/state.json``."""
-    body = readiness(registry, directory_error)
+    body = readiness(registry, directory_error, others)
     mismatched, paired = ({row[side] for row in body[key] for side in ("prefill", "decode")} for key in ("incompatible", "pairs"))
     unpaired, nodes = mismatched - paired, []
     for answer in sorted(answers, key=_sort_key):
         name = _get_instance_name(answer.node)
         health = "ready" if _is_ready(registry, answer.node) else "incompatible" if name in unpaired else "not ready"
-        nodes.append(_node(answer, health, registry.get_load(name)))
+        nodes.append(_node(answer, health, registry.get_load(name) + _count_sent(others, name)))
     return {"requests_running": requests_running, "nodes": nodes, "handoffs": _handoffs(each.status for each in answers), **body}
 
 
@@ -82,8 +88,8 @@ def count_nodes(registry: Registry, metrics: Metrics) -> None:
             rows.append(("none", False))
     rows += [(each.instance.role.value, each.is_ready) for each in registry.records.values() if each.instance.node is None]
     metrics.gauge("nodes").clear()
-    for role, is_ready in rows:
-        metrics.gauge("nodes").labels(role, "ready" if is_ready else "not_ready").inc()
+    for (role, is_ready), count in Counter(rows).items():
+        metrics.gauge("nodes").labels(role, "ready" if is_ready else "not_ready").set(count)
 
 
 def _get_worker(node: NodeInfo) -> WorkerInfo | None:
@@ -125,14 +131,18 @@ def _explain_degradation(registry: Registry, statuses: Sequence[PairStatus], inc
     return f"no worker has attached to {starting} yet" if starting else gaps or "no pair is healthy"
 
 
-def _instance(record: Record, error: KvferryError | None) -> dict[str, Any]:
+def _count_sent(others: Work | None, name: str) -> int:
+    return others.get_sent(name).num_requests if others else 0
+
+
+def _instance(record: Record, error: KvferryError | None, num_from_others: int) -> dict[str, Any]:
     return {
         "name": record.instance.name,
         "node": record.instance.label if record.instance.node else None,
         "role": record.instance.role.value,
         "models": [model for model in record.instance.models if model],
         "state": "ready" if record.is_ready else "not ready",
-        "requests": record.load,
+        "requests": record.load - record.num_mirrored + num_from_others,
         "error": _text(error),
         "features_off": msgspec.to_builtins(record.features_off),
     }

@@ -12,7 +12,7 @@ from kvferry.common.open_files import create_limit_error
 from kvferry.config.admission import AdmissionOptions
 from kvferry.errors import OverloadedError, Stage, Where
 from kvferry.router.admission.controller import Cause, Controller, Entry, Limits, Rejection
-from kvferry.router.admission.pressure import measure_pressure
+from kvferry.router.admission.pressure import Work, measure_pressure
 from kvferry.router.fleet.lag import RunningClock
 from kvferry.router.scheduling.scheduler import Scheduler
 
@@ -94,11 +94,11 @@ class Gate:
         self.controller.release(entry, self._now())
         self._schedule(0)
 
-    def update_gauges(self) -> None:
+    def update_gauges(self, others: Work | None = None) -> None:
         gauges = pressure, requests, tokens = [self._metrics.gauge(name) for name in _GAUGES]
         for gauge in gauges:
             gauge.clear()
-        for model, pool in measure_pressure(self._scheduler, self.controller, self._now()).items():
+        for model, pool in measure_pressure(self._scheduler, self.controller, self._now(), others).items():
             pressure.labels(model, "prefill").set(pool.prefill)
             pressure.labels(model, "decode").set(pool.decode)
             requests.labels(model).set(pool.num_queued)

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple
+
+from msgspec import Struct
 
 from kvferry.router.admission.controller import Controller, Limits
 from kvferry.router.fleet.records import Record
@@ -23,43 +25,116 @@ class Pressure(NamedTuple):
     queued_tokens: int
 
 
-def measure_pressure(scheduler: Scheduler, controller: Controller, now: float) -> dict[str, Pressure]:
-    """Return the pressure on the ready instances of each base model."""
+class Load(Struct, array_like=True):
+    """Requests on one instance or in one model's queues. ``num_decodes`` of them decode there, with ``decode_tokens``."""
+
+    num_requests: int = 0
+    prefill_seconds: float = 0.0
+    num_decodes: int = 0
+    decode_tokens: float = 0.0
+
+    def add(self, other: Load) -> None:
+        self.num_requests += other.num_requests
+        self.prefill_seconds += other.prefill_seconds
+        self.num_decodes += other.num_decodes
+        self.decode_tokens += other.decode_tokens
+
+
+class Work(Struct):
+    """The unfinished requests of one or more routers: those ``sent``, by instance, and those ``queued``, by model."""
+
+    sent: dict[str, Load] = {}
+    queued: dict[str, Load] = {}
+
+    def add(self, other: Work) -> None:
+        for name, load in other.sent.items():
+            self.sent.setdefault(name, Load()).add(load)
+        for model, load in other.queued.items():
+            self.queued.setdefault(model, Load()).add(load)
+
+    def get_sent(self, name: str) -> Load:
+        return self.sent.get(name) or Load()
+
+
+def measure_work(records: Iterable[Record], controller: Controller, now: float) -> Work:
+    """Return this router's own work."""
+    work = Work({each.instance.name: _measure_own(each, now) for each in records if each.load > each.num_mirrored})
+    for lane, queue in controller.queues.items():
+        work.queued.setdefault(lane.model, Load()).add(Load(len(queue), queue.prefill_seconds))
+    return work
+
+
+def measure_pressure(scheduler: Scheduler, controller: Controller, now: float, others: Work | None = None) -> dict[str, Pressure]:
+    """Return the pressure on the ready instances of each base model, given the work of the ``others`` among the routers."""
     pools: defaultdict[str, list[Record]] = defaultdict(list)
     for record in scheduler.registry.records.values():
         pools[record.instance.models[0]] += [record] if record.is_ready else []
-    return {model: _measure_pool(model, records, scheduler, controller, now) for model, records in pools.items()}
+    if not scheduler.registry.is_ready():  # A router that has just started would report an outage.
+        for record in scheduler.registry.records.values():
+            if any(record.pairs) and not record.was_probed:
+                pools.pop(record.instance.models[0], None)
+    others = others or Work()
+    return {model: _measure_pool(model, records, scheduler, controller, others, now) for model, records in pools.items()}
 
 
-def _measure_pool(model: str, records: Sequence[Record], scheduler: Scheduler, controller: Controller, now: float) -> Pressure:
+def _measure_pool(
+    model: str, records: Sequence[Record], scheduler: Scheduler, controller: Controller, others: Work, now: float
+) -> Pressure:
+    loads = {each: _measure_total(each, others.get_sent(each.instance.name), scheduler, now) for each in records}
     queues = [queue for lane, queue in controller.queues.items() if lane.model == model]
+    num_own_queued = sum(map(len, queues))
+    queued = Load(num_own_queued, sum(queue.prefill_seconds for queue in queues))
+    queued.add(others.queued.get(model, Load()))
     limit = controller.limits.backlog_seconds
-    capacity = (limit if limit < math.inf else Limits().max_backlog) * max(
-        1, sum(each.instance.role.prefills for each in records)
-    )
-    prefill = sum(max(0.0, each.backlog.busy_until - now) for each in records) / capacity
-    decodes = [_measure_decode(each, scheduler, controller) for each in records if each.instance.role.decodes]
-    decode, num_queued = sum(decodes) / max(1, len(decodes)), sum(map(len, queues))
+    num_prefills = sum(each.instance.role.prefills for each in records)
+    capacity = (limit if limit < math.inf else Limits().max_backlog) * max(1, num_prefills)
+    prefill = sum(each.prefill_seconds for each in loads.values()) / capacity
+    decodes = [_measure_decode(each, loads[each], scheduler, controller) for each in records if each.instance.role.decodes]
+    decode = sum(decodes) / max(1, len(decodes))
     # Waiting requests count against the pool that holds them up, so that the other one is not scaled with it.
     if prefill >= min(decode, 1.0):
-        prefill += sum(queue.prefill_seconds for queue in queues) / capacity
+        prefill += queued.prefill_seconds / capacity
     else:
-        decode *= 1 + num_queued / max(1, sum(each.backlog.num_decodes for each in records))
+        decode *= 1 + queued.num_requests / max(1, sum(each.num_decodes for each in loads.values()))
     # A pool without ready instances must not look idle, or an autoscaler would shrink it during an outage.
-    if not any(each.instance.role.prefills for each in records):
+    if not num_prefills:
         prefill = max(prefill, 1.0)
-    return Pressure(prefill, decode if decodes else 1.0, num_queued, sum(queue.num_tokens for queue in queues))
+    return Pressure(prefill, decode if decodes else 1.0, num_own_queued, sum(queue.num_tokens for queue in queues))
 
 
-def _measure_decode(record: Record, scheduler: Scheduler, controller: Controller) -> float:
+def _measure_own(record: Record, now: float) -> Load:
+    backlog = record.backlog
+    seconds = backlog.busy_until - now
+    if not record.instance.role.decodes:
+        seconds -= backlog.get_foreign_seconds(now)
+    num_own = record.load - record.num_mirrored
+    share = num_own / record.load if record.load else 1.0  # The backlog includes the mirrored requests.
+    return Load(num_own, share * max(0.0, seconds), round(share * backlog.num_decodes), share * backlog.decode_tokens)
+
+
+def _measure_total(record: Record, others: Load, scheduler: Scheduler, now: float) -> Load:
+    """Return an instance's whole load. Requests that it counts, but no router has reported, are taken to be of average size."""
+    backlog = record.backlog
+    load = _measure_own(record, now)
+    load.add(others)
+    num_unknown = max(0, backlog.num_foreign - max(0, others.num_requests - record.num_mirrored))
+    if record.instance.role.decodes:
+        load.num_decodes += num_unknown
+        load.decode_tokens += num_unknown * scheduler.get_profile(record.instance).prompt_tokens.value
+    elif num_unknown:
+        load.prefill_seconds += backlog.get_foreign_seconds(now) * num_unknown / backlog.num_foreign
+    return load
+
+
+def _measure_decode(record: Record, load: Load, scheduler: Scheduler, controller: Controller) -> float:
     """Return the used fraction of whichever is scarcest: request slots, KV capacity or the TPOT objective."""
-    backlog, profile, objective = record.backlog, scheduler.get_profile(record.instance), controller.limits.tpot_objective
-    num_requests = backlog.num_decodes + backlog.num_foreign
-    num_tokens = backlog.decode_tokens + backlog.num_foreign * profile.prompt_tokens.value
+    step = scheduler.get_profile(record.instance).step
+    objective = controller.limits.tpot_objective
+    num_own = min(record.backlog.num_decodes, record.load - record.num_mirrored)
     # The default number of slots belongs to the instance, whichever routers fill them. --max-requests limits only this router.
-    num_used_slots = backlog.num_decodes if controller.limits.max_requests else num_requests
+    num_used_slots = num_own if controller.limits.max_requests else load.num_decodes
     return max(
         num_used_slots * max(1, controller.num_decode_instances) / controller.max_running,
-        num_tokens / min(backlog.capacity_tokens, record.instance.max_tokens),
-        profile.step.predict(1.0, num_requests, num_tokens) / objective if objective and num_requests else 0.0,
+        load.decode_tokens / min(record.backlog.capacity_tokens, record.instance.max_tokens),
+        step.predict(1.0, load.num_decodes, load.decode_tokens) / objective if objective and load.num_decodes else 0.0,
     )

@@ -11,6 +11,7 @@ import math
 from collections.abc import Iterable
 from dataclasses import dataclass
 from enum import Enum
+from typing import NamedTuple
 
 from kvferry.common.backoff import double_delay
 from kvferry.errors import (
@@ -135,6 +136,13 @@ def recast(error: KvferryError, kind: type[PeerUnavailableError]) -> PeerUnavail
     return kind(error.what, where=error.where, why=error.why, hint=error.hint)
 
 
+class Avoided(NamedTuple):
+    """A target that is suspended for one model, or for all if that is None."""
+
+    target: Target
+    model: str | None
+
+
 @dataclass(slots=True)
 class _Strikes:
     """Consecutive failures of one target. ``at`` is the time of the last, or the start of its silence if it is a timeout."""
@@ -157,9 +165,13 @@ class Ledger:
     """The evidence against instances and pairs that pass their health checks, and the suspensions that follow from it.
 
     Requests use a suspended target only as a last resort. Methods that add evidence return whether they started a suspension.
+
+    Attributes:
+        foreign: The suspensions of other routers, which also end them.
     """
 
     def __init__(self) -> None:
+        self.foreign: list[Avoided] = []
         self._errors: dict[str, dict[Target, _Strikes]] = {}  # By model.
         self._timeouts: dict[str, _Strikes] = {}
         self._progressed_after: dict[str, float] = {}
@@ -205,7 +217,18 @@ class Ledger:
     def find_suspended(self, model: str, now: float) -> set[Target]:
         """Return the instances and pairs that requests for a model should avoid."""
         tables = self._timeouts, self._errors.get(model, {})
-        return {target for table in tables for target, strikes in table.items() if now < strikes.until}
+        suspended = {target for table in tables for target, strikes in table.items() if now < strikes.until}
+        for each in self.foreign:
+            if each.model in (None, model):
+                suspended.add(each.target)
+        return suspended
+
+    def list_own(self, now: float) -> list[Avoided]:
+        """Return the suspensions that follow from this router's evidence."""
+        own = [Avoided(name, None) for name in self._timeouts if self.is_silent(name, now)]
+        for model, table in self._errors.items():
+            own += [Avoided(target, model) for target, strikes in table.items() if now < strikes.until]
+        return own
 
     def expire(self, now: float) -> None:
         """Forget old evidence, including all about instances and adapters that no longer exist."""

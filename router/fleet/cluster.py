@@ -42,6 +42,10 @@ from kvferry.router.request.evidence import Evidence
 from kvferry.router.scheduling.policy import Demand, Failures, Flight, PlacementPolicy
 from kvferry.router.scheduling.ranks import RankHistory
 from kvferry.router.scheduling.scheduler import Scheduler
+from kvferry.router.shared.flights import FlightExchange, open_stream
+from kvferry.router.shared.peers import Peers
+from kvferry.router.shared.state import SharedState, open_store
+from kvferry.router.shared.suspensions import Suspensions
 
 __all__ = ["Cluster"]
 
@@ -84,6 +88,11 @@ class Cluster:
         self.running = RunningClock(clock)
         self.metrics = metrics
         self.gate = Gate(self.scheduler, clock, metrics, self.running)
+        self.shared = SharedState(clock, open_store(directory))
+        self.peers = Peers(self.shared, self.registry, self.gate.controller, clock.now)
+        self.flights = FlightExchange(self.shared.router_id, self.scheduler, clock, self.peers.has_any)
+        self.suspensions = Suspensions(self.shared, self.registry)
+        self.shared.subscribers.append(lambda: self.suspensions.apply(clock.now()))
         self.stall_listeners: dict[object, Callable[[str, KvferryError], None]] = {}
         self._listing: tuple[NodeInfo, ...] = ()
         self._listed_at = clock.now()
@@ -102,6 +111,8 @@ class Cluster:
         async with asyncio.TaskGroup() as tasks:
             _ = tasks.create_task(self.running.run(self._log_stall))
             _ = tasks.create_task(self._poll(backend, tasks))
+            if stream := open_stream(self.directory):
+                _ = tasks.create_task(self.flights.run(stream))
             while True:
                 self._start_probes(backend, tasks)
                 await asyncio.sleep(_POLL_SECONDS)
@@ -115,6 +126,7 @@ class Cluster:
         registry.set_nodes(listing)
         instances = backend.discover(registry.nodes())
         registry.set_instances(instances, self.clock.now())
+        self.suspensions.apply(self.clock.now())
         if instances:  # A restarted directory is empty at first.
             self.scheduler.prune()
         self.gate.controller.num_decode_instances = sum(instance.role.decodes for instance in instances)

@@ -227,7 +227,11 @@ class Registry:
     def get_load(self, name: str) -> int:
         """Return this router's requests in flight at an instance, which may be draining."""
         record = self.records.get(name) or self._draining.get(name)
-        return record.load if record else 0
+        return record.load - record.num_mirrored if record else 0
+
+    def list_with_draining(self) -> list[Record]:
+        """Return the listed instances, after those that have left but still have requests."""
+        return [*self._draining.values(), *self.records.values()]
 
     def is_blocked(self, key: tuple[str, str]) -> bool:
         status = self._table.statuses.get(key)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import Counter, deque
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
@@ -70,13 +71,32 @@ class Incident:
 
 
 class Incidents:
-    """The open and the recently closed incidents of a matrix."""
+    """The open and the recently closed incidents of a matrix. ``foreign`` has those of other routers."""
 
     def __init__(self, matrix: LinkMatrix) -> None:
         self.open: dict[Culprit, Incident] = {}
         self.closed: deque[Incident] = deque(maxlen=_MAX_CLOSED)
+        self.foreign: list[Incident] = []
         self._matrix = matrix
         self._num_opened = 0
+
+    def list_open(self) -> list[Incident]:
+        """Return all routers' open incidents, oldest first. Of several with one culprit, the oldest stands for all."""
+        foreign = (each for each in self.foreign if not each.resolution)
+        found: dict[Culprit, Incident] = {}
+        for incident in sorted((*self.open.values(), *foreign), key=lambda each: each.opened_at):
+            found.setdefault(incident.culprit, incident)
+        return list(found.values())
+
+    def list_closed(self) -> list[Incident]:
+        """Return all routers' latest closed incidents, newest first. Of several that overlap, the last stands for all."""
+        next_starts = {each.culprit: each.opened_at for each in self.list_open()}
+        found = []
+        for incident in sorted((*self.closed, *self.foreign), key=lambda each: each.closed_at or 0)[::-1]:
+            if incident.closed_at is not None and incident.closed_at <= next_starts.get(incident.culprit, math.inf):
+                next_starts[incident.culprit] = incident.opened_at
+                found.append(incident)
+        return found[:_MAX_CLOSED]
 
     def is_reported(self, link: LinkSeries, scopes: Sequence[Scope] = tuple(Scope)) -> bool:
         return any(_blame(link, scope) in self.open for scope in scopes)
@@ -97,11 +117,19 @@ class Incidents:
                 continue
             changed += [self._close(each, "superseded", now) for each in list(self.open) if culprit.includes(each)]
             if len(self.open) < _MAX_OPEN:
-                self._num_opened += 1
-                incident = self.open[culprit] = Incident(self._num_opened, culprit, now)
+                incident = self._create(culprit, now)
+                self.open[culprit] = incident
                 self._gather_evidence(incident)
                 changed.append(incident)
         return changed
+
+    def _create(self, culprit: Culprit, now: float) -> Incident:
+        """Return a new incident, which continues another router's if that has one open."""
+        for each in self.foreign:
+            if each.culprit == culprit and not each.resolution:
+                return Incident(each.id, culprit, each.opened_at)
+        self._num_opened = 1 + max([self._num_opened, *(each.id for each in self.foreign)])
+        return Incident(self._num_opened, culprit, now)
 
     def _close(self, culprit: Culprit, resolution: str, now: float) -> Incident:
         incident = self.open.pop(culprit)

@@ -106,8 +106,8 @@ class LinkTracker:
             self._trigger(sender, receiver, now)
         changed = self.incidents.update(now) if self._interval else []  # Without probes, nothing would be readmitted.
         if self.steers:
-            self.health = compute_health(self.matrix, self.incidents.open.values())
-            self.avoided_rails = choose_avoided_rails(self.matrix, self.incidents.open.values())
+            self.health = compute_health(self.matrix, self.incidents.list_open())
+            self.avoided_rails = choose_avoided_rails(self.matrix, self.incidents.list_open())
         return changed
 
     def take_polls(self, now: float) -> list[tuple[PolledSidecar, ReportLinks]]:

@@ -57,7 +57,7 @@ async def explain_request(
             why="each sidecar keeps its latest 1,024 lookups; prompts below one block and vLLM without a store make none"
             + (f"; {unreachable} did not respond" if unreachable else ""),
             hint="Use the response's `id` or `x-request-id` header, or the `request=` value in the router's log. "
-            "Without an admin key, `kvferry blocks` does not see the router's own records.",
+            "If the router has API keys, `kvferry blocks` needs the admin key to see its records.",
         )
     response, stores = pb.ExplainRequestResponse(request=record, failures=failures), [each for each in found if each.stores]
     for member, lookup in lookups:

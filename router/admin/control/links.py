@@ -45,7 +45,8 @@ def _select(monitor: LinkMonitor, request: pb.GetLinksRequest | pb.ProbeLinksReq
         raise NotFoundError(f"there is no sidecar {unknown[0]!r}", hint="Use the name that its sidecar has as --node.")
     if len(named) > 1:
         return sorted(named)
-    culprits = [end.sidecar for each in tracker.incidents.open for end in (each.sender, each.receiver) if end]
+    blamed = [each.culprit for each in tracker.incidents.list_open()]
+    culprits = [end.sidecar for each in blamed for end in (each.sender, each.receiver) if end]
     # Neighbors on the ring probe each other, so a run of them has the fewest empty cells.
     candidates = chain(named or culprits, _list_peers(tracker, named or culprits), order_ring(tracker.sidecars))
     return sorted(
@@ -62,7 +63,7 @@ def _list_peers(tracker: LinkTracker, names: Sequence[str]) -> Iterator[str]:
 def _describe(monitor: LinkMonitor, names: Sequence[str], errors: Mapping[str, str]) -> pb.LinkMatrix:
     tracker, now = monitor.tracker, monitor.clock.now()
     links = [link for name in names for link in tracker.matrix.list_from(name) if link.receiver.sidecar in names]
-    incidents = chain(reversed(tracker.incidents.open.values()), reversed(tracker.incidents.closed))
+    incidents = chain(reversed(tracker.incidents.list_open()), tracker.incidents.list_closed())
     return pb.LinkMatrix(
         instances=names,
         num_instances=len(tracker.sidecars),

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import copy
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
@@ -30,6 +29,8 @@ from kvferry.router.fleet.cluster import Cluster
 from kvferry.router.fleet.instances import ANY_MODEL, Instance, Pair
 from kvferry.router.fleet.lag import running_timeout
 from kvferry.router.scheduling.history import RoutingHistory
+from kvferry.router.scheduling.peers.messages import Route
+from kvferry.router.shared.state import HOUR
 from kvferry.types import RequestId, Role
 
 __all__ = ["ProxyBackend"]
@@ -41,6 +42,7 @@ _TOKENIZE_SECONDS = 30.0
 # Pause in requests for hand-off reports to a sidecar that is unreachable or too old to provide them.
 _REPORT_PAUSE_SECONDS = 10.0
 _RETENTION_SECONDS = 120.0
+_MAX_STATIC_DRAINS = 4096
 _ABSENT_CHECK_SECONDS = 1.0
 # Minimum time between model listings that a request triggers, if its model is unknown and if it is known.
 _UNKNOWN_REFRESH_SECONDS, _KNOWN_REFRESH_SECONDS = 1.0, 10.0
@@ -54,6 +56,7 @@ class ProxyBackend(ABC, Generic[M]):
     def __init__(self, cluster: Cluster, config: RouterConfig, session: Session) -> None:
         self.cluster = cluster
         self.history = RoutingHistory() if config.placement is not Placement.LOAD else None
+        cluster.flights.route_listeners.append(self._record_route)
         self.misses = MissLedger(cluster)
         self.max_failovers = config.max_failovers
         self.monitors: dict[str, M] = {}
@@ -61,11 +64,11 @@ class ProxyBackend(ABC, Generic[M]):
         self.mover = Mover(cluster, self.monitors)
         self.decoding: dict[object, str] = {}  # The name of the instance that each attempt is decoding on.
         self._watches: dict[str, asyncio.Future[None]] = {}  # Those of instances that have left but still decode.
-        self._suspended: dict[tuple[str, str], tuple[float, KvferryError]] = {}  # The end and the cause, by pair.
         self._names: dict[str, str] = {}  # By URL.
         self._static: dict[str, Role] = {}
         self._absent_since: dict[str, float] = {}
         self._drained: set[str] = set()
+        self._static_drains = cluster.shared.add_topic(f"{self.engine}-drains", str, HOUR, _MAX_STATIC_DRAINS)
         self._stopping: set[str] = set()  # Those that wait for their requests to be moved before they shut down.
         self._stall_seconds = config.stall_timeout
         self._session = session
@@ -97,6 +100,8 @@ class ProxyBackend(ABC, Generic[M]):
             known = monitor.instance.node
             sidecar = sidecars.get(known.address.node) if known else None
             monitor.store = stores.get(monitor.instance.label)
+            if name in self._static:
+                self._follow_static_drain(name, sidecar)
             if sidecar and sidecar.draining:
                 self._drained.add(name)
             if name not in self._drained and (name in self._static or (sidecar and (not sidecar.engine or sidecar == known))):
@@ -118,9 +123,7 @@ class ProxyBackend(ABC, Generic[M]):
 
     def suspend(self, pair: Pair, error: KvferryError, seconds: float) -> None:
         """Take a pair out of service for at least ``seconds``."""
-        until = self.cluster.clock.now() + seconds
-        if pair.key not in self._suspended or self._suspended[pair.key][0] < until:
-            self._suspended[pair.key] = until, error
+        self.cluster.suspensions.add(pair, error, seconds)
         self.cluster.report_failure(pair, error)
 
     async def list_models(self, headers: Mapping[str, str]) -> tuple[int, dict[str, Any]]:
@@ -215,17 +218,27 @@ class ProxyBackend(ABC, Generic[M]):
         if name not in self.cluster.registry.records:
             self._absent_since.setdefault(name, self.cluster.clock.now())
 
+    def _record_route(self, route: Route) -> None:
+        """Add another router's request to the routing history."""
+        if self.history is not None:
+            self.history.record(route.prefixes, route.names)
+            for name, rank in route.ranks.items():
+                self.cluster.rank_history.record(name, route.prefixes, rank)
+
     def _move_requests(self, checked: M) -> None:
         """Go on emptying the instances that are leaving, after a health check has shown whether one is, or has room."""
         (self._stopping.add if Feature.LEAVING in checked.features else self._stopping.discard)(checked.client.name)
         self.mover.sweep(self._drained | self._stopping)
 
-    def _check_suspension(self, pair: Pair) -> None:
-        """Raise the cause of a pair's suspension until that ends."""
-        until, cause = self._suspended.get(pair.key, (-math.inf, None))
-        if cause is not None and self.cluster.clock.now() < until:
-            raise copy.copy(cause) from cause.__cause__
-        self._suspended.pop(pair.key, None)
+    def _follow_static_drain(self, name: str, sidecar: NodeInfo | None) -> None:
+        """Share the drain of an instance that a flag names. Its sidecar exits, so a later router could not learn of it."""
+        if sidecar is None:
+            if self._static_drains.get(name):
+                self._drained.add(name)
+        elif sidecar.draining:
+            self._static_drains.put(name, sidecar.address.node)
+        elif sidecar.engine:
+            self._static_drains.remove(name)
 
     def _ensure_monitor(self, url: str, role: Role) -> M:
         if url not in self._names:
@@ -244,7 +257,7 @@ class ProxyBackend(ABC, Generic[M]):
         self._names = {url: each for url, each in self._names.items() if each != name}
         self._drained.discard(name)
         self._stopping.discard(name)
-        self._suspended = {key: value for key, value in self._suspended.items() if name not in key}
+        self.cluster.suspensions.lift(name)
         del self._absent_since[name]
 
     async def _list_each(self, headers: Mapping[str, str], *, only_protected: bool) -> None:

@@ -26,6 +26,8 @@ from kvferry.router.fleet.blame import EngineError
 __all__ = ["adopt_request_id", "build_headers", "serve"]
 
 _LOGGABLE = re.compile(r"[!-~]{1,128}")
+_RESPONSE_ID = re.compile(rb'"id": ?"([!#-~]{1,200})"')
+_MAX_ID_OFFSET = 1024
 _MALFORMED = (ValueError, LookupError, TypeError, AttributeError)
 _GENERATING_PATHS = (*COMPLETION_PATHS, "/v1/messages", "/v1/responses", "/generate", "/inference/v1/generate")
 _PROMPT_DETAILS = b'"prompt_tokens_details":{'  # With continuous_usage_stats, a chat's first event has them too.
@@ -106,6 +108,8 @@ async def _relay(request: ProxyRequest[Any], exchange: Exchange, edited: AsyncGe
                     await exchange.start_stream()
                 await exchange.send(output)
                 continue
+            if request.native is None and request.call.path in _GENERATING_PATHS:
+                _note_response_id(request, output)
             if not request.is_stream:
                 body = output
                 continue
@@ -128,6 +132,12 @@ async def _relay(request: ProxyRequest[Any], exchange: Exchange, edited: AsyncGe
     if not request.is_stream:
         request.run.first_token_at = None  # The time of the first token is not observable.
         exchange.respond(web.Response(body=_annotate_body(body, request), status=request.status, headers=request.headers))
+
+
+def _note_response_id(request: ProxyRequest[Any], first_output: bytes) -> None:
+    """Remember the ID that the client sees, by which an operator can look the request up even if it does not complete."""
+    if found := _RESPONSE_ID.search(first_output, 0, _MAX_ID_OFFSET):
+        request.run.response_id = found[1].decode()
 
 
 def _forward(transport: asyncio.Transport, note_sent: Callable[[bytes], None] | None, chunk: bytes) -> bool:

@@ -38,7 +38,7 @@ class SglangBackend(ProxyBackend[Monitor]):
             self._move_requests(monitor)
         if pair.is_aggregated:
             self.prefixes.update(monitor)
-        self._check_suspension(pair)
+        self.cluster.suspensions.check(pair)
 
     def resolve_model(self, name: str) -> str:
         """Also accept SGLang's spellings ``default`` and ``MODEL:ADAPTER``."""

@@ -26,6 +26,7 @@ from kvferry.router.backends.vllm.prefetch import Prefetcher
 from kvferry.router.fleet.blame import RolloutError, recast
 from kvferry.router.fleet.cluster import Cluster
 from kvferry.router.fleet.instances import VLLM, Instance, Pair
+from kvferry.router.shared.state import DAY
 from kvferry.types import RequestId, Role
 
 __all__ = ["VllmBackend"]
@@ -37,7 +38,7 @@ _DECLINE_SECONDS = 2.0
 _START_SECONDS = 300.0
 # A pair whose hand-offs all fail is suspended for these times in turn. They are short because a weight update has this effect.
 _SUSPENSION_SECONDS = (3.0, 7.0, 12.0)
-_MAX_MOVED_RESPONSES = 1 << 14
+_MAX_MOVED_RESPONSES = 4096
 
 
 class VllmBackend(ProxyBackend[Monitor]):
@@ -49,7 +50,8 @@ class VllmBackend(ProxyBackend[Monitor]):
         super().__init__(cluster, config, session)
         self.overlap = Overlap(splits_prefill=config.share_prompts is SharePrompts.IDLE)
         self._mixed_models: set[str] = set()  # Models whose instances announce different fingerprints.
-        self._moved_responses: dict[str, str] = {}  # The names of their instances, by response ID.
+        # The names of their instances, by response ID.
+        self._moved_responses = cluster.shared.add_topic("moved-responses", str, DAY, _MAX_MOVED_RESPONSES)
         is_joint = config.placement is Placement.JOINT or (config.placement is Placement.AUTO and config.tpot_objective > 0)
         self._is_predictive = is_joint or bool(config.placement_plugin)
         self.prefixes = PrefixFinder(cluster, is_predictive=self._is_predictive)
@@ -63,7 +65,7 @@ class VllmBackend(ProxyBackend[Monitor]):
     async def probe(self, pair: Pair) -> None:
         """Check one instance's health, or whether a degraded pair may be tried again."""
         if not pair.is_aggregated:
-            self._check_suspension(pair)
+            self.cluster.suspensions.check(pair)
             return
         monitor = self.monitors[pair.decode.name]
         record = self.cluster.registry.records.get(pair.decode.name)
@@ -95,15 +97,13 @@ class VllmBackend(ProxyBackend[Monitor]):
         """Return the name of the instance that stores a response, or None if the ID names no known instance."""
         if not isinstance(response_id, str):
             return None
-        if response_id in self._moved_responses:
-            return self._moved_responses[response_id]
+        if owner := self._moved_responses.get(response_id):
+            return owner
         return next((name for name, each in self.monitors.items() if response_id.endswith(each.client.tag)), None)
 
     def note_response_owner(self, response_id: str, name: str) -> None:
         """Remember which instance has resumed a response, whose ID still names the one that started it."""
-        self._moved_responses[response_id] = name
-        if len(self._moved_responses) > _MAX_MOVED_RESPONSES:
-            del self._moved_responses[next(iter(self._moved_responses))]
+        self._moved_responses.put(response_id, name)
 
     def splits_samples(self, model: str) -> bool:
         """Return whether every decode instance of a model can serve all samples of a request from one hand-off."""

@@ -1,7 +1,7 @@
 """Finds the instance that stores a response.
 
-A response's ID names the instance that started it, which is wrong after a move or a failover. Only the router that served the
-request knows the new one, so any other router asks the instances.
+A response's ID names the instance that started it, which is wrong after a move or a failover. Routers share the new one, but that
+takes a moment and earlier releases do not, so the instances are asked too.
 """
 
 from __future__ import annotations
