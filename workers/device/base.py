@@ -8,6 +8,7 @@ from typing import Protocol
 import numpy as np
 
 from kvferry.transfer import native
+from kvferry.workers.device.page_tables import PageTableBudget
 from kvferry.workers.device.pages import Bytes, DevicePages, PageCopy, view_host_memory
 
 __all__ = ["Device", "Event", "HostDevice"]
@@ -30,6 +31,9 @@ class Device(ABC):
 
     pin_chunk_bytes = 0
     """If set, memory is pinned in chunks that end at multiples of this address, and the device must split its copies there."""
+
+    page_tables = PageTableBudget()
+    """Limits how much of one pool is pinned in chunks."""
 
     def bind_thread(self) -> None:  # noqa: B027 - only accelerators have a current device
         """Make this the calling thread's current device. Every thread must do so before it uses an event.

@@ -91,6 +91,11 @@ class PinnedRange:
             each.wait()
         chunk_bytes, began, errors = self._device.pin_chunk_bytes, time.monotonic(), list[str]()
         parts = split_at_chunks(memory.ctypes.data, memory.nbytes, chunk_bytes)
+        budget = self._device.page_tables
+        if chunk_bytes and memory.nbytes > budget.max_pinned_bytes:
+            parts = [part for part in parts if part.stop <= budget.max_pinned_bytes]
+            self._has_failed = True
+            report_off(OptionalFeature.PINNED_MEMORY, budget.explain(memory.nbytes))
         for chunk in [memory] if len(parts) == 1 else (memory.reshape(-1)[part] for part in parts):
             if self._is_released or len(errors) == _MAX_FAILURES:
                 break

@@ -79,6 +79,10 @@ class Share:
         outer = (Axis.BLOCK,) if self.num_parts == 1 else (Axis.HEAD, Axis.BLOCK)
         return (*outer, *(axis for axis in order if axis not in outer))
 
+    @property
+    def is_head_major(self) -> bool:
+        return self.pool_order[:1] == (Axis.HEAD,)
+
     def view_pages(self, arena: Any, pool_layout: Layout) -> list[Any]:
         """Return this rank's heads of each layer's pages in the pool. If heads are outermost, each has its own arrays."""
         num_parts, part = self.num_parts, self.part

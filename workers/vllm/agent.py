@@ -43,11 +43,12 @@ _LAYER_SECONDS = 10.0
 
 
 class StoreRequest(NamedTuple):
-    """The last fields of :class:`OpenRank`."""
+    """The fields of :class:`OpenRank` that describe the store."""
 
     num_ranks: int = 0
     first_rank: int = 0
     obstacle: str = ""
+    is_block_major: bool = False
 
 
 class TransferAgent(Runtime):
@@ -88,8 +89,11 @@ class TransferAgent(Runtime):
             wants_store,
             num_stages,
             topology.dp_rank or 0,
-            *store,
+            store.num_ranks,
+            store.first_rank,
+            store.obstacle,
             worker.pci_address,
+            store.is_block_major,
         )
         self.num_requests = 0  # unfinished requests in the engine, updated with each step
         self.split: SplitWorker | None = None  # from the first split prefill on

@@ -30,6 +30,7 @@ from kvferry.workers.vllm.audit.messages import RankSketch
 from kvferry.workers.vllm.cache.rank import RankCache, read_groups
 from kvferry.workers.vllm.compat.api import KVConnectorWorkerMetadata
 from kvferry.workers.vllm.compat.check import check_worker
+from kvferry.workers.vllm.compat.device_memory import read_page_table_budget
 from kvferry.workers.vllm.compat.polling import IdleAffinity, is_worker_process
 from kvferry.workers.vllm.compat.runtime import find_caller, watch_unmapping
 from kvferry.workers.vllm.compat.server import find_served_name
@@ -149,6 +150,7 @@ class WorkerSide:
         layout, memory = parts.layout(self._layout), self._cache.find_memory()
         self._staging = None
         if device is not None:
+            device.page_tables = read_page_table_budget(worker)
             create_packer = None if parts.is_cut else partial(Packer, self._cache.model, rank, memory)
             self._staging = DeviceCache(device, memory, layout, settings, create_packer, is_packed=self._cache.is_packed)
             layout = self._staging.pool_layout
@@ -398,7 +400,8 @@ def _request_store(settings: Settings, topology: Topology, share: Share, obstacl
     if settings.has_daemon_per_rank:
         return StoreRequest(1, 0, obstacle)
     num_engines = 1 if settings.has_daemon_per_engine else topology.num_local_engines
-    return StoreRequest(share.num_ranks * num_engines, topology.get_local_rank(has_own_sidecar=True) - share.index, obstacle)
+    first_rank = topology.get_local_rank(has_own_sidecar=True) - share.index
+    return StoreRequest(share.num_ranks * num_engines, first_rank, obstacle, is_block_major=not share.is_head_major)
 
 
 def _find_export_obstacle(engine: VllmConfig, cache: RankCache) -> str:

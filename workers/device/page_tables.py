@@ -1,0 +1,44 @@
+"""Budgets the device memory that pinned host memory costs. Pure.
+
+A GPU maps pinned memory in its own page tables. NVIDIA's open kernel modules keep those in device memory, with 8 bytes for each
+page. The driver may map huge pages with fewer entries, but nothing here relies on that.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+
+_HOST_BYTES_PER_TABLE_BYTE = 4096 // 8
+# Half of what vLLM keeps free for allocations outside torch, such as NCCL's buffers. It is enough to pin 128 GiB.
+_BASE_BYTES = 256 << 20
+
+
+@dataclass(frozen=True, slots=True)
+class PageTableBudget:
+    """The device memory of an engine, in bytes. All are 0 if it does not report them.
+
+    Attributes:
+        usable: What was free when it started, less its safety margin.
+        requested: What --gpu-memory-utilization lets it take.
+    """
+
+    total: int = 0
+    usable: int = 0
+    requested: int = 0
+
+    @property
+    def max_pinned_bytes(self) -> int:
+        return (_BASE_BYTES + max(0, self.usable - self.requested)) * _HOST_BYTES_PER_TABLE_BYTE
+
+    def explain(self, nbytes: int) -> str:
+        """Return why ``nbytes`` of host memory cannot all be pinned, and what to change."""
+        table_bytes = nbytes // _HOST_BYTES_PER_TABLE_BYTE
+        advice = "Use a smaller pool"
+        if self.total:
+            percent = math.floor(100 * (self.usable + _BASE_BYTES - table_bytes) / self.total)
+            advice = f"Set --gpu-memory-utilization to {percent / 100:.2f}, or lower --store-bytes"
+        return (
+            f"pinning {nbytes >> 30} GiB takes {table_bytes >> 20} MiB of device memory for page tables, "
+            f"and the engine leaves room for {self.max_pinned_bytes >> 30} GiB. {advice}"
+        )

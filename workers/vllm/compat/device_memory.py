@@ -1,0 +1,23 @@
+"""Reads how much device memory a worker leaves unused. vLLM sizes its KV cache before it creates the connector."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from kvferry.workers.device.page_tables import PageTableBudget
+
+# The margin that vLLM's extensible cache keeps beyond the peak of its activations. Unrequested memory counts toward it.
+_MIN_MARGIN_BYTES = 1 << 30
+_MARGIN_FRACTION = 0.75
+
+
+def read_page_table_budget(worker: Any) -> PageTableBudget:
+    """Return the budget of a GPU worker, or the smallest one if it lacks any of the figures."""
+    cache = getattr(worker.model_runner, "extensible_kv_cache", None)
+    peak_bytes = getattr(cache, "reserved_headroom_bytes", 0)
+    margin_bytes = max(_MIN_MARGIN_BYTES, int(_MARGIN_FRACTION * peak_bytes))
+    try:
+        at_start = worker.init_snapshot
+        return PageTableBudget(at_start.total_memory, at_start.free_memory - margin_bytes, int(worker.requested_memory))
+    except AttributeError:
+        return PageTableBudget()
