@@ -31,6 +31,12 @@ class NumaNode(NamedTuple):
     cpus: frozenset[int]
 
 
+class NodeParts(tuple[NumaNode, ...]):
+    """The node of each of a pool's equal, consecutive parts. Any other sequence of nodes takes turns in small stripes."""
+
+    __slots__ = ()
+
+
 def list_nodes(root: Path = Path("/")) -> list[NumaNode]:
     """Return the nodes whose memory the cgroup allows, or nothing if the operator has given this thread a memory policy.
 
@@ -61,6 +67,18 @@ def choose_nodes(nodes: Sequence[NumaNode], gpu_node: int | None, *, is_shared: 
     if len(nodes) < 2:
         return ()
     return tuple(node for node in nodes if is_shared or node.number == gpu_node)
+
+
+def assign_parts(nodes: Sequence[NumaNode], rank_nodes: Sequence[NumaNode | None]) -> tuple[NumaNode, ...]:
+    """Return the nodes of a pool that has a part for each rank. ``rank_nodes`` has None for a rank whose GPU is unknown.
+
+    Most hosts divide their GPUs evenly among ``nodes``, in order. That fills the gaps, unless a known rank contradicts it.
+    """
+    if None not in rank_nodes:
+        return NodeParts(node for node in rank_nodes if node is not None)
+    usual = NodeParts(nodes[rank * len(nodes) // len(rank_nodes)] for rank in range(len(rank_nodes)))
+    is_usual = all(known in (None, guess) for known, guess in zip(rank_nodes, usual, strict=True))
+    return usual if is_usual else tuple(nodes)
 
 
 def prefer_node(node: NumaNode) -> None:

@@ -14,7 +14,7 @@ from contextlib import suppress
 import numpy as np
 import numpy.typing as npt
 
-from kvferry.kvstore.numa import NumaNode, prefer_node
+from kvferry.kvstore.numa import NodeParts, NumaNode, prefer_node
 
 __all__ = ["fill_in_parallel", "prefault"]
 
@@ -34,12 +34,15 @@ def prefault(memory: npt.NDArray[np.uint8]) -> None:
 
 
 def fill_in_parallel(chunks: Sequence[int], fill: Callable[[int], None], nodes: Sequence[NumaNode] = ()) -> None:
-    """Call ``fill`` with each of ``chunks``, on threads that take their pages from ``nodes`` in turn.
+    """Call ``fill`` with each of ``chunks``, on threads that take their pages from ``nodes``, in turn or by part.
 
     The first OSError stops all threads, and is raised once they have ended.
     """
     places = nodes or (None,)
-    queues = [deque(chunks[index :: len(places)]) for index in range(len(places))]
+    queues = [deque[int]() for _ in places]
+    for number, chunk in enumerate(chunks):
+        part = int((number + 0.5) * len(places) / len(chunks))
+        queues[part if isinstance(nodes, NodeParts) else number % len(places)].append(chunk)
     errors: list[OSError] = []
 
     def drain(queue: deque[int]) -> None:
@@ -60,7 +63,7 @@ def fill_in_parallel(chunks: Sequence[int], fill: Callable[[int], None], nodes: 
             prefer_node(node)
         drain(queues[index])
 
-    num_threads = min(len(chunks), max(len(places), min(_MAX_THREADS, len(os.sched_getaffinity(0)))))
+    num_threads = max(len(places), min(len(chunks), _MAX_THREADS, len(os.sched_getaffinity(0))))
     threads = []
     try:
         with suppress(RuntimeError):  # At the process limit, the calling thread does the rest.

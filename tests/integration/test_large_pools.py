@@ -182,8 +182,44 @@ async def test_pools_follow_their_gpus_and_a_shared_store_is_spread(tmp_path, mo
         for rank, address in enumerate(gpus):
             first = rank - rank % num_store_ranks
             opening = OpenRank("vllm", rank, rank, 4, 1, True, 1, 0, num_store_ranks, first, pci_address=address)
+            opening = replace(opening, is_store_block_major=True)
             pools = await request_pool(config.socket_dir, api.OPEN_RANK, opening)
             async with Worker(config.socket_dir / pools.transfer, replace(ENGINE, layout=layout, pci_address=address)):
                 pass
     assert [each for size, each in placed if 4096 < size <= MIB] == [[0], [0], [1], [1]]
     assert [each for size, each in placed if size > MIB] == ([[0, 1]] if num_store_ranks > 1 else [[0], [0], [1], [1]])
+
+
+@pytest.mark.parametrize(
+    ("gpu_nodes", "fields", "expected"),
+    [
+        ("0011", {}, "00001111"),
+        ("1010", {}, "11001100"),
+        ("1111", {}, "11111111"),
+        ("0--1", {}, "00001111"),  # Two ranks are late.
+        ("1---", {}, "01010101"),
+        ("0011", {"is_store_block_major": True}, "01010101"),
+        ("01", {"tp_size": 2}, "01010101"),  # Two engines share the pool.
+    ],
+)
+async def test_each_ranks_part_of_a_shared_store_is_on_its_node(tmp_path, monkeypatch, gpu_nodes, fields, expected):
+    thread = threading.local()
+    placed = {}
+    monkeypatch.setattr(memory, "list_nodes", lambda: [NumaNode(each, frozenset()) for each in range(2)])
+    monkeypatch.setattr(memory, "locate_pci_device", lambda address: address and SimpleNamespace(numa_node=int(address)))
+    monkeypatch.setattr("kvferry.kvstore.populating.prefer_node", lambda node: setattr(thread, "node", node.number))
+    monkeypatch.setattr("kvferry.kvstore.arena._CHUNK_BYTES", MIB)
+    if "-" in gpu_nodes:
+        monkeypatch.setattr("kvferry.kvstore.daemon.pools.placement._MAX_WAIT_SECONDS", 0.01)
+
+    def record(fd, start, _):
+        if os.fstat(fd).st_size == 8 * MIB:
+            placed[start] = str(thread.node)
+
+    monkeypatch.setattr(os, "posix_fallocate", record)
+    config = DaemonConfig(socket_dir=tmp_path / "s", store_bytes=2 * MIB, pool_bytes=4096)
+    ranks = [OpenRank("vllm", rank, rank, 4, 1, True, num_store_ranks=4, pci_address=node) for rank, node in enumerate(gpu_nodes)]
+    requests = [replace(each, **fields) for each in ranks if each.pci_address != "-"]
+    async with serve(config):
+        await asyncio.gather(*(request_pool(config.socket_dir, api.OPEN_RANK, each) for each in requests))
+    assert "".join(placed[start] for start in sorted(placed)) == expected
