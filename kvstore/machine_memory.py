@@ -86,5 +86,7 @@ def _read_headroom(directory: Path, maximum: str, usage: str) -> int | None:
         stat = dict(line.split() for line in (directory / "memory.stat").read_text().splitlines())
     except (OSError, ValueError):  # The cgroup does not exist, or its limit is "max".
         return None
-    reclaimable = int(stat.get("total_inactive_file", stat.get("inactive_file", 0)))
-    return max(0, limit - used + reclaimable)
+    # Weights that several ranks have read are active. Neither list has shared memory, tmpfs files or locked pages.
+    names = ("inactive_file", "active_file", "slab_reclaimable")
+    reclaimable = sum(int(stat.get(f"total_{name}", stat.get(name, 0))) for name in names)  # In v1, only totals have children.
+    return max(0, limit - max(0, used - reclaimable))

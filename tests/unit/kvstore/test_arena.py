@@ -291,6 +291,22 @@ def test_version_one_cgroups_count_too(tmp_path: Path) -> None:
     assert available_memory(tmp_path).size == 0
 
 
+@pytest.mark.parametrize(
+    ("cgroup", "folder", "limit", "usage", "prefix"),
+    [
+        ("0::/", "", "memory.max", "memory.current", ""),
+        ("4:memory:/", "memory", "memory.limit_in_bytes", "memory.usage_in_bytes", "total_"),
+    ],
+)
+def test_active_page_cache_is_reclaimable_but_shared_memory_is_not(tmp_path, cgroup, folder, limit, usage, prefix):
+    machine(tmp_path, 1 << 30, f"{cgroup}\n")
+    mount = tmp_path / "sys/fs/cgroup" / folder
+    group(mount, limit, str(100 << 30), usage, 95 << 30, "inactive_file", 0)
+    sizes = {"file": 89, "cache": 89, "shmem": 4, "active_file": 84, "inactive_file": 1}
+    (mount / "memory.stat").write_text("".join(f"{prefix}{name} {gib << 30}\n" for name, gib in sizes.items()))
+    assert available_memory(tmp_path).size == 90 << 30
+
+
 def test_free_huge_pages_leave_out_reserved_ones(tmp_path: Path) -> None:
     machine(tmp_path, 1, "")
     assert free_huge_pages(tmp_path) == HugePages(2048 * 1024, 5)
