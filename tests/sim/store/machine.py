@@ -194,6 +194,7 @@ class Machine:
             (secrets, "token_bytes", random.randbytes),
             (secrets, "token_hex", lambda size: random.randbytes(size).hex()),
             (atexit, "register", lambda _: None),
+            (operations.BaseClient, "__del__", lambda _: None),  # A process that was killed closes nothing.
             (jobs, "_start_loop", lambda _: loop),
             (operations, "FORK_GUARD", _Stub()),
             (stripes, "CHUNK_SLOTS", plan.index_chunk_slots),

@@ -1,5 +1,5 @@
 """The names that engines import from ``mooncake.store``."""
 
-from kvferry.workers.mooncake.store import MooncakeDistributedStore, ReplicateConfig
+from kvferry.workers.mooncake.store import ExistOptions, MooncakeDistributedStore, ReplicateConfig
 
-__all__ = ["MooncakeDistributedStore", "ReplicateConfig"]
+__all__ = ["ExistOptions", "MooncakeDistributedStore", "ReplicateConfig"]
