@@ -38,6 +38,10 @@ void check_prompt(misses::PromptIndex& index, std::string_view text, uint8_t bit
         prompt.measure_output(first), prompt.find_system_message(first), prompt.find_dropped_reasoning(first);
     misses::Match again = index.add(prompt, bits & 32, bits & 64, 0);
     if (again.num_parts != prompt.parts.size() || again.base->id != match.visit.id) std::abort();
+    misses::PromptIndex peer(100);
+    const auto replayed = peer.replay(index.get_journal());
+    if (!replayed || peer.add(prompt, bits & 32, bits & 64, 0).base->id != replayed->id) std::abort();
+    peer.replay({text.begin(), text.end()});
 }
 
 }  // namespace

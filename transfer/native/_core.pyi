@@ -138,10 +138,13 @@ class _PromptIndex:
     def __len__(self) -> int: ...
     # `PromptMemory.add` in router/misses/memory.py names the results.
     def add(
-        self, prompt: Prompt, tenant: object, variant: object, instance: str, /
+        self, prompt: Prompt, tenant: object, variant: object, instance: object, /
     ) -> tuple[
         int, int, int, int, tuple[int, int, bool, int, int], tuple[int, bool] | None, int | None, tuple[int, int] | None
     ]: ...
+    def pack_journal(self) -> bytes: ...
+    # Returns the ID of the visit. Raises ValueError.
+    def replay(self, journal: bytes, /) -> int: ...
 
 # The submodule `prompts`, which is documented in the headers in prompts/. Tokens are native uint32.
 class _Prompts:

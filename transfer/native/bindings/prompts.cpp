@@ -98,7 +98,15 @@ void bind_misses(nb::module_& m) {
     nb::class_<misses::PromptIndex>(m, "PromptIndex")
         .def(nb::init<size_t>())
         .def("__len__", &misses::PromptIndex::size)
-        .def("add", &add_prompt);
+        .def("add", &add_prompt)
+        .def("pack_journal", [](const misses::PromptIndex& index) { return to_bytes(index.get_journal()); })
+        .def("replay", [](misses::PromptIndex& index, nb::bytes packed) {
+            std::vector<uint64_t> journal(packed.size() / sizeof(uint64_t));
+            std::copy_n(packed.c_str(), journal.size() * sizeof(uint64_t), reinterpret_cast<char*>(journal.data()));
+            const auto visit = index.replay(journal);
+            require(visit.has_value(), "the journal is malformed");
+            return visit->id;
+        });
 }
 
 }  // namespace

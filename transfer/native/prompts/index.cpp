@@ -12,6 +12,7 @@ constexpr size_t kNumSearchedParts = 3;  // The tools, the system prompt and a d
 constexpr size_t kNumRenewedParts = 16;
 constexpr size_t kNumExcerpts = 3, kMinExcerptBytes = 32;
 constexpr uint64_t kSeveralVariants = 0;
+enum JournalField : size_t { kTenant, kVariant, kInstance, kNumBytes, kNumParts, kFirstHash };
 
 // A key's low bits give the kind of its value, so that not even a collision can make a number the ID of a visit.
 uint64_t to_visit_key(uint64_t hash) { return hash | 3; }
@@ -97,12 +98,11 @@ Match PromptIndex::add(const Prompt& prompt, uint64_t tenant, uint64_t variant, 
     prefetch(chain_.back() ^ variant);
 
     Match match{add_visit({0, variant, instance, parts.size(), prompt.measure(0, parts.size()), parts.back().hash})};
+    journal_ = {tenant, variant, instance, match.visit.num_bytes, parts.size()};
+    for (const Part& part : parts) journal_.push_back(part.hash);
     const size_t depth = match.num_parts = count_known_parts(tenant);
     match.num_bytes = prompt.measure(0, depth);
-    // Most tenants use one variant, which then needs no keys of its own.
-    const uint64_t* usual = find_number(tenant);
-    const bool has_variants = usual && *usual != variant;
-    set_number(tenant, has_variants ? kSeveralVariants : variant);
+    const bool has_variants = note_variant(tenant, variant);
     size_t num_fresh = 0;
     if (depth) {
         const Visit& last = *find_visit(chain_[depth - 1] ^ tenant);
@@ -117,19 +117,47 @@ Match PromptIndex::add(const Prompt& prompt, uint64_t tenant, uint64_t variant, 
         const uint64_t* sender = find_number(chain_[end - 1] ^ variant);
         if (sender && *sender != tenant) match.foreign_bytes = prompt.measure(0, end);
     }
+    remember(&journal_[kFirstHash], tenant, match.visit, num_fresh, has_variants);
+    return match;
+}
 
-    set_number(chain_[kSystem] ^ variant, tenant);
-    set_number(chain_.back() ^ variant, tenant);
-    for (size_t index = 0; index < parts.size(); ++index) {
-        if (index >= num_fresh || index <= kFirstMessage) set_visit(chain_[index] ^ tenant, match.visit);
-        if (index >= num_fresh) set_number(parts[index].hash ^ tenant, index);
-        if (has_variants) set_visit(chain_[index] ^ tenant ^ variant, match.visit);
+std::optional<Visit> PromptIndex::replay(const std::vector<uint64_t>& journal) {
+    if (journal.size() <= kFirstHash) return std::nullopt;
+    const uint64_t num_parts = journal[kNumParts];
+    if (num_parts < kFirstMessage || num_parts > journal.size() - kFirstHash) return std::nullopt;
+    const uint64_t* hashes = &journal[kFirstHash];
+    chain_.clear();
+    for (size_t index = 0; index < num_parts; ++index) chain_.push_back(combine(index ? chain_.back() : 0, hashes[index]));
+    const Visit visit = add_visit({0, journal[kVariant], journal[kInstance], num_parts, journal[kNumBytes], hashes[num_parts - 1]});
+    for (size_t at = kFirstHash + num_parts; at + 1 < journal.size(); at += 2) {
+        const uint64_t key = journal[at];
+        key == to_visit_key(key) ? set_visit(key, visit) : set_number(key, journal[at + 1]);
+    }
+    remember(hashes, journal[kTenant], visit, 0, note_variant(journal[kTenant], visit.variant));
+    return visit;
+}
+
+// Returns whether the tenant has used several variants. Most use one, which then needs no keys of its own.
+bool PromptIndex::note_variant(uint64_t tenant, uint64_t variant) {
+    const uint64_t* usual = find_number(tenant);
+    const bool has_variants = usual && *usual != variant;
+    set_number(tenant, has_variants ? kSeveralVariants : variant);
+    return has_variants;
+}
+
+// Remembers the prefixes in `chain_` and their parts' hashes, of which the first `num_fresh` need no renewal.
+void PromptIndex::remember(const uint64_t* hashes, uint64_t tenant, const Visit& visit, size_t num_fresh, bool has_variants) {
+    set_number(chain_[kSystem] ^ visit.variant, tenant);
+    set_number(chain_.back() ^ visit.variant, tenant);
+    for (size_t index = 0; index < chain_.size(); ++index) {
+        if (index >= num_fresh || index <= kFirstMessage) set_visit(chain_[index] ^ tenant, visit);
+        if (index >= num_fresh) set_number(hashes[index] ^ tenant, index);
+        if (has_variants) set_visit(chain_[index] ^ tenant ^ visit.variant, visit);
     }
     if (2 * current_.table.size() >= max_hashes_) {
         std::swap(current_, previous_);
         current_.table.clear(), current_.visits.clear(), current_.free_ids.clear();
     }
-    return match;
 }
 
 // Looks for known content from the first unknown part on, and remembers the hashes within the first few long parts.
@@ -177,6 +205,7 @@ size_t PromptIndex::add_prefixes(const Prompt& prompt, size_t index, uint64_t te
         const Visit* visit = is_shared ? find_visit(key) : nullptr;
         if ((is_shared = visit)) match.base = *visit, length = end;
         set_visit(key, match.visit);
+        journal_.insert(journal_.end(), {to_visit_key(key), 0});
     }
     if (!length) return 0;
     const uint64_t rest = match.base->num_bytes - match.num_bytes;
@@ -192,6 +221,7 @@ bool PromptIndex::add_excerpts(std::string_view text, size_t index, uint64_t ten
     auto add_key = [&](uint64_t key, size_t start) {
         is_known |= start >= num_shared && find_number(key);
         set_number(key, index);
+        journal_.insert(journal_.end(), {to_number_key(key), index});
     };
     size_t length = 1;
     while (4 * length <= text.size()) length *= 2;

@@ -58,6 +58,11 @@ public:
 
     // Compares a prompt with the earlier ones, and remembers it. The other arguments are hashes.
     Match add(const Prompt& prompt, uint64_t tenant, uint64_t variant, uint64_t instance);
+    // What another router's index needs to remember the last prompt that was added: its tenant, variant, instance, bytes and
+    // number of parts, the hash of each part, and then pairs of a key within the parts and its number.
+    const std::vector<uint64_t>& get_journal() const { return journal_; }
+    // Remembers the prompt of a journal. Returns its visit, or nothing if the journal is malformed.
+    std::optional<Visit> replay(const std::vector<uint64_t>& journal);
     size_t size() const { return current_.table.size() + previous_.table.size(); }
 
 private:
@@ -75,6 +80,8 @@ private:
     Visit add_visit(Visit visit);
     void prefetch(uint64_t key) const;
     size_t count_known_parts(uint64_t tenant) const;
+    bool note_variant(uint64_t tenant, uint64_t variant);
+    void remember(const uint64_t* hashes, uint64_t tenant, const Visit& visit, size_t num_fresh, bool has_variants);
     void find_change(const Prompt& prompt, uint64_t tenant, Match& match);
     size_t add_prefixes(const Prompt& prompt, size_t index, uint64_t tenant, Match& match);
     bool add_excerpts(std::string_view text, size_t index, uint64_t tenant, size_t num_shared);
@@ -82,6 +89,7 @@ private:
     size_t max_hashes_;
     Generation current_{0}, previous_{1};
     std::vector<uint64_t> chain_;  // The hash of each prefix of the prompt that is being added.
+    std::vector<uint64_t> journal_;
 };
 
 }  // namespace kvferry::misses
