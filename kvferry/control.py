@@ -341,6 +341,7 @@ class Lease:
     whole_value: bool = False
     names: tuple[str, ...] = ()
     shard_salts: tuple[str, ...] = ()
+    key_salt: str = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -295,6 +295,8 @@ class NodeStatus:
         disk_error: Why the disk tier is out of service, or "".
         reload_error: Why the sidecar cannot reload its mTLS files, or "".
         predicted_hit_ratios: By ascending size. Empty until a cache pool has served a lookup.
+        client_salts: The extra keys with which clients have recently hashed prompts, newest first.
+        former_worker: The last worker of a store pool that has none now.
     """
 
     info: NodeInfo
@@ -314,3 +316,5 @@ class NodeStatus:
     reload_error: str = ""
     predicted_hit_ratios: tuple[PredictedHitRatio, ...] = ()
     reuse: Reuse | None = None
+    client_salts: tuple[str, ...] = ()
+    former_worker: WorkerInfo | None = None

@@ -634,6 +634,7 @@ class LeaseRequest(_message.Message):
     WHOLE_VALUE_FIELD_NUMBER: _builtins.int
     NAMES_FIELD_NUMBER: _builtins.int
     SHARD_SALTS_FIELD_NUMBER: _builtins.int
+    KEY_SALT_FIELD_NUMBER: _builtins.int
     owner: _builtins.str
     namespace: _builtins.str
     source: _builtins.str
@@ -644,6 +645,8 @@ class LeaseRequest(_message.Message):
     """If the keys are a hybrid model's tail, the last key of its prefix."""
     whole_value: _builtins.bool
     """The only key is the head of a value. If all of that value is in memory, hold all of its blocks."""
+    key_salt: _builtins.str
+    """The extra key with which a client hashes prompts."""
     @_builtins.property
     def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
     @_builtins.property
@@ -664,10 +667,11 @@ class LeaseRequest(_message.Message):
         whole_value: _builtins.bool = ...,
         names: _abc.Iterable[_builtins.str] | None = ...,
         shard_salts: _abc.Iterable[_builtins.str] | None = ...,
+        key_salt: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "keys", b"keys", "names", b"names", "namespace", b"namespace", "owner", b"owner", "retention_seconds", b"retention_seconds", "shard_salts", b"shard_salts", "source", b"source", "whole_value", b"whole_value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "key_salt", b"key_salt", "keys", b"keys", "names", b"names", "namespace", b"namespace", "owner", b"owner", "retention_seconds", b"retention_seconds", "shard_salts", b"shard_salts", "source", b"source", "whole_value", b"whole_value"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1143,6 +1147,8 @@ class GetStatusResponse(_message.Message):
     RELOAD_ERROR_FIELD_NUMBER: _builtins.int
     PREDICTED_HIT_RATIOS_FIELD_NUMBER: _builtins.int
     REUSE_FIELD_NUMBER: _builtins.int
+    CLIENT_SALTS_FIELD_NUMBER: _builtins.int
+    FORMER_WORKER_FIELD_NUMBER: _builtins.int
     replicas: _builtins.int
     """Number of hot prefixes replicated to peers since the daemon started."""
     key_salt: _builtins.str
@@ -1195,6 +1201,14 @@ class GetStatusResponse(_message.Message):
     def reuse(self) -> Global___Reuse:
         """Absent for a pool that is not a cache."""
 
+    @_builtins.property
+    def client_salts(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The extra keys with which clients have recently hashed prompts: one for each weight version, newest first."""
+
+    @_builtins.property
+    def former_worker(self) -> _types_pb2.WorkerInfo:
+        """The last worker of a store pool that has none now. Its blocks are still cached."""
+
     def __init__(
         self,
         *,
@@ -1215,10 +1229,12 @@ class GetStatusResponse(_message.Message):
         reload_error: _builtins.str = ...,
         predicted_hit_ratios: _abc.Iterable[Global___PredictedHitRatio] | None = ...,
         reuse: Global___Reuse | None = ...,
+        client_salts: _abc.Iterable[_builtins.str] | None = ...,
+        former_worker: _types_pb2.WorkerInfo | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["disk", b"disk", "info", b"info", "objects", b"objects", "pool", b"pool", "reuse", b"reuse"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["disk", b"disk", "former_worker", b"former_worker", "info", b"info", "objects", b"objects", "pool", b"pool", "reuse", b"reuse"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["disk", b"disk", "disk_error", b"disk_error", "engine_managed", b"engine_managed", "handoffs", b"handoffs", "holdings", b"holdings", "info", b"info", "key_salt", b"key_salt", "namespaces", b"namespaces", "objects", b"objects", "pool", b"pool", "predicted_hit_ratios", b"predicted_hit_ratios", "rails", b"rails", "reads", b"reads", "refusals", b"refusals", "reload_error", b"reload_error", "replicas", b"replicas", "reuse", b"reuse"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["client_salts", b"client_salts", "disk", b"disk", "disk_error", b"disk_error", "engine_managed", b"engine_managed", "former_worker", b"former_worker", "handoffs", b"handoffs", "holdings", b"holdings", "info", b"info", "key_salt", b"key_salt", "namespaces", b"namespaces", "objects", b"objects", "pool", b"pool", "predicted_hit_ratios", b"predicted_hit_ratios", "rails", b"rails", "reads", b"reads", "refusals", b"refusals", "reload_error", b"reload_error", "replicas", b"replicas", "reuse", b"reuse"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -6,12 +6,14 @@ from dataclasses import replace
 
 import pytest
 
+import kvferry
 from kvferry.cli import blocks
 from kvferry.config import Common, DaemonConfig
 from kvferry.control import OpenRank
 from kvferry.kvstore.daemon.main import serve
 from kvferry.proto.codec import api
 from kvferry.types import Role
+from tests.client.conftest import SPEC, random_kv
 from tests.fakes.cluster import eventually
 from tests.fakes.stores import STORE_BLOCKS, call, compute_keys, get_stage_fingerprint, store_fleet
 from tests.integration.daemons import LAYOUT, Worker, worker_info
@@ -61,6 +63,28 @@ async def test_a_shared_pool_counts_once_and_migrates_across_tp_sizes(tmp_path, 
         assert (await run_blocks(capsys, "migrate", KEY, *direct, "--to=d4.store1"))["copied"] == 3
         await fleet.admin("EvictPrefix", prefix=QUERY, instance="p.store1")
         assert await count_cached(fleet) == {"p.store0": 0, "d.store0": 3, "d4.store0": 3}
+
+
+async def test_prompts_of_a_client_are_evicted_by_their_tokens(tmp_path):
+    tokens = list(range(8))
+    others = list(range(8, 16))
+    tenant = "team/a"  # vLLM would not accept it as a salt.
+    async with store_fleet(tmp_path) as fleet:
+        config = DaemonConfig(node="c", socket_dir=tmp_path / "c", directory=fleet.target, pool_bytes=4096, store_bytes=1 << 20)
+        await fleet.stack.enter_async_context(serve(config))
+        nodes = fleet.cluster.router.cluster.registry.nodes
+        async with kvferry.AsyncClient(SPEC, config.socket_dir, namespace=tenant) as client:
+            for version in ("", "v1", "v2"):
+                client.weight_version = version
+                await client.put(tokens, random_kv(8))
+            await client.put(others, random_kv(8))
+            await client.put_value("a value", b"has another salt")
+            await eventually(lambda: any(node.worker for node in nodes()), "the pool is listed")
+            await fleet.admin("EvictPrefix", prefix={"token_ids": tokens, "tenant": tenant})
+            assert await count_cached(fleet) == {"c.store0": 3}
+        await eventually(lambda: not any(node.worker for node in nodes()), "the client has left")
+        await fleet.admin("EvictPrefix", prefix={"token_ids": others, "tenant": tenant})
+        assert await count_cached(fleet) == {"c.store0": 1}
 
 
 async def test_each_pipeline_stage_keeps_its_own_pool(tmp_path, capsys):

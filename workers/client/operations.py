@@ -187,7 +187,7 @@ class BaseClient:
     def _copy_tokens(self, tokens: Integers, kv: KV, retention: float, timeout: float | None, *, put: bool) -> Job[int]:
         store, keys = self._hash_tokens(tokens)
         tensors = KVTensors(self.spec, kv, "kv" if put else "out", len(tokens), writable=not put)
-        copy = store.put if put else store.get_into
+        copy = partial(store.put, key_salt=store.token_salt) if put else store.get_into
         work = partial(copy, keys, tensors, np.arange(len(keys)), retention=_check_retention(retention))
         return Job(self._jobs, "put" if put else "get_into", partial(self._count_tokens, work), timeout)
 
@@ -366,6 +366,7 @@ class BaseClient:
 
     def _hash_tokens(self, tokens: Integers) -> tuple[StoreSession, tuple[BlockKey, ...]]:
         store, space = self._get_store()
+        store.token_salt = space.token_salt
         return store, space.hash_tokens(tokens.tolist() if hasattr(tokens, "tolist") else tokens)
 
 

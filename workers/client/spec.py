@@ -12,6 +12,7 @@ from typing import Any
 
 import numpy as np
 
+from kvferry.common.protocol.client_salts import describe_shard, make_client_salt
 from kvferry.errors import InvalidRequestError
 from kvferry.keys import NAMED_SALT, BlockKey, Fingerprint, Namespace, block_keys, hash_names
 from kvferry.layout import HND, NHD, DType, Kind, Layout
@@ -125,8 +126,7 @@ class KVSpec:
     @cached_property
     def shard(self) -> tuple[int, ...]:
         """This rank's part of the model, as keys hash it. Ranks that hold the same heads have the same value."""
-        layout = self.layout
-        return layout.first_layer, layout.layers, layout.tensors, layout.held_heads.start, layout.heads, layout.head_dim
+        return describe_shard(self.layout)
 
     @cached_property
     def fingerprint(self) -> Fingerprint:
@@ -144,7 +144,8 @@ class KeySpace:
         self.namespace = namespace
         self.weight_version = weight_version
         self._spec = spec
-        self._scope = json.dumps(["client", spec.shard, weight_version]).encode()
+        self.token_salt = make_client_salt(spec.layout, weight_version)
+        self._scope = self.token_salt.encode()
         root = json.dumps([namespace, spec.fingerprint.to_json(), spec.block_tokens]).encode() + self._scope
         self.name_salt = NAMED_SALT + hashlib.sha256(root).hexdigest()
 

@@ -78,7 +78,8 @@ class _RejoinError(Exception):
 class StoreSession(PoolSession):
     """The store of one rank. With ``replaces``, attaching discards the blocks of another model instead of failing.
 
-    With ``sharing``, it attaches to that pool, unless the sidecar predates shared pools.
+    With ``sharing``, it attaches to that pool, unless the sidecar predates shared pools. Reads tell the sidecar
+    ``token_salt``, by which operators also find the prompts of its earlier runs.
     """
 
     _wants_framed = True
@@ -91,6 +92,7 @@ class StoreSession(PoolSession):
         self._alone = WorkerInfo(Role.STORE, f"unix:{context.socket_dir}", fingerprint.model, "", 0, layout, fingerprint)
         super().__init__(context, self._alone)
         self.spec = spec
+        self.token_salt = ""
         self._namespace = namespace
         self._replaces = replaces
         self._sharing = sharing
@@ -215,7 +217,8 @@ class StoreSession(PoolSession):
         """Return the length of the longest available prefix, after copying it to what ``get_target`` returns for that length."""
         attachment, started = await self.use(), time.monotonic()
         with self.hold(attachment, keys[: count_max_keys(attachment)], retention) as hold:
-            slots = await (hold.lease(names=named.names, shard_salts=named.shard_salts) if named else hold.lease())
+            names, shard_salts = named or Named((), ())
+            slots = await hold.lease(names=names, shard_salts=shard_salts, key_salt=self.token_salt)
             if slots and get_target is not None:
                 await _copy(attachment, slots, *get_target(len(slots)), to_pool=False)
                 await confirm_read(hold, started)

@@ -62,7 +62,13 @@ class Hold:
             self._attachment.calls.post(api.RELEASE, self._owner)
 
     async def lease(
-        self, source: str = "", *, whole_value: bool = False, names: Sequence[str] = (), shard_salts: Sequence[str] = ()
+        self,
+        source: str = "",
+        *,
+        whole_value: bool = False,
+        names: Sequence[str] = (),
+        shard_salts: Sequence[str] = (),
+        key_salt: str = "",
     ) -> tuple[BlockId, ...]:
         """Hold the longest available prefix for reading. The arguments are those of :class:`Lease`."""
         request = Lease(
@@ -75,6 +81,7 @@ class Hold:
             whole_value,
             tuple(names),
             tuple(shard_salts),
+            key_salt,
         )
         self.blocks = await self._ask_until_admitted(api.LEASE, request, _PULL_SECONDS if source else _CALL_SECONDS)
         self._may_hold = bool(self.blocks)

@@ -186,6 +186,7 @@ class BasePool:
         self.lifecycle = Lifecycle()
         self.changed, self.drained = asyncio.Event(), asyncio.Event()
         self.session_or_none: WorkerSession | None = None
+        self.last_worker: WorkerInfo | None = None
         self.generation_or_none: PoolGeneration | None = None  # None before the first worker and between generations
         self.is_engine_managed = False  # whether the engine allocates the current generation's blocks
         self._pending: asyncio.Future[None] | None = None  # a thread that is closing a generation or growing the arena
@@ -295,6 +296,7 @@ class BasePool:
             self.session_or_none = None
             self._close_reader(session)
             raise
+        self.last_worker = sized
         self.lifecycle.worker_attached()
         log.info("worker attached: %s", logs.shown(role=worker.role.value, target=worker.target, blocks=layout.blocks))
         self.changed.set()

@@ -9,6 +9,7 @@ from enum import Enum
 from typing import TYPE_CHECKING
 
 from kvferry.clock import SystemClock
+from kvferry.common.protocol.client_salts import is_client_salt
 from kvferry.control import OpenGrant
 from kvferry.errors import PeerUnavailableError, Stage, Where
 from kvferry.handoff import Grant
@@ -31,6 +32,7 @@ if TYPE_CHECKING:  # It needs an optional package.
 __all__ = ["CachePool", "PrefetchOutcome"]
 
 _READER_POLL_SECONDS = 0.01
+_MAX_CLIENT_SALTS = 16
 
 
 class PrefetchOutcome(Enum):
@@ -62,6 +64,7 @@ class CachePool(BasePool):
         self.prefetches = dict.fromkeys(PrefetchOutcome, 0)
         self.links = KeyLinks(self._is_stored)
         self._deletions = Deletions()
+        self._client_salts: tuple[str, ...] = ()
         self.gate = Gate(self)
         self.disk, self.objects = self.open_tiers(self)
 
@@ -82,7 +85,14 @@ class CachePool(BasePool):
             replicas=self.replicas,
             reuse=Reuse(self.lookups.num_prompt_blocks, tuple(self.lookups.num_hit_blocks), self.costs.get_measured()),
             key_salt=self.links.salt,
+            client_salts=self._client_salts,
+            former_worker=None if self.session_or_none or self.is_engine_managed else self.last_worker,
         )
+
+    def note_salt(self, salt: str) -> None:
+        """Remember how a client hashes prompts, so that operators can find them by their tokens."""
+        if salt not in self._client_salts and is_client_salt(salt):
+            self._client_salts = (salt, *self._client_salts)[:_MAX_CLIENT_SALTS]
 
     def count_lookup(self, owner: OwnerId, keys: Sequence[BlockKey]) -> None:
         """Count a lookup toward the predicted hit ratios. Call this before its blocks are acquired or restored."""

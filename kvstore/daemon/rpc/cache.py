@@ -207,6 +207,8 @@ class CacheServices:
         node, keys = self._node, request.keys
         node.require_allocator(engine=False)
         store = node.generation.store
+        if request.key_salt:
+            node.note_salt(request.key_salt)
         if keys and node.is_being_deleted(keys[0]):
             return ()
         if not node.gate.clear(keys, request.namespace):
@@ -246,6 +248,7 @@ class CacheServices:
         self.members.require(request.owner)
         self._node.links.salt = request.key_salt
         self._node.note_use(request.keys)
+        self._node.note_salt(request.key_salt)
         request = self._avoid_erased(request)
         reserved = self._node.generation.store.acquire(request.owner, request.keys, request.blocks, request.namespace)
         self._retain(request)

@@ -161,6 +161,8 @@ async def _change(
         try:
             ranks = zip(member.stores, keys, match.ranks, strict=True)
             counts = await asyncio.gather(*(call(pool, key, located) for pool, key, located in ranks if key))
+            for pool, located in match.other_versions if whole else ():
+                await call(pool, located.keys[-1].hex(), located)
         except ConfigError as error:
             refusals.append(error)
             raise

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from functools import cached_property, partial
-from itertools import pairwise
+from functools import cached_property, lru_cache, partial
+from itertools import chain, pairwise
 from typing import Any, TypeVar
 
+from kvferry.common.pacing import gather_paced
 from kvferry.common.redact import redact
 from kvferry.control import Empty
 from kvferry.errors import KvferryError, NotFoundError
@@ -18,6 +19,7 @@ from kvferry.proto import admin_pb2 as pb
 from kvferry.proto.codec import api, rpc
 from kvferry.proto.codec.channels import Channels
 from kvferry.router.admin.control.memo import Memo
+from kvferry.router.admin.control.statuses import StatusReader, Target, count_handoffs_per_pool, group_by_sidecar
 from kvferry.router.fleet.engine_cache import EngineCache
 from kvferry.types import Role
 
@@ -31,9 +33,10 @@ Tokenize = Callable[[dict[str, Any]], Awaitable[Sequence[int]]]
 
 _CALL_SECONDS = 5.0
 _MAX_POOLS = 1 << 16
-# Results for a few pools are always fresh. Beyond that they are cached, so that polling costs the same in any cluster.
-_NUM_UNCACHED_POOLS = 8
-_REFRESH_SECONDS_PER_POOL = 0.125
+# Results for a few sidecars are always fresh. Beyond that they are cached, so that polling costs the same in any cluster.
+_NUM_UNCACHED_SIDECARS = 8
+_REFRESH_SECONDS_PER_SIDECAR = 0.125
+_MEMBERS_PER_SLICE = 128
 _ROLE_ORDER = (Role.PREFILL, Role.BOTH, Role.DECODE, Role.STORE, None)
 _STORE_ROUTE = re.compile(r"#store\d+$")
 
@@ -55,6 +58,11 @@ class Pool:
     @property
     def worker(self) -> WorkerInfo | None:
         return self.status.info.worker if self.status else None
+
+    @property
+    def last_worker(self) -> WorkerInfo | None:
+        """The worker whose blocks the pool caches, even if it has left."""
+        return self.worker or (self.status.former_worker if self.status else None)
 
     @property
     def has_objects(self) -> bool:
@@ -96,7 +104,7 @@ class Member:
     def worker(self) -> WorkerInfo | None:
         """The engine as its sidecar announces it, or else the worker of the first store."""
         engines = (each.status.info.engine for each in self.pools if each.status)
-        return next((each.worker for each in engines if each), self.stores[0].worker if self.stores else None)
+        return next((each.worker for each in engines if each), self.stores[0].last_worker if self.stores else None)
 
     @property
     def model(self) -> str:
@@ -142,21 +150,30 @@ class Fleet:
         self.channels = channels
         self.list_targets = list_targets
         self.tokenize = tokenize
-        self.statuses: Memo[Pool] = Memo(_MAX_POOLS)
+        self.statuses: Memo[list[Pool]] = Memo(_MAX_POOLS)
+        self._reader = StatusReader(channels)
         self._list_caches = list_caches
 
     def get_refresh_seconds(self, selector: str = "") -> float:
         """Return how long results about the selected instance, or the whole cluster, may be cached."""
-        return 0.0 if selector else max(0, len(self.list_targets()) - _NUM_UNCACHED_POOLS) * _REFRESH_SECONDS_PER_POOL
+        if selector:
+            return 0.0
+        num_sidecars = sum("#" not in control for control in self.list_targets().values())
+        return max(0, num_sidecars - _NUM_UNCACHED_SIDECARS) * _REFRESH_SECONDS_PER_SIDECAR
 
     async def select(self, selector: str = "", *, fresh: bool = False) -> list[Member]:
         """Return the instance or pool that ``selector`` names, or all instances, prefill first. Raises NotFoundError."""
         targets, max_age = self.list_targets(), 0 if fresh else self.get_refresh_seconds(selector)
-        wanted = [each for each in targets.items() if selector in ("", each[0], get_instance_name(*each))]
+        wanted = [each for each in targets.items() if not selector or selector in (each[0], get_instance_name(*each))]
         if not wanted and (shared := await self.find_shared_store(selector)):
             wanted = [(shared, targets[shared])] if shared in targets else []
-        pools = await asyncio.gather(*(self.statuses.get(each, max_age, partial(self.fetch_pool, *each)) for each in wanted))
-        if not (members := self.group(pools, selector)) and selector:
+        max_handoffs = count_handoffs_per_pool(len(wanted))
+
+        async def read(sidecar: tuple[Target, ...]) -> list[Pool]:
+            return await self.statuses.get(sidecar, max_age, partial(self._fetch_pools, sidecar, max_handoffs))
+
+        pools = chain(*await gather_paced(read, group_by_sidecar(wanted)))
+        if not (members := await self.group_in_slices(pools, selector)) and selector:
             raise NotFoundError(
                 f"unknown node {selector!r}", why=f"known nodes: {', '.join(targets) or 'none'}", field="instance"
             )
@@ -164,12 +181,31 @@ class Fleet:
 
     def group(self, pools: Iterable[Pool], selector: str = "") -> list[Member]:
         """Return the instances that ``pools`` and the engines' caches form, or the one that ``selector`` names."""
+        return sorted(self._create_members(pools, selector), key=_order_by_role)
+
+    async def group_in_slices(self, pools: Iterable[Pool], selector: str = "") -> list[Member]:
+        """Work like :meth:`group`, but let other tasks run meanwhile."""
+        by_role: list[list[Member]] = [[] for _ in _ROLE_ORDER]
+        for number, member in enumerate(self._create_members(pools, selector), 1):
+            by_role[_order_by_role(member)].append(member)
+            if number % _MEMBERS_PER_SLICE == 0:
+                await asyncio.sleep(0)
+        return list(chain(*by_role))
+
+    def _create_members(self, pools: Iterable[Pool], selector: str) -> Iterator[Member]:
         caches = self._list_caches()
         groups: dict[str, list[Pool]] = {name: [] for name in caches if selector in ("", name)}
-        for pool in sorted(pools, key=lambda each: _order_naturally(each.node)):
+        for pool in pools:
             groups.setdefault(selector or get_instance_name(pool.node, pool.control), []).append(pool)
-        members = [Member(name, groups[name], caches.get(name)) for name in sorted(groups, key=_order_naturally)]
-        return sorted(members, key=lambda each: _ROLE_ORDER.index(each.worker.role if each.worker else None))
+        for name in sorted(groups, key=_order_naturally):
+            yield Member(name, sorted(groups[name], key=lambda each: _order_naturally(each.node)), caches.get(name))
+
+    async def _fetch_pools(self, targets: Sequence[Target], max_handoffs: int) -> list[Pool]:
+        results = await self._reader.read_statuses(targets, max_handoffs, _CALL_SECONDS)
+        return [
+            Pool(*target, result) if isinstance(result, NodeStatus) else Pool(*target, error=result)
+            for target, result in zip(targets, results, strict=True)
+        ]
 
     async def find_shared_store(self, name: str) -> str | None:
         """Return the pool that serves the rank of ``INSTANCE.storeN``, for a rank that has no store pool of its own."""
@@ -212,7 +248,7 @@ async def fan_out(
             return member, error
 
     results, failures = dict[Member, A](), []
-    for member, result in await asyncio.gather(*map(attempt, members)):
+    for member, result in await gather_paced(attempt, members):
         if isinstance(result, KvferryError):
             failures.append(pb.InstanceFailure(instance=member.name, error=redact(str(result))))
         else:
@@ -220,6 +256,11 @@ async def fan_out(
     return results, failures
 
 
+def _order_by_role(member: Member) -> int:
+    return _ROLE_ORDER.index(member.worker.role if member.worker else None)
+
+
+@lru_cache(maxsize=1 << 14)
 def _order_naturally(name: str) -> str:
     """Return a sort key that puts store2 before store10."""
     return re.sub("[0-9]+", lambda digits: digits[0].zfill(12), name)

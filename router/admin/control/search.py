@@ -8,6 +8,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from functools import cache
 
+from kvferry.common.protocol.client_salts import is_client_salt, make_client_salt
 from kvferry.control import FindBlocks, ListPrompts
 from kvferry.errors import InvalidRequestError, KvferryError, ProtocolError, UnknownModelError
 from kvferry.keys import NAMED_SALT, BlockKey, Fingerprint, Namespace, block_keys, hash_names, is_derived
@@ -32,12 +33,16 @@ _Failures = list[pb.InstanceFailure]
 
 @dataclass(slots=True)
 class Match:
-    """What one instance has of a prefix. ``ranks`` parallels its stores, and has no keys where they are unknown."""
+    """What one instance has of a prefix. ``ranks`` parallels its stores, and has no keys where they are unknown.
+
+    ``other_versions`` has a pool's further copies of the whole prefix, which clients stored under other weight versions.
+    """
 
     member: Member
     ranks: list[LocatedBlocks]
     num_blocks: int = 0
     engine_slots: list[int] = field(default_factory=list)
+    other_versions: list[tuple[Pool, LocatedBlocks]] = field(default_factory=list)
 
     @property
     def num_cached(self) -> int:
@@ -130,17 +135,28 @@ async def _find_tokens(fleet: Fleet, members: Sequence[Member], query: pb.Prefix
     def compute_hashes(size: int) -> list[int]:
         return hash_blocks(tuple(filter(None, [get_namespace(as_salt=True)])), tokens, size)
 
+    other_versions: list[tuple[Pool, LocatedBlocks]] = []
+
     async def search_rank(pool: Pool) -> LocatedBlocks:
-        if pool.status is None or (worker := pool.worker) is None:
+        if pool.status is None or (worker := pool.last_worker) is None:
             return LocatedBlocks()
-        namespace = get_namespace(as_salt=worker.role is Role.STORE)
-        keys = await compute_keys(namespace, worker.fingerprint, worker.layout.block_tokens, pool.status.key_salt)
-        return await _locate(fleet, pool, LocateBlocks(tuple(keys)))
+        salts = [pool.status.key_salt, *pool.status.client_salts]
+        if worker.role is Role.STORE and not worker.context:  # The clients of earlier releases do not report their salt.
+            salts.append(make_client_salt(worker.layout, ""))
+        found = []
+        for salt in dict.fromkeys(salts):
+            namespace = get_namespace(as_salt=worker.role is Role.STORE and not is_client_salt(salt))
+            keys = await compute_keys(namespace, worker.fingerprint, worker.layout.block_tokens, salt)
+            found.append(await _locate(fleet, pool, LocateBlocks(tuple(keys))))
+        best = max(found, key=lambda each: (each.num_cached, each.num_in_objects))
+        other_versions.extend((pool, each) for each in found if each is not best and each.num_cached == len(each.keys) > 0)
+        return best
 
     async def search(member: Member) -> Match:
         ranks = await asyncio.gather(*map(search_rank, member.stores))
         slots = member.cache.find_slots(compute_hashes(member.cache.block_tokens)) if member.cache else []
-        return Match(member, ranks, member.block_tokens and len(tokens) // member.block_tokens, slots)
+        others = [(pool, located) for pool, located in other_versions if pool in member.stores]
+        return Match(member, ranks, member.block_tokens and len(tokens) // member.block_tokens, slots, others)
 
     names = {each.model for each in members if model in each.model_names}
     serving = [each for each in members if each.error or (each.model in names and (each.stores or each.cache is not None))]
@@ -183,7 +199,7 @@ def _find_in_engines(matches: Sequence[Match]) -> None:
     hashes, names = list[int](), set[str]()
     for match in matches:
         if (engine := match.member.cache) and match.ranks:
-            known = [each for each in map(engine.translate, match.ranks[0].engine_hashes) if each is not None]
+            known = engine.translate_prefix(match.ranks[0].engine_hashes)
             if len(known) > len(hashes):
                 hashes, names = known, match.member.model_names
     for match in matches:

@@ -1,0 +1,196 @@
+"""Replaced and deleted values stay gone in a fleet of real sidecars. `make sim-store` draws many more such cases."""
+
+import asyncio
+import errno
+import os
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+
+import pytest
+
+from kvferry import errors
+from kvferry.clock import SystemClock
+from kvferry.control import Drain
+from kvferry.kvstore.daemon.tiers.restorer import Restorer
+from kvferry.kvstore.directory import EmbeddedDirectory
+from kvferry.proto.codec import api, rpc
+from tests.client.conftest import run, wait_until
+from tests.client.test_values import BLOCK, SMALL, count_on_disk, make
+from tests.fakes import s3
+
+OLD = make(2 * BLOCK, 1)
+NEW = make(2 * BLOCK, 2)
+HOUR = 3600 * 10**9
+
+
+@pytest.fixture
+def join(start_sidecar, tmp_path, monkeypatch):
+    """Start a sidecar with a disk. All share a directory."""
+    directory = EmbeddedDirectory(SystemClock())
+    monkeypatch.setattr("kvferry.kvstore.daemon.sidecar.EmbeddedDirectory", lambda _: directory)
+    monkeypatch.setattr("kvferry.kvstore.daemon.membership.announcer._REPORT_SECONDS", 0.02)
+    monkeypatch.setattr("kvferry.kvstore.daemon.replication.peer_reader._LISTING_SECONDS", 0.0)
+    return lambda name: start_sidecar(node=name, disk_dir=tmp_path / f"disk-{name}", disk_bytes="4MiB")
+
+
+@contextmanager
+def skewed(nanoseconds):
+    """Give the sidecars that start in this context a wrong clock."""
+    read = time.time_ns
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(time, "time_ns", lambda: read() + nanoseconds)
+        yield
+
+
+def drain(sidecar):
+    async def follow():
+        async with rpc.connect(sidecar.node.control) as channel:
+            return [step async for step in rpc.stream(channel, api.DRAIN, Drain(30), 60, "sidecar")]
+
+    assert run(follow())[-1].done
+
+
+def test_newer_value_wins_in_a_drain(join, connect):
+    with skewed(HOUR):
+        leaving = join("a")
+    staying = join("b")
+    first = connect(None, leaving, **SMALL)
+    with connect(None, staying, **SMALL) as second:
+        first.put_value("newer on b", OLD)
+        second.put_values(["newer on b", "newer on a"], [NEW, OLD])
+    staying.stop()
+    first.put_value("newer on a", NEW)
+    staying.start()
+    second = connect(None, staying, **SMALL)
+    assert second.get_value("absent") is None
+    drain(leaving)
+    leaving.stop()
+    assert second.get_values(["newer on b", "newer on a"]) == [NEW, NEW]
+
+
+def test_replace_and_delete_reach_a_holder(join, connect):
+    writer = connect(None, join("a"), **SMALL)
+    holder = connect(None, join("b"), **SMALL)
+    keys = ["replaced", "deleted"]
+    writer.put_values(keys, [OLD, OLD])
+    wait_until(lambda: holder.get_values(keys) == [OLD, OLD])
+    writer.put_value("replaced", NEW)
+    writer.delete_value("deleted")
+    assert writer.get_values(keys) == [NEW, None]
+    wait_until(lambda: holder.get_values(keys) == [NEW, None])
+
+
+def test_sidecar_that_was_away_does_not_bring_back_removed_values(join, open_mooncake):
+    here = join("a")
+    away = join("b")
+    store = open_mooncake(here)
+    reader = open_mooncake(away)
+    other = open_mooncake(away, tenant="other")
+    assert (store.put("key", OLD), other.put("key", OLD)) == (0, 0)
+    wait_until(lambda: reader.get("key") == OLD)
+    for each in (reader, other):
+        each.close()
+    away.stop()
+    assert store.remove_all(force=True) == 1
+    store.close()
+    here.stop()
+    with skewed(-HOUR):
+        here.start()
+    away.start()
+    store = open_mooncake(here)
+    reader = open_mooncake(away)
+    other = open_mooncake(here, tenant="other")
+    wait_until(lambda: other.get("key") == OLD)
+    assert (store.get("key"), reader.get("key")) == (b"", b"")
+    assert store.put("key", NEW) == 0
+    wait_until(lambda: reader.get("key") == NEW)
+
+
+def test_remove_all_covers_peers_and_ranks_but_not_leases(join, open_mooncake):
+    sidecar = join("a")
+    with skewed(HOUR):
+        ahead = join("b")
+    stores = [open_mooncake(sidecar), open_mooncake(sidecar, local_rank=1), open_mooncake(ahead)]
+    for number, store in enumerate(stores):
+        assert store.put(str(number), OLD) == 0
+    assert (stores[0].put("leased", OLD), stores[0].is_exist("leased")) == (0, 1)
+    assert stores[0].remove_all() == 2
+    assert [store.batch_is_exist(["0", "1", "2"]) for store in stores] == [[0, 0, 0]] * 3
+    wait_until(lambda: stores[2].get("leased") == OLD)
+
+
+def test_remove_all_with_a_failed_drive_does_the_rest(join, open_mooncake, monkeypatch):
+    sidecar = join("a")
+    store = open_mooncake(sidecar)
+    store.put("key", OLD)
+    wait_until(lambda: count_on_disk(sidecar) == 3)
+
+    def fail(*_):
+        raise OSError(errno.EIO, os.strerror(errno.EIO))
+
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "pwrite", fail)
+        store.put("finds the failure", OLD)
+        wait_until(lambda: sidecar.status("store0").disk_error)
+        with pytest.raises(errors.PeerUnavailableError, match="Input/output error"):
+            store.remove_all(force=True)
+        assert store.get("key") == b""
+    wait_until(lambda: not sidecar.status("store0").disk_error)
+    assert store.get("key") == b""
+    store.remove_all(force=True)
+
+
+@pytest.fixture
+def bucket_url(monkeypatch, tmp_path):
+    with s3.serving(monkeypatch, tmp_path):
+        yield s3.URL
+
+
+def test_restore_that_waited_does_not_undo_a_delete(bucket_url, start_sidecar, connect, monkeypatch, tmp_path):
+    sidecar = start_sidecar(object_url=bucket_url, disk_dir=tmp_path / "disk", disk_bytes="4MiB")
+    with connect(None, sidecar, **SMALL) as client:
+        client.put_value("key", make(128 * BLOCK - 64))
+    sidecar.stop()
+    sidecar.start()
+    client = connect(None, sidecar, **SMALL)
+    is_waiting = threading.Event()
+    is_deleted = threading.Event()
+    restore = Restorer._restore
+
+    async def restore_late(restorer, lease, request, *arguments, **options):
+        if len(request.keys) > 1:  # The head has named the other blocks.
+            is_waiting.set()
+            await asyncio.to_thread(is_deleted.wait, 30)
+        await restore(restorer, lease, request, *arguments, **options)
+
+    monkeypatch.setattr(Restorer, "_restore", restore_late)
+    with ThreadPoolExecutor(1) as threads:
+        threads.submit(client.get_value, "key")
+        assert is_waiting.wait(30)
+        client.delete_value("key")
+        is_deleted.set()
+    assert client.get_value("key") is None
+
+
+def test_peers_that_change_their_block_size_read_the_latest_values(join, connect):
+    sidecars = [join("a"), join("b")]
+
+    @contextmanager
+    def connect_both(block_bytes):
+        options = {"value_block_bytes": block_bytes, "replace": True}
+        with connect(None, sidecars[0], **options) as writer, connect(None, sidecars[1], **options) as reader:
+            yield writer, reader
+        wait_until(lambda: not any(sidecar.status("store0").info.worker for sidecar in sidecars))
+
+    keys = ["kept", "replaced", "deleted"]
+    with connect_both(BLOCK) as (writer, reader):
+        writer.put_values(keys, [OLD] * 3)
+        wait_until(lambda: reader.get_values(keys) == [OLD] * 3 and count_on_disk(sidecars[0]) == 9)
+    with connect_both(2 * BLOCK) as (writer, reader):
+        writer.put_value("replaced", NEW)
+        writer.delete_value("deleted")
+        wait_until(lambda: reader.get_value("replaced") == NEW)
+    with connect_both(BLOCK) as (writer, _):
+        assert writer.get_values(keys) == [OLD, None, None]

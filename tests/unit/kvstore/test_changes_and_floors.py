@@ -1,0 +1,78 @@
+"""The change log, floors and their files."""
+
+from itertools import permutations
+from random import Random
+
+import pytest
+
+from kvferry.kvstore.order import files
+from kvferry.kvstore.order.changes import FROM_PEER, STAMP, ChangeLog, list_heads, parse_rows
+from kvferry.kvstore.order.floors import KEPT, Floor, Floors, Scope
+from kvferry.proto import daemon_pb2
+from kvferry.proto.codec import api
+
+MARKED = Scope(marker=b"mark")
+HEADS = [bytes([number]) * 8 + b"mark" + bytes(4) for number in range(3)]
+
+
+@pytest.mark.parametrize("capacity", [1, 7, 64, 4096])
+def test_log_knows_every_change_above_its_horizon(capacity, run_seed):
+    random = Random(run_seed)
+    heads = [random.choice((bytes(8), random.randbytes(8))) + random.randbytes(8) for _ in range(40)]
+    log = ChangeLog(capacity)
+    latest = dict.fromkeys(heads, 0)
+    for now in range(20, 3000, 20):
+        if random.random() < 0.5:
+            changes = [(random.choice(heads), now)]
+            log.append(*changes[0], FROM_PEER)
+        else:
+            changes = [(random.choice(heads), random.randint(now // 2, now)) for _ in range(random.randint(1, 20))]
+            log.merge(parse_rows(b"".join(KEPT.pack(*change) for change in changes)), FROM_PEER)
+        for head, stamp in changes:
+            latest[head] = max(latest[head], stamp)
+        for head, stamp in latest.items():
+            assert log.find(head) == stamp or log.find(head) < stamp <= log.horizon
+    assert bool(log.horizon) == (log.start > 1)
+
+
+def test_later_floor_cannot_spare_what_an_earlier_one_removed():
+    issued = [
+        Floor(MARKED, 10, KEPT.pack(HEADS[0], 0)),
+        Floor(MARKED, 20, KEPT.pack(HEADS[0], 0) + KEPT.pack(HEADS[1], 0) + KEPT.pack(HEADS[2], 0)),
+        Floor(MARKED, 30, KEPT.pack(HEADS[0], 0) + KEPT.pack(HEADS[1], 0)),
+    ]
+    for arrivals in permutations(issued):
+        floors = Floors()
+        for floor in arrivals:
+            floors.add(floor)
+        assert [floors.find_stamp("weights", 1, head) for head in HEADS] == [0, 10, 30]
+        assert not any(map(floors.add, issued))
+
+
+def test_state_survives_any_flipped_bit():
+    state = files.SavedState(5, 6, 7, [(Floor(MARKED, 3, KEPT.pack(HEADS[0], 1)), 4), (Floor(Scope(0), 1), 2)], {"a:1": "a"})
+    data = state.encode()
+    for at in range(len(data)):
+        assert files.SavedState.decode(data[:at] + bytes([data[at] ^ 4]) + data[at + 1 :]) == state
+
+
+def test_damaged_records_are_skipped():
+    first, second, third = (files.encode_record(head, 9 - number, number) for number, head in enumerate(HEADS))
+    rows, flags, indices = files.decode_records(first + b"x" + second[1:] + bytes(32) + third + first[:20])
+    assert list_heads(rows) == [HEADS[2], HEADS[0]]
+    assert (rows[:, STAMP].tolist(), indices.tolist()) == ([7, 9], [3, 0])
+    assert files.encode_records(rows, flags) == third + first
+
+
+@pytest.mark.parametrize(
+    ("fields", "error"),
+    [
+        ({}, "a scope is required"),
+        ({"scope": {"weights": "llama"}}, "16 hex digits"),
+        ({"scope": {"tenant": 0, "marker": b"mark"}}, "excludes"),
+        ({"scope": {}, "stamp": 1 << 63}, "too far in the future"),
+    ],
+)
+def test_malformed_erase_is_refused(fields, error):
+    with pytest.raises(ValueError, match=error):
+        api.ERASE.request.read(daemon_pb2.EraseScopeRequest(**fields))
