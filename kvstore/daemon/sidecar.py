@@ -32,6 +32,8 @@ from kvferry.control import OpenedPool, OpenPool, OpenRank, PoolPurpose, RankPoo
 from kvferry.errors import ConfigError, KvferryError, MemoryUnavailableError, PeerUnavailableError, ProtocolError, Stage, Where
 from kvferry.handoff import DataEndpoint, HandoffReport
 from kvferry.kvstore.daemon.attachment.sockets import DeviceSocket, MemorySocket, OfferSocket, SocketDir
+from kvferry.kvstore.daemon.erasing.memory import FreeMemory
+from kvferry.kvstore.daemon.erasing.unopened import UnopenedDisks
 from kvferry.kvstore.daemon.handoff.data_port import DataPort
 from kvferry.kvstore.daemon.links.ahead import connect_ahead
 from kvferry.kvstore.daemon.links.prober import Prober
@@ -158,6 +160,8 @@ class Sidecar:
             async with self._group:
                 self._spawn(*primary.loops, self._drain.run, partial(self._links.run, prober), self._fabric.run)
                 self._spawn(self._ordering.run)
+                if config.disk_dir:
+                    self._spawn(UnopenedDisks(self._order, config.disk_dir, self._list_opened_dirs).run)
                 self._spawn(partial(self._data_port.run, lambda: [pool.node for pool in self._pools.values()]))
                 if config.directory:
                     self._spawn(partial(connect_ahead, self._directory, self._connector, node.address))
@@ -226,6 +230,13 @@ class Sidecar:
         primary = self._pools[_PRIMARY].node
         if not self._tasks or not primary.lifecycle.takes_work:
             raise PeerUnavailableError(f"{primary.address} is starting or draining", where=Where(stage=Stage.ATTACH))
+
+    def _list_opened_dirs(self) -> list[Path]:
+        directories: list[Path] = []
+        for pool in self._pools.values():
+            if isinstance(pool.node, CachePool) and pool.node.disk is not None:
+                directories += pool.node.disk.directories
+        return directories
 
     def _is_moving_kv(self) -> bool:
         nodes = [pool.node for name, pool in self._pools.items() if not _holds_weights(name)]
@@ -322,6 +333,8 @@ class Sidecar:
             directory = EmbeddedDirectory(SystemClock()) if _holds_weights(name) else self._directory
             services = PoolServices(node, directory, self._channels, SystemRandom())
             pool = _Pool(node, services, sockets, [partial(memory_socket.run, node.doorbell, node.mappings), services.run])
+            if is_ordered:
+                pool.loops.append(FreeMemory(cast("CachePool", node)).run)
             if name == _PRIMARY or not isinstance(node, CachePool):
                 device = stack.enter_context(closing(DeviceSocket(sockets.device, node, memory, self._data_port)))
                 offers = stack.enter_context(closing(OfferSocket(sockets.offers, node)))

@@ -35,6 +35,7 @@ from kvferry.kvstore.disk.records import (
     read_records,
 )
 from kvferry.kvstore.disk.rows import Rows, Slots, parse_rows
+from kvferry.kvstore.disk.zeroing import zero_slots
 
 __all__ = ["Bytes", "DiskFiles", "DiskFolder", "measure_slot", "open_direct", "read_verified"]
 
@@ -64,14 +65,18 @@ class DiskFolder:
         try:
             fcntl.flock(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError as error:
-            os.close(self._fd)
             taken = error.errno == errno.EWOULDBLOCK
+            is_being_swept = taken and _try_shared_lock(self._fd)
+            os.close(self._fd)
+            if is_being_swept:
+                why = "erased data is being removed from it"
+                raise ConfigError(f"cannot lock the disk tier in {path}", why=why) from OSError(errno.EBUSY, why)
             raise ConfigError(
                 f"cannot lock the disk tier in {path}",
                 why="another sidecar is using the directory" if taken else str(error),
                 hint="Give each sidecar a --disk-dir of its own.",
             ) from error
-        if why := next(filter(None, map(_check_format, list_formats(path))), None):
+        if why := next(filter(None, map(_check_format, list_formats(path))), ""):
             os.close(self._fd)
             hint = "The files were not modified. Upgrade kvferry, choose another --disk-dir, or delete them to discard the cache."
             raise ConfigError(f"cannot open the disk tier in {path}", why=why, hint=hint)
@@ -128,7 +133,7 @@ class DiskFiles:
         if self.slots:
             page = memoryview(mmap.mmap(-1, _ALIGNMENT))
             _read(self._content, page, 0)
-            _write(self._content, page, 0)
+            write_all(self._content, page, 0)
         os.fdatasync(self._content)
         os.fdatasync(self._index)
 
@@ -149,11 +154,18 @@ class DiskFiles:
     def forget(self, records: Sequence[Record]) -> None:
         """Erase these records from the index file."""
         for record in records:
-            _write(self._index, NO_RECORD, DESCRIPTION_BYTES + record.slot * RECORD_BYTES)
+            write_all(self._index, NO_RECORD, DESCRIPTION_BYTES + record.slot * RECORD_BYTES)
 
     def sync(self) -> None:
         """Make the changes to the index file survive a power failure."""
         os.fdatasync(self._index)
+
+    def zero(self, slots: Slots) -> None:
+        """Remove the contents of slots that have no record."""
+        zero_slots(self._content, slots, self.slot_bytes)
+
+    def sync_contents(self) -> None:
+        os.fsync(self._content)
 
     def write(self, memory: Bytes, blocks: Sequence[tuple[int, Record]]) -> None:
         """Write blocks to disk. Each record is written only after its block's contents.
@@ -168,16 +180,17 @@ class DiskFiles:
     def write_contents(self, memory: Bytes, blocks: Sequence[tuple[int, Record]]) -> None:
         """Erase the records of the blocks' slots, and then write their contents. The arguments are those of :meth:`write`."""
         for place, first, count in _coalesce(blocks):
-            _write(self._index, NO_RECORD * count, DESCRIPTION_BYTES + first * RECORD_BYTES)
+            write_all(self._index, NO_RECORD * count, DESCRIPTION_BYTES + first * RECORD_BYTES)
             part = memory[place * self.slot_bytes : (place + count) * self.slot_bytes]
-            _write(self._content, part.data, first * self.slot_bytes)
+            write_all(self._content, part.data, first * self.slot_bytes)
 
     def write_records(self, records: Sequence[Record]) -> None:
         """Write the records of blocks whose contents are on disk. Fails if a file was deleted, as a restart would lose them."""
         if not all(os.fstat(fd).st_nlink for fd in self._linked):
             raise OSError(errno.ENOENT, "the cache's files were deleted")
         for at, first, count in _coalesce(list(enumerate(records))):
-            _write(self._index, b"".join(map(Record.packed, records[at : at + count])), DESCRIPTION_BYTES + first * RECORD_BYTES)
+            packed = b"".join(map(Record.packed, records[at : at + count]))
+            write_all(self._index, packed, DESCRIPTION_BYTES + first * RECORD_BYTES)
 
     def read(self, memory: Bytes, records: Sequence[Record]) -> int:
         """Read blocks into consecutive slots of ``memory`` and return how many precede the first corrupt one.
@@ -212,7 +225,24 @@ class DiskFiles:
         _reserve(self._content, size)
         os.ftruncate(self._content, size)
         _reserve(self._index, index_size)
-        _write(self._index, seal_header(header), 0)
+        write_all(self._index, seal_header(header), 0)
+
+
+def lock_for_sweep(directory: Path) -> int | None:
+    """Return a descriptor that makes pools wait for a directory until it is closed, or None if one has it. Raises OSError."""
+    fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
+    if _try_shared_lock(fd):
+        return fd
+    os.close(fd)
+    return None
+
+
+def _try_shared_lock(fd: int) -> bool:
+    try:
+        fcntl.flock(fd, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True
 
 
 def measure_slot(block_bytes: int) -> int:
@@ -281,7 +311,7 @@ def _coalesce(blocks: Sequence[tuple[int, Record]]) -> Iterator[tuple[int, int, 
         yield place, record.slot, len(run)
 
 
-def _write(fd: int, data: bytes | memoryview, offset: int) -> None:
+def write_all(fd: int, data: bytes | memoryview, offset: int) -> None:
     view, done = memoryview(data), 0
     while done < len(view):
         done += os.pwrite(fd, view[done:], offset + done)

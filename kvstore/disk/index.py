@@ -105,6 +105,15 @@ class DiskIndex:
         """The number of blocks that can be placed without evicting any."""
         return len(self._free)
 
+    @property
+    def is_writing(self) -> bool:
+        """Whether any slot is locked."""
+        return bool(self._locked)
+
+    @property
+    def last_turn(self) -> int:
+        return self._turn
+
     def link(self) -> None:
         """Make the loaded records evictable, and connect them to their parents. O(slots); call it once."""
         table, rows = self.slots, self.slots.rows
@@ -192,7 +201,7 @@ class DiskIndex:
         if (slot := self._find(key)) != NONE:
             self._victims.set_level(slot, level)
 
-    def place(self, block: Stored, checksum: int, tenant: int = NOBODY) -> Record | None:
+    def place(self, block: Stored, checksum: int, tenant: int = NOBODY, stamp: int = 0) -> Record | None:
         """Allocate a slot for a new block, evicting another block if the disk is full or the tenant is at its quota.
 
         Returns None if the block is not new, if only its own ancestors could be evicted, or if the tenant is at its quota and
@@ -212,7 +221,7 @@ class DiskIndex:
             self._remove(slot)
         else:
             slot = self._free.pop()
-        self._turn += 1
+        self._turn = max(self._turn + 1, stamp)
         record = Record(slot, block.key, parent, checksum, self._turn, tenant)
         self._add(record, before)
         return record

@@ -53,7 +53,7 @@ class Record:
     Attributes:
         parent: Key of the preceding block, as reported by the pool's journal.
         checksum: XXH3-64 of the block's bytes.
-        turn: Sequence number that increases with every block written.
+        turn: Increases with every block written. It is a stamp of the fleet's clock, and in earlier releases a counter.
         tenant: ID of the block's namespace, from :func:`tenant_of`.
     """
 

@@ -151,6 +151,17 @@ class StripedFiles:
         for number, files in enumerate(self._files):
             self._run(number, files.sync, is_slow=True)
 
+    def zero(self, slots: Slots) -> None:
+        groups: dict[int, list[int]] = {}
+        for number, slot in map(self._locate, slots.tolist()):
+            groups.setdefault(number, []).append(slot)
+        for number, own in groups.items():
+            self._run(number, partial(self._files[number].zero, np.array(own)), is_slow=True)
+
+    def sync_contents(self) -> None:
+        for number, files in enumerate(self._files):
+            self._run(number, files.sync_contents, is_slow=True)
+
     def find_directory(self, slot: int) -> Path:
         return self.directories[self._locate(slot)[0]]
 

@@ -17,6 +17,7 @@ __all__ = ["Victims"]
 # A rank is a block's level, followed by its deadline: the time of its last use plus its lifetime.
 _LEVEL_SHIFT = 60
 _TIME_MASK = (1 << _LEVEL_SHIFT) - 1
+_STAMP_SHIFT = 5  # Fits a turn in nanoseconds into half of that range. Earlier releases counted blocks instead.
 _SHARED = 1  # The queue of all tenants without a quota.
 
 
@@ -39,7 +40,8 @@ class Victims:
 
     def load(self, rows: Rows, slots: Slots, leaves: Slots) -> None:
         """Add the blocks that were found in ``slots`` of ``rows``. They count as used when they were written."""
-        times = np.minimum(rows[slots, TURN], np.uint64(_TIME_MASK // 2)).astype(np.int64)
+        turns = rows[slots, TURN]
+        times = np.where(turns > _TIME_MASK // 2, turns >> np.uint64(_STAMP_SHIFT), turns).astype(np.int64)
         self._leaves.load(slots, times)
         self._time = int(times.max(initial=self._time))
         for tenant, queue in self._queue_of.items():

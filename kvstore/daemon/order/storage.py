@@ -198,7 +198,7 @@ class Storage:
     async def _search(self) -> None:
         """Find the directories of earlier runs, whose pools may open much later or never."""
         if self._disk_dir is not None:
-            for directory in await in_own_thread(partial(_find_directories, self._disk_dir)):
+            for directory in await in_own_thread(partial(find_directories, self._disk_dir)):
                 self._ensure_copy(directory)
         self._has_searched = True
         self._progress.set()
@@ -302,7 +302,7 @@ def _read_directory(directory: Path) -> tuple[SavedState | None, tuple[Rows, Row
     return state, files.decode_records(files.read_file(directory / LOG_FILE))
 
 
-def _find_directories(base: Path) -> list[Path]:
+def find_directories(base: Path) -> list[Path]:
     pattern = glob.escape(str(base))
     patterns = [pattern.replace("{rank}", "[0-9]*")] if "{rank}" in pattern else [pattern, f"{pattern}/rank[0-9]*"]
     return [Path(found) for each in patterns for found in sorted(glob.glob(each))]  # noqa: PTH207 - the patterns are absolute

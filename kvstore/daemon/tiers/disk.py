@@ -17,14 +17,15 @@ from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping,
 from functools import partial
 from pathlib import Path
 from types import MappingProxyType
-from typing import NamedTuple, TypeVar
+from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from kvferry.common import logs
 from kvferry.common.backoff import double_delay
 from kvferry.common.waiting import wait_for_event
 from kvferry.errors import KvferryError, PeerUnavailableError, Where
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
-from kvferry.kvstore.daemon.pools.base import BasePool
+from kvferry.kvstore.daemon.erasing.disk import DiskFloors, OpenSweep
+from kvferry.kvstore.daemon.erasing.eraser import Eraser
 from kvferry.kvstore.daemon.pools.store import Store
 from kvferry.kvstore.daemon.threads import in_own_thread
 from kvferry.kvstore.daemon.tiers.disk_blocks import THREADS, DiskBlocks, IndexState
@@ -32,6 +33,8 @@ from kvferry.kvstore.daemon.tiers.disk_roots import DiskRoots
 from kvferry.kvstore.daemon.tiers.disk_threads import DiskThreads
 from kvferry.kvstore.daemon.tiers.drives import Drives
 from kvferry.kvstore.daemon.tiers.slots import ProgressCallback, count_batch_slots, ignore_progress
+from kvferry.kvstore.disk.closed_formats import Tally, sweep_formats
+from kvferry.kvstore.disk.dead_records import Cutoffs
 from kvferry.kvstore.disk.files import DiskFolder, measure_slot
 from kvferry.kvstore.disk.index import DiskIndex, Keep
 from kvferry.kvstore.disk.lifetimes import Lifetimes
@@ -43,6 +46,9 @@ from kvferry.kvstore.pool import prompts
 from kvferry.node import DiskUse
 from kvferry.transfer.regions import Bytes
 from kvferry.types import DiskWrite, OwnerId
+
+if TYPE_CHECKING:
+    from kvferry.kvstore.daemon.pools.cache import CachePool
 
 __all__ = ["DiskTier"]
 
@@ -71,6 +77,7 @@ class _Operation(NamedTuple):
     is_exclusive: bool
     needs: IndexState
     or_key: BlockKey | None = None  # It may run earlier, once the record of this key has been read.
+    is_background: bool = False  # Like a write, it delays no other operation.
 
 
 class DiskTier:
@@ -82,7 +89,7 @@ class DiskTier:
 
     def __init__(
         self,
-        node: BasePool,
+        node: CachePool,
         arena: Bytes,
         folder: DiskFolder | None,
         nbytes: int,
@@ -116,6 +123,7 @@ class DiskTier:
         self._has_timed_out = False  # a restore timed out and the disk has not responded since
         self._is_disabled = False
         self._failure = ""  # kept after reopening, until the first pending blocks are written
+        self._eraser = Eraser("disk", node.order, self._sweep, self.describe_failure)
 
     def describe_failure(self) -> str:
         """Return why the tier or a part of it is out of service, or "" if it works."""
@@ -296,7 +304,9 @@ class DiskTier:
         """Process operations until cancelled."""
         readmitting = asyncio.create_task(self._drives.readmit(self._check, _MIN_RETRY_SECONDS, _MAX_RETRY_SECONDS))
         try:
-            await self._keep_serving()
+            async with asyncio.TaskGroup() as group:
+                group.create_task(self._eraser.run())
+                await self._keep_serving()
         finally:
             readmitting.cancel()
 
@@ -340,6 +350,35 @@ class DiskTier:
     def _is_stalled(self) -> bool:
         return self._has_timed_out or self._drives.is_only_drive_hung
 
+    async def _sweep(self, cutoffs: Cutoffs) -> None:
+        """Remove what lies below some floors from all formats. Raises OSError unless that has reached every directory."""
+
+        def count(tally: Tally) -> int:
+            self._eraser.num_erased += tally.num_erased
+            self._eraser.left = tally.left
+            return tally.num_erased
+
+        async def sweep_open(blocks: DiskBlocks) -> int:
+            assert self._files is not None  # noqa: S101 - the tier is serving
+            return count(await OpenSweep(blocks, self._files, self._drives.by_directory, self._threads, cutoffs).run())
+
+        def sweep_closed(directories: Sequence[Path]) -> Tally:
+            self._threads.is_quiet(None)
+            self._drives.lock(directories, afresh=False)
+            drives = {directory: self._drives.by_directory[directory] for directory in directories}
+            return sweep_formats(drives, (), cutoffs, is_whole=directories == self.directories)
+
+        is_swept = False
+        while not is_swept:
+            async with self._opening:
+                stays_closed = self._is_disabled or self._node.store_or_none is None or self._node.is_engine_managed
+                if stays_closed and self.index() is None:
+                    count(await in_own_thread(partial(sweep_closed, self._drives.usable)))
+                    break
+            is_swept = await self._submit(sweep_open, is_background=True) is not None
+        if why := self._drives.describe_failure():
+            raise OSError(f"the disk has failed {why}")
+
     def _get_roots(self) -> DiskRoots:
         store = self._node.last_generation.store
         if self._roots is None or self._roots.store is not store:
@@ -361,9 +400,10 @@ class DiskTier:
         is_exclusive: bool = False,
         needs: IndexState = IndexState.OPEN,
         or_key: BlockKey | None = None,
+        is_background: bool = False,
     ) -> int | None:
         """Queue an operation, ahead of the others if it is exclusive, and return its result."""
-        operation = _Operation(run, asyncio.get_running_loop().create_future(), is_exclusive, needs, or_key)
+        operation = _Operation(run, asyncio.get_running_loop().create_future(), is_exclusive, needs, or_key, is_background)
         self._queue.insert(0 if is_exclusive else len(self._queue), operation)
         self._wakeup.set()
         return await operation.done
@@ -411,11 +451,13 @@ class DiskTier:
     async def _serve(self, blocks: DiskBlocks) -> None:
         """Start operations and writers until the generation changes or a directory returns. Raises the first error."""
         running: dict[asyncio.Task[None], _Operation] = {}
+        background: dict[asyncio.Task[None], _Operation] = {}
         writers: dict[asyncio.Task[None], _Operation | None] = {}
         try:
             while (store := self._node.store_or_none) in (None, self._store):
                 self._wakeup.clear()
                 _reap(running)
+                _reap(background)
                 _reap(writers)
                 self._has_timed_out &= self._threads.measure_longest_wait() >= _STALL_SECONDS
                 in_service = self._drives.usable if self._files is None else self._files.directories
@@ -427,7 +469,8 @@ class DiskTier:
                     if running and any(each.is_exclusive for each in (self._queue[0], *running.values())):
                         break
                     operation = self._queue.popleft()
-                    running[self._start(_run_operation(operation, blocks), operation.done)] = operation
+                    tasks = background if operation.is_background else running
+                    tasks[self._start(_run_operation(operation, blocks), operation.done)] = operation
                 if self._is_flushing:
                     blocks.write_back_all()
                 num_writes = min(blocks.count_writes(), self._num_threads)
@@ -438,7 +481,7 @@ class DiskTier:
                 is_busy = store is not None and store.counts().owned
                 await wait_for_event(self._wakeup, _BUSY_POLL_SECONDS if is_busy else _POLL_SECONDS)
         finally:
-            _abandon(blocks, {**running, **writers})
+            _abandon(blocks, {**running, **background, **writers})
 
     def _start(self, work: Coroutine[None, None, None], awaited: asyncio.Future[int | None] | None = None) -> asyncio.Task[None]:
         """Start a task that wakes :meth:`_serve` when it ends, and that is cancelled once nothing waits for ``awaited``."""
@@ -474,10 +517,14 @@ class DiskTier:
                 # Pending I/O uses descriptors that are about to be closed.
                 await in_own_thread(lambda: self._threads.is_quiet(None))
                 files, blocks = await loop.run_in_executor(self._threads, self._open, store, self._drives.usable)
+                if (storage := self._node.order.storage) is not None:
+                    await storage.reopen(files.directories)
                 await self._load(files, blocks)
             if store is self._node.store_or_none and blocks.state is IndexState.OPEN:
                 self._blocks, self._store, self._is_disabled, self._opening_since = blocks, store, False, None
                 self._get_roots().follow(files, blocks)
+                self._node.order.clock.observe(blocks.index.last_turn)
+                self._eraser.repeat()
                 for key, level in self._kept.items() if self._kept_in is store else ():
                     blocks.keep(key, level)
                 return blocks
@@ -501,7 +548,8 @@ class DiskTier:
             blocks.state = IndexState.OPEN
         finally:
             self._loading = None
-        fields = logs.shown(folder=self._shown, room=files.slots, found=len(blocks.index), direct=files.direct)
+        weights = blocks.store.weights
+        fields = logs.shown(folder=self._shown, room=files.slots, found=len(blocks.index), direct=files.direct, weights=weights)
         if files.slots:
             log.info("disk tier opened: %s", fields)
         else:
@@ -522,7 +570,9 @@ class DiskTier:
         def has_arena() -> bool:
             return self._node.store_or_none is store
 
-        return files, DiskBlocks(store, self._arena, files, index, self._threads, has_arena, self._write, self._num_threads)
+        floors = DiskFloors(self._node, store, self._eraser)
+        blocks = DiskBlocks(store, self._arena, files, index, self._threads, has_arena, self._write, self._num_threads, floors)
+        return files, blocks
 
     def _open_files(self, store: Store, directories: Sequence[Path]) -> StripedFiles:
         description, block_bytes = describe(store.stored_layout, store.fingerprint), store.layout.block_bytes

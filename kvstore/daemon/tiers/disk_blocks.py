@@ -9,11 +9,12 @@ A block that is stored again while the disk has it is not rewritten. Its copy is
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import logging
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from concurrent.futures import Executor
 from enum import IntEnum
 from functools import partial
@@ -22,6 +23,7 @@ from itertools import islice, takewhile
 from kvferry.common import logs
 from kvferry.errors import OutOfBlocksError
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace, get_tenant
+from kvferry.kvstore.daemon.erasing.disk import DiskFloors
 from kvferry.kvstore.daemon.pools.store import Store
 from kvferry.kvstore.daemon.rpc.catalog import Catalog
 from kvferry.kvstore.daemon.threads import in_own_thread
@@ -70,6 +72,7 @@ class DiskBlocks:
         has_arena: Returns whether ``store`` still owns the arena.
         write: Write-through or write-back policy.
         num_threads: Number of threads that ``threads`` has.
+        floors: Stamps new records, and tells which are dead. It is false while nothing has been erased.
     """
 
     def __init__(
@@ -82,6 +85,7 @@ class DiskBlocks:
         has_arena: Callable[[], bool],
         write: DiskWrite = DiskWrite.THROUGH,
         num_threads: int = THREADS,
+        floors: DiskFloors | None = None,
     ) -> None:
         self.index = index
         self.state = IndexState.OPEN
@@ -97,6 +101,7 @@ class DiskBlocks:
         self._threads = threads
         self._num_threads = num_threads
         self._has_arena = has_arena
+        self._floors = floors
         num_dirty = int(store.layout.blocks * _MAX_DIRTY_FRACTION) if write is DiskWrite.BACK else 0
         self._backlog = Backlog(num_dirty)
         store.ask(lambda pool, _: pool.spare_for_copies(num_dirty))
@@ -176,7 +181,14 @@ class DiskBlocks:
         """
         self._apply_journal()
         may_be_outdated = self.state is IndexState.READING
-        if not (records := self._find_written(keys[stored:])):
+        records = self._find_written(keys[stored:])
+        if self._floors and (num_live := self._floors.count_live(records, namespace)) < len(records):
+            if self.state is IndexState.OPEN:
+                self._forget_erased([each for each in records if not self._floors.count_live((each,), namespace)])
+                if not records[num_live].tenant:  # Only this request has shown whose they are.
+                    self._floors.sweep_again()
+            del records[num_live:]
+        if not records:
             return stored
         try:
             held = self.store.acquire(owner, keys[: stored + len(records)], stored + len(records), namespace)
@@ -263,6 +275,26 @@ class DiskBlocks:
             await self._sync()
         return num_removed
 
+    async def drop_erased(self, records: Sequence[Record]) -> None:
+        """Remove dead records. A block that has been stored again since is written anew."""
+        self._forget_erased(records)
+        await self._update(lambda: None)
+
+    @contextlib.asynccontextmanager
+    async def pause_writes(self) -> AsyncIterator[None]:
+        """Wait for the writes in flight, and start no others within this context."""
+        async with self._placing:
+            while self.index.is_writing:
+                self._slot_unlocked.clear()
+                await self._slot_unlocked.wait()
+            yield
+
+    async def sync(self) -> None:
+        """Make all removals so far durable, and clear the buffers that their blocks have passed through."""
+        self._apply_journal()
+        self._updates.append(self._buffers.clear)
+        await self._sync()
+
     async def buffers_free(self) -> None:
         """Wait until no thread uses a buffer, as the reads of an aborted restore may."""
         await in_own_thread(self._buffers.wait_until_free)
@@ -273,7 +305,18 @@ class DiskBlocks:
             return list(takewhile(lambda record: record.key not in self._unwritten, self.index.find(keys)))
         return list(filter(None, takewhile(bool, map(self.index.get, keys))))
 
+    def _forget_erased(self, records: Sequence[Record]) -> None:
+        if self._floors:
+            self._floors.discard_unnamed(records)
+        gone = [record for each in records if (record := self.index.forget(each.key))]
+        self._unwritten.difference_update(record.key for record in gone)
+        self._updates.append(partial(self._files.forget, gone))
+        self._apply_journal()
+        self._backlog.hurry(Stored(record.key, record.parent) for record in gone if self.store.peek(record.key))
+
     def _note_removal(self, record: Record) -> None:
+        if self._floors and self.state is IndexState.OPEN:
+            self._floors.note_removal(record)
         if record.parent is None and self.state is IndexState.OPEN:  # Opening ends with a sync.
             self._unsynced.setdefault(record.key, []).append(record)
 
@@ -329,7 +372,7 @@ class DiskBlocks:
         placed: list[tuple[BlockId, Record]] = []
         for each, block in found:
             try:
-                if block is not None and (record := self.index.place(each, 0, tenant_of(get_tenant(block.namespace)))):
+                if block is not None and (record := self._place(each, block.namespace)):
                     self.index.lock(record.slot)
                     self._unwritten.add(each.key)
                     placed.append((block.id, record))
@@ -341,6 +384,14 @@ class DiskBlocks:
             self._backlog.done(each)
         batches = (placed[first : first + size] for first in range(0, len(placed), size))
         return [each for batch in batches for each in sorted(batch, key=lambda each: each[1].slot)]  # Neighbors share a request.
+
+    def _place(self, block: Stored, namespace: Namespace) -> Record | None:
+        """Give a block a slot, unless it is dead: its new stamp would bring it back."""
+        floors = self._floors
+        if floors and floors.is_dead_in_memory(block.key):
+            return None
+        stamp = 0 if floors is None else floors.stamp()
+        return self.index.place(block, 0, tenant_of(get_tenant(namespace)), stamp)
 
     def _copy_out(self, placed: Sequence[tuple[BlockId, Record]]) -> list[int]:
         """Write the contents of blocks to their slots on this thread, and return the checksums of those that it wrote.

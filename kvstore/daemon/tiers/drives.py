@@ -25,13 +25,14 @@ log = logging.getLogger(__name__)
 
 # What a dead, detached, full or corrupt file system returns. Other errors at start-up are the operator's to fix.
 _DRIVE_ERRORS = (errno.EIO, errno.EROFS, errno.ENODEV, errno.ENXIO, errno.ESTALE, errno.ENOSPC, errno.EUCLEAN)
+_SWEEP_POLL_SECONDS = 0.02
 
 
 async def find_hung(paths: Sequence[Path]) -> list[Path]:
     """Return the directories that cannot be opened in time."""
     if not paths:
         return []
-    probes = {in_own_thread(partial(_probe, path)): path for path in paths}
+    probes = {asyncio.create_task(_wait_until_usable(path)): path for path in paths}
     _, pending = await asyncio.wait(probes, timeout=HANG_SECONDS)
     for probe in pending:
         probe.cancel()
@@ -47,7 +48,8 @@ def lock_working_folders(paths: Sequence[Path], hung: Collection[Path] = ()) -> 
                 folders.append(stack.enter_context(contextlib.closing(DiskFolder(path))))
             except ConfigError as error:
                 failed[path] = error.why
-                if getattr(error.__cause__, "errno", None) not in _DRIVE_ERRORS or len(failed) == len(paths):
+                code = getattr(error.__cause__, "errno", None)
+                if code != errno.EBUSY and (code not in _DRIVE_ERRORS or len(failed) == len(paths)):
                     raise
         stack.pop_all()
     return folders, failed
@@ -152,6 +154,14 @@ class Drives:
             self.by_directory[path].close(folder.close)
 
 
-def _probe(path: Path) -> None:
-    with contextlib.suppress(OSError, ConfigError):  # Locking the directory raises these again.
+async def _wait_until_usable(path: Path) -> None:
+    while await in_own_thread(partial(_is_being_swept, path)):  # noqa: ASYNC110 - another process may be sweeping
+        await asyncio.sleep(_SWEEP_POLL_SECONDS)
+
+
+def _is_being_swept(path: Path) -> bool:
+    try:
         DiskFolder(path).close()
+    except (OSError, ConfigError) as error:  # Locking the directory raises other errors again.
+        return getattr(error.__cause__, "errno", None) == errno.EBUSY
+    return False

@@ -133,6 +133,12 @@ class SlotBuffers:
                 self._num_lent -= 1
                 self._returned.notify_all()
 
+    def clear(self) -> None:
+        """Zero the buffers that are not lent, which still hold the blocks that they last carried."""
+        with self._returned:
+            for buffer in self._free:
+                buffer.memory.fill(0)
+
     def wait_until_free(self) -> None:
         """Block until no buffer is lent."""
         with self._returned:

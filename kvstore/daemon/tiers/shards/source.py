@@ -18,6 +18,7 @@ import numpy as np
 
 from kvferry.common.logs import shown
 from kvferry.control import Acquire
+from kvferry.kvstore.daemon.order.gate import hash_tenant
 from kvferry.kvstore.daemon.pools.cache import CachePool
 from kvferry.kvstore.daemon.threads import in_own_thread
 from kvferry.kvstore.daemon.tiers.shards.chains import Chains, Named, NamedChains
@@ -56,6 +57,9 @@ class ShardSource:
         if (ranks := self._find_ranks()) is None:
             return stored
         store = ranks.store
+        tenant = hash_tenant(request.namespace)
+        if any(node.order.floors.find_stamp(each.digest(), tenant) for each in (store.fingerprint, *ranks.fingerprints)):
+            return stored  # The parts are older than any erase.
         chains = (
             NamedChains(request, store.fingerprint, ranks.shards, named)
             if named

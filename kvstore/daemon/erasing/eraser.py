@@ -1,0 +1,97 @@
+"""Runs one tier's sweep whenever there is a new floor, until it has succeeded, and reports its progress."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import Counter
+from collections.abc import Awaitable, Callable
+
+from kvferry.common import logs
+from kvferry.common.backoff import double_delay
+from kvferry.common.waiting import wait_for_event
+from kvferry.errors import KvferryError
+from kvferry.kvstore.daemon.order.state import Order
+from kvferry.kvstore.disk.closed_formats import UNKNOWN_WEIGHTS
+from kvferry.kvstore.disk.dead_records import Cutoffs
+from kvferry.kvstore.disk.stripes import DirectoryError
+from kvferry.kvstore.order.floors import Floor, Scope
+from kvferry.kvstore.order.messages import TierErasure
+
+log = logging.getLogger(__name__)
+
+_MIN_RETRY_SECONDS = 1.0
+_MAX_RETRY_SECONDS = 30.0
+
+
+class Eraser:
+    """Calls ``sweep`` with the floors that it has not completed. It is retried after an error. Event loop only.
+
+    Args:
+        describe_obstacle: Returns why a sweep that is running cannot end, or "".
+
+    Attributes:
+        num_erased: The blocks that the tier has erased since the sidecar started. The tier adds to it.
+        left: The blocks that the last sweep has left, by weights and by whether they name a tenant. The tier sets it.
+    """
+
+    def __init__(
+        self, tier: str, order: Order, sweep: Callable[[Cutoffs], Awaitable[None]], describe_obstacle: Callable[[], str] = str
+    ) -> None:
+        self.num_erased = 0
+        self.left: Counter[tuple[str, bool]] = Counter()
+        self._tier = tier
+        self._floors = order.floors
+        self._sweep = sweep
+        self._describe_obstacle = describe_obstacle
+        self._swept: dict[Scope, Floor] = {}
+        self._num_before = 0  # erased before the latest floor arrived
+        self._problem = ""
+        self._wakeup = asyncio.Event()
+        order.on_floor.append(self._note_floor)
+        order.reporters.append(self.report)
+
+    def repeat(self) -> None:
+        """Sweep for all floors again, because the tier may have data that earlier sweeps did not see."""
+        self._swept = {}
+        self._wakeup.set()
+
+    def report(self, floor: Floor) -> TierErasure:
+        scope = floor.scope
+        num_unattributed = 0
+        for (weights, has_tenant), num_blocks in self.left.items():
+            lacks_weights = scope.weights and weights == UNKNOWN_WEIGHTS
+            lacks_tenant = scope.tenant and not has_tenant and scope.weights in ("", weights)
+            if lacks_weights or lacks_tenant:
+                num_unattributed += num_blocks
+        is_done = self._swept.get(scope) == floor
+        problem = "" if is_done else self._problem or self._describe_obstacle()
+        return TierErasure(self._tier, is_done, self.num_erased - self._num_before, num_unattributed, problem)
+
+    async def run(self) -> None:
+        """Sweep until cancelled."""
+        pause = 0.0
+        while True:
+            self._wakeup.clear()
+            try:
+                await self._sweep_pending()
+                self._problem = ""
+                pause = 0.0
+            except (OSError, KvferryError) as error:
+                self._problem = f"{error.directory}: {error}" if isinstance(error, DirectoryError) else str(error)
+                if not pause:
+                    log.warning("erased data cannot be removed yet: %s", logs.shown(tier=self._tier, why=error))
+                pause = double_delay(pause, _MIN_RETRY_SECONDS, _MAX_RETRY_SECONDS)
+            await wait_for_event(self._wakeup, pause or None)
+
+    async def _sweep_pending(self) -> None:
+        swept = self._swept
+        pending = {floor: self._floors.get_cutoff(floor.scope) for floor in self._floors if swept.get(floor.scope) != floor}
+        if pending:
+            await self._sweep(pending)
+            swept.update((floor.scope, floor) for floor in pending)
+
+    def _note_floor(self) -> None:
+        self._num_before = self.num_erased
+        self._problem = ""
+        self._wakeup.set()

@@ -1,0 +1,63 @@
+"""Sweeps the disk directories of pools that have not been opened, as after a restart without an engine or with fewer ranks."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+from collections.abc import Callable, Collection
+from functools import partial
+from pathlib import Path
+
+from kvferry.kvstore.daemon.erasing.eraser import Eraser
+from kvferry.kvstore.daemon.order.state import Order
+from kvferry.kvstore.daemon.order.storage import find_directories
+from kvferry.kvstore.daemon.threads import in_own_thread
+from kvferry.kvstore.daemon.tiers.watched_drive import NOT_RESPONDING, TimedDrive
+from kvferry.kvstore.disk.closed_formats import Tally, sweep_formats
+from kvferry.kvstore.disk.dead_records import Cutoffs
+from kvferry.kvstore.disk.files import lock_for_sweep
+
+# A client opens its pool right after starting its sidecar. It then sweeps while it serves, instead of waiting for this sweep.
+_START_SECONDS = 1.0
+
+
+class UnopenedDisks:
+    """Sweeps the directories of the setting ``disk_dir``, except those that ``list_opened`` returns. Event loop only."""
+
+    def __init__(self, order: Order, disk_dir: Path, list_opened: Callable[[], Collection[Path]]) -> None:
+        self._disk_dir = disk_dir
+        self._list_opened = list_opened
+        self._drive = TimedDrive()
+        self._eraser = Eraser("disk", order, self._sweep, lambda: NOT_RESPONDING if self._drive.is_hung else "")
+
+    async def run(self) -> None:
+        """Work until cancelled."""
+        await asyncio.sleep(_START_SECONDS)
+        await self._eraser.run()
+
+    async def _sweep(self, cutoffs: Cutoffs) -> None:
+        found = await in_own_thread(lambda: self._drive.run(partial(find_directories, self._disk_dir)))
+        opened = self._list_opened()
+        directories = [directory for directory in found if directory not in opened]
+        if not directories:
+            self._eraser.left.clear()
+            return
+        try:
+            tally = await in_own_thread(partial(self._sweep_together, directories, cutoffs, is_whole=True))
+        except OSError:
+            for directory in directories:  # One drive's failure must not keep the bytes on the others.
+                with contextlib.suppress(OSError):
+                    await in_own_thread(partial(self._sweep_together, [directory], cutoffs, is_whole=False))
+            raise
+        self._eraser.num_erased += tally.num_erased
+        self._eraser.left = tally.left
+
+    def _sweep_together(self, directories: Collection[Path], cutoffs: Cutoffs, *, is_whole: bool) -> Tally:
+        with contextlib.ExitStack() as locks:
+            drives = {}
+            for directory in directories:
+                if (fd := self._drive.run(partial(lock_for_sweep, directory))) is not None:  # Otherwise its pool sweeps it.
+                    locks.callback(os.close, fd)
+                    drives[directory] = self._drive
+            return sweep_formats(drives, (), cutoffs, is_whole=is_whole)

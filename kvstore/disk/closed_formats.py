@@ -1,0 +1,161 @@
+"""Erases dead blocks in formats that no pool has open. Everything here blocks on the disk, and raises OSError."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections import Counter
+from collections.abc import Callable, Container, Mapping, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from pathlib import Path
+from typing import NamedTuple, TypeVar
+
+import numpy as np
+
+from kvferry.keys import Fingerprint
+from kvferry.kvstore.disk.dead_records import Cutoffs, select_erased, select_removed_values
+from kvferry.kvstore.disk.files import measure_slot, write_all
+from kvferry.kvstore.disk.formats import list_formats, read_header, scan_index
+from kvferry.kvstore.disk.records import DESCRIPTION_BYTES, NO_RECORD, NOBODY, RECORD_BYTES, find_newer_format, is_header
+from kvferry.kvstore.disk.rows import ROW_WORDS, TENANT, Rows, Slots
+from kvferry.kvstore.disk.stripes import DirectoryError, Drive
+from kvferry.kvstore.disk.zeroing import count_zeroed_at_once, find_runs, zero_slots
+from kvferry.kvstore.value_heads import VALUES_MODEL
+from kvferry.layout import Layout
+
+T = TypeVar("T")
+
+UNKNOWN_WEIGHTS = "unknown"
+"""Stands for the digest of a fingerprint that did not fit into its header."""
+
+
+@dataclass
+class Tally:
+    """The blocks that a sweep has erased, and those that it has left, by weights and by whether they name a tenant."""
+
+    num_erased: int = 0
+    left: Counter[tuple[str, bool]] = field(default_factory=Counter)
+
+    def count_left(self, weights: str, tenants: Rows) -> None:
+        num_named = int(np.count_nonzero(tenants != NOBODY))
+        self.left[weights, True] += num_named
+        self.left[weights, False] += len(tenants) - num_named
+
+
+class _Files(NamedTuple):
+    """One format's files in one directory."""
+
+    directory: Path
+    path: Path
+    drive: Drive
+
+    def run(self, work: Callable[[Path], T]) -> T:
+        try:
+            return self.drive.run(partial(work, self.path), is_slow=True)
+        except OSError as error:
+            raise DirectoryError(self.directory, error) from error
+
+
+def sweep_formats(drives: Mapping[Path, Drive], active: Container[Path], cutoffs: Cutoffs, *, is_whole: bool) -> Tally:
+    """Erase the dead records in some directories, and zero every slot without a record, except in the ``active`` formats.
+
+    Nothing else may change those formats meanwhile. ``is_whole`` says that no other directory can have parts of their chains.
+    """
+    by_header: dict[bytes, list[_Files]] = {}
+    for directory, drive in drives.items():
+        for path in _Files(directory, directory, drive).run(list_formats):
+            files = _Files(directory, path, drive)
+            if path not in active and files.run(_measure_contents):
+                by_header.setdefault(files.run(read_header).rstrip(), []).append(files)
+    tally = Tally()
+    for header, parts in by_header.items():
+        if find_newer_format(header):
+            raise OSError(f"{parts[0].path} was written by a newer kvferry release")
+        if is_header(header):
+            _sweep_format(header, parts, cutoffs, tally, is_whole=is_whole)
+        else:
+            for files in parts:  # Opening the directory would discard them too.
+                files.run(lambda path: os.truncate(path / "blocks", 0))
+    return tally
+
+
+def _sweep_format(header: bytes, parts: Sequence[_Files], cutoffs: Cutoffs, tally: Tally, *, is_whole: bool) -> None:
+    fields = json.loads(header)["fingerprint"]
+    weights = _find_weights(fields)
+    has_values = str(fields.get("model")).startswith(VALUES_MODEL)
+    if not has_values and all(floor.scope.marker for floor in cutoffs):
+        return
+    records = [files.run(_read_records) for files in parts]
+    used = [slots for slots, _ in records]
+    rows = np.concatenate([each for _, each in records])
+    del records
+    numbers = np.arange(len(rows))
+    is_dead = select_erased(rows, numbers, cutoffs, weights)
+    if has_values:
+        is_dead |= select_removed_values(rows, numbers, cutoffs, is_whole=is_whole)
+    tally.num_erased += int(is_dead.sum())
+    tally.count_left(weights, rows[~is_dead, TENANT])
+    for files, slots in zip(parts, used, strict=True):
+        is_dead_here, is_dead = np.split(is_dead, [len(slots)])
+        files.run(partial(_erase_records, slots=slots[is_dead_here]))
+        _zero_others(files, slots[~is_dead_here], files.run(partial(_find_slot_bytes, header=header)))
+
+
+def _find_weights(fields: Mapping[str, object]) -> str:
+    if any(str(value).startswith("blake2b:") for value in fields.values()):
+        return UNKNOWN_WEIGHTS
+    try:
+        return Fingerprint.from_json(json.dumps(fields)).digest()
+    except (ValueError, TypeError):
+        return UNKNOWN_WEIGHTS
+
+
+def _find_slot_bytes(path: Path, header: bytes) -> int:
+    try:
+        return measure_slot(Layout.from_json(json.dumps(json.loads(header)["layout"])).block_bytes)
+    except (ValueError, TypeError):  # The header has only digests of long values.
+        num_slots = ((path / "index").stat().st_size - DESCRIPTION_BYTES) // RECORD_BYTES
+        return measure_slot(max(1, _measure_contents(path) // max(1, num_slots)))
+
+
+def _measure_contents(path: Path) -> int:
+    try:
+        return (path / "blocks").stat().st_size
+    except FileNotFoundError:
+        return 0
+
+
+def _read_records(path: Path) -> tuple[Slots, Rows]:
+    chunks = [(np.zeros(0, np.int64), np.zeros((0, ROW_WORDS), np.uint64)), *scan_index(path)]
+    return np.concatenate([slots for slots, _ in chunks]), np.concatenate([rows for _, rows in chunks])
+
+
+def _erase_records(path: Path, slots: Slots) -> None:
+    def erase(fd: int) -> None:
+        used_at = os.fstat(fd).st_mtime_ns
+        for first, count in find_runs(slots):
+            write_all(fd, NO_RECORD * count, DESCRIPTION_BYTES + first * RECORD_BYTES)
+        os.utime(fd, ns=(used_at, used_at))  # It decides which format gives up its space first.
+        os.fdatasync(fd)
+
+    _change(path, "index", erase)
+
+
+def _zero_others(files: _Files, live: Slots, slot_bytes: int) -> None:
+    is_free = np.ones(-(-files.run(_measure_contents) // slot_bytes), np.bool_)
+    is_free[live[live < len(is_free)]] = False
+    free = np.flatnonzero(is_free)
+    step = count_zeroed_at_once(slot_bytes)
+    for first in range(0, len(free), step):
+        zero = partial(zero_slots, slots=free[first : first + step], slot_bytes=slot_bytes)
+        files.run(partial(_change, name="blocks", work=zero))
+    files.run(partial(_change, name="blocks", work=os.fsync))
+
+
+def _change(path: Path, name: str, work: Callable[[int], None]) -> None:
+    fd = os.open(path / name, os.O_RDWR)
+    try:
+        work(fd)
+    finally:
+        os.close(fd)

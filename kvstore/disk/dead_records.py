@@ -1,0 +1,76 @@
+"""Finds the records that lie below a floor. A record's ``turn`` is the stamp at which it was written. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import numpy as np
+
+from kvferry.kvstore.disk.rows import KEY, PARENT, TENANT, TURN, Mask, Rows, Slots
+from kvferry.kvstore.order.floors import Floor
+from kvferry.kvstore.value_heads import MARKER_BYTES
+
+Cutoffs = Mapping[Floor, int]
+"""Floors, each with the stamp before which this sidecar's copies are dead."""
+
+_MARKER_MASK = np.uint64((1 << 8 * MARKER_BYTES) - 1)  # A marker begins the second word of a key.
+
+
+def select_erased(rows: Rows, slots: Slots, cutoffs: Cutoffs, weights: str) -> Mask:
+    """Return which of the ``slots`` of ``rows`` an erase covers, in a format whose fingerprint has the digest ``weights``."""
+    by_tenant: dict[int, int] = {}
+    for_all = 0
+    for floor, cutoff in cutoffs.items():
+        scope = floor.scope
+        if scope.marker or scope.weights not in ("", weights):
+            continue
+        if scope.tenant is None:
+            for_all = max(for_all, cutoff)
+        else:
+            by_tenant[scope.tenant] = max(by_tenant.get(scope.tenant, 0), cutoff)
+    limits = np.maximum(_look_up(by_tenant, rows[slots, TENANT]), np.uint64(for_all))
+    is_erased: Mask = rows[slots, TURN] < limits
+    return is_erased
+
+
+def select_removed_values(rows: Rows, slots: Slots, cutoffs: Cutoffs, *, is_whole: bool) -> Mask:
+    """Return which of the ``slots`` of ``rows`` belong to values that ``remove_all`` has removed.
+
+    Only a value's head has its marker. If ``slots`` cover every directory, as ``is_whole`` says, older blocks that no longer
+    lead to a head are selected too: they may be of a removed value, and cannot be read.
+    """
+    floors = {floor: cutoff for floor, cutoff in cutoffs.items() if floor.scope.marker}
+    if not floors or not len(slots):
+        return np.zeros(len(slots), np.bool_)
+    roots = slots[_find_roots(rows[slots, KEY], rows[slots, PARENT])]
+    by_marker = {int.from_bytes(floor.scope.marker, "little"): cutoff for floor, cutoff in floors.items()}
+    limits = _look_up(by_marker, rows[roots, KEY + 1] & _MARKER_MASK)
+    for floor in floors:
+        if kept := {int.from_bytes(head[:8], "little"): stamp for head, stamp in floor.kept_heads.items()}:
+            is_kept = np.isin(rows[roots, KEY], np.fromiter(kept, np.uint64))
+            limits[is_kept] = _look_up(kept, rows[roots[is_kept], KEY])
+    limits[rows[roots, PARENT] != 0] = max(floors.values()) if is_whole else 0
+    is_removed: Mask = rows[slots, TURN] < limits
+    return is_removed
+
+
+def _find_roots(keys: Rows, parents: Rows) -> Slots:
+    """Return the index of each record's earliest ancestor. Keys are compared by their first words."""
+    order = np.argsort(keys)
+    found = order[np.minimum(np.searchsorted(keys[order], parents), len(keys) - 1)]
+    ancestors: Slots = np.where(keys[found] == parents, found, np.arange(len(keys)))
+    for _ in range(len(keys).bit_length()):  # Each step doubles the distance.
+        further = ancestors[ancestors]
+        if np.array_equal(further, ancestors):
+            break
+        ancestors = further
+    return ancestors
+
+
+def _look_up(table: Mapping[int, int], keys: Rows) -> Rows:
+    """Return the table's value for each key, or 0."""
+    if not table:
+        return np.zeros(len(keys), np.uint64)
+    known, values = np.array(sorted(table.items()), np.uint64).T
+    found = np.minimum(np.searchsorted(known, keys), len(known) - 1)
+    return np.where(known[found] == keys, values[found], np.uint64(0))
