@@ -19,6 +19,8 @@ class OptionalFeature(StrEnum):
     TEXT_FAILOVER = "text_failover"
     """The token IDs in SGLang's chat streams, by which plain text fails over without a trail."""
     MOVES_WITH_KV = "moves_with_kv"
+    MOVE_ADMISSION = "move_admission"
+    """The scheduler refuses a move for which it has no room."""
     MOVES_AT_SHUTDOWN = "moves_at_shutdown"
     """After SIGTERM, the engine waits until its requests have moved."""
     CACHE_FEED = "cache_feed"
@@ -49,6 +51,8 @@ class OptionalFeature(StrEnum):
     """vLLM's engine loop blocks instead of spinning while it waits for transfers."""
     CLEAN_EXIT = "clean_exit"
     """vLLM's API server exits although a call to its stopped engine is pending."""
+    LIVENESS = "liveness"
+    """The API server's ``/health`` fails while its engine is hung."""
     CONNECTOR_METRICS = "connector_metrics"
     FEATURE_REPORT = "feature_report"
 

@@ -13,6 +13,7 @@ from kvferry.workers.resume.middleware import Adapter, ResumeMiddleware
 from kvferry.workers.resume.server_sockets import connect_servers
 from kvferry.workers.resume.timing import TokenizeTimer
 from kvferry.workers.vllm.compat.discarding import skip_discarded_output
+from kvferry.workers.vllm.compat.liveness import add_liveness
 from kvferry.workers.vllm.compat.resume import list_connectors
 from kvferry.workers.vllm.compat.server import use_vllm_log_handlers
 from kvferry.workers.vllm.server.relaying import Relay
@@ -41,7 +42,9 @@ class ServerMiddleware:
         client = _find_client(state)
         num_servers = getattr(getattr(client, "engine_core", None), "client_count", 1)
         servers = connect_servers(num_servers)
-        app = self._app if client is None else TokenizeTimer(self._app, client, "generate")
+        app = self._app
+        if client is not None:
+            app = add_liveness(TokenizeTimer(app, client, "generate"), client, servers)
         resume = ResumeMiddleware(app, self._adapter, servers)
         if client is None:
             return resume

@@ -1,0 +1,40 @@
+"""Pings vLLM's engine cores for :mod:`~kvferry.workers.liveness`."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+from typing import Any
+
+from kvferry.common.protocol.features import OptionalFeature
+from kvferry.workers.engine_check import Need
+from kvferry.workers.features import check_needs
+from kvferry.workers.liveness import LivenessMiddleware
+from kvferry.workers.resume.asgi import App
+from kvferry.workers.resume.servers import ServerGroup
+
+_NAMES = (
+    "vllm.envs:VLLM_EXECUTE_MODEL_TIMEOUT_SECONDS",
+    "vllm.v1.engine.core:EngineCore.is_scheduler_paused",
+    "vllm.v1.engine.core_client:AsyncMPClient._call_utility_async(engine)",
+    "vllm.v1.engine.core_client:MPClient.core_engines",
+)
+
+
+def add_liveness(app: App, client: Any, servers: ServerGroup) -> App:
+    """Wrap the application of an ``AsyncLLM``. The limit is vLLM's own for a step, which it applies only to worker processes."""
+    if not check_needs(OptionalFeature.LIVENESS, [Need(name, "to notice a hung engine") for name in _NAMES]):
+        return app
+    from vllm import envs
+
+    return LivenessMiddleware(app, servers, partial(_ping, client.engine_core), envs.VLLM_EXECUTE_MODEL_TIMEOUT_SECONDS)
+
+
+async def _ping(cores: Any) -> None:
+    await asyncio.gather(*(_ping_core(cores, engine) for engine in cores.core_engines))
+
+
+async def _ping_core(cores: Any, engine: bytes) -> None:
+    call = asyncio.gather(cores._call_utility_async("is_scheduler_paused", engine=engine), return_exceptions=True)
+    while not call.done() and engine in cores.core_engines:  # An engine that is scaled down never responds.
+        await asyncio.wait([call], timeout=1)
