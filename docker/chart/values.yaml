@@ -174,6 +174,7 @@ auth:
 networkPolicy:
   enabled: true
   clients: [] # NetworkPolicy peers that may reach the API; empty allows all
+  nodeCidrs: [] # the addresses from which pods with hostNetwork connect, such as [10.0.0.0/16]
   # Peers that may scrape metrics if monitoring.serviceMonitor is set.
   monitoring:
     - namespaceSelector:
@@ -191,7 +192,9 @@ monitoring:
   interval: 15s
   labels: {}
 
-drainSeconds: null # how long a terminating pod may finish its requests; default: 120 for engines and 1800 for routers
+# How long a terminating pod may finish its requests; default: 120 for engines and 1800 for routers. A pool's last ready pod first
+# serves until its replacement is ready: for up to half of this value, or by default for up to engine.startupSeconds.
+drainSeconds: null
 logFormat: json
 ipFamily: IPv4
 clusterDomain: cluster.local

@@ -14,7 +14,7 @@ from kvferry.config import DaemonConfig, RouterConfig
 from kvferry.config.verify import VerifyConfig
 from kvferry.types import DevicePath
 from kvferry.workers.vllm import settings as vllm_settings
-from tests.deploy.helm import CHART, HelmError, decode, get_container, helm, render
+from tests.deploy.helm import CHART, HelmError, decode, find_workload, get_container, helm, list_pod_templates, render
 
 ALL_VALUES = yaml.safe_load(Path(__file__).with_name("all-values.yaml").read_text())
 PLAINTEXT = {"tls": {"source": "none"}, "auth": {"enabled": False}, "networkPolicy": {"enabled": False}}
@@ -161,7 +161,8 @@ def test_default_network_policies_expose_only_the_api():
                 allowed.setdefault(name, {}).setdefault(port["port"], set()).update(*sources)
     members = {"router", "prefill", "decode"}
     pool = {8000: {"router"}, 5557: {"router"}, 7100: members, 7200: {"prefill", "decode"}}
-    assert allowed == {"router": {8000: {"any"}}, "prefill": pool, "decode": pool, "redis": {6379: members}}
+    pools = {role: pool | {7101: {role}} for role in ("prefill", "decode")}
+    assert allowed == {"router": {8000: {"any"}}, **pools, "redis": {6379: members}}
 
 
 def get_engine(objects, role="decode"):
@@ -201,7 +202,8 @@ def test_worker_pods_wait_for_their_leader_as_long_as_it_may_run():
     objects = render({"drainSeconds": 100, "engine": {"nodes": 2, "dataParallelSize": 2}})
     hook = get_container(objects, "decode", "engine", is_worker=True)["lifecycle"]["preStop"]["exec"]["command"][-1]
     assert "time.monotonic() + 130\n" in hook
-    assert set(re.findall(r"'terminationGracePeriodSeconds': (\d+)", repr(objects))) == {"130"}
+    pods = list_pod_templates(find_workload(objects, "kvferry-decode"))
+    assert [each["spec"]["terminationGracePeriodSeconds"] for each in pods] == [130, 130]
 
 
 def test_engine_is_privileged_only_on_request_and_with_nixl():

@@ -250,4 +250,55 @@ def test_network_policy_admits_a_custom_port_for_kv_events(args):
 def test_routers_outlast_long_streams_by_default():
     objects = render({})
     assert parse(RouterConfig, get_container(objects, "router", "router")["args"], prog="router").stop_seconds == 1800
-    assert [get_pod(objects, each)["terminationGracePeriodSeconds"] for each in ("router", "decode")] == [1830, 150]
+    assert [get_pod(objects, each)["terminationGracePeriodSeconds"] for each in ("router", "decode")] == [1830, 1808 + 150]
+
+
+def test_own_variables_mounts_and_volumes_replace_those_of_the_chart(apiserver):
+    own = {
+        "env": [{"name": "HOME", "value": "/own"}, {"name": "KVFERRY_LOG_FORMAT", "value": "text"}],
+        "volumeMounts": [{"name": "own", "mountPath": "/tmp"}, {"name": "own", "mountPath": "/dev/shm"}],
+    }
+    pod = {"volumes": [{"name": "own", "emptyDir": {}}, {"name": "tmp", "emptyDir": {"medium": "Memory"}}]}
+    namespace = apiserver.create_namespace("restricted")
+    apiserver.install(namespace, {"engine": own, "sidecar": own, "pod": pod, "router": own | {"pod": pod}})
+    objects = {("Deployment", name): each for name, each in apiserver.list("Deployment", namespace).items()}
+    for component, name in (("router", "router"), ("decode", "engine"), ("decode", "sidecar")):
+        assert {field: get_container(objects, component, name)[field][-2:] for field in own} == own
+        assert get_pod(objects, component)["volumes"][-2:] == pod["volumes"]
+
+
+def test_routers_and_the_test_pod_follow_the_other_values():
+    spec = {"topologySpreadConstraints": [{"topologyKey": "zone"}], "imagePullSecrets": [{"name": "own"}]}
+    objects = render({"router": {"pod": {"spec": spec}}, "decode": {"engine": {"startupSeconds": 7200}}})
+    constraints = get_pod(objects, "router")["topologySpreadConstraints"]
+    assert [each["topologyKey"] for each in constraints] == ["kubernetes.io/hostname", "zone"]
+    assert get_pod(objects, "verify")["imagePullSecrets"] == spec["imagePullSecrets"]
+    assert objects["Deployment", "kvferry-router"]["spec"]["progressDeadlineSeconds"] > 7200
+
+
+def test_network_policies_admit_custom_ports_and_pods_on_the_host_network():
+    engine = {
+        "kind": "sglang",
+        "args": ["--disaggregation-bootstrap-port", 9000],
+        "connector": {"device_path": "nixl"},
+        "env": [{"name": "UCX_TCP_PORT_RANGE", "value": "100-200"}],
+    }
+    values = {
+        "engine": engine,
+        "sidecar": {"args": ["--listen=$(POD_IP):1", "--data-listen", "$(POD_IP):2"]},
+        "decode": {"pod": {"spec": {"hostNetwork": True}}},
+        "networkPolicy": {"nodeCidrs": ["10.0.0.0/16"]},
+    }
+    objects = render(values)
+    routers, peers, _ = objects["NetworkPolicy", "kvferry-prefill"]["spec"]["ingress"]
+    [members] = objects["NetworkPolicy", "kvferry-redis"]["spec"]["ingress"]
+    assert [each["port"] for each in peers["ports"]] == [1, 2, 9000, 8000, 100]
+    assert [{"ipBlock": {"cidr": "10.0.0.0/16"}} in rule["from"] for rule in (routers, peers, members)] == [False, True, True]
+
+
+def test_given_drain_seconds_also_limit_the_wait_for_a_replacement():
+    objects = render({"drainSeconds": 100, "fullnameOverride": "x" * 53})
+    pod = objects["Deployment", "x" * 53 + "-prefill"]["spec"]["template"]["spec"]
+    prefix, seconds = pod["containers"][0]["lifecycle"]["preStop"]["exec"]["command"][3:5]
+    assert (seconds, pod["terminationGracePeriodSeconds"]) == ("50", 130)
+    assert len(objects["Service", f"{prefix}-ready"]["metadata"]["name"]) == 63

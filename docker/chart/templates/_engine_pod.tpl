@@ -1,6 +1,8 @@
-{{/* UCX listens on a random TCP port per rank and interface, unless it is given a range. */}}
+{{/* UCX listens on a random TCP port per rank and interface, unless it is given a range. The argument is the pool's description. */}}
 {{- define "kvferry.ucxPorts" -}}
-{port: 7300, endPort: 7799}
+{{- $given := include "kvferry.variable" (list .engine.env "UCX_TCP_PORT_RANGE") | regexFind "^[1-9][0-9]*(-[0-9]+)?$" -}}
+{{- $ports := $given | default "7300-7799" | splitList "-" -}}
+{port: {{ first $ports }}, endPort: {{ last $ports }}}
 {{- end }}
 
 {{/* The pod template of an engine and its sidecar. The argument is the pool's description. */}}
@@ -10,6 +12,10 @@
 {{- if not .isSidecarNative }}{{ $_ := merge $pod.annotations (dict "kubectl.kubernetes.io/default-container" "engine") }}{{ end -}}
 {{- $spec := $pod.spec | default dict -}}
 {{- $_ := set $pod "spec" (omit $spec "initContainers") -}}
+{{- if not (or .root.Values.drainSeconds (hasKey $spec "terminationGracePeriodSeconds")) -}}
+{{- $grace := add (include "kvferry.graceSeconds" (list .root .role)) (include "kvferry.replacementSeconds" .) -}}
+{{- $_ := set $pod.spec "terminationGracePeriodSeconds" $grace -}}
+{{- end -}}
 {{ include "kvferry.pod" (list .root .role $pod) }}
   {{- /* The user's init containers come first, so that the sidecar finds any device or volume that they prepare. */}}
   {{- if or $spec.initContainers .isSidecarNative }}
@@ -64,7 +70,7 @@ env:
   - name: HF_TOKEN
     valueFrom: {secretKeyRef: {name: {{ quote . }}, key: HF_TOKEN}}
   {{- end }}
-  {{- if and $server.startupEnv (not (contains (quote $server.startupEnv) (toJson $engine.env))) }}
+  {{- if $server.startupEnv }}
   - {name: {{ $server.startupEnv }}, value: {{ include "kvferry.startupSeconds" . | quote }}}
   {{- end }}
   {{- if include "kvferry.usesNixl" $engine }}
@@ -80,7 +86,8 @@ startupProbe:
   periodSeconds: 5
   timeoutSeconds: 5
   failureThreshold: {{ div (include "kvferry.startupSeconds" $) 5 }}
-livenessProbe: {httpGet: {path: {{ . }}, port: http}, timeoutSeconds: 10, failureThreshold: 6}
+  {{ include "kvferry.probeGrace" . }}
+livenessProbe: {httpGet: {path: {{ . }}, port: http}, timeoutSeconds: 10, failureThreshold: 6, {{ include "kvferry.probeGrace" . }}}
 readinessProbe: {httpGet: {path: {{ . }}, port: http}, timeoutSeconds: 10}
 {{- end }}
 {{- /* The hook is on the engine, so that it receives SIGTERM only after the drain. */}}

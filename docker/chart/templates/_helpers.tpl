@@ -72,6 +72,11 @@ Arguments: root, component, the pod's values.
 {{- $given := omit ($pod.spec | default dict) "containers" "volumes" -}}
 {{- $defaults := include "kvferry.podDefaults" (initial .) | fromYaml -}}
 {{- $_ := set $given "imagePullSecrets" (concat ($defaults.imagePullSecrets | default list) ($given.imagePullSecrets | default list) | uniq) -}}
+{{- with $given.topologySpreadConstraints -}}
+{{- if not (contains "kubernetes.io/hostname" (toJson .)) -}}
+{{- $_ := set $given "topologySpreadConstraints" (concat ($defaults.topologySpreadConstraints | default list) .) -}}
+{{- end -}}
+{{- end -}}
 {{- /* Otherwise a pod on the host's network uses the host's resolver, which knows no Service. */ -}}
 {{- if $given.hostNetwork }}{{ $_ := set $defaults "dnsPolicy" "ClusterFirstWithHostNet" }}{{ end -}}
 metadata:
@@ -138,6 +143,22 @@ spec:
 {{- if $index }}, {{ end -}}
 {podSelector: {matchLabels: {{ include "kvferry.selector" (list (first $) $component) | fromYaml | toJson }}}}
 {{- end -}}
+{{- if include "kvferry.usesHostNetwork" . -}}
+{{- range (first .).Values.networkPolicy.nodeCidrs }}, {ipBlock: {cidr: {{ quote . }}}}{{ end -}}
+{{- end -}}
+{{- end }}
+
+{{/*
+Prints something if any of the components is on its host's network, where most network plugins match it with no pod selector.
+Arguments: root, components.
+*/}}
+{{- define "kvferry.usesHostNetwork" -}}
+{{- $values := (first .).Values -}}
+{{- range rest . -}}
+{{- $shared := and (has . (list "prefill" "decode")) ($values.pod.spec).hostNetwork -}}
+{{- $spec := ((get $values . | default dict).pod).spec | default dict -}}
+{{- if dig "hostNetwork" $shared $spec }}true{{ end -}}
+{{- end -}}
 {{- end }}
 
 {{/*
@@ -146,6 +167,11 @@ longest stream. Arguments: root, component.
 */}}
 {{- define "kvferry.drainSeconds" -}}
 {{ (first .).Values.drainSeconds | default (eq (last .) "router" | ternary 1800 120) | int }}
+{{- end }}
+
+{{/* A container that fails a probe finishes no requests and may ignore SIGTERM, so it does not get the pod's long grace period. */}}
+{{- define "kvferry.probeGrace" -}}
+terminationGracePeriodSeconds: 30
 {{- end }}
 
 {{/* The time from a pod's deletion to its SIGKILL. Arguments: root, component. */}}

@@ -105,6 +105,12 @@ rank adds its number to the port. vLLM also accepts the endpoint as --kv-events-
 - {port: {{ $first }}{{ if gt (int .server.publishers) 1 }}, endPort: {{ add $first .server.publishers -1 }}{{ end }}}
 {{- end }}
 
+{{/* Prints the port of one of the sidecar's listeners. Arguments: the pool's description, the flag, the chart's port. */}}
+{{- define "kvferry.sidecarPort" -}}
+{{- $args := toJson (first .).sidecar.args | replace "$(" "(" | fromJsonArray -}}
+{{- include "kvferry.flag" (list $args (index . 1)) | regexFind ":[1-9][0-9]*$" | trimPrefix ":" | default (last .) -}}
+{{- end }}
+
 {{/*
 Prints how long an engine may take to start. It waits while its sidecar allocates and registers the arenas, so this allows for that
 at 256 MiB per second. The argument is the pool's description.
@@ -119,7 +125,15 @@ lifecycle:
   preStop:
     exec:
       {{- if .isLeader }}
-      command: [kvferry, drain, /run/kvferry, --timeout={{ include "kvferry.drainSeconds" (list .root .role) }}]
+      command:
+        {{- with include "kvferry.replacementSeconds" . }}
+        {{- $script := $.root.Files.Get "files/await_replacement.py" }}
+        {{- include "kvferry.args" (list "python3" "-c" $script (include "kvferry.replacementPrefix" $) .) | indent 8 }}
+        {{- end }}
+        - kvferry
+        - drain
+        - /run/kvferry
+        - --timeout={{ include "kvferry.drainSeconds" (list .root .role) }}
       {{- else }}
       {{- /* Only the leader sees the requests. Its server stops listening once they have finished, which may take until its SIGKILL. */}}
       command:

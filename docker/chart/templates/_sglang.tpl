@@ -78,7 +78,8 @@ env:
 apiKeyEnv: ENGINE_API_KEY
 healthPath: /health
 {{- /* Decode instances query the bootstrap server, and resubmit the requests that a pause has retracted. */}}
-peerPorts: {{ eq .role "prefill" | ternary "[8998, 8000]" "[]" }}
+{{- $bootstrapPort := include "kvferry.flag" (list $engine.args "--disaggregation-bootstrap-port") | default 8998 | int }}
+peerPorts: {{ eq .role "prefill" | ternary (list $bootstrapPort 8000) list | toJson }}
 publishers: {{ max $dp $attentionDp }}
 ranks: {{ $ranks }}
 schedulers: {{ $replicas }}

@@ -68,8 +68,8 @@ ports:
   - {name: control, containerPort: 7100}
   - {name: data, containerPort: 7200}
   - {name: metrics, containerPort: 9410}
-startupProbe: {httpGet: {path: /health, port: metrics}, periodSeconds: 2, failureThreshold: 150}
-livenessProbe: {httpGet: {path: /health, port: metrics}, timeoutSeconds: 5, failureThreshold: 6}
+startupProbe: {httpGet: {path: /health, port: metrics}, periodSeconds: 2, failureThreshold: 150, {{ include "kvferry.probeGrace" . }}}
+livenessProbe: {httpGet: {path: /health, port: metrics}, timeoutSeconds: 5, failureThreshold: 6, {{ include "kvferry.probeGrace" . }}}
 readinessProbe: {httpGet: {path: /ready, port: metrics}, periodSeconds: 5, timeoutSeconds: 5}
 resources: {{ include "kvferry.sidecarResources" . }}
 securityContext:

@@ -24,8 +24,8 @@ spec:
   leaderWorkerTemplate:
     size: {{ $pool.nodes }}
     restartPolicy: RecreateGroupOnPodRestart
-    leaderTemplate: {{- include "kvferry.enginePod" $pool | nindent 6 }}
-    workerTemplate: {{- include "kvferry.enginePod" $worker | nindent 6 }}
+    leaderTemplate: {{- include "kvferry.enginePod" $pool | include "kvferry.withOverrides" | nindent 6 }}
+    workerTemplate: {{- include "kvferry.enginePod" $worker | include "kvferry.withOverrides" | nindent 6 }}
     {{- with $claims }}
     volumeClaimTemplates: {{- indent 6 . }}
     {{- end }}
@@ -47,28 +47,38 @@ spec:
   {{- end }}
   selector:
     matchLabels: {{- include "kvferry.selector" (list $ $role) | nindent 6 }}
-  template: {{- include "kvferry.enginePod" $pool | nindent 4 }}
+  template: {{- include "kvferry.enginePod" $pool | include "kvferry.withOverrides" | nindent 4 }}
   {{- end }}
+{{- $awaitsReplacement := include "kvferry.replacementSeconds" $pool }}
+{{- if $awaitsReplacement }}
+{{ include "kvferry.replacementServices" $pool }}
+{{- end }}
 {{- if $isScaled }}
 ---
 {{ include "kvferry.autoscaler" $pool }}
 {{- end }}
 {{- if $.Values.networkPolicy.enabled }}
+{{- $controlPort := include "kvferry.sidecarPort" (list $pool "--listen" 7100) }}
+{{- $dataPort := include "kvferry.sidecarPort" (list $pool "--data-listen" 7200) }}
 ---
 {{ include "kvferry.networkPolicy" (list $ $role) }}
     - from: [{{ include "kvferry.peers" (list $ "router") }}]
       ports:
-        - {port: 7100}
+        - {port: {{ $controlPort }}}
         - {port: 8000}
         {{ include "kvferry.eventPorts" $pool }}
     - from: [{{ include "kvferry.peers" (list $ "prefill" "decode") }}]
       ports:
-        {{- range concat (list 7100 7200) $pool.server.peerPorts }}
+        {{- range concat (list $controlPort $dataPort) $pool.server.peerPorts }}
         - {port: {{ . }}}
         {{- end }}
         {{- if include "kvferry.usesNixl" $engine }}
-        - {{ include "kvferry.ucxPorts" $ }}
+        - {{ include "kvferry.ucxPorts" $pool }}
         {{- end }}
+    {{- if $awaitsReplacement }}
+    - from: [{{ include "kvferry.peers" (list $ $role) }}]
+      ports: [{port: 7101}]
+    {{- end }}
     {{- if gt $pool.nodes 1 }}
     {{- /* NCCL, Gloo and the engine's message queues listen on random ports. */}}
     - from: [{{ include "kvferry.peers" (list $ $role) }}]

@@ -62,7 +62,11 @@ spec:
 {{- if .Values.networkPolicy.enabled }}
 ---
 {{ include "kvferry.networkPolicy" (list . "redis") }}
-    - from: [{{ include "kvferry.peers" (list . "router" "prefill" "decode") }}]
-      ports: [{port: 6379}]
+    {{- $members := list . "router" "prefill" "decode" }}
+    - ports: [{port: 6379}]
+      {{- /* If the nodes' addresses are needed but unknown, only Redis's own authentication protects it. */}}
+      {{- if or .Values.networkPolicy.nodeCidrs (not (include "kvferry.usesHostNetwork" $members)) }}
+      from: [{{ include "kvferry.peers" $members }}]
+      {{- end }}
 {{- end }}
 {{- end }}

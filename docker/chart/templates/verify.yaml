@@ -7,11 +7,9 @@ metadata:
   {{- include "kvferry.metadata" (list . "verify") | nindent 2 }}
   annotations: {helm.sh/hook: test, helm.sh/hook-delete-policy: before-hook-creation}
 spec:
-  {{- include "kvferry.podDefaults" (list . "verify") | fromYaml | toYaml | nindent 2 }}
+  {{- $spec := pick (.Values.router.pod.spec | default dict) "nodeSelector" "tolerations" "imagePullSecrets" }}
+  {{- (include "kvferry.pod" (list . "verify" (dict "spec" $spec)) | fromYaml).spec | toYaml | nindent 2 }}
   restartPolicy: Never
-  {{- with pick (.Values.router.pod.spec | default dict) "nodeSelector" "tolerations" }}
-  {{- toYaml . | nindent 2 }}
-  {{- end }}
   containers:
     - name: verify
       {{- include "kvferry.image" (list . "router" .Values.router) | nindent 6 }}

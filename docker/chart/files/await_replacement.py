@@ -1,0 +1,83 @@
+"""A preStop hook that keeps the last ready pod of a pool in service while its replacement starts, and then drains it.
+
+Usage: PREFIX SECONDS COMMAND...
+The headless Services PREFIX-ready and PREFIX-all list the pool's pods, so this needs no access to the Kubernetes API.
+"""
+
+import contextlib
+import http.client
+import os
+import socket
+import subprocess
+import sys
+import threading
+import time
+
+# A pod listens here while it terminates, so that no other pod waits for it.
+LEAVING_PORT = 7101
+# A replacement that has no address by then probably needs this pod's GPUs. DNS answers can be 30 s old.
+SCHEDULING_SECONDS = 45
+# Routers must discover a new pod before an old one drains.
+DISCOVERY_SECONDS = 10
+
+
+def resolve(service):
+    """Return the addresses of a Service's pods, or None if DNS fails."""
+    for _ in range(3):
+        try:
+            return {each[4][0] for each in socket.getaddrinfo(service, None)}
+        except socket.gaierror as error:
+            if error.errno != socket.EAI_AGAIN:
+                return set()
+    return None
+
+
+def is_staying(address):
+    with contextlib.suppress(OSError), socket.create_connection((address, LEAVING_PORT), 1):
+        return False
+    return True
+
+
+def is_serving(address):
+    with contextlib.closing(http.client.HTTPConnection(address, 8000, timeout=10)) as connection:
+        try:
+            connection.request("GET", "/health")
+            return connection.getresponse().status == 200
+        except (OSError, http.client.HTTPException):
+            return False
+
+
+def wait(prefix, seconds, own):
+    """Wait for another ready pod, and return why the wait has ended."""
+    deadline = time.monotonic() + seconds
+    expected_at = time.monotonic()
+    if not resolve(f"{prefix}-all"):
+        return "the pool's Service cannot be resolved"
+    while time.monotonic() < deadline:
+        if not is_serving(own):
+            return "this engine does not serve"
+        if any(map(is_staying, (resolve(f"{prefix}-ready") or set()) - {own})):
+            time.sleep(min(DISCOVERY_SECONDS, seconds))
+            return "another pod is ready"
+        pods = resolve(f"{prefix}-all")
+        if pods == set():
+            return "the pool was deleted"
+        if pods and any(map(is_staying, pods - {own})):
+            expected_at = time.monotonic()
+        if time.monotonic() - expected_at > SCHEDULING_SECONDS:
+            return "no replacement is starting"
+        time.sleep(1)
+    return "the replacement is not ready in time"
+
+
+def announce_leaving(own):
+    family = socket.AF_INET6 if ":" in own else socket.AF_INET
+    listener = socket.create_server((own, LEAVING_PORT), family=family, reuse_port=True)
+    while True:
+        listener.accept()[0].close()
+
+
+if __name__ == "__main__":
+    threading.Thread(target=announce_leaving, args=[os.environ["POD_IP"]], daemon=True).start()
+    print("draining, because", wait(sys.argv[1], int(sys.argv[2]), os.environ["POD_IP"]), flush=True)
+    sys.exit(subprocess.call(sys.argv[3:]))
