@@ -3,14 +3,15 @@ WHEEL_PYTHON ?= $(BIN)/python
 DEPLOY_TOOLS := kubernetes-helm=4.2.0 kubernetes-server=1.34.3 etcd=3.4.16
 COMPOSE_TOOL := docker-compose=5.5.1
 
-PACKAGES.test-chart := $(PACKAGES.test) libcap2-bin
+PACKAGES.test-chart := $(PACKAGES.test) libcap2-bin nftables
 PACKAGES.test-deploy := $(PACKAGES.test-chart) $(PACKAGES.setup-vllm)
+PACKAGES.test-controllers := $(PACKAGES.test-deploy)
 PACKAGES.test-images := $(PACKAGES.test) buildah mmdebstrap
 PACKAGES.test-wheel := redis-server
 PACKAGES.test-oldest := $(PACKAGES.test-wheel)
 PACKAGES.system-packages += $(PACKAGES.test-deploy)
 
-.PHONY: wheel test-wheel test-oldest test-chart test-deploy test-images test-objects
+.PHONY: wheel test-wheel test-oldest test-chart test-controllers test-deploy test-images test-objects
 
 wheel: setup ## build a manylinux_2_28 wheel in dist/; WHEEL_PYTHON=python3.12 builds the one for Python 3.12 and newer
 	scripts/build-wheel $(WHEEL_PYTHON)
@@ -21,11 +22,15 @@ test-wheel: setup ## build a wheel, install it with the newest dependencies and 
 test-oldest: setup ## the same with the lower bound of every dependency; downloads several GB for torch
 	KVFERRY_TEST_PYTHON='$(WHEEL_PYTHON)' KVFERRY_TEST_VERSIONS=oldest $(PYTEST) tests/wheel $(ARGS)
 
-test-chart: setup ## install the Helm chart into a local kube-apiserver; as root, also run its pods without engines
+test-chart: setup ## install the Helm chart into a local kube-apiserver; as root, also drain a node under the real controllers
 	scripts/install-tool $(DEPLOY_TOOLS)
-	$(PYTEST) tests/deploy/test_chart.py tests/deploy/test_pods.py -k 'not serve' $(ARGS)
+	$(PYTEST) tests/deploy/test_chart.py tests/deploy/test_controllers.py -m 'not extended' $(ARGS)
 
-test-deploy: setup-vllm ## test-chart, more installs and upgrades, and serve requests with the chart's pods and the compose files; needs root
+test-controllers: setup-vllm ## upgrade, roll back, scale and drain the chart under Kubernetes' controllers and traffic; needs root
+	scripts/install-tool $(DEPLOY_TOOLS)
+	KVFERRY_VLLM_PYTHON='$(abspath $(VLLM_VENV))/bin/python' $(PYTEST) tests/deploy/test_controllers.py $(ARGS)
+
+test-deploy: setup-vllm ## install and upgrade the chart in more ways, and serve requests with the chart's pods and the compose files; needs root
 	@[ "$$(id -u)" = 0 ] || { echo 'make test-deploy needs root, to create namespaces and change users.' >&2; exit 1; }
 	scripts/install-tool $(DEPLOY_TOOLS) $(COMPOSE_TOOL)
 	KVFERRY_VLLM_PYTHON='$(abspath $(VLLM_VENV))/bin/python' $(PYTEST) tests/deploy/test_chart*.py tests/deploy/test_racks.py \

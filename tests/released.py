@@ -11,10 +11,10 @@ COMMIT = "0a052db"
 COMMITS = (COMMIT, "7078a28", "fed1a3c", "4d4d3033")
 
 
-def check_out(directory, commit=COMMIT):
+def check_out(directory, commit=COMMIT, *other_paths):
     """Extract one of ``COMMITS``, and return a command prefix that makes Python import it. Skips without the history."""
     git = shutil.which("git") or pytest.skip("needs git")
-    packages = ("kvferry", "kvstore", "proto", "router", "transfer", "workers")
+    packages = ("kvferry", "kvstore", "proto", "router", "transfer", "workers", *other_paths)
     archive = subprocess.run([git, "archive", commit, *packages], cwd=ROOT, capture_output=True, check=False)
     if archive.returncode:
         pytest.skip(f"needs commit {commit} in the git history")

@@ -30,34 +30,61 @@ _CUSTOM_KINDS = {
     "HTTPRoute": "gateway.networking.k8s.io/v1",
     "BackendTLSPolicy": "gateway.networking.k8s.io/v1",
 }
-_GROUPS = _CUSTOM_KINDS | {"Deployment": "apps/v1", "StatefulSet": "apps/v1", "Ingress": "networking.k8s.io/v1"}
+_GROUPS = _CUSTOM_KINDS | {
+    "Deployment": "apps/v1",
+    "StatefulSet": "apps/v1",
+    "EndpointSlice": "discovery.k8s.io/v1",
+    "Ingress": "networking.k8s.io/v1",
+    "NetworkPolicy": "networking.k8s.io/v1",
+}
 
 
 class ApiServer:
     def __init__(self, http, kubeconfig):
-        self._http, self._kubeconfig = http, kubeconfig
+        self._http = http
+        self.kubeconfig = kubeconfig
 
     def list(self, kind, namespace):
         """Return the objects of a kind, by name."""
-        items = self._http.get(_locate(kind, namespace)).raise_for_status().json()["items"]
+        items = self._http.get(locate(kind, namespace)).raise_for_status().json()["items"]
         return {each["metadata"]["name"]: each for each in items}
 
     def create(self, path, body):
         response = self._http.post(path, json=body, params={"fieldValidation": "Strict"})
         assert response.is_success, response.text
 
+    def patch(self, path, body):
+        response = self._http.patch(path, json=body, headers={"content-type": "application/merge-patch+json"})
+        assert response.is_success, response.text
+
+    def delete(self, path, **options):
+        self._http.delete(path, params=options).raise_for_status()
+
+    def evict(self, namespace, pod):
+        """Request a pod's eviction, and return whether its disruption budget allowed that."""
+        body = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": pod}}
+        response = self._http.post(f"{locate('Pod', namespace)}/{pod}/eviction", json=body)
+        assert response.status_code in (201, 429), response.text
+        return response.is_success
+
+    def watch(self, kind, namespace):
+        """Yield an event for each object of a kind, and then for each change."""
+        params = {"watch": True, "resourceVersion": 0, "timeoutSeconds": 86400}
+        with self._http.stream("GET", locate(kind, namespace), params=params, timeout=None) as response:
+            yield from map(json.loads, response.raise_for_status().iter_lines())
+
     def create_namespace(self, pod_security):
         name = f"test-{secrets.token_hex(4)}"
         self.create(
             "/api/v1/namespaces", {"metadata": {"name": name, "labels": {"pod-security.kubernetes.io/enforce": pod_security}}}
         )
-        self.create(_locate("ServiceAccount", name), {"metadata": {"name": "default"}})
+        self.create(locate("ServiceAccount", name), {"metadata": {"name": "default"}})
         return name
 
     def install(self, namespace, values, *flags, chart=CHART):
         """Install or upgrade the release kvferry, and return Helm's output."""
         arguments = ("upgrade", "--install", "kvferry", chart, f"--namespace={namespace}", *flags)
-        return helm(*arguments, values=values, kubeconfig=self._kubeconfig)
+        return helm(*arguments, values=values, kubeconfig=self.kubeconfig)
 
     def create_pods(self, namespace):
         """Create one pod from each template, with its claims, as the controllers would. Return the workloads' kinds by name."""
@@ -72,15 +99,15 @@ class ApiServer:
                         volume = claim["metadata"]["name"]
                         own = f"{volume}-{name}-{index}"
                         self.create(
-                            _locate("PersistentVolumeClaim", namespace), {"metadata": {"name": own}, "spec": claim["spec"]}
+                            locate("PersistentVolumeClaim", namespace), {"metadata": {"name": own}, "spec": claim["spec"]}
                         )
                         pod["spec"]["volumes"].append({"name": volume, "persistentVolumeClaim": {"claimName": own}})
-                    self.create(_locate("Pod", namespace), pod)
+                    self.create(locate("Pod", namespace), pod)
         return kinds
 
 
 @contextlib.contextmanager
-def run_apiserver(folder):
+def run_apiserver(folder, *, has_custom_kinds=True):
     port, token = free_port(), secrets.token_hex(16)
     subprocess.run([sys.executable, "-m", "kvferry.cli", "certs", folder], check=True)
     (folder / "tokens.csv").write_text(f"{token},test,test,system:masters\n")
@@ -119,10 +146,10 @@ def run_apiserver(folder):
         http = stack.enter_context(httpx.Client(base_url=url, verify=trust, headers=headers, trust_env=False, timeout=60))
         wait_for("/readyz")
         api = ApiServer(http, folder / "kubeconfig")
-        for definition in _list_definitions():
+        for definition in _list_definitions() if has_custom_kinds else ():
             api.create("/apis/apiextensions.k8s.io/v1/customresourcedefinitions", definition)
-        for kind in _CUSTOM_KINDS:
-            wait_for(_locate(kind, "default"))
+        for kind in _CUSTOM_KINDS if has_custom_kinds else ():
+            wait_for(locate(kind, "default"))
         yield api
 
 
@@ -131,7 +158,7 @@ def _pluralize(kind):
     return name.removesuffix("y") + ("ies" if name.endswith("y") else "es" if name.endswith("s") else "s")
 
 
-def _locate(kind, namespace):
+def locate(kind, namespace):
     group = f"apis/{_GROUPS[kind]}" if kind in _GROUPS else "api/v1"
     return f"/{group}/namespaces/{namespace}/{_pluralize(kind)}"
 

@@ -18,7 +18,9 @@ def runtime(tmp_path):
     if os.geteuid() != 0:
         pytest.skip("namespaces and other users need root")
     with contextlib.ExitStack() as stack:
-        yield Runtime(tmp_path, stack)
+        runtime = Runtime(tmp_path, stack)
+        with runtime.on_close:
+            yield runtime
 
 
 @pytest.fixture(scope="session")

@@ -1,118 +1,204 @@
-"""Runs a rendered workload's pod on the stand-in runtime, with the kubelet's volumes, variables, probes and hooks."""
+"""A stand-in for the kubelets of several nodes, which runs the pods that the real scheduler binds to them.
 
-import base64
-import os
-import re
+It has the kubelet's order of init containers and sidecars, its probes, restarts, preStop hooks and grace periods. It enforces
+no resource limits.
+"""
+
+import contextlib
+import subprocess
+import threading
+import time
 from concurrent.futures import ThreadPoolExecutor
-from functools import partial
 
-import httpx
+from tests.deploy.pods import Sandbox
 
-from tests.deploy.helm import find_workload, list_pod_templates
+_CAPACITY = {"cpu": "64", "memory": "512Gi", "pods": "110", "ephemeral-storage": "1Ti", "nvidia.com/gpu": "8", "rdma/hca": "8"}
+_POLL_SECONDS = 0.2
+_MIN_GRACE_SECONDS = 2
+_MIN_BACKOFF_SECONDS = 10
+_MAX_BACKOFF_SECONDS = 300
 
 
-class Pod:
-    """One replica. Construction starts its containers, each after the startup probe of any sidecar before it.
+class Kubelet:
+    """Registers the nodes with the API server.
 
-    In a LeaderWorkerSet, ``worker_index`` is the pod's position in its group.
+    Attributes:
+        nodes: The address of each.
+        workers: Every pod that has run, by its UID.
+        incidents: The containers that crashed, failed a probe or a hook, or outlasted their grace period.
     """
 
-    def __init__(self, runtime, objects, component, index=0, worker_index=0):
-        self._runtime, self._objects = runtime, objects
-        workload = find_workload(objects, component)
-        template, leader = list_pod_templates(workload)[worker_index > 0], f"{workload['metadata']['name']}-{index}"
-        self._spec, self.name = template["spec"], f"{leader}-{worker_index}" if worker_index else leader
-        group = workload["spec"].get("leaderWorkerTemplate")
-        self._injected = {"LWS_LEADER_ADDRESS": leader, "LWS_WORKER_INDEX": str(worker_index)} if group else {}
-        claims = (group or workload["spec"]).get("volumeClaimTemplates", ())
-        volumes = [*self._spec.get("volumes", ()), *({"name": each["metadata"]["name"], "emptyDir": {}} for each in claims)]
-        labels = template["metadata"]["labels"].items()
-        services = [
-            name for (kind, name), each in objects.items() if kind == "Service" and each["spec"]["selector"].items() <= labels
-        ]
-        self.address = runtime.add_host(self.name, *services)
-        self._volumes = {volume["name"]: self._create_volume(volume) for volume in volumes}
-        self._specs = [*self._spec.get("initContainers", ()), *self._spec["containers"]]
-        self.containers = {}
-        for spec in self._specs:
-            self._start(spec)
-            if spec.get("restartPolicy") == "Always":
-                runtime.wait_for(partial(self._probe, spec, "startupProbe"), f"{self.name} has started")
+    def __init__(self, cluster, num_nodes):
+        self.nodes = {f"node-{index}": cluster.network.add_host() for index in range(num_nodes)}
+        self.workers = {}
+        self.incidents = []
+        self._cluster = cluster
+        for name in self.nodes:
+            status = {"capacity": _CAPACITY, "conditions": [{"type": "Ready", "status": "True"}]}
+            metadata = {"name": name, "labels": {"kubernetes.io/hostname": name}}
+            cluster.api.create("/api/v1/nodes", {"metadata": metadata, "status": status})
+            cluster.api.patch(f"/api/v1/nodes/{name}", {"spec": {"taints": []}})
 
-    def is_ready(self):
-        kinds = ("startupProbe", "livenessProbe", "readinessProbe")
-        return all(self._probe(spec, kind) for spec in self._specs for kind in kinds if kind in spec)
+    def sync(self):
+        """Start the pods that have been bound, and stop those that have been deleted."""
+        for pod in self._cluster.list("Pod"):
+            uid = pod["metadata"]["uid"]
+            if "nodeName" not in pod["spec"]:
+                continue
+            if uid not in self.workers:
+                self.workers[uid] = PodWorker(self._cluster, pod)
+                self._cluster.spawn(self.workers[uid].run)
+            self.workers[uid].update(pod)
 
-    def delete(self):
-        """Run the preStop hooks and stop the containers, all at once and then native sidecars. Return the hooks' output."""
-        for container in self.containers.values():
-            container.may_exit = True
+
+class PodWorker:
+    """Runs one pod until it is deleted, and reports its status."""
+
+    def __init__(self, cluster, pod):
+        self.cluster = cluster
+        self.spec = pod["spec"]
+        self.name = pod["metadata"]["name"]
+        self.deleted = threading.Event()
+        self._metadata = pod["metadata"]
+        self._path = f"/api/v1/namespaces/{cluster.namespace}/pods/{self.name}"
+        self._is_on_host = self.spec.get("hostNetwork", False)
+        address = cluster.kubelet.nodes[self.spec["nodeName"]] if self._is_on_host else cluster.network.add_host()
+        self.sandbox = Sandbox(cluster.runtime, self.name, self.spec, address, cluster.read_secret)
+        if not self._is_on_host or self.spec["dnsPolicy"] == "ClusterFirstWithHostNet":
+            self.sandbox.mounts["/etc/resolv.conf"] = (cluster.network.resolver, True)
+        self._init = [ContainerWorker(self, each, is_init=True) for each in self.spec.get("initContainers", ())]
+        self._main = [ContainerWorker(self, each, is_init=False) for each in self.spec["containers"]]
+        self._reported = None
+
+    def update(self, pod):
+        self._metadata = pod["metadata"]
+        self.sandbox.update_secrets()
+        if "deletionTimestamp" in self._metadata:
+            self.deleted.set()
+
+    def run(self):
+        self.cluster.log(f"{self.name} starts on {self.spec['nodeName']} at {self.sandbox.address}")
+        self._report("Pending", is_ready=False)
+        for each in self._init:
+            self.cluster.spawn(each.run)
+            while not (each.has_started or self.deleted.is_set()):
+                self.cluster.sleep(_POLL_SECONDS)
+        for each in self._main:
+            self.cluster.spawn(each.run)
+        while not self.deleted.is_set():
+            self._report("Running", is_ready=all(each.is_ready for each in (*self._init, *self._main)))
+            self.cluster.sleep(_POLL_SECONDS)
+        self._terminate()
+
+    def _terminate(self):
+        self.cluster.log(f"{self.name} terminates")
+        deadline = time.monotonic() + self._metadata["deletionGracePeriodSeconds"]
         with ThreadPoolExecutor() as threads:
-            output = "".join(threads.map(self._stop, self._spec["containers"]))
-        return output + "".join(map(self._stop, self._spec.get("initContainers", ())))
+            list(threads.map(lambda each: each.stop(deadline), self._main))
+        for each in reversed(self._init):
+            each.stop(deadline)
+        if not self._is_on_host:
+            self.cluster.runtime.disconnect(self.sandbox.address)
+        self.cluster.api.delete(self._path, gracePeriodSeconds=0)
+        self.cluster.log(f"{self.name} is gone")
 
-    def _stop(self, spec):
-        container, output = self.containers[spec["name"]], ""
-        if "lifecycle" in spec:
-            hook = container.execute(spec["lifecycle"]["preStop"]["exec"]["command"])
-            output = hook.stdout + hook.stderr
+    def _report(self, phase, *, is_ready):
+        if (phase, is_ready) == self._reported:
+            return
+        self._reported = (phase, is_ready)
+        self.cluster.log(f"{self.name} is {phase} and {'ready' if is_ready else 'not ready'}")
+        now = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
+        condition = {"type": "Ready", "status": str(is_ready), "lastTransitionTime": now}
+        address = self.sandbox.address
+        status = {"phase": phase, "podIP": address, "podIPs": [{"ip": address}], "conditions": [condition]}
+        self.cluster.api.patch(f"{self._path}/status", {"status": status})
+
+
+class ContainerWorker:
+    """Probes and restarts one container. An init container that is no sidecar counts as started once it has succeeded."""
+
+    def __init__(self, pod, spec, *, is_init):
+        self.has_started = False
+        self.is_ready = False
+        self._pod = pod
+        self._spec = spec
+        self._cluster = pod.cluster
+        self._runs_once = is_init and spec.get("restartPolicy") != "Always"
+        self._container = None
+        self._starting = threading.Lock()
+
+    def run(self):
+        backoff = 0
+        while self._start():
+            failed_probe = self._watch()
+            if self._pod.deleted.is_set():
+                return
+            if failed_probe:
+                self._report(f"failed its {failed_probe}")
+                settings = self._pod.spec | self._spec[failed_probe]
+                self.stop(time.monotonic() + settings["terminationGracePeriodSeconds"])
+            elif self._runs_once and self._container.process.returncode == 0:
+                self.has_started = self.is_ready = True
+                return
+            else:
+                self._report(f"exited with {self._container.process.returncode}")
+            self.has_started = self.is_ready = False
+            self._container.kill()
+            self._cluster.sleep(backoff)
+            backoff = min(max(2 * backoff, _MIN_BACKOFF_SECONDS), _MAX_BACKOFF_SECONDS)
+
+    def stop(self, deadline):
+        """Run the preStop hook, send SIGTERM, and send SIGKILL at ``deadline``."""
+        with self._starting:
+            container = self._container
+        if container is None or container.process.poll() is not None:
+            return
+        if "lifecycle" in self._spec:
+            hook = container.spawn(self._spec["lifecycle"]["preStop"]["exec"]["command"])
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                if hook.wait(deadline - time.monotonic()):
+                    self._report("failed its preStop hook")
         container.process.terminate()
-        container.process.wait(self._spec["terminationGracePeriodSeconds"])
-        return output
-
-    def _create_volume(self, volume):
-        group = self._spec["securityContext"]["fsGroup"]
-        if "hostPath" in volume:
-            return volume["hostPath"]["path"]
-        directory = self._runtime.create_directory(0o2777, gid=group)
-        if "emptyDir" not in volume:
-            secret = volume["secret"]
-            data = self._objects["Secret", secret["secretName"]]["data"]
-            for item in secret.get("items") or [{"key": key, "path": key} for key in data]:
-                path = directory / item["path"]
-                path.write_bytes(base64.b64decode(data[item["key"]]))
-                os.chown(path, 0, group)
-                path.chmod(secret["defaultMode"])
-        return directory
-
-    def _start(self, spec):
-        env = dict(self._injected)
-
-        def expand(text):
-            return re.sub(r"\$\((\w+)\)", lambda match: env.get(match[1], match[0]), text)
-
-        for variable in spec.get("env", ()):
-            match variable:
-                case {"valueFrom": {"fieldRef": {"fieldPath": field}}}:
-                    value = {"metadata.name": self.name, "status.podIP": self.address}[field]
-                case {"valueFrom": {"secretKeyRef": {"name": name, "key": key}}}:
-                    value = base64.b64decode(self._objects["Secret", name]["data"][key]).decode()
-                case _:
-                    value = expand(variable["value"])
-            env[variable["name"]] = value
-        security = self._spec["securityContext"] | spec["securityContext"]
-        assert security["runAsUser"] or not security["runAsNonRoot"]
-        mounts = spec.get("volumeMounts", ())
-        container = self.containers[spec["name"]] = self._runtime.create_container(
-            f"{self.name}-{spec['name']}",
-            target=re.search(r"(\w+):[^:]+$", spec["image"])[1],
-            address=self.address,
-            env=env,
-            mounts={mount["mountPath"]: (self._volumes[mount["name"]], mount.get("readOnly", False)) for mount in mounts},
-            uid=security["runAsUser"],
-            gid=security["runAsGroup"],
-            is_read_only=security.get("readOnlyRootFilesystem", False),
-            capabilities=security["capabilities"]["add"],
-        )
-        container.start([expand(word) for word in (*spec["command"], *spec.get("args", ()))])
-
-    def _probe(self, spec, kind):
-        if "exec" in spec[kind]:
-            return self.containers[spec["name"]].execute(spec[kind]["exec"]["command"]).returncode == 0
-        probe = spec[kind]["httpGet"]
-        [port] = [port["containerPort"] for port in spec["ports"] if port["name"] == probe["port"]]
-        url = f"{probe.get('scheme', 'HTTP').lower()}://{self.address}:{port}{probe['path']}"
         try:
-            return httpx.get(url, verify=False, trust_env=False).is_success  # noqa: S501 - as the kubelet does
-        except httpx.TransportError:
-            return False
+            container.process.wait(max(deadline - time.monotonic(), _MIN_GRACE_SECONDS))
+        except subprocess.TimeoutExpired:
+            self._report("outlasted its grace period")
+        container.kill()
+
+    def _start(self):
+        with self._starting:
+            if self._pod.deleted.is_set():
+                return False
+            self._container = self._pod.sandbox.start(self._spec)
+            return True
+
+    def _watch(self):
+        """Probe until the container exits or its pod is deleted. If a probe requires a restart before that, return its kind."""
+        probes = {kind: self._spec[kind] for kind in ("startupProbe", "readinessProbe", "livenessProbe") if kind in self._spec}
+        due = {kind: time.monotonic() + probe.get("initialDelaySeconds", 0) for kind, probe in probes.items()}
+        num_failures = dict.fromkeys(probes, 0)
+        self.has_started = not (self._runs_once or "startupProbe" in probes)
+        while self._container.process.poll() is None and not self._pod.deleted.is_set():
+            for kind, probe in probes.items():
+                if self.has_started == (kind == "startupProbe") or time.monotonic() < due[kind]:
+                    continue
+                due[kind] = time.monotonic() + probe["periodSeconds"]
+                if self._pod.sandbox.probe(self._spec, kind):
+                    num_failures[kind] = 0
+                    self.has_started = True
+                    self.is_ready |= kind == "readinessProbe"
+                    continue
+                num_failures[kind] += 1
+                if num_failures[kind] >= probe["failureThreshold"]:
+                    if kind != "readinessProbe":
+                        return kind
+                    self.is_ready = False
+            if "readinessProbe" not in probes:
+                self.is_ready = self.has_started
+            self._cluster.sleep(_POLL_SECONDS)
+        return None
+
+    def _report(self, what):
+        incident = f"{self._pod.name}/{self._spec['name']} {what}"
+        self._cluster.log(incident)
+        self._cluster.kubelet.incidents.append(incident)

@@ -7,9 +7,8 @@ import httpx
 import pytest
 
 from kvferry.common.values import parse_size
-from tests.deploy.enter import CAPABILITIES
 from tests.deploy.helm import decode, get_container, render
-from tests.deploy.kubelet import Pod
+from tests.deploy.pods import Pod
 from tests.deploy.serving import (
     CPU_ENVIRONMENT,
     VLLM_ARGS,
@@ -22,29 +21,6 @@ from tests.deploy.serving import (
 
 pytestmark = pytest.mark.timeout(1500)
 RDMA = {"enabled": True, "resources": {"rdma/hca": 1}, "allowTcpFallback": True}
-
-
-def test_non_root_sidecar_gets_ipc_lock_and_registers(runtime):
-    objects = render({"rdma": RDMA, "sidecar": {"args": ["--pool-bytes=8MiB"]}})
-    get_container(objects, "decode", "engine").update(image="idle:1", command=["sleep", "infinity"], args=[])
-    redis = Pod(runtime, objects, "kvferry-redis")
-    runtime.wait_for(redis.is_ready, "Redis is ready", 120)
-    router, pod = Pod(runtime, objects, "kvferry-router"), Pod(runtime, objects, "kvferry-decode")
-    sidecar = pod.containers["sidecar"]
-    assert (sidecar.read_status("Uid"), sidecar.read_status("NoNewPrivs")) == ("10001", "1")
-    assert int(sidecar.read_status("CapEff"), 16) == 1 << CAPABILITIES["IPC_LOCK"]
-    # Without the wrapper, the same security context yields no capability.
-    assert re.search(r"CapEff:\s+0+\n", sidecar.execute(["cat", "/proc/self/status"]).stdout)
-
-    def is_listed():
-        try:
-            return pod.name in http.get("/admin/state.json").text
-        except httpx.TransportError:
-            return False
-
-    with open_client(objects, router, "admin-key") as http:
-        runtime.wait_for(is_listed, "the router lists the sidecar", 120)
-    assert "has drained" in pod.delete()
 
 
 def build_vllm_values(model, environment=CPU_ENVIRONMENT):

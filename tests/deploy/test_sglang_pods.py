@@ -7,7 +7,7 @@ import httpx
 import pytest
 
 from tests.deploy.helm import render
-from tests.deploy.kubelet import Pod
+from tests.deploy.pods import Pod
 from tests.deploy.serving import check_serving, check_stream_survives, count_engine_blocks
 from tests.deploy.test_pods import open_client
 from tests.sglang.servers import CPU_ARGUMENTS, CPU_ENVIRONMENT, PYTHON
