@@ -510,6 +510,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "lenders": "kvferry.kvstore.daemon.replication.peers:rank_sources",
         "takers": "kvferry.kvstore.daemon.replication.peers:find_replica_targets",
     },
+    "kvferry.kvstore.objects.runs": {"RunBacklog": "kvferry._released.run_backlog:RunBacklog"},
     # kvferry.router
     "kvferry.router.admin": {"readiness": "kvferry.router.admin.views:readiness"},
     "kvferry.router.backends.proxy.client": {"open_session": "kvferry.router.backends.proxy.http.session:Session"},

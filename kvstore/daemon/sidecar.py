@@ -54,7 +54,7 @@ from kvferry.kvstore.daemon.rpc.connector import ConnectorService
 from kvferry.kvstore.daemon.rpc.services import PoolServices, with_low_priority
 from kvferry.kvstore.daemon.threads import in_own_thread
 from kvferry.kvstore.daemon.tiers.drives import find_hung
-from kvferry.kvstore.daemon.tiers.opening import list_disk_dirs, open_tiers
+from kvferry.kvstore.daemon.tiers.opening import list_disk_dirs, open_bucket_floors, open_tiers
 from kvferry.kvstore.directory import Directory, EmbeddedDirectory
 from kvferry.kvstore.machine_memory import available_memory, free_huge_pages
 from kvferry.kvstore.numa import NumaNode
@@ -122,6 +122,7 @@ class Sidecar:
         address = NodeAddress(NodeId(config.node), self._incarnation)
         socket_dir = resolve_socket_dir(config.socket_dir)
         self._ordering = OrderService(self._order, address, self._directory, self._channels, socket_dir, config.disk_dir)
+        self._bucket = open_bucket_floors(config.object_url, self._order, str(address)) if config.object_url else None
         self._connector = ConnectorService(self._channels, self._data_port, f"handoffs-{self._incarnation}", config.role)
         stack.push_async_callback(self._connector.close)
         limiter = RateLimiter(config.max_send_rate) if config.max_send_rate else None
@@ -160,6 +161,8 @@ class Sidecar:
             async with self._group:
                 self._spawn(*primary.loops, self._drain.run, partial(self._links.run, prober), self._fabric.run)
                 self._spawn(self._ordering.run)
+                if self._bucket is not None:
+                    self._spawn(self._bucket.run)
                 if config.disk_dir:
                     self._spawn(UnopenedDisks(self._order, config.disk_dir, self._list_opened_dirs).run)
                 self._spawn(partial(self._data_port.run, lambda: [pool.node for pool in self._pools.values()]))
@@ -249,6 +252,8 @@ class Sidecar:
 
         The only pool also takes the existing directories of further ranks, because vLLM may not tell how many engines there are.
         """
+        if self._bucket is not None:
+            await self._bucket.wait_for_start()
         quotas = tuple(replace(each, bytes=each.bytes * num_ranks) for each in self._config.quota)
         config = replace(self._config, pool_bytes=self._config.store_bytes * num_ranks, quota=quotas)
         disk_dirs = list_disk_dirs(config.disk_dir, rank, range(local_rank, local_rank + num_ranks)) if config.disk_dir else []
@@ -308,9 +313,9 @@ class Sidecar:
             if is_ordered:
                 kind = partial(kind, order=self._order)
             if has_tiers:
-                opening = partial(
-                    open_tiers, config, memory.arena.array, stack, disk_dirs=disk_dirs, hung=await find_hung(disk_dirs)
-                )
+                hung = await find_hung(disk_dirs)
+                arena = memory.arena.array
+                opening = partial(open_tiers, config, arena, stack, disk_dirs=disk_dirs, hung=hung, floors=self._bucket)
                 kind = partial(kind, open_tiers=opening)
             node: BasePool = kind(
                 NodeAddress(NodeId(config.node), self._incarnation),

@@ -13,7 +13,7 @@ import asyncio
 import logging
 import os
 import secrets
-from collections.abc import AsyncIterator, Awaitable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Sequence
 from datetime import timedelta
 from enum import Enum
 from random import Random
@@ -121,6 +121,13 @@ class Bucket:
         except FileNotFoundError:
             return None
 
+    async def read_small(self, name: str) -> bytes:
+        """Download an object for which no prompt waits, or return no bytes if it does not exist."""
+        try:
+            return (await self._request(Ask.INSPECT, _treat_denied_as_missing(self._get(name)), _BACKGROUND_SECONDS)).tobytes()
+        except FileNotFoundError:
+            return b""
+
     async def read_end(self, found: ObjectInfo, nbytes: int) -> bytes | None:
         """Download the last ``nbytes`` of an object, or return None if it no longer exists. A refusal is an error."""
         if not found.nbytes:
@@ -177,8 +184,15 @@ class Bucket:
         await self.remove(name)
         return existed
 
-    async def list_pages(self, folder: str | None = None) -> AsyncIterator[list[ObjectInfo]]:
-        """Yield the objects in a folder and its subfolders, or all objects."""
+    async def list_folders(self) -> list[str]:
+        try:
+            found = await self._request(Ask.LIST, obstore.list_with_delimiter_async(self._store), _BACKGROUND_SECONDS)
+        except FileNotFoundError:
+            return []
+        return list(found["common_prefixes"])
+
+    async def list_pages(self, folder: str) -> AsyncGenerator[list[ObjectInfo]]:
+        """Yield the objects in a folder and its subfolders."""
         pages = aiter(obstore.list(self._store, folder, chunk_size=_PAGE_OBJECTS))
         try:
             while True:

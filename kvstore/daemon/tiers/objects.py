@@ -23,14 +23,33 @@ from kvferry.common.logs import shown
 from kvferry.common.protocol.extra_keys import may_have_extras
 from kvferry.errors import KvferryError, PeerUnavailableError
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
+from kvferry.kvstore.daemon.erasing.objects import BucketFloors
+from kvferry.kvstore.daemon.order.gate import hash_tenant
 from kvferry.kvstore.daemon.pools.store import Store
 from kvferry.kvstore.daemon.threads import OwnThreads
 from kvferry.kvstore.daemon.tiers.costs import Cost, CostModel
+from kvferry.kvstore.daemon.tiers.pending_runs import PendingRuns
 from kvferry.kvstore.daemon.tiers.slots import BATCH_BYTES, SlotBuffer, fill
 from kvferry.kvstore.objects.bucket import Ask, Bucket
 from kvferry.kvstore.objects.rechecks import Rechecks
-from kvferry.kvstore.objects.runs import RUN_BLOCKS, Run, RunBacklog, checksummed, folder_of, locate_extras, name_of, sound
+from kvferry.kvstore.objects.runs import (
+    REFRESH_SECONDS,
+    RUN_BLOCKS,
+    TRAILER_BYTES,
+    UNKNOWN_ORIGIN,
+    Origin,
+    Run,
+    checksummed,
+    folder_of,
+    locate_extras,
+    name_of,
+    read_origin,
+    sound,
+)
+from kvferry.kvstore.objects.sweep import fetch_origin, run_each
 from kvferry.kvstore.objects.window import MIN_UPLOADS, UploadWindow
+from kvferry.kvstore.order.stamps import SECOND
+from kvferry.kvstore.value_heads import VALUES_MODEL, is_head
 from kvferry.node import TierUse
 from kvferry.transfer.regions import Bytes
 from kvferry.types import BlockId, OwnerId
@@ -53,13 +72,8 @@ _MAX_READ_BYTES = 128 << 20
 _MAX_TOTAL_READS = 256
 _MAX_TOTAL_READ_BYTES = 256 << 20
 _MAX_INTERRUPTED = 1024
-# Half of a day, which is the shortest expiry that S3 offers.
-_REFRESH_SECONDS = 12 * 3600.0
-# A request this often keeps the token fresh, so that a lookup seldom waits for the identity provider.
-_KEEP_ALIVE_SECONDS = 30.0
 # Limit copying and checksumming so that the engine keeps the other cores.
 _THREADS = 2
-_MAX_DELETED_AT_ONCE = 64
 
 
 class _Owner(Protocol):
@@ -75,11 +89,12 @@ class _Owner(Protocol):
 class _Pool:
     """The tier's state for one pool generation."""
 
-    def __init__(self, store: Store, now: float) -> None:
+    def __init__(self, store: Store, arena: Bytes, now: float) -> None:
         layout = store.layout
         self.store = store
         self.folder = folder_of(store.stored_layout, store.fingerprint)
-        self.backlog = RunBacklog()
+        self.backlog = PendingRuns(store, partial(is_head, arena, layout))
+        self.has_only_values = store.fingerprint.model.startswith(VALUES_MODEL)
         self.rechecks = Rechecks(now)
         store.ask(lambda pool, _: pool.spare_for_copies())
         self.slots = SlotBuffer(layout, layout.block_bytes, 1, store.stored_layout)  # Provides the format for downloaded objects.
@@ -92,9 +107,24 @@ class _Pool:
 
 
 class ObjectTier:
-    """The object tier of one pool, and a source for ``Restorer``. Event loop only."""
+    """The object tier of one pool, and a source for ``Restorer``. Event loop only.
 
-    def __init__(self, node: _Owner, arena: Bytes, bucket: Bucket, clock: Clock) -> None:
+    Args:
+        floors: The erases to apply, if the pool belongs to a sidecar.
+        is_dead: Returns whether a block in memory has been erased.
+    """
+
+    def __init__(
+        self,
+        node: _Owner,
+        arena: Bytes,
+        bucket: Bucket,
+        clock: Clock,
+        floors: BucketFloors | None = None,
+        is_dead: Callable[[BlockKey], bool] = lambda _: False,
+    ) -> None:
+        self._floors = floors
+        self._is_dead = is_dead
         self._node = node
         self._arena = arena
         self._bucket = bucket
@@ -106,6 +136,8 @@ class ObjectTier:
         self._timed_out_at = -math.inf
         self._numbers = count(1)
         self._cost = Cost()
+        if floors is not None:
+            floors.order.on_floor.append(self._drop_buffers)
 
     def use(self) -> TierUse | None:
         """Return the counters, or None before the first worker. A corrupt object counts with all its blocks."""
@@ -137,8 +169,8 @@ class ObjectTier:
 
     def note_use(self, keys: Sequence[BlockKey]) -> None:
         """Check in the background that the bucket still has the cached part of a prefix."""
-        if len(keys) >= RUN_BLOCKS and (pool := self._current()) is not None:
-            pool.rechecks.add(pool.backlog.select_ends(keys[: pool.store.count_prefix(keys)]))
+        if len(keys) >= RUN_BLOCKS and (pool := self._current()) is not None and not pool.has_only_values:
+            pool.rechecks.add(pool.backlog.select_ends(keys))
 
     def find_min_blocks(self, num_keys: int, stored: int) -> int | None:
         """Return how many of a prefix's blocks the bucket must have for a restore to pay off, or None if none can."""
@@ -163,7 +195,8 @@ class ObjectTier:
     async def has_run(self, folder: str, keys: Sequence[BlockKey]) -> bool:
         """Return whether a format's ``folder`` has the run that ends ``keys``. A failing bucket has none."""
         with contextlib.suppress(KvferryError):  # The bucket logs its errors.
-            return await self._bucket.has(name_of(folder, keys))
+            if await self._bucket.has(name_of(folder, keys)):
+                return self._floors is None or await self._floors.catch_up(_READ_SECONDS)
         return False
 
     async def read_run(self, folder: str, keys: Sequence[BlockKey], block_bytes: int, started: float) -> Bytes | None:
@@ -194,7 +227,7 @@ class ObjectTier:
         has_extras = may_have_extras(pool.store.fingerprint)
         first_end = first_block // RUN_BLOCKS * RUN_BLOCKS + RUN_BLOCKS - 1
         # HiCache stores batches, so its runs can end in any page.
-        ends = list(keys[first_block:] if has_extras else keys[first_end::RUN_BLOCKS])
+        ends = keys[first_block:] if has_extras else keys[first_end::RUN_BLOCKS]
         existed: list[bool | None] = []
 
         async def delete_runs(end: BlockKey) -> None:
@@ -203,11 +236,7 @@ class ObjectTier:
                 await self._bucket.remove(name)
                 existed.append(True)
 
-        while ends:  # From the end, so that a prefix whose deletion fails can still be found.
-            for error in await asyncio.gather(*map(delete_runs, ends[-_MAX_DELETED_AT_ONCE:]), return_exceptions=True):
-                if error is not None:
-                    raise error
-            del ends[-_MAX_DELETED_AT_ONCE:]
+        await run_each(delete_runs, ends[::-1])  # From the end, so that a prefix whose deletion fails can still be found.
         if None in existed and True not in existed and not await self._bucket.may_read():
             why = "it accepted the deletion, but answers 403 to reads"
             raise PeerUnavailableError("cannot tell whether the object store had the prefix", why=why, hint="Grant s3:GetObject.")
@@ -215,17 +244,15 @@ class ObjectTier:
 
     async def run(self) -> None:
         """Upload cached blocks until cancelled."""
-        async with asyncio.TaskGroup() as group:
-            group.create_task(self._keep_alive())
-            while True:
-                if (pool := self._current()) is not None:
-                    await self._upload_backlog(pool)
-                await asyncio.sleep(_POLL_SECONDS)
+        while True:
+            if (pool := self._current()) is not None:
+                await self._upload_backlog(pool)
+            await asyncio.sleep(_POLL_SECONDS)
 
     async def flush(self) -> None:
         """Wait until the pool's complete runs are uploaded, or until the bucket fails."""
         while (pool := self._current()) is not None and self._bucket.works(Ask.INSPECT, Ask.WRITE):
-            if not self._find_due(pool, 1):
+            if not await self._find_due(pool, 1):
                 return
             await asyncio.sleep(_POLL_SECONDS)
 
@@ -234,14 +261,6 @@ class ObjectTier:
         self._bucket.close()
         await asyncio.to_thread(self._threads.shutdown)
 
-    async def _keep_alive(self) -> None:
-        while self._current() is None:  # noqa: ASYNC110 - the uploader polls for the first worker too
-            await asyncio.sleep(_POLL_SECONDS)
-        while True:
-            with contextlib.suppress(KvferryError):  # The bucket logs its errors.
-                await self._bucket.inspect("keep-alive")
-            await asyncio.sleep(_KEEP_ALIVE_SECONDS)
-
     async def _restore(self, pool: _Pool, keys: Sequence[BlockKey], stored: int, namespace: Namespace) -> int:
         if not self._node.serves(pool.store):  # A new generation may own the arena by now.
             return stored
@@ -249,7 +268,7 @@ class ObjectTier:
         started = self._clock.now()
         deadline = started + _READ_SECONDS
         try:
-            read = partial(self._read, pool, keys, deadline=deadline)
+            read = partial(self._read, pool, keys, deadline=deadline, tenant=hash_tenant(namespace))
             restored = await fill(pool.store, self._arena, owner, keys, stored, read, namespace=namespace)
         except KvferryError:  # The bucket logs its errors.
             return stored
@@ -266,11 +285,13 @@ class ObjectTier:
         if len(self._interrupted) > _MAX_INTERRUPTED:
             del self._interrupted[next(iter(self._interrupted))]
 
-    def _find_due(self, pool: _Pool, max_runs: int, skip: Collection[BlockKey] = ()) -> tuple[Run, ...]:
+    async def _find_due(self, pool: _Pool, max_runs: int, skip: Collection[BlockKey] = ()) -> list[Run]:
         """Return the runs to upload next: new ones, and then those that are to be checked again."""
-        pool.backlog.follow(pool.store.changes(pool.backlog.position))
+        if pool.has_only_values:
+            return []
+        await pool.backlog.catch_up()
         while True:
-            runs = pool.backlog.next(max_runs, skip)
+            runs = pool.backlog.list_oldest(max_runs, skip)
             if not (ends := pool.rechecks.take(max_runs - len(runs), self._clock.now())):
                 return runs
             pool.backlog.requeue(ends)
@@ -279,7 +300,7 @@ class ObjectTier:
         """Return the state for the current pool generation, or None if there is none."""
         store = self._node.store_or_none
         if store is not None and (self._pool is None or self._pool.store is not store):
-            self._pool = _Pool(store, self._clock.now())
+            self._pool = _Pool(store, self._arena, self._clock.now())
         return self._pool if store is not None else None
 
     async def _upload_backlog(self, pool: _Pool) -> None:
@@ -288,7 +309,7 @@ class ObjectTier:
         async with asyncio.TaskGroup() as group:
             while self._node.store_or_none is pool.store and self._bucket.works(Ask.INSPECT, Ask.WRITE):
                 max_uploads = MIN_UPLOADS if pool.num_reads else pool.window.size  # A request waits for the restore.
-                for run in self._find_due(pool, max_uploads - len(uploads), skip=uploads):
+                for run in await self._find_due(pool, max_uploads - len(uploads), skip=uploads):
                     uploads[run[-1].key] = group.create_task(self._upload(pool, run))
                 if not uploads:
                     break
@@ -300,34 +321,67 @@ class ObjectTier:
         """Upload a run unless it exists and is recent. After a failure, it stays in the backlog."""
         name = name_of(pool.folder, [run[-1].key])
         try:
-            found = await self._bucket.inspect(name)
-            is_recent = found is not None and time.time() - found.modified_at < _REFRESH_SECONDS
-            if is_recent or await self._write(pool, run, name):
-                pool.backlog.done(run)
+            if await self._is_uploaded(pool, run, name) or await self._write(pool, run, name):
+                pool.backlog.remove(run)
                 return
         except KvferryError:  # The bucket logs its errors.
             pool.window.record_failure()
         await asyncio.sleep(_POLL_SECONDS)  # Delay the retry.
 
-    async def _write(self, pool: _Pool, run: Run, name: str) -> bool:
-        """Copy a run out of the arena and store it. Return False if it changed before the copy was complete."""
-        blocks = [block for block in pool.store.find([stored.key for stored in run]) if block is not None]
-        if len(blocks) < len(run):
+    async def _is_uploaded(self, pool: _Pool, run: Run, name: str) -> bool:
+        """Return whether the bucket has a run that is neither erased nor about to expire."""
+        found = await self._bucket.inspect(name)
+        if found is None or time.time() - found.modified_at > REFRESH_SECONDS:
             return False
-        buffer, records = await self._in_thread(lambda: _gather(self._arena, run, blocks, pool))
-        pool.backlog.follow(pool.store.changes(pool.backlog.position))
-        if self._node.store_or_none is not pool.store or not pool.backlog.unchanged(run):
+        if not (floor := self._find_floor(pool, self._describe_origin(pool, run).tenant)):
+            return True
+        origin = await fetch_origin(self._bucket, found)
+        return origin is not None and origin.stamp >= floor
+
+    async def _write(self, pool: _Pool, run: Run, name: str) -> bool:
+        """Copy a run out of the arena and store it. Return False if it changed before the copy was complete, or is erased."""
+        floors = self._floors
+        if floors is not None and not floors.is_current:
+            return False
+        keys = [stored.key for stored in run]
+        blocks = [block for block in pool.store.find(keys) if block is not None]
+        if len(blocks) < len(run) or any(map(self._is_dead, keys)):
+            return False
+        origin = self._describe_origin(pool, run)
+        with pool.backlog.watching(run) as is_unchanged:
+            buffer, records = await self._in_thread(lambda: _gather(self._arena, run, blocks, pool, origin))
+            await pool.backlog.catch_up()
+        if self._node.store_or_none is not pool.store or not is_unchanged() or self._is_dead(keys[0]):
             return False
         started = self._clock.now()
-        await self._bucket.write(name, (buffer.memory.data, records))
+        with floors.uploading(name, origin) if floors else contextlib.nullcontext():
+            await self._bucket.write(name, (buffer.memory.data, records))
         pool.window.record_success(self._clock.now() - started)
         pool.spare_buffers.append(buffer)
         pool.rechecks.record_upload()
         pool.written += len(run)
         return True
 
+    def _describe_origin(self, pool: _Pool, run: Run) -> Origin:
+        blocks = [block for each in run if (block := pool.store.peek(each.key)) is not None]
+        if self._floors is None or not blocks:
+            return UNKNOWN_ORIGIN
+        tenant = hash_tenant(max(block.namespace for block in blocks))  # Some may have none yet.
+        stamp = self._floors.order.clock.stamp()
+        age = self._clock.now() - min(block.stored_at for block in blocks)
+        # Rounding must not put a run that is alive below a floor.
+        return Origin(tenant, max(stamp - int(age * SECOND), self._find_floor(pool, tenant)))
+
+    def _find_floor(self, pool: _Pool, tenant: int) -> int:
+        return 0 if self._floors is None else self._floors.order.floors.find_stamp(pool.store.weights, tenant)
+
+    def _drop_buffers(self) -> None:
+        """Free the buffers, which may still hold erased blocks."""
+        if self._pool is not None:
+            self._pool.spare_buffers.clear()
+
     async def _read(
-        self, pool: _Pool, keys: Sequence[BlockKey], first: int, deadline: float
+        self, pool: _Pool, keys: Sequence[BlockKey], first: int, deadline: float, tenant: int
     ) -> AsyncGenerator[tuple[SlotBuffer, int]]:
         """Yield (buffer, number of blocks) for ``keys[first:]`` with read-ahead, until a run is missing, corrupt or late."""
         size = pool.store.layout.block_bytes
@@ -338,7 +392,7 @@ class ObjectTier:
         async def read_next() -> Bytes | None:
             """Start as many reads as the limits allow, and return the result of the first."""
             while runs and (not reading or (len(reading) < pool.read_at_once and pool.num_reads < pool.max_reads)):
-                reading.append(asyncio.create_task(self._get(pool, runs.popleft(), deadline)))
+                reading.append(asyncio.create_task(self._get(pool, runs.popleft(), deadline, tenant)))
                 pool.num_reads += 1
             try:
                 return await reading.popleft()
@@ -362,15 +416,19 @@ class ObjectTier:
                 task.cancel()
             await asyncio.gather(*reading, return_exceptions=True)
 
-    async def _get(self, pool: _Pool, keys: Sequence[BlockKey], deadline: float) -> Bytes | None:
-        """Download and verify a run. Return None if it is missing, corrupt or late."""
+    async def _get(self, pool: _Pool, keys: Sequence[BlockKey], deadline: float, tenant: int) -> Bytes | None:
+        """Download and verify a run for a request of ``tenant``. Return None if it is missing, corrupt, erased or late."""
         name = name_of(pool.folder, keys)
         with contextlib.suppress(KvferryError):  # The bucket logs its errors.
-            data = await self._bucket.read(name, deadline - self._clock.now())
-            if data is None or await self._in_thread(lambda: sound(data, keys, pool.store.layout.block_bytes)):
-                return data
-            log.warning("deleting a corrupt object: %s", shown(name=name))
-            pool.damaged += len(keys)
+            if (data := await self._bucket.read(name, deadline - self._clock.now())) is None:
+                return None
+            if await self._in_thread(lambda: sound(data, keys, pool.store.layout.block_bytes)):
+                origin = read_origin(data[-TRAILER_BYTES:].tobytes())
+                if origin.stamp >= self._find_floor(pool, origin.tenant or tenant):
+                    return data
+            else:
+                log.warning("deleting a corrupt object: %s", shown(name=name))
+                pool.damaged += len(keys)
             await self._bucket.remove(name)
         return None
 
@@ -379,11 +437,11 @@ class ObjectTier:
             return await asyncio.get_running_loop().run_in_executor(self._threads, work)
 
 
-def _gather(arena: Bytes, run: Run, blocks: Sequence[BlockId], pool: _Pool) -> tuple[SlotBuffer, bytes]:
+def _gather(arena: Bytes, run: Run, blocks: Sequence[BlockId], pool: _Pool, origin: Origin) -> tuple[SlotBuffer, bytes]:
     """Copy blocks from the arena into a buffer, and return it with their checksum records."""
     try:
         buffer = pool.spare_buffers.pop()  # Taken only now, so that runs that wait for a thread use no memory.
     except IndexError:
         buffer = SlotBuffer(pool.store.layout, pool.store.layout.block_bytes, RUN_BLOCKS, pool.store.stored_layout)
     buffer.fill(arena, blocks)
-    return buffer, checksummed(run, buffer.memory)
+    return buffer, checksummed(run, buffer.memory, origin)

@@ -7,15 +7,19 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from kvferry.clock import Clock, SystemClock
 from kvferry.config import DaemonConfig
 from kvferry.errors import ConfigError
+from kvferry.kvstore.daemon.order.state import Order
 from kvferry.kvstore.daemon.pools.cache import CachePool
 from kvferry.kvstore.daemon.tiers.disk import DiskTier
 from kvferry.kvstore.daemon.tiers.drives import lock_working_folders
 from kvferry.transfer.regions import Bytes
 
 if TYPE_CHECKING:
+    from kvferry.kvstore.daemon.erasing.objects import BucketFloors
     from kvferry.kvstore.daemon.tiers.objects import ObjectTier
+    from kvferry.kvstore.objects.bucket import Bucket
 
 __all__ = ["list_disk_dirs", "open_tiers"]
 
@@ -27,6 +31,7 @@ def open_tiers(
     node: CachePool,
     disk_dirs: Sequence[Path] = (),
     hung: Sequence[Path] = (),
+    floors: BucketFloors | None = None,
 ) -> tuple[DiskTier | None, ObjectTier | None]:
     """Open the tiers that ``config`` names, until ``stack`` is closed. Raises ConfigError if one cannot be used.
 
@@ -39,15 +44,29 @@ def open_tiers(
         disk = DiskTier(node, arena, first, config.disk_bytes, config.disk_write, folders[1:], failed)
         stack.push_async_callback(disk.close)
     if config.object_url:
-        try:
-            from kvferry.kvstore.daemon.tiers.objects import ObjectTier  # optional dependency
-            from kvferry.kvstore.objects.bucket import Bucket
-        except ModuleNotFoundError as error:
-            hint = "Install it: pip install 'kvferry[object]'."
-            raise ConfigError("--object-url needs the obstore package", why=str(error), hint=hint) from error
-        objects = ObjectTier(node, arena, Bucket(config.object_url, node.clock), node.clock)
+        bucket = floors.bucket if floors else _open_bucket(config.object_url, node.clock)
+        from kvferry.kvstore.daemon.tiers.objects import ObjectTier  # optional dependency
+
+        objects = ObjectTier(node, arena, bucket, node.clock, floors, node.is_dead)
         stack.push_async_callback(objects.close)
     return disk, objects
+
+
+def open_bucket_floors(url: str, order: Order, name: str) -> BucketFloors:
+    """Return a sidecar's link to its bucket, which all its pools share. Raises ConfigError if that cannot be used."""
+    bucket = _open_bucket(url, SystemClock())
+    from kvferry.kvstore.daemon.erasing.objects import BucketFloors  # optional dependency
+
+    return BucketFloors(order, bucket, name)
+
+
+def _open_bucket(url: str, clock: Clock) -> Bucket:
+    try:
+        from kvferry.kvstore.objects.bucket import Bucket
+    except ModuleNotFoundError as error:
+        hint = "Install it: pip install 'kvferry[object]'."
+        raise ConfigError("--object-url needs the obstore package", why=str(error), hint=hint) from error
+    return Bucket(url, clock)
 
 
 def list_disk_dirs(base: Path, rank: int, local_ranks: Sequence[int]) -> list[Path]:

@@ -64,6 +64,10 @@ class ObjectStore:
         start = -options["range"]["suffix"] if options else 0
         return SimpleNamespace(meta=meta, bytes_async=partial(asyncio.sleep, 0, self.objects[name][start:]))
 
+    async def get_range_async(self, _, name, start, end):
+        await self.head_async(_, name)
+        return self.objects[name][start:end]
+
     async def put_async(self, _, name, parts, **__):
         await self._respond()
         self.objects[name] = b"".join(parts)

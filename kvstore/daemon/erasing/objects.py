@@ -1,0 +1,194 @@
+"""Exchanges floors with the bucket, and deletes the objects below them.
+
+Finding a tenant's objects takes a request for each object, so the sidecars leave it to one of them, which the ledger names.
+That only saves requests: two that sweep at once do no harm, and one that stops renewing its claim is replaced.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+from collections import deque
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass, replace
+
+from kvferry.common.waiting import wait_for_event
+from kvferry.errors import KvferryError, PeerUnavailableError
+from kvferry.kvstore.daemon.erasing.eraser import Eraser
+from kvferry.kvstore.daemon.order.state import Order
+from kvferry.kvstore.disk.dead_records import Cutoffs
+from kvferry.kvstore.objects.bucket import Ask, Bucket
+from kvferry.kvstore.objects.ledger import LEDGER_NAME, Ledger
+from kvferry.kvstore.objects.runs import REFRESH_SECONDS, RUN_BLOCKS, Origin
+from kvferry.kvstore.objects.sweep import BucketSweep
+from kvferry.kvstore.order.floors import Floor, Scope
+from kvferry.kvstore.order.stamps import SECOND
+
+_SYNC_SECONDS = 5.0  # This also keeps the token fresh, so that a lookup seldom waits for the identity provider.
+_RETRY_SECONDS = 1.0
+_START_SECONDS = 2.0
+_CURRENT_SECONDS = 60.0
+_SETTLE_SECONDS = 0.3  # Of several claims within this time, the last one stands.
+_CLAIM_SECONDS = 15.0
+# Longer than a sidecar can upload without hearing of a floor.
+_RECENT_SECONDS = 2 * _CURRENT_SECONDS
+_MAX_RECENT = 1 << 16
+_SLICE = 1024
+
+
+@dataclass(slots=True)
+class _Upload:
+    name: str
+    origin: Origin
+    started_at: float
+    is_finished: bool = False
+
+
+class BucketFloors:
+    """Connects ``order`` to ``bucket`` for all pools of the sidecar with the unique ``name``. Event loop only."""
+
+    def __init__(self, order: Order, bucket: Bucket, name: str) -> None:
+        self.order = order
+        self.bucket = bucket
+        self._name = name
+        self._now = asyncio.get_running_loop().time
+        self._eraser = Eraser("object store", order, self._sweep)
+        self._ledger = Ledger()
+        self._started_at = self._now()
+        self._changed_at = self._now()
+        self._read_at = -math.inf
+        self._swept: dict[Scope, int] = {}
+        self._syncing = asyncio.Lock()
+        self._has_tried = asyncio.Event()
+        self._is_sweeping = False
+        self._uploads: deque[_Upload] = deque(maxlen=_MAX_RECENT)
+        self._folders_without_values: set[str] = set()
+
+    @property
+    def is_current(self) -> bool:
+        """Whether the bucket's floors were read recently enough to use it."""
+        return self._now() - self._read_at < _CURRENT_SECONDS
+
+    async def run(self) -> None:
+        """Work until cancelled."""
+        if self.order.storage is not None:
+            await self.order.storage.wait_until_loaded()
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._eraser.run())
+            while True:
+                with contextlib.suppress(KvferryError):  # The bucket logs its errors.
+                    await self._sync()
+                self._has_tried.set()
+                await asyncio.sleep(_SYNC_SECONDS if self.is_current else _RETRY_SECONDS)
+
+    async def wait_for_start(self) -> None:
+        """Wait briefly for the first reading. A floor that a sidecar learns later also covers what it has stored by then."""
+        await wait_for_event(self._has_tried, max(0.0, self._started_at + _START_SECONDS - self._now()))
+
+    async def catch_up(self, seconds: float) -> bool:
+        """Read the floors unless they are current, and return whether they are."""
+        if not self.is_current:
+            with contextlib.suppress(KvferryError, TimeoutError):
+                async with asyncio.timeout(seconds), self._syncing:
+                    if not self.is_current:
+                        await self._read()
+        return self.is_current
+
+    @contextlib.contextmanager
+    def uploading(self, name: str, origin: Origin) -> Iterator[None]:
+        """Remember an upload, which another sidecar's sweep may pass before it lands."""
+        upload = _Upload(name, origin, self._now())
+        while self._uploads and self._uploads[0].started_at < upload.started_at - _RECENT_SECONDS:
+            self._uploads.popleft()
+        self._uploads.append(upload)
+        try:
+            yield
+        finally:
+            upload.is_finished = True
+
+    async def _read(self) -> Ledger:
+        ledger = Ledger.decode(await self.bucket.read_small(LEDGER_NAME))
+        self._read_at = self._now()
+        if ledger != self._ledger:
+            self._ledger = ledger
+            self._changed_at = self._now()
+            self._note_swept(ledger.swept)
+            for scope, stamp in ledger.floors.items():
+                self.order.learn(Floor(scope, stamp))
+        return ledger
+
+    async def _sync(self) -> bool:
+        """Merge with the ledger, and take, renew or release the claim. Return whether this sidecar has it."""
+        async with self._syncing:
+            found = await self._read()
+            sweeper = found.sweeper
+            if sweeper in ("", self._name) or self._now() - self._changed_at > _CLAIM_SECONDS:
+                sweeper = self._name if self._is_sweeping else ""
+            floors = {floor.scope: floor.stamp for floor in self.order.floors if not floor.scope.marker}
+            merged = Ledger(floors, dict(self._swept), sweeper, found.stamp)
+            stamp = self.order.clock.stamp()
+            may_expire = bool(floors) and stamp - found.stamp > REFRESH_SECONDS * SECOND
+            if merged != found or sweeper == self._name or may_expire:
+                await self.bucket.write(LEDGER_NAME, [replace(merged, stamp=stamp).encode()])
+            return sweeper == self._name
+
+    async def _sweep(self, cutoffs: Cutoffs) -> None:
+        erases = {floor: cutoff for floor, cutoff in cutoffs.items() if not floor.scope.marker}
+        own = BucketSweep(self.bucket, {floor.scope: cutoff for floor, cutoff in erases.items()}, self._count_erased)
+        try:
+            if erases:
+                await self._sweep_in_turn({floor.scope: floor.stamp for floor in erases})
+                await self._sweep_uploads(own)
+            if len(erases) < len(cutoffs):
+                await own.remove_values(self._folders_without_values)
+        except PeerUnavailableError as error:
+            if self.bucket.works(Ask.LIST):
+                raise
+            raise PeerUnavailableError(error.what, why=f"it cannot be listed (s3:ListBucket): {error.why}") from None
+
+    async def _sweep_in_turn(self, floors: Mapping[Scope, int]) -> None:
+        """Return once this sidecar or another has swept the whole bucket for ``floors``."""
+
+        def find_pending() -> dict[Scope, int]:
+            return {scope: stamp for scope, stamp in floors.items() if self._swept.get(scope, 0) < stamp}
+
+        self._eraser.left.clear()
+        self._is_sweeping = bool(find_pending())
+        try:
+            while find_pending():
+                has_claim = await self._sync()
+                await asyncio.sleep(_SETTLE_SECONDS if has_claim else _RETRY_SECONDS)
+                if has_claim and await self._sync() and (pending := find_pending()):
+                    sweep = BucketSweep(self.bucket, pending, self._count_erased)
+                    await sweep.sweep_all(await self._measure_clock_lead())
+                    self._eraser.left = sweep.left
+                    self._note_swept(pending)
+        except KvferryError:
+            self._is_sweeping = False
+            await self._sync()  # Another sidecar may have the permission or the route that this one lacks.
+            raise
+        self._is_sweeping = False
+        await self._sync()
+
+    async def _sweep_uploads(self, sweep: BucketSweep) -> None:
+        dead = []
+        for number, upload in enumerate(list(self._uploads)):
+            if upload.origin.stamp < sweep.find_stamp(upload.name, upload.origin.tenant):
+                dead.append(upload)
+            if not number % _SLICE:
+                await asyncio.sleep(0)
+        while not all(upload.is_finished for upload in dead):  # noqa: ASYNC110 - each has a timeout
+            await asyncio.sleep(_SETTLE_SECONDS)
+        await sweep.sweep_names(list({upload.name: None for upload in dead}))
+
+    async def _measure_clock_lead(self) -> int | None:
+        found = await self.bucket.inspect(LEDGER_NAME)  # It has just been written.
+        return None if found is None else self.order.clock.stamp() - int(found.modified_at * SECOND)
+
+    def _note_swept(self, swept: Mapping[Scope, int]) -> None:
+        for scope, stamp in swept.items():
+            self._swept[scope] = max(stamp, self._swept.get(scope, 0))
+
+    def _count_erased(self) -> None:
+        self._eraser.num_erased += RUN_BLOCKS

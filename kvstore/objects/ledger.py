@@ -1,0 +1,51 @@
+"""The object in which a bucket records its erases, for sidecars that meet no peer that knows them. Pure."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass, field
+
+import xxhash
+
+from kvferry.kvstore.order.floors import Scope
+
+LEDGER_NAME = "erasures"
+
+
+@dataclass(frozen=True)
+class Ledger:
+    """Any sidecar may overwrite it, and each puts back what it finds missing.
+
+    Attributes:
+        floors: The stamp of each scope's latest erase.
+        swept: The stamp up to which each scope's objects have been deleted.
+        sweeper: The sidecar that is deleting objects, if any. It keeps renewing ``stamp``.
+        stamp: The fleet's clock at the time of writing.
+    """
+
+    floors: dict[Scope, int] = field(default_factory=dict)
+    swept: dict[Scope, int] = field(default_factory=dict)
+    sweeper: str = ""
+    stamp: int = 0
+
+    def encode(self) -> bytes:
+        floors = [[scope.tenant, scope.weights, stamp, self.swept.get(scope, 0)] for scope, stamp in self.floors.items()]
+        text = json.dumps({"floors": floors, "sweeper": self.sweeper, "stamp": self.stamp}).encode()
+        line = b"%s %s\n" % (xxhash.xxh3_64_hexdigest(text).encode(), text)
+        return line + b"\n" + line
+
+    @staticmethod
+    def decode(data: bytes) -> Ledger:
+        """Return the first intact copy, or an empty ledger."""
+        for line in data.split(b"\n"):
+            checksum, _, text = line.partition(b" ")
+            if checksum != xxhash.xxh3_64_hexdigest(text).encode():
+                continue
+            fields = json.loads(text)
+            ledger = Ledger(sweeper=fields["sweeper"], stamp=fields["stamp"])
+            for tenant, weights, stamp, swept in fields["floors"]:
+                ledger.floors[Scope(tenant, weights)] = stamp
+                if swept:
+                    ledger.swept[Scope(tenant, weights)] = swept
+            return ledger
+        return Ledger()

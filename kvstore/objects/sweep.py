@@ -1,0 +1,116 @@
+"""Finds and deletes a bucket's erased objects. It touches only names of the form that sidecars write."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections import Counter
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import aclosing
+from functools import partial
+from typing import TypeVar
+
+from kvferry.keys import Fingerprint
+from kvferry.kvstore.disk.records import NOBODY
+from kvferry.kvstore.objects.bucket import Bucket, ObjectInfo
+from kvferry.kvstore.objects.runs import RUN_BLOCKS, TRAILER_BYTES, Origin, read_origin
+from kvferry.kvstore.order.floors import Scope
+from kvferry.kvstore.order.stamps import SECOND
+from kvferry.kvstore.value_heads import VALUES_MODEL
+
+T = TypeVar("T")
+
+_FOLDER = re.compile(r"[0-9a-f]{16}-[0-9a-f]{16}")
+_NAME = re.compile(rf"{_FOLDER.pattern}(/[0-9a-f]{{12}})?/[0-9a-f]{{32}}")
+_MAX_REQUESTS = 64
+_CLOCK_MARGIN = 2 * SECOND  # Stores round modification times to seconds.
+
+
+class BucketSweep:
+    """Deletes the objects below the stamps of ``floors``, and calls ``on_erased`` for each. Its methods raise KvferryError.
+
+    Attributes:
+        left: The blocks that it has seen and kept, by weights and by whether they name a tenant.
+    """
+
+    def __init__(self, bucket: Bucket, floors: Mapping[Scope, int], on_erased: Callable[[], None]) -> None:
+        self.left: Counter[tuple[str, bool]] = Counter()
+        self._bucket = bucket
+        self._floors = floors
+        self._on_erased = on_erased
+
+    async def sweep_all(self, clock_lead: int | None) -> None:
+        """Visit every object. ``clock_lead`` is the most by which the fleet's clock can be ahead of the store's, if known."""
+        for folder in filter(_FOLDER.fullmatch, await self._bucket.list_folders()):
+            if any(scope.weights in ("", _get_weights(folder)) for scope in self._floors):
+                await self._visit_folder(folder, partial(self._visit, clock_lead=clock_lead))
+
+    async def sweep_names(self, names: Sequence[str]) -> None:
+        async def visit(name: str) -> None:
+            if (found := await self._bucket.inspect(name)) is not None:
+                await self._visit(found, None)
+
+        await run_each(visit, names)
+
+    async def remove_values(self, other_folders: set[str]) -> None:
+        """Delete the objects of all pools of values, which only earlier releases upload. It adds to ``other_folders``."""
+        for folder in filter(_FOLDER.fullmatch, await self._bucket.list_folders()):
+            if folder in other_folders:
+                continue
+            async with aclosing(self._bucket.list_pages(folder)) as pages:
+                sample = await anext(pages, None) or []
+            if any(map(_holds_value, sample)):
+                await self._visit_folder(folder, self._remove)
+            elif sample:
+                other_folders.add(folder)
+
+    def find_stamp(self, name: str, tenant: int | None) -> int:
+        """Return the stamp below which an object of this tenant is dead, or with None that of any tenant."""
+        weights = _get_weights(name)
+        scopes = (Scope(), Scope(tenant), Scope(None, weights), Scope(tenant, weights))
+        return max(self._floors.get(scope, 0) for scope in scopes)
+
+    async def _visit_folder(self, folder: str, visit: Callable[[ObjectInfo], Awaitable[None]]) -> None:
+        async with aclosing(self._bucket.list_pages(folder)) as pages:
+            async for page in pages:
+                await run_each(visit, [found for found in page if _NAME.fullmatch(found.name)])
+
+    async def _visit(self, found: ObjectInfo, clock_lead: int | None) -> None:
+        # The store's own time saves a request, and overrules the stamp of a writer whose clock was ahead.
+        written_by = float("inf") if clock_lead is None else int(found.modified_at * SECOND) + clock_lead + _CLOCK_MARGIN
+        if written_by < self.find_stamp(found.name, None):
+            await self._remove(found)
+        elif (origin := await fetch_origin(self._bucket, found)) is None:
+            return
+        elif min(origin.stamp, written_by) < self.find_stamp(found.name, origin.tenant):
+            await self._remove(found)
+        else:
+            self.left[_get_weights(found.name), origin.tenant != NOBODY] += RUN_BLOCKS
+
+    async def _remove(self, found: ObjectInfo) -> None:
+        await self._bucket.remove(found.name)
+        self._on_erased()
+
+
+async def fetch_origin(bucket: Bucket, found: ObjectInfo) -> Origin | None:
+    """Read an object's trailer, or return None if the object is gone."""
+    trailer = await bucket.read_end(found, TRAILER_BYTES)
+    return None if trailer is None else read_origin(trailer)
+
+
+async def run_each(request: Callable[[T], Awaitable[None]], items: Sequence[T]) -> None:
+    """Make a request for each item, in concurrent batches. It stops after the first batch with an error, and raises that."""
+    for first in range(0, len(items), _MAX_REQUESTS):
+        for error in await asyncio.gather(*map(request, items[first : first + _MAX_REQUESTS]), return_exceptions=True):
+            if error is not None:
+                raise error
+
+
+def _get_weights(name: str) -> str:
+    return name.partition("-")[0]
+
+
+def _holds_value(found: ObjectInfo) -> bool:
+    """Return whether an object is of a pool of values, whose fingerprint depends only on its block size."""
+    block_bytes = (found.nbytes - TRAILER_BYTES) // RUN_BLOCKS
+    return Fingerprint(f"{VALUES_MODEL}{block_bytes}", "", "uint8").digest() == _get_weights(found.name)
