@@ -29,6 +29,7 @@ from kvferry.router.api.errors import handle_errors, json_response
 from kvferry.router.api.exchange import Admission
 from kvferry.router.api.tls import create_server_context
 from kvferry.router.backends.combined import CombinedBackend
+from kvferry.router.backends.proxy.miss_sharing import PromptExchange
 from kvferry.router.backends.proxy.native import NATIVE_RELAY, NativeRelay
 from kvferry.router.fleet.cluster import Cluster
 from kvferry.router.scheduling.plugins import create_policy
@@ -54,6 +55,9 @@ class Router:
         policy = create_policy(config.placement, config.placement_plugin, config.tpot_objective)
         self.cluster = Cluster(directory, channels, clock, metrics, policy)
         self.backend = CombinedBackend(self.cluster, config)
+        self._prompts = PromptExchange(self.cluster)
+        self.backend.vllm.misses.history = self._prompts.history
+        self.backend.sglang.misses.history = self._prompts.history
         self._admission = Admission(config, self.cluster)
         self.admin = AdminService(config, self._admission, self.backend, self.authenticator.get_audit_key)
         self._watch = Watch(self.cluster.registry, channels, clock, metrics)
@@ -87,6 +91,7 @@ class Router:
         """Keep the registry current until cancelled. :meth:`serve` runs this itself."""
         async with asyncio.TaskGroup() as tasks:
             _ = tasks.create_task(self.cluster.shared.run())
+            _ = tasks.create_task(self._prompts.run())
             _ = tasks.create_task(self.authenticator.watch_keys())
             _ = tasks.create_task(self.admin.run())
             _ = tasks.create_task(self.admin.features.run())

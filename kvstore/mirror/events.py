@@ -12,7 +12,7 @@ from typing import Any
 import numpy as np
 import numpy.typing as npt
 
-from kvferry.common.protocol.cache_runs import digest_salt
+from kvferry.common.protocol.cache_runs import UNKNOWN_SALT, digest_salt
 from kvferry.kvstore.mirror.tree import BlockTree, Segment
 from kvferry.transfer.prefix_hashes import hash_blocks, shorten_hash
 
@@ -113,7 +113,8 @@ class EventReader:
             new.salt_digest = previous.salt_digest
         else:
             self.is_complete = False
-            seed = self._seed_orphan(event, tokens)
+            seed = self._seed_orphan(tokens)
+            new.salt_digest = UNKNOWN_SALT
         if seed is not None:
             new.hashes = array("q", hash_blocks(seed, tokens, size)).tobytes()
             self.tree.store(parent, new, counts_copies=self._is_copy(event))
@@ -121,7 +122,7 @@ class EventReader:
     def _digest_salt(self, salt: str) -> int:
         return digest_salt(salt)
 
-    def _seed_orphan(self, event: Event, tokens: npt.NDArray[np.uint32]) -> tuple[str, ...] | None:
+    def _seed_orphan(self, tokens: npt.NDArray[np.uint32]) -> tuple[str, ...] | None:
         """Return the start of the hash chain of blocks whose parent is unknown, or None to ignore them."""
         return None
 

@@ -85,10 +85,6 @@ class BlockTree:
             hashes = memoryview(hashes).cast("q")[self._find_key_index(segment) :: self.stride].tobytes()
         return Run(hashes, segment.list_names()[0], segment.salt_digest, segment.stored_at)
 
-    def starts_with(self, name: int) -> bool:
-        """Return whether a segment starts with this block."""
-        return name in self._by_first
-
     def find(self, name: int) -> tuple[Segment, int] | None:
         """Return a block's segment and its index there."""
         if (last := self._by_last.get(name)) is not None:
@@ -128,8 +124,7 @@ class BlockTree:
                 if counts_copies:
                     self._num_copies.update(names[start:end])
             else:
-                if not self._by_first.keys().isdisjoint(names[start:end]):  # These blocks fill a hole.
-                    end = next(index for index in range(start, end) if names[index] in self._by_first)
+                end = start + self._count_unknown(new.cut(start, end))
                 self._append(previous if depth % span else None, new.cut(start, end))
             parent = names[end - 1]
             start = end
@@ -192,8 +187,19 @@ class BlockTree:
             self._link(*_split(known, num_common))
         return num_common
 
+    def _count_unknown(self, new: Segment) -> int:
+        """Return the blocks before a later one that starts a segment or a run. There is one if ``new`` fills a hole."""
+        names = new.list_names()
+        if not self._by_first.keys().isdisjoint(names):
+            names = names[: next(index for index, name in enumerate(names) if name in self._by_first)]
+        first = self._find_key_index(new) + self.stride
+        later = memoryview(new.hashes).cast("q")[first : len(names) : self.stride]
+        if self._by_key.keys().isdisjoint(later):
+            return len(names)
+        return first + self.stride * next(index for index, key in enumerate(later) if key in self._by_key)
+
     def _append(self, previous: Segment | None, new: Segment) -> None:
-        if previous is not None and not previous.is_fork:
+        if previous is not None and not previous.is_fork and self._find_key(new) not in self._by_key:
             self._unlink(previous)
             new.names = previous.names + new.names
             new.hashes = previous.hashes + new.hashes

@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import takewhile
+from itertools import accumulate
 
+import numpy as np
+
+from kvferry.common.protocol.cache_runs import HASH_BYTES, UNKNOWN_SALT, Run
 from kvferry.keys import Namespace
 from kvferry.kvstore.pool.block_map import CellState, Columns, build_map
+from kvferry.router.fleet.cached_runs import CachedRuns, find_salt, list_hashes, remember_salt
 from kvferry.stored import MapBlocks, TierMap
 from kvferry.transfer.prefix_hashes import hash_blocks, shorten_hash
 from kvferry.types import PoolCounts
@@ -24,6 +29,7 @@ class PromptTotals:
         saved: The tokens that it did not compute, by "engine" and :data:`kvferry.stored.STORE_SOURCES`.
         token_seconds: Its prefill time per token, or 0 if unknown.
         num_stored_tokens: Further tokens that it did not compute, which came from some tier of the store.
+        read_at: When the router read these, on its clock.
     """
 
     reporter: str
@@ -31,12 +37,14 @@ class PromptTotals:
     saved: Mapping[str, int]
     token_seconds: float
     num_stored_tokens: int = 0
+    read_at: float | None = None
 
 
 class EngineCache:
-    """The cached blocks by their :func:`hash_blocks` hash. Engines do not publish block IDs, so slots are assigned here.
+    """The cached blocks by their :func:`hash_blocks` hash. Engines do not publish block IDs, so slots number the runs' blocks.
 
     Attributes:
+        runs: The blocks, unless there are several data-parallel ``ranks``, which then have their own.
         models: The names of the base model, the primary one first.
         num_blocks: The capacity, or 0 if unknown.
         usage: The fraction of the capacity that running requests hold.
@@ -48,55 +56,101 @@ class EngineCache:
 
     def __init__(self) -> None:
         self.models: tuple[str, ...] = ()
-        self.num_blocks = self.block_tokens = 0
+        self.num_blocks = 0
+        self._block_tokens = 0
         self.usage = 0.0
         self.has_events = False
         self.totals: PromptTotals | None = None
         self.lacks_totals = ""
         self.wants_totals = False
-        self.clear()
+        self.runs = CachedRuns()
+        self.ranks: list[EngineCache] = []
+        self._by_engine_hash: dict[int, int] = {}  # Only the blocks from `add`.
+        self._num_aliases = Counter[int]()  # By block: its engine hashes besides the first.
+
+    @property
+    def block_tokens(self) -> int:
+        """The tokens per block of the engine, or 0 if unknown."""
+        reported = (each.block_tokens for each in self.ranks)
+        return next(filter(None, reported), self._block_tokens)
+
+    @block_tokens.setter
+    def block_tokens(self, value: int) -> None:
+        self._block_tokens = value
 
     def __len__(self) -> int:
-        return len(self._slot_of)
+        return sum(len(runs) * self._get_stride(runs) for runs in self._list_runs())
 
     def __contains__(self, block: int) -> bool:
-        return block in self._slot_of
+        return self._find_run(block) is not None
 
     def clear(self) -> None:
-        self._by_engine_hash: dict[int, int] = {}
-        self._slot_of: dict[int, int] = {}
-        self._contents: dict[int, tuple[Namespace | None, float]] = {}  # By slot: the namespace if known, and when it was stored.
-        self._free: list[int] = []
+        self.runs.clear()
+        self._by_engine_hash.clear()
+        self._num_aliases.clear()
 
     def translate(self, engine_hash: int | bytes) -> int | None:
-        """Return the router's hash of a cached block, given the engine's."""
-        return self._by_engine_hash.get(shorten_hash(engine_hash))
+        """Return the router's hash of a block that was added singly or that starts a run, given the engine's."""
+        block = self._by_engine_hash.get(shorten_hash(engine_hash))
+        return next(iter(self.translate_prefix([engine_hash])), None) if block is None else block
+
+    def translate_prefix(self, engine_hashes: Sequence[int | bytes]) -> list[int]:
+        """Return the router's hashes of the cached blocks of a prompt, given the engine's."""
+        longest: list[int] = []
+        for runs in self._list_runs() if engine_hashes else ():
+            by_name = {run.engine_hash: run for run in runs.by_key.values()}
+            found: list[int] = []
+            while len(found) < len(engine_hashes) and (run := by_name.get(shorten_hash(engine_hashes[len(found)]))):
+                found += list_hashes(run)
+            longest = max(longest, found, key=len)
+        return longest[: len(engine_hashes)]
 
     def get_namespace(self, block: int) -> Namespace | None:
-        return self._contents[self._slot_of[block]][0] if block in self._slot_of else None
+        run = self._find_run(block)
+        return None if run is None else find_salt(run.salt_digest)
 
     def add(self, engine_hashes: Sequence[int | bytes], blocks: Sequence[int], namespace: Namespace | None, now: float) -> None:
-        self._by_engine_hash.update(zip(map(shorten_hash, engine_hashes), blocks, strict=True))
-        content = namespace, now
-        for block in blocks:
-            if block not in self._slot_of:
-                self._slot_of[block] = self._free.pop() if self._free else len(self._slot_of)
-            self._contents[self._slot_of[block]] = content
+        """Add blocks whose order is unknown. Each becomes a run of its own."""
+        salt_digest = UNKNOWN_SALT if namespace is None else remember_salt(namespace)
+        for name, block in zip(map(shorten_hash, engine_hashes), blocks, strict=True):
+            if name not in self._by_engine_hash and block in self.runs.by_key:
+                self._num_aliases[block] += 1
+            self._by_engine_hash[name] = block
+            self.runs.update({block: Run(block.to_bytes(HASH_BYTES, "little", signed=block < 0), name, salt_digest, now)})
 
     def remove(self, engine_hashes: Iterable[int | bytes]) -> None:
+        """Remove blocks that :meth:`add` has added."""
         for each in engine_hashes:
-            if (block := self._by_engine_hash.pop(shorten_hash(each), None)) is not None and block in self._slot_of:
-                self._free.append(self._slot_of.pop(block))
-                del self._contents[self._free[-1]]
+            block = self._by_engine_hash.pop(shorten_hash(each), None)
+            if block is None:
+                continue
+            num_aliases = self._num_aliases.pop(block, 0)
+            if num_aliases > 1:
+                self._num_aliases[block] = num_aliases - 1
+            elif not num_aliases:
+                self.runs.update({block: None})
 
     def find_slots(self, blocks: Iterable[int]) -> list[int]:
-        """Return the slots of the leading blocks that are cached."""
-        return [self._slot_of[block] for block in takewhile(self._slot_of.__contains__, blocks)]
+        """Return the slots of the leading blocks that are cached, on the rank that has the most."""
+        hashes = list(blocks)
+        longest: list[int] = []
+        first_slot = 0
+        for runs in self._list_runs():
+            stride = self._get_stride(runs)
+            if path := list(runs.walk(hashes[stride - 1 :: stride])):
+                starts = dict(zip(runs.by_key, accumulate(self._list_sizes(runs), initial=first_slot), strict=False))
+                slots: list[int] = []
+                for key, num_blocks in path:
+                    slots += range(starts[key], starts[key] + num_blocks * stride)
+                longest = max(longest, slots, key=len)
+            first_slot += len(runs) * stride
+        return longest
 
     def count_blocks(self) -> PoolCounts:
-        total = max(self.num_blocks, len(self._slot_of) + len(self._free))
+        num_cached = len(self)
+        total = max(self.num_blocks, num_cached)
         owned = round(min(self.usage, 1) * total)
-        return PoolCounts(total - owned, owned, 0, 0, min(len(self), total - owned))
+        return PoolCounts(total - owned, owned, 0, 0, min(num_cached, total - owned))
 
     def build_map(self, wanted: MapBlocks, now: float) -> TierMap:
         """Map the cached blocks or, without events, draw the blocks of running requests as one range."""
@@ -105,11 +159,37 @@ class EngineCache:
         def describe(slots: Sequence[int]) -> Columns:
             if not self.has_events:
                 return Columns([CellState.OWNED * (slot < counts.owned) for slot in slots], [None] * len(slots))
-            contents = list(map(self._contents.get, slots))
-            return Columns(
-                [CellState.CACHED if each else 0 for each in contents],
-                [each[0] if each else None for each in contents],
-                [now - each[1] if each else 0.0 for each in contents],
-            )
+            return self._describe_cached(slots, now)
 
         return build_map("engine", range(counts.total), describe, wanted)
+
+    def _describe_cached(self, slots: Sequence[int], now: float) -> Columns:
+        """Describe ``slots``, which ascend."""
+        namespaces: list[Namespace | None] = []
+        ages: list[float] = []
+        first_slot = 0
+        for runs in self._list_runs():
+            ends = first_slot + np.cumsum(self._list_sizes(runs))
+            indices = np.searchsorted(ends, slots[len(ages) :], side="right")
+            in_order = list(runs.by_key.values())
+            found = [in_order[index] for index in indices[indices < len(ends)].tolist()]
+            namespaces += [find_salt(run.salt_digest) for run in found]
+            ages += [now - runs.clock_offset - run.stored_at for run in found]
+            first_slot += len(runs) * self._get_stride(runs)
+        num_empty = len(slots) - len(ages)
+        states = [CellState.CACHED] * len(ages) + [CellState.EMPTY] * num_empty
+        return Columns(states, namespaces + [None] * num_empty, ages + [0.0] * num_empty)
+
+    def _list_runs(self) -> list[CachedRuns]:
+        return [each.runs for each in self.ranks or [self]]
+
+    def _find_run(self, block: int) -> Run | None:
+        return next(filter(None, (runs.find_run(block) for runs in self._list_runs())), None)
+
+    def _get_stride(self, runs: CachedRuns) -> int:
+        """Return how many of the engine's blocks one hash stands for."""
+        return max(runs.block_tokens, 1) if self.block_tokens == 1 else 1
+
+    def _list_sizes(self, runs: CachedRuns) -> list[int]:
+        stride = self._get_stride(runs)
+        return [len(run.hashes) // HASH_BYTES * stride for run in runs.by_key.values()]

@@ -47,6 +47,7 @@ class Circumstances(msgspec.Struct):
         may_fetch: The placement allowed it to read from other instances' stores.
         lookup: The result of the lookup in its own store, if the router has asked for that.
         lacks_history: It has continued a stored conversation that the router does not know.
+        num_elsewhere: The longer prefix that the prefill instance ``holder`` cached, in tokens.
     """
 
     now: float
@@ -62,6 +63,8 @@ class Circumstances(msgspec.Struct):
     may_fetch: bool = True
     lookup: Sequence[LookupPart] = ()
     lacks_history: bool = False
+    num_elsewhere: int = 0
+    holder: str = ""
 
 
 def estimate_reusable(match: Match) -> int:
@@ -90,6 +93,8 @@ def attribute(match: Match, seen: Circumstances) -> tuple[Miss, ...]:
     stored = min(seen.num_stored, total - 1) // block * block
     if stored > max(position, whole) and not (seen.has_states or seen.bypass):  # This router has forgotten it, or never saw it.
         add(stored, *_explain_store(seen, position) or (Cause.SLOW_FETCH, ""))
+    elif seen.num_elsewhere and _is_unknown_prefix(match, seen, max(position, reusable)):
+        add(min(seen.num_elsewhere, total - 1) // block * block, Cause.ROUTED_ELSEWHERE, f"cached on {seen.holder}")
     elif match.base and position < whole:
         cause, detail = _explain_loss(match, match.base, seen, reusable)
         if cause is not Cause.BELOW_BLOCK:
@@ -109,6 +114,12 @@ def attribute(match: Match, seen: Circumstances) -> tuple[Miss, ...]:
         add(_to_tokens(visit, match.foreign_bytes) // block * block, Cause.OTHER_TENANT)
     add(total, Cause.NEW_CONTENT)
     return tuple(misses)
+
+
+def _is_unknown_prefix(match: Match, seen: Circumstances, num_known: int) -> bool:
+    """Return whether another instance cached more than any known request explains, such as a turn through an older router."""
+    num_explained = num_known + (match.base.num_output if match.base else 0)
+    return not (seen.has_states or seen.bypass or _is_near(num_explained, seen.num_elsewhere, seen))
 
 
 def _explain_loss(match: Match, base: Visit, seen: Circumstances, reusable: int) -> tuple[Cause, str]:

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from kvferry.errors import InvalidRequestError
 from kvferry.router.misses.causes import Cause
-from kvferry.router.misses.memory import Change, Match, Visit, name_change
+from kvferry.router.misses.memory import Change, Match, Visit, digest, name_change
 from kvferry.router.misses.prompts import FIRST_MESSAGE
 
 if TYPE_CHECKING:
@@ -84,10 +84,16 @@ class SentPrompts:
         self._num_bytes_left = max_bytes
 
     def get(self, tenant: str, response_id: str) -> Sent | None:
-        return self._sent.get(hash((tenant, response_id)))
+        return self._sent.get(digest((tenant, response_id)))
 
-    def add(self, tenant: str, response_id: str, sent: Sent) -> None:
-        if replaced := self._sent.pop(key := hash((tenant, response_id)), None):
+    def add(self, tenant: str, response_id: str, sent: Sent) -> int:
+        """Remember a response, and return its key."""
+        key = digest((tenant, response_id))
+        self.put(key, sent)
+        return key
+
+    def put(self, key: int, sent: Sent) -> None:
+        if replaced := self._sent.pop(key, None):
             self._num_bytes_left += _measure(replaced)
         self._sent[key] = sent
         self._num_bytes_left -= _measure(sent)

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import hashlib
 import math
+from array import array
 from collections.abc import Hashable
-from typing import TYPE_CHECKING, NamedTuple
+from functools import lru_cache
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import msgspec
 
@@ -18,6 +21,23 @@ if TYPE_CHECKING:
 __all__ = ["Change", "Match", "PromptMemory", "Variant", "Visit", "name_change"]
 
 _MAX_HASHES = 400_000
+_JOURNAL_HEAD_WORDS = 5  # The last is the number of parts.
+
+
+def digest(value: object) -> int:
+    """Return a hash of a value's ``repr`` that is the same in every router, unlike that of ``hash``."""
+    return int.from_bytes(hashlib.blake2b(repr(value).encode(), digest_size=8).digest())
+
+
+digest_small = lru_cache(maxsize=4096)(digest)
+"""The same for values that recur, and whose size no client decides."""
+
+
+def read_part_hashes(journal: bytes) -> array[int]:
+    """Return the hashes of a prompt's parts from a journal that :meth:`PromptMemory.replay` has accepted."""
+    words = array("Q", journal)
+    num_parts = words[_JOURNAL_HEAD_WORDS - 1]
+    return words[_JOURNAL_HEAD_WORDS : _JOURNAL_HEAD_WORDS + num_parts]
 
 
 class Variant(msgspec.Struct, frozen=True, gc=False):
@@ -47,7 +67,7 @@ class Visit(msgspec.Struct, gc=False):
         ready_at: When its prefill was seen to be done.
         used_at: When it last used its blocks.
         weights: Identifies the instance's weights, if they are known.
-        num_computed: The tokens that the instance had computed for this router by then.
+        num_computed: The tokens that the instance had computed for the routers by then.
     """
 
     variant: Variant
@@ -58,12 +78,16 @@ class Visit(msgspec.Struct, gc=False):
     decode: str = ""
     ready_at: float = math.inf
     used_at: float = math.inf
-    weights: object = None
+    weights: Any = None
     num_computed: int = 0
     num_tokens: int = 0
     num_cached: int = 0
     num_output: int = 0
     is_finished: bool = False
+
+    def count_computed(self) -> int:
+        """Return the tokens that ``instance`` has computed for this request."""
+        return self.num_tokens - self.num_cached + self.num_output * (self.instance == self.decode)
 
 
 class Change(NamedTuple):
@@ -106,7 +130,7 @@ def name_change(prompt: Prompt, index: int, *, is_truncated: bool) -> tuple[Caus
 
 
 class PromptMemory:
-    """The recent prompts of one router. They must all have been split with the same seed."""
+    """Recent prompts. They must all have been split with the same seed."""
 
     def __init__(self, max_hashes: int = _MAX_HASHES) -> None:
         self._index = native.prompts.PromptIndex(max_hashes)
@@ -114,7 +138,7 @@ class PromptMemory:
 
     def add(self, namespace: Hashable, prompt: Prompt, variant: Variant, instance: str = "") -> Match:
         """Compare a prompt that goes to ``instance`` with the earlier ones, and remember it."""
-        found = self._index.add(prompt, namespace, variant, instance)
+        found = self._index.add(prompt, digest(namespace) if namespace else 0, digest_small(variant), digest_small(instance))
         visit_id, num_parts, num_bytes, base_id, relation, change, system, reasoning = found
         visit = self._visits[visit_id] = Visit(variant, num_parts, num_bytes, instance)
         match = Match(visit, self._visits.get(base_id), *relation)
@@ -127,3 +151,11 @@ class PromptMemory:
             index, offset = reasoning
             match.old_reasoning = name_part(prompt, index), offset
         return match
+
+    def pack_journal(self) -> bytes:
+        """Return the hashes with which another router can remember the last prompt that was added."""
+        return self._index.pack_journal()
+
+    def replay(self, journal: bytes, visit: Visit) -> None:
+        """Remember another router's prompt. Raises ValueError if the journal is malformed."""
+        self._visits[self._index.replay(journal)] = visit

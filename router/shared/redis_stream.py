@@ -21,12 +21,14 @@ redis.call('EXPIRE', KEYS[1], ARGV[2])
 class RedisStream:
     """A :class:`~kvferry.router.shared.flights.Stream` on the directory's connection."""
 
-    def __init__(self, link: RedisLink) -> None:
+    def __init__(self, link: RedisLink, key: str = _KEY) -> None:
+        self.max_entries = _MAX_ENTRIES
+        self._key = key
         self._link = link
 
     async def append(self, data: bytes) -> None:
-        await self._link.run([Script(_APPEND, (_KEY,), (_MAX_ENTRIES, _MAX_AGE_SECONDS, data))])
+        await self._link.run([Script(_APPEND, (self._key,), (self.max_entries, _MAX_AGE_SECONDS, data))])
 
     async def read(self, after: bytes, max_entries: int, *, waits: bool) -> Sequence[tuple[bytes, bytes]]:
-        entries = await self._link.read_stream(_KEY, after, max_entries, waits=waits)
+        entries = await self._link.read_stream(self._key, after, max_entries, waits=waits)
         return [(position, fields.get(b"batch", b"")) for position, fields in entries]

@@ -18,6 +18,7 @@ from tests.fakes.cluster import eventually
 from tests.tiny_models import tiny_llama
 from tests.vllm.conftest import IS_OFFICIAL, PYTHON
 from tests.vllm.dispatch_checks import DISPATCH_FLAGS, check_concurrent_dispatch
+from tests.vllm.feed_checks import check_late_router
 from tests.vllm.servers import fetched, get_pid, managed_config, ready, serving
 
 pytestmark = [
@@ -155,6 +156,7 @@ async def test_requests_move_with_their_kv_from_several_api_servers(start):
     target = await start("target", *DISPATCH_FLAGS)
     await wait_for_servers(source, 2)
     await ready([target.url])
+    await check_late_router(source.http, source.url)
     await check_concurrent_dispatch(source, target)
     num_received = await fetched(target.url, "kvferry_received_prompts")
     expected = await asyncio.gather(*(complete(target.http, number, num_tokens) for number in range(4)))

@@ -3,16 +3,18 @@
 import contextlib
 import json
 import re
+from types import SimpleNamespace
 
 import httpx
 import pytest
 
 from tests.fakes.vllm import router_process
-from tests.integration.daemons import eventually
+from tests.integration.daemons import Daemon, eventually
 from tests.tiny_models import tiny_llama
 from tests.vllm.conftest import PYTHON
+from tests.vllm.feed_checks import check_late_router
 from tests.vllm.fleet import Server, expected_tokens, make_prompts
-from tests.vllm.servers import ready, serving
+from tests.vllm.servers import kvferry_of, ready, serving
 
 pytestmark = [
     pytest.mark.extended,
@@ -40,6 +42,19 @@ async def count_requests(engine):
         r'request_success_total\{engine="\d",finished_reason="length".* (\d+)', (await engine.http.get("/metrics")).text
     )
     return [int(each) for each in found]
+
+
+async def test_late_router_needs_neither_kv_events_nor_the_sidecar_setting(tmp_path):
+    model = tiny_llama(tmp_path / "model", head_dim=32)
+    transfer = kvferry_of(SimpleNamespace(socket_dir=tmp_path / "sidecar"))
+    sidecar = Daemon("sidecar", tmp_path, f"unix:{tmp_path}/absent.sock", pool_bytes=64 << 20)
+    async with contextlib.AsyncExitStack() as stack:
+        stack.push_async_callback(sidecar.close)
+        flags = "-dp", "2", "--enable-prompt-tokens-details"
+        url = await stack.enter_async_context(serving(model, tmp_path / "serve.log", transfer, *flags))
+        await ready([url])
+        http = await stack.enter_async_context(httpx.AsyncClient(base_url=url, timeout=120, trust_env=False))
+        await check_late_router(http, url)
 
 
 async def test_conversations_stay_on_their_ranks(tmp_path):

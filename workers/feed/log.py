@@ -93,6 +93,7 @@ class FeedLog:
             number=subscriber.number,
             runs={key: reader.tree.get_run(key) for key in keys},
             block_tokens=reader.block_tokens,
+            page_tokens=reader.page_tokens,
             has_more=bool(subscriber.unsent_keys),
             is_complete=reader.is_complete,
             now=time.monotonic(),

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-from collections.abc import Awaitable, Callable
-from functools import partial
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from typing import Any, Protocol
 from urllib.parse import parse_qsl
 
@@ -26,8 +25,8 @@ class Schedulers(Protocol):
     def is_stopping(self) -> bool:
         """Return whether the server is shutting down, for which it waits until all responses have ended."""
 
-    async def request(self, rank: int, name: str) -> bytes:
-        """Return the reply to ``FeedLog.request``, or b"" if the scheduler has no feed or has exited."""
+    def subscribe(self, rank: int, interval: float) -> AsyncGenerator[bytes, None]:
+        """Yield the encoded updates of a new stream, and b"" if the scheduler has no feed or has exited."""
 
 
 class _Paging(msgspec.Struct):
@@ -37,13 +36,23 @@ class _Paging(msgspec.Struct):
 _decode_paging = msgspec.msgpack.Decoder(_Paging).decode
 
 
-async def stream_updates(
-    request: Callable[[str], Awaitable[bytes]], write: Callable[[bytes], Awaitable[None]], interval: float
-) -> None:
-    """Write the frames of one stream until the scheduler ends it. Changes merge in the scheduler while a router is slow."""
+def has_more(update: bytes) -> bool:
+    return _decode_paging(update).has_more
+
+
+async def pull_updates(request: Callable[[str], Awaitable[bytes]], interval: float) -> AsyncGenerator[bytes, None]:
+    """Yield the replies to ``FeedLog.request``. Changes merge in the scheduler while a router is slow."""
     name = secrets.token_hex(16)
+    while update := await request(name):
+        yield update
+        if not has_more(update):
+            await asyncio.sleep(interval)
+
+
+async def write_frames(updates: AsyncGenerator[bytes, None], write: Callable[[bytes], Awaitable[None]]) -> None:
+    """Write the updates and heartbeats of one stream, until the scheduler ends it."""
     while True:
-        pending = asyncio.ensure_future(request(name))
+        pending = asyncio.ensure_future(anext(updates, b""))
         try:
             while not (await asyncio.wait([pending], timeout=HEARTBEAT_SECONDS))[0]:
                 await write(LENGTH.pack(0))
@@ -53,8 +62,6 @@ async def stream_updates(
         if not update:
             return
         await write(LENGTH.pack(len(update)) + update)
-        if not _decode_paging(update).has_more:
-            await asyncio.sleep(interval)
 
 
 class FeedEndpoint:
@@ -77,7 +84,7 @@ class FeedEndpoint:
             await send({"type": "http.response.body", "body": frame, "more_body": True})
 
         await send({"type": "http.response.start", "status": 200, "headers": list(_HEADERS)})
-        streaming = asyncio.create_task(stream_updates(partial(self._schedulers.request, rank), write, interval))
+        streaming = asyncio.create_task(write_frames(self._schedulers.subscribe(rank, interval), write))
         leaving = asyncio.create_task(_wait_for_disconnect(receive))
         try:
             while not (streaming.done() or leaving.done() or self._schedulers.is_stopping()):

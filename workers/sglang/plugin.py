@@ -37,6 +37,7 @@ def register() -> None:
     hooks.add_weight_handler(BACKEND, _fetch_weights)
     hooks.validate_token_ids(BACKEND, _check_token_ids)
     hooks.stream_first_token_at_once(BACKEND, partial(check_needs, OptionalFeature.FIRST_TOKEN, needs.FIRST_TOKEN))
+    hooks.record_kv_events(BACKEND, _wants_kv_events)
     hooks.set_disconnect_interval(BACKEND, _DISCONNECT_SECONDS)
     hooks.add_model_info(BACKEND, _describe_weights)
     hooks.run_in_any_api_server(_add_report_route)
@@ -64,7 +65,24 @@ def _get_backend_class(kind: str) -> Any:
     return partial(_start_manager, prefill.PrefillManager if is_prefill else decode.DecodeManager, queue)
 
 
+def _wants_kv_events() -> bool:
+    if find_missing(needs.CACHE_FEED):
+        return False
+    from kvferry.workers.sglang.compat import cache_feed
+
+    return cache_feed.is_reporting_rank()
+
+
 def _start_manager(create: Any, queue: Any, *args: Any) -> Any:
+    manager = _create_manager(create, queue, *args)
+    if check_needs(OptionalFeature.CACHE_FEED, needs.CACHE_FEED):
+        from kvferry.workers.sglang.compat.cache_feed import SchedulerFeed
+
+        SchedulerFeed(queue.scheduler)  # It comes last, so that no other patch takes its orders for aborts.
+    return manager
+
+
+def _create_manager(create: Any, queue: Any, *args: Any) -> Any:
     from kvferry.workers.sglang.compat.disaggregation import envs
 
     if envs.SGLANG_RUST_SERVER.get():  # Nothing would remove the parameters of a trail from clients' requests.
@@ -72,12 +90,14 @@ def _start_manager(create: Any, queue: Any, *args: Any) -> Any:
         return create(queue, *args)
     if not check_needs(OptionalFeature.FAILOVER, needs.RESUME):
         return create(queue, *args)
-    from kvferry.workers.sglang.compat import reports, resume
+    from kvferry.workers.sglang.compat import admission, reports, resume
     from kvferry.workers.sglang.identity import get_weights_name
 
     resume.install(get_weights_name)  # It patches classes, whose methods the manager then wraps on their instances.
     reports.install(queue.scheduler, get_weights_name)
     manager = create(queue, *args)
+    if manager.role.decodes:
+        admission.install(queue)
     if manager.role.decodes and check_needs(OptionalFeature.MOVES_WITH_KV, needs.MOVES):
         from kvferry.workers.sglang.pd.moves import Moves
 

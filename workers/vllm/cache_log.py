@@ -1,9 +1,9 @@
-"""Follows vLLM's prefix cache through its KV events, so that a router can ask for changes or, after a restart, for all. Pure."""
+"""Follows vLLM's prefix cache through its KV events, for routers of earlier releases, which poll for changes. Pure."""
 
 from __future__ import annotations
 
 import secrets
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Iterable, Sequence
 from itertools import islice
 from typing import Any
@@ -38,8 +38,7 @@ class CacheLog:
             elif kind == "BlockRemoved":
                 self._note(names := [*map(shorten_hash, event.block_hashes)])
                 for name in names:
-                    self._stored.pop(name, None)
-                    self._salted.pop(name, None)
+                    self._remove(name)
             elif kind == "BlockStored" and event.block_size >= self._block_tokens:  # A smaller one is part of a block.
                 self._store(event)
 
@@ -61,7 +60,16 @@ class CacheLog:
         self._epoch, self._position, self._is_complete = secrets.token_hex(8), 0, True
         self._stored: dict[int, int] = {}
         self._salted: dict[int, int] = {}
+        self._num_copies = Counter[int]()  # By name: the copies besides the first.
         self._changed.clear()
+
+    def _remove(self, name: int) -> None:
+        num_copies = self._num_copies.pop(name, 0)
+        if num_copies > 1:
+            self._num_copies[name] = num_copies - 1
+        elif not num_copies:
+            self._stored.pop(name, None)
+            self._salted.pop(name, None)
 
     def _store(self, event: Any) -> None:
         self._block_tokens = event.block_size
@@ -78,6 +86,7 @@ class CacheLog:
             self._is_complete = False
             return
         self._note(names := [*map(shorten_hash, event.block_hashes)])
+        self._num_copies.update(filter(blocks.__contains__, names))
         blocks.update(zip(names, hashes, strict=True))
 
     def _note(self, names: list[int]) -> None:

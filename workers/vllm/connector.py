@@ -227,6 +227,7 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
         self._worker: WorkerSide
         self._deferred_start: Callable[[], None] | None = None  # Starts the worker side after a process snapshot.
         self._plan = EMPTY_PLAN  # the current step's plan, on the worker side
+        self._has_work = False
         self._postponed = PostponedRequests()
         self._audits: AuditScheduler
         self._resumed: ResumedRequests
@@ -355,8 +356,7 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
     def bind_gpu_block_pool(self, gpu_block_pool: BlockPool) -> None:
         """Receive vLLM's block pool. Despite the name, this is also called on CPUs."""
         self._scheduler.bind_pool(gpu_block_pool)
-        if has_feed(self._vllm_config):
-            follow_pool(gpu_block_pool, self._groups.windows)
+        follow_pool(gpu_block_pool, self._groups.windows, is_polled=has_feed(self._vllm_config))
         is_producer = self._vllm_config.kv_transfer_config.is_kv_producer
         self._writes = StepWrites(gpu_block_pool.hash_block_size, follows_all_steps=is_producer, has_siblings=self._has_siblings)
         self._staging = StagingPlanner(
@@ -534,14 +534,20 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
         self._readers.set_blocking(connector_metadata.may_block)
         for request, headers in connector_metadata.traces.items():
             tracing.remember(request, headers)
-        self._plan = self._worker.prepare(connector_metadata.plan or EMPTY_PLAN, connector_metadata.weights)
-        self._worker.weights.changes.last_step = connector_metadata.number
+        worker = self._worker
+        had_work = self._has_work
+        self._plan = worker.prepare(connector_metadata.plan or EMPTY_PLAN, connector_metadata.weights)
+        self._has_work = self._plan is not EMPTY_PLAN
+        worker.weights.changes.last_step = connector_metadata.number
         self._sketcher.tasks = connector_metadata.sketches
-        self._worker.agent.num_requests = connector_metadata.num_requests
-        self._worker.begin(self._plan, is_idle=connector_metadata.is_idle)
-        self._worker.first_tokens.begin_step(connector_metadata.first_tokens, self._worker.agent.list_token_senders())
+        worker.agent.num_requests = connector_metadata.num_requests
+        if not (self._has_work or had_work):  # The step after one with work also clears what that has left.
+            worker.begin_plain(is_idle=connector_metadata.is_idle)
+            return
+        worker.begin(self._plan, is_idle=connector_metadata.is_idle)
+        worker.first_tokens.begin_step(connector_metadata.first_tokens, worker.agent.list_token_senders())
         if connector_metadata.is_idle and self._plan.stored.writes:  # Not every model runner calls wait_for_save in such a step.
-            self._worker.end(self._plan)
+            worker.end(self._plan)
             self._plan = EMPTY_PLAN
 
     def start_load_kv(self, forward_context: object, **_: object) -> None:
@@ -555,11 +561,15 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
             self._worker.layer_written(layer_name)
 
     def wait_for_save(self) -> None:
-        self._worker.end(self._plan)
-        self._sketcher.sketch()
+        if self._has_work:
+            self._worker.end(self._plan)
+        if self._sketcher.tasks:
+            self._sketcher.sketch()
 
     def get_transfer_results(self, finished_req_ids: set[str]) -> Any:
         """Return the finished transfers. vLLM calls this once per step, and polls it between steps."""
+        if not (finished_req_ids or self._worker.may_have_finished):
+            return api.KVConnectorTransferResults(set(), set(), set())
         ended, fetched = self._worker.take_finished(finished_req_ids)
         if ended.received or ended.num_loaded or ended.reports:
             self._stats = stats_of(ended.num_loaded, ended.reports, fetched, self._worker.rank).aggregate(

@@ -10,7 +10,7 @@ from aiohttp import web
 
 from kvferry.transfer.prefix_hashes import hash_blocks
 from kvferry.workers.feed.log import FeedLog
-from kvferry.workers.feed.route import stream_updates
+from kvferry.workers.feed.route import pull_updates, write_frames
 
 
 class MockFeed:
@@ -34,7 +34,7 @@ class MockFeed:
         response = web.StreamResponse()
         with suppress(ConnectionError):
             await response.prepare(request)
-            await stream_updates(self._request, response.write, float(request.query["interval"]))
+            await write_frames(pull_updates(self._request, float(request.query["interval"])), response.write)
         return response
 
     async def _request(self, name: str) -> bytes:

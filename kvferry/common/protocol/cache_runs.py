@@ -16,6 +16,7 @@ PATH = "/v1/kvferry/cache/runs"
 LENGTH = struct.Struct("<I")
 HEARTBEAT_SECONDS = 15.0
 HASH_BYTES = 8
+UNKNOWN_SALT = 1
 RUN_BLOCKS = 64
 """A new run starts at every multiple of this many blocks of a prompt, and wherever prompts diverge."""
 
@@ -43,6 +44,7 @@ class Update(msgspec.Struct):
         number: Counts the updates of a stream. 0 starts a snapshot, and after a gap the router must reconnect.
         runs: The new content of each key, or None if the run is gone.
         block_tokens: The tokens per hash, or 0 until the first block is stored.
+        page_tokens: The tokens per block of the engine itself, which may be fewer.
         has_more: Further changes did not fit, and follow at once.
         is_complete: Every cached block could be hashed.
         now: The engine's monotonic clock. It last dropped all blocks at ``cleared_at``, and any at ``removed_at``.
@@ -51,6 +53,7 @@ class Update(msgspec.Struct):
     number: int
     runs: dict[int, Run | None]
     block_tokens: int
+    page_tokens: int
     has_more: bool
     is_complete: bool
     now: float
@@ -62,4 +65,4 @@ def digest_salt(salt: str) -> int:
     """Return what stands for a cache salt, which may be secret, or 0 for none."""
     if not salt:
         return 0
-    return int.from_bytes(hashlib.blake2b(salt.encode(errors="replace"), digest_size=4).digest()) or 1
+    return int.from_bytes(hashlib.blake2b(salt.encode(errors="replace"), digest_size=8).digest())

@@ -1,4 +1,7 @@
-"""Mirrors a vLLM or SGLang instance's prefix cache from the KV events that it publishes over ZeroMQ."""
+"""Mirrors a vLLM or SGLang instance's prefix cache from the KV events that it publishes over ZeroMQ.
+
+This is the fallback for engines without a feed (``mirrors.feed``), because events have no snapshot.
+"""
 
 from __future__ import annotations
 
@@ -7,14 +10,13 @@ import logging
 import math
 import time
 import uuid
-from bisect import bisect_left
 from collections.abc import Sequence
 from ipaddress import ip_address
 from typing import TYPE_CHECKING, Any
 from urllib.parse import urlsplit
 
-from kvferry.keys import Namespace
-from kvferry.router.fleet.engine_cache import EngineCache, hash_blocks
+from kvferry.router.backends.proxy.mirrors.published import PublishedEvents
+from kvferry.router.fleet.engine_cache import EngineCache
 from kvferry.security import is_loopback
 
 if TYPE_CHECKING:
@@ -27,7 +29,8 @@ log = logging.getLogger(__name__)
 _MAX_SOCKETS = 3 << 14  # A subscription takes one, and its monitor two.
 _RECONNECT_SECONDS = 0.1
 _HOST_TOPIC = "host="
-_FULL_ATTENTION = ("full_attention", "mla_attention", "sink_full_attention")
+# After a late start, most evictions are of unknown blocks, and only a scan shows that.
+_SETTLE_SECONDS = 2.0
 
 
 def resolve_endpoint(bound: str, url: str, topic: str = "") -> str:
@@ -54,29 +57,34 @@ def _is_routable(host: str) -> bool:
 
 
 class CacheMirror:
-    """A subscription to one publisher, which keeps ``cache`` current.
+    """A subscription to one publisher, which keeps ``cache`` current. ``has_copies`` is that of ``EventReader``.
 
     Attributes:
-        block_size: Tokens per block, or 0 until the first block is stored.
+        block_size: Tokens per hash, or 0 until the first block is stored.
         is_complete: No event was missed since the cache was last empty, so a block that is absent here is not cached.
         cleared_at: When the engine last dropped all blocks, and ``removed_at`` when it last evicted any.
-        is_delayed: Changes arrive some seconds late.
+        is_delayed: Changes can arrive late.
+        refused_at: The start of the last attempt, if the engine did not serve the endpoint.
     """
 
     is_delayed = False
+    refused_at = -math.inf
 
-    def __init__(self, endpoint: str, cache: EngineCache) -> None:
+    def __init__(self, endpoint: str, cache: EngineCache, *, has_copies: bool = True) -> None:
         self.endpoint = endpoint
         self.block_size = 0
-        self.is_complete = self._has_all_events = False
+        self.is_complete = False
         self.cleared_at = self.removed_at = -math.inf
         self._cached, cache.has_events = cache, True
-        self._group: int | None = None  # the first KV cache group with full attention; group 0 stands in until it is seen
+        self.runs = cache.runs
+        self.events = PublishedEvents(has_copies=has_copies)
+        self._has_copies = has_copies
+        self._settling: asyncio.TimerHandle | None = None
         self._task = asyncio.create_task(self._subscribe())
 
     def count_cached(self, hashes: Sequence[int]) -> int:
-        """Return the number of leading blocks that are cached. Engines evict a sequence from its end."""
-        return bisect_left(hashes, True, key=lambda each: each not in self._cached)
+        """Return the number of leading blocks that are cached."""
+        return self.runs.count_leading(hashes)
 
     def close(self) -> None:
         self._task.cancel()
@@ -131,8 +139,8 @@ class CacheMirror:
             if sequence == 0 or sequence != expected:  # The engine restarted, or evictions may have been missed.
                 self._clear(is_complete=sequence == 0)
             expected = sequence + 1
-            for event in msgspec.msgpack.decode(payload)[1]:
-                self._apply(event)
+            self._apply(*msgspec.msgpack.decode(payload)[1])
+            del payload  # It may be large, and the next may be long in coming.
             await asyncio.sleep(0)  # Receiving does not yield while there is a backlog.
 
     def _stop(self) -> None:
@@ -143,38 +151,36 @@ class CacheMirror:
         if is_complete and len(self._cached):
             self.cleared_at = time.monotonic()
         self._cached.clear()
-        self.is_complete = self._has_all_events = is_complete
-        self._group = None
+        self.is_complete = is_complete
+        self.events = PublishedEvents(has_copies=self._has_copies)  # A restarted engine may have other blocks and groups.
+        self.events.clear(is_complete=is_complete)
 
-    def _apply(self, event: dict[str, Any]) -> None:
-        if event["type"] == "BlockRemoved":  # Of any tier or group, such as a recurrent state.
-            self.removed_at = time.monotonic()
-        group, is_local = event.get("group_idx") or 0, event.get("medium") in ("GPU", None)
-        if self._group is None and is_local and event.get("kv_cache_spec_kind") in _FULL_ATTENTION:
-            self._group = group
-            if group:  # Windows and recurrent states skip blocks, so drop what they have shown.
-                self._cached.clear()
-                self.is_complete = self._has_all_events
-        if event["type"] == "AllBlocksCleared":
-            self._clear(is_complete=True)
-        elif not is_local or group != (self._group or 0):
-            return  # Engines call their own cache "GPU" on every device. The directory covers KV stores.
-        elif event["type"] == "BlockRemoved":
-            self._cached.remove(event["block_hashes"])
-        elif event["type"] == "BlockStored":
-            self.block_size, previous = event["block_size"], event["parent_block_hash"]
-            # The extra keys of a prompt's first block are its adapter name and its cache salt. SGLang has fields for them.
-            named = [event[name] for name in ("lora_name", "cache_salt") if event.get(name)]
-            extra_keys = (event.get("extra_keys") or [None])[0] or named
-            scope = tuple(map(str, extra_keys))
-            parent = scope if previous is None else self._cached.translate(previous)
-            if (tokens := event["token_ids"]) and isinstance(tokens[0], list):  # With EAGLE, SGLang pairs each with the next.
-                tokens = [pair[0] for pair in tokens]
-            hashes = [] if parent is None else hash_blocks(parent, tokens, self.block_size)
-            if parent is None or len(hashes) != len(event["block_hashes"]):  # Sliding-window layers skip blocks.
-                self.is_complete = False
-            else:
-                salts = [each for each in extra_keys[bool(event.get("lora_name")) :] if isinstance(each, str)]
-                namespace = self._cached.get_namespace(parent) if isinstance(parent, int) else "".join(salts[-1:])
-                self._cached.block_tokens = self.block_size
-                self._cached.add(event["block_hashes"], hashes, Namespace(namespace or ""), time.monotonic())
+    def _apply(self, *batch: dict[str, Any]) -> None:
+        events = self.events
+        previous_tree = events.tree
+        events.apply(batch, time.monotonic())
+        if events.tree is not previous_tree:
+            self._cached.clear()
+        if 0 < self._cached.num_blocks < events.tree.num_blocks:
+            events.tree.remove_survivors()
+        if events.is_complete:
+            events.tree.settle()
+        elif not events.tree.is_settled and self._settling is None:
+            self._settling = asyncio.get_running_loop().call_later(_SETTLE_SECONDS, self._settle)
+        self._copy_changes()
+        self.is_complete = events.is_complete
+        self.cleared_at = max(self.cleared_at, events.cleared_at)
+        self.removed_at = max(self.removed_at, events.removed_at)
+        if events.page_tokens:
+            self.block_size = events.block_tokens
+            self.runs.block_tokens = events.block_tokens
+            self._cached.block_tokens = events.page_tokens
+
+    def _settle(self) -> None:
+        self._settling = None
+        self.events.tree.settle()
+        self._copy_changes()
+
+    def _copy_changes(self) -> None:
+        tree = self.events.tree
+        self.runs.update({key: tree.get_run(key) for key in tree.take_changed_keys()})

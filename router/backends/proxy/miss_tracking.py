@@ -6,10 +6,8 @@ import asyncio
 import logging
 import math
 import re
-import secrets
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
-from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
@@ -24,7 +22,8 @@ from kvferry.router.misses import diagnostics
 from kvferry.router.misses.attribution import Circumstances, attribute, estimate_reusable
 from kvferry.router.misses.causes import Cause, Miss, hide_other_tenants
 from kvferry.router.misses.diagnostics import MESSAGES_PATH, RESPONSES_PATH, Comparison, Sent, SentPrompts
-from kvferry.router.misses.memory import Match, PromptMemory, Variant
+from kvferry.router.misses.history import PromptHistory
+from kvferry.router.misses.memory import Match, PromptMemory, Variant, digest, digest_small
 from kvferry.router.misses.prompts import FIRST_MESSAGE, OPTION_FIELDS, Options, derive_scope, hash_options
 from kvferry.router.request.dispatch import Run
 from kvferry.router.scheduling.policy import Flight
@@ -57,16 +56,23 @@ class MissLedger:
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
-        self.seed = secrets.randbits(64)
-        self.sent = SentPrompts()
+        self.history = PromptHistory()
         self._has_warned = False
         self._num_lookups = _MAX_SAVED_LOOKUPS
         self._batch: list[tuple[str, Match, Circumstances, list[Miss]]] = []
         self._uncollected = defaultdict[tuple[str, str], dict[Cause, int]](dict)  # Tokens by model, adapter and cause.
 
-    @cached_property
+    @property
+    def seed(self) -> int:
+        return self.history.seed
+
+    @property
+    def sent(self) -> SentPrompts:
+        return self.history.sent
+
+    @property
     def memory(self) -> PromptMemory:
-        return PromptMemory()
+        return self.history.memory
 
     def submit(self, model: str, match: Match, seen: Circumstances) -> list[Miss]:
         """Return the list to which the next :meth:`flush` adds a finished request's misses."""
@@ -132,6 +138,7 @@ class MissTracker:
 
     _match: Match  # These are set by the first call of `dispatch`.
     _monitor: ProxyMonitor
+    _number: int
     # Most requests change few of these, so their initial values are class attributes.
     _options: Options = ()
     _bypass = ""
@@ -174,9 +181,10 @@ class MissTracker:
             variant = Variant(base, model if model in monitor.adapters else "", self._options)
             self._match, self._prompt = self._ledger.memory.add(self._namespace, prompt, variant, label), None
             if self._path in _COMPARABLE_PATHS:
-                self._sent = Sent.from_prompt(prompt, self._match.visit, hash(self._namespace))
+                self._sent = Sent.from_prompt(prompt, self._match.visit, digest(self._namespace))
+            self._number = self._ledger.history.note_dispatch(self._match.visit, self._sent)
             if self._compared_id and (earlier := self._ledger.sent.get(self._tenant, self._compared_id)):
-                self._comparison = diagnostics.compare(prompt, self._match, hash(self._namespace), earlier)
+                self._comparison = diagnostics.compare(prompt, self._match, digest(self._namespace), earlier)
         visit, self._monitor, self._flight = self._match.visit, monitor, self._run.feedback.flight
         visit.instance, visit.rank, visit.decode = label, rank, decode
         self._dispatched_at, self._counts, self._lookup = self._ledger.cluster.clock.now(), None, None
@@ -194,7 +202,8 @@ class MissTracker:
         except (ValueError, TypeError, AttributeError, OverflowError):
             self._counts = None
         visit.ready_at = visit.used_at = self._ledger.cluster.clock.now()
-        visit.num_computed = monitor.num_computed
+        visit.num_computed = monitor.num_computed + self._ledger.history.count_foreign(visit.instance)
+        self._ledger.history.note_change(self._number, visit)
         if monitor.store and self._read_counts():
             num_lost = estimate_reusable(self._match) - visit.num_cached
             is_lost = num_lost > max(_get_hit_tokens(monitor), 0 if self._match.extends else visit.num_cached)
@@ -207,7 +216,8 @@ class MissTracker:
             return
         holder = body.get("message") or body.get("response") or body
         if isinstance(response_id := holder.get("id"), str):
-            self._ledger.sent.add(self._tenant, response_id, self._sent)
+            key = self._ledger.sent.add(self._tenant, response_id, self._sent)
+            self._ledger.history.note_change(self._number, self._match.visit, key)
             self._run.response_id = response_id
         if self._compared_id is None:
             return
@@ -243,9 +253,12 @@ class MissTracker:
         if visit.ready_at == math.inf and (run.first_token_at is not None or run.prompt_tokens):  # There was no hand-off.
             visit.used_at = self._ledger.cluster.clock.now()
             visit.ready_at = run.first_token_at or visit.used_at
-        visit.num_output, visit.weights = run.completion_tokens, monitor.weights
-        monitor.num_computed += visit.num_tokens - visit.num_cached + visit.num_output * (visit.instance == visit.decode)
-        visit.num_computed, visit.is_finished = monitor.num_computed, True
+        visit.num_output = run.completion_tokens
+        visit.weights = digest_small(monitor.weights) if monitor.weights else None
+        monitor.num_computed += visit.count_computed()
+        visit.num_computed = monitor.num_computed + self._ledger.history.count_foreign(visit.instance)
+        visit.is_finished = True
+        self._ledger.history.note_change(self._number, visit)
         if self._is_attributed:
             if self._comparison and self._has_hit_compared():
                 self._comparison.discard_change(self._match)
@@ -258,7 +271,7 @@ class MissTracker:
 
     def _continue(self, prompt: Prompt, response_id: str) -> bool:
         """Put a stored response's conversation before the prompt's messages, and return whether it is known."""
-        reply = hash(response_id) % (1 << 64)
+        reply = digest(response_id)
         if (sent := self._ledger.sent.get(self._tenant, response_id)) is None:
             prompt.continue_from([reply], [0])
             return False
@@ -301,7 +314,19 @@ class MissTracker:
             seen.num_stored, seen.may_fetch = round(max(stored.values()) * flight.demand.prompt_tokens), flight.fetch
         if lookup and lookup.done() and not lookup.cancelled():
             seen.lookup = lookup.result()
+        if flight and flight.demand.block_hashes:
+            self._find_better_instance(flight, seen)
         return seen
+
+    def _find_better_instance(self, flight: Flight, seen: Circumstances) -> None:
+        """Note the prefill instance that cached the most of the prompt, unless it is the chosen one."""
+        records = self._ledger.cluster.registry.records
+        best_ratio = flight.demand.hit_ratios.get(self._monitor.instance.name, 0.0)
+        for name, ratio in flight.demand.hit_ratios.items():
+            if ratio > best_ratio and name in records and records[name].instance.role.prefills:
+                best_ratio = ratio
+                seen.holder = records[name].instance.label
+                seen.num_elsewhere = round(ratio * flight.demand.prompt_tokens)
 
 
 def _get_hit_tokens(monitor: ProxyMonitor) -> int:

@@ -6,6 +6,7 @@ import contextlib
 import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any, ClassVar, Self
 
 from pydantic_core import from_json
@@ -15,6 +16,7 @@ from kvferry.errors import KvferryError, OverloadedError, PeerUnavailableError
 from kvferry.node import NodeInfo, WorkerInfo
 from kvferry.router.backends.proxy.client import Client
 from kvferry.router.backends.proxy.kv_events import CacheMirror
+from kvferry.router.backends.proxy.mirrors.feed import FeedMirror, list_feeds
 from kvferry.router.backends.proxy.rank_events import InstanceMirror
 from kvferry.router.fleet.blame import apply_health
 from kvferry.router.fleet.cluster import Cluster
@@ -29,6 +31,11 @@ __all__ = ["DIAGNOSIS_SECONDS", "ProxyMonitor"]
 DIAGNOSIS_SECONDS = 1.0
 """How long a failed request waits for a check of its instance."""
 
+# For this long after a feed was refused, KV events are preferred. Trying it again discards what they have shown.
+_FEED_RETRY_SECONDS = 600.0
+_MAX_SMALL_FLEET = 64
+_LARGE_FLEET_MODELS_SECONDS = 10.0
+
 
 class ProxyMonitor:
     """One instance. Subclasses add the engine's health check.
@@ -36,7 +43,7 @@ class ProxyMonitor:
     Attributes:
         store: The KV store of its first rank.
         cache: The engine's own KV cache, as far as a subclass fills it in. With several ranks, it is the union of theirs.
-        mirror: The subscription that keeps ``cache`` current, if the engine publishes KV events.
+        mirror: The subscription that keeps ``cache`` current, if the engine has a feed or publishes KV events.
         refuses_ranks_until: Until then, the router does not choose among its data-parallel ranks.
         requires_key: The instance lists its models only to authenticated clients.
         progressed_at: When a check last saw the engine make progress.
@@ -74,11 +81,13 @@ class ProxyMonitor:
         self.reports_hits: bool | None = None
         self.reset_at = -math.inf
         self.weights: object = None
+        self._listed_at = -math.inf
         self._cluster = cluster
+        self._feed_refused_at = -math.inf
 
     def apply_announcement(self, node: NodeInfo, worker: WorkerInfo, role: Role) -> None:
         """Adopt the KV format that the instance's sidecar announces. The instance's own model list takes precedence."""
-        if node != self.instance.node:
+        if node is not self.instance.node and node != self.instance.node:
             kv_format = replace(self.instance.kv_format, fingerprint=worker.fingerprint, layout=replace(worker.layout, blocks=0))
             models = (worker.model,) if ANY_MODEL in self.instance.models else self.instance.models
             self._update(node=node, role=role, kv_format=kv_format, models=models, rack=node.rack)
@@ -128,6 +137,19 @@ class ProxyMonitor:
                 await self.list_models(headers)
         return model not in self.instance.models
 
+    @property
+    def _is_fleet_large(self) -> bool:
+        return len(self._cluster.registry.records) > _MAX_SMALL_FLEET
+
+    def _take_listing_turn(self) -> bool:
+        """Return whether a routine check lists the models. A request for an unknown or a dropped model has them listed anyway."""
+        now = self._cluster.clock.now()
+        is_current = self._listed_at > max(self.reset_at, now - _LARGE_FLEET_MODELS_SECONDS)
+        if self._is_fleet_large and is_current:
+            return False
+        self._listed_at = now
+        return True
+
     def _read_features(self, headers: Mapping[str, str]) -> None:
         """Apply the features that the response to a health check announces."""
         features = frozenset(headers.get(FEATURES_HEADER, "").replace(",", " ").split())
@@ -137,6 +159,17 @@ class ProxyMonitor:
 
     def _rename_models(self, cards: list[dict[str, Any]]) -> None:
         """Change the names in the instance's model list to those that clients use."""
+
+    def _follow_feed(self, num_ranks: int) -> bool:
+        """Subscribe to the feed of each rank, and return whether the instance serves them."""
+        now = self._cluster.clock.now()
+        if self.mirror is not None:
+            self._feed_refused_at = max(self._feed_refused_at, self.mirror.ranks[0].refused_at)
+        was_refused = self.mirror is not None and self._feed_refused_at > max(self.reset_at, now - _FEED_RETRY_SECONDS)
+        if Feature.RUNS not in self.features or self.requires_key or was_refused:
+            return False
+        self._follow_events(list_feeds(num_ranks), partial(FeedMirror, self.client, self._cluster, self.instance.role))
+        return True
 
     def _follow_events(self, endpoints: list[str], create: Callable[[str, EngineCache], CacheMirror] = CacheMirror) -> None:
         """Subscribe to the KV events of each rank, or to none if one of them has no reachable endpoint."""
@@ -150,11 +183,14 @@ class ProxyMonitor:
         """Apply the number of running and waiting requests of each data-parallel rank, and the capacity of all together."""
         name, cluster = self.client.name, self._cluster
         self.rank_loads.report(num_requests)
+        for rank in self.cache.ranks:
+            rank.num_blocks = self.cache.num_blocks // len(self.cache.ranks)
         if record := cluster.registry.records.get(name):
             record.num_ranks = len(self.rank_loads)
         cluster.scheduler.report_engine_load(name, sum(num_requests), cluster.clock.now(), capacity_tokens)
 
     def _update(self, **changes: Any) -> None:
-        self.instance = replace(self.instance, **changes)
+        if any(getattr(self.instance, name) != value for name, value in changes.items()):
+            self.instance = replace(self.instance, **changes)
         self.weights = dict(self.instance.kv_format.settings).get("weight_version") or self.instance.kv_format.fingerprint
         self._cluster.registry.update_instance(self.instance, self._cluster.clock.now())

@@ -1,11 +1,9 @@
-"""Mirrors the prefix caches of an instance's data-parallel ranks, and their union, which stands for the instance."""
+"""Mirrors the prefix caches of an instance's data-parallel ranks."""
 
 from __future__ import annotations
 
-from bisect import bisect_left
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 
-from kvferry.keys import Namespace
 from kvferry.router.backends.proxy.kv_events import CacheMirror
 from kvferry.router.fleet.engine_cache import EngineCache
 
@@ -18,8 +16,8 @@ class InstanceMirror:
     def __init__(
         self, endpoints: Sequence[str], cache: EngineCache, create: Callable[[str, EngineCache], CacheMirror] = CacheMirror
     ) -> None:
-        num_holders: dict[int, int] = {}
-        caches = [cache] if len(endpoints) == 1 else [_RankCache(cache, num_holders) for _ in endpoints]
+        cache.ranks = [EngineCache() for _ in endpoints] if len(endpoints) > 1 else []
+        caches = cache.ranks or [cache]
         self.endpoints = endpoints
         self._cached, cache.has_events = cache, True
         self.ranks = [create(endpoint, each) for endpoint, each in zip(endpoints, caches, strict=True)]
@@ -34,42 +32,11 @@ class InstanceMirror:
         return all(each.is_complete for each in self.ranks)
 
     def count_cached(self, hashes: Sequence[int]) -> int:
-        """Return the largest number of leading blocks that one rank caches, without searching each rank."""
-        return bisect_left(hashes, True, key=lambda each: each not in self._cached)
+        """Return the largest number of leading blocks that one rank caches."""
+        return max(each.count_cached(hashes) for each in self.ranks)
 
     def close(self) -> None:
         for each in self.ranks:
             each.close()
         self._cached.has_events = False
-
-
-class _RankCache(EngineCache):
-    """One rank's blocks. A block is in ``union`` while any rank has it, under the router's hash, because the engines' differ."""
-
-    def __init__(self, union: EngineCache, num_holders: dict[int, int]) -> None:
-        self._union, self._num_holders = union, num_holders
-        self._slot_of = {}
-        super().__init__()
-
-    def clear(self) -> None:
-        self._release(self._slot_of)
-        super().clear()
-
-    def add(self, engine_hashes: Sequence[int | bytes], blocks: Sequence[int], namespace: Namespace | None, now: float) -> None:
-        for block in blocks:
-            self._num_holders[block] = self._num_holders.get(block, 0) + (block not in self)
-        super().add(engine_hashes, blocks, namespace, now)
-        self._union.block_tokens = self.block_tokens
-        self._union.add(blocks, blocks, namespace, now)
-
-    def remove(self, engine_hashes: Iterable[int | bytes]) -> None:
-        removed = list(engine_hashes)
-        self._release({block for block in map(self.translate, removed) if block is not None and block in self})
-        super().remove(removed)
-
-    def _release(self, blocks: Iterable[int]) -> None:
-        for block in blocks:
-            self._num_holders[block] -= 1
-            if not self._num_holders[block]:
-                del self._num_holders[block]
-                self._union.remove((block,))
+        self._cached.ranks = []

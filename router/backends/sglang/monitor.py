@@ -12,6 +12,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from typing import Any, Self
 from urllib.parse import urlsplit
 
@@ -20,7 +21,7 @@ from pydantic_core import from_json
 from kvferry.common.protocol.trails import Feature
 from kvferry.errors import FingerprintMismatchError, KvferryError, OverloadedError, PeerUnavailableError, Where, WrongRoleError
 from kvferry.router.backends.proxy.client import Client
-from kvferry.router.backends.proxy.kv_events import resolve_endpoint
+from kvferry.router.backends.proxy.kv_events import CacheMirror, resolve_endpoint
 from kvferry.router.backends.proxy.monitor import DIAGNOSIS_SECONDS, ProxyMonitor
 from kvferry.router.fleet.blame import HungError, RolloutError, StoppingError, UnexplainedError, recast
 from kvferry.router.fleet.cluster import Cluster
@@ -63,6 +64,7 @@ class Monitor(ProxyMonitor):
         self.bootstrap_host, self.bootstrap_port = urlsplit(client.name).hostname or "", 0
         self.returns_experts = self._has_metrics = False
         self._num_initial_ranks = 1
+        self._publishers: list[str] = []
         self._where = Where(peer=client.name)
         self._stall_seconds = stall_seconds
         self._settings: list[tuple[str, str]] = []  # Empty after a failure, because the instance may restart with others.
@@ -129,11 +131,13 @@ class Monitor(ProxyMonitor):
                 with await self.client.open("/ready", {}, allowed=(503,)) as response:
                     self._read_features(response.headers)
                     is_paused = response.status == 503 and self.features.isdisjoint(_NOT_PAUSED)
-                await self.list_models(self.client.key.get_headers())
+                if self._take_listing_turn():
+                    await self.list_models(self.client.key.get_headers())
                 await self._read_weights()
                 started = self._cluster.clock.now()
                 loads = (await self._get("/v1/loads"))["loads"]
                 self._read_loads(loads, is_paused=is_paused)
+                self._follow_cache()
                 self._checked_at = started
                 if self.cache.wants_totals and self.instance.role.prefills:  # A decode instance repeats the prefill's counts.
                     await self._read_totals(loads)
@@ -178,17 +182,21 @@ class Monitor(ProxyMonitor):
         self.has_prefix_cache = not info.get("disable_radix_cache")
         self._num_initial_ranks = max(int(info.get(name) or 1) for name in ("dp_size", "attn_dp_size"))
         self._settings = [(name, str(info[name])) for name in _SHARED_SETTINGS]
-        self._subscribe(info)
+        self._publishers = self._list_publishers(info)
 
-    def _subscribe(self, info: Mapping[str, Any]) -> None:
-        """Follow the KV events of each DP rank, if the instance has a prefix cache to report on."""
+    def _follow_cache(self) -> None:
+        if not (self.has_prefix_cache and self._follow_feed(self.num_ranks)):
+            self._follow_events(self._publishers, partial(CacheMirror, has_copies=False))
+
+    def _list_publishers(self, info: Mapping[str, Any]) -> list[str]:
+        """Return where each DP rank publishes KV events, if the instance has a prefix cache to report on."""
         endpoints = []
         with suppress(ValueError, AttributeError, LookupError, TypeError):
             events = from_json(info["kv_events_config"])
             if events["publisher"] == "zmq" and not info.get("disable_radix_cache"):
                 first = resolve_endpoint(events.get("endpoint", _DEFAULT_EVENTS_ENDPOINT), self.client.name)
                 endpoints = [_offset_endpoint(first, rank) for rank in range(self._num_initial_ranks)] if first else []
-        self._follow_events(endpoints)
+        return endpoints
 
     def _read_loads(self, loads: list[dict[str, Any]], *, is_paused: bool) -> None:
         """Apply the load of each DP rank."""
@@ -225,7 +233,8 @@ class Monitor(ProxyMonitor):
         microseconds, num_timed = (sum(each.get(f"total_prefill_{name}", 0) for each in loads) for name in _TIMED)
         num_stored, cache.lacks_totals = cached[b"storage"], ""
         saved = {"engine": cached.total() - num_stored}  # This includes HiCache's own host memory.
-        cache.totals = PromptTotals(self.client.name, num_tokens, saved, microseconds / 1e6 / max(num_timed, 1), num_stored)
+        token_seconds = microseconds / 1e6 / max(num_timed, 1)
+        cache.totals = PromptTotals(self.client.name, num_tokens, saved, token_seconds, num_stored, self._cluster.clock.now())
 
     async def _get(self, path: str) -> Any:
         status, raw = await self.client.fetch(path, self.client.key.get_headers())

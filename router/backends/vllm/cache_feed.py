@@ -1,10 +1,11 @@
-"""Mirrors the prefix cache of a vLLM that starts its own sidecar, by polling its API server. This needs no KV events."""
+"""Mirrors the prefix cache of a vLLM with an earlier release of kvferry that starts its own sidecar, by polling."""
 
 from __future__ import annotations
 
 import asyncio
 import math
 import time
+from collections.abc import Sequence
 
 import msgspec
 
@@ -20,6 +21,7 @@ __all__ = ["PolledMirror", "list_endpoints"]
 _POLL_SECONDS = 2.0
 # The engine responds between two steps.
 _TIMEOUT_SECONDS = 60.0
+_BLOCKS_PER_SLICE = 512
 
 _decode = msgspec.msgpack.Decoder(CacheChanges).decode
 
@@ -38,6 +40,9 @@ class PolledMirror(CacheMirror):
         self._client, cache.has_events = client, False
         self.removed_at = math.inf  # Evictions are reported too late to rule one out as the cause of a miss.
 
+    def count_cached(self, hashes: Sequence[int]) -> int:
+        return self.runs.estimate_leading(hashes)  # Each block is a run, so checking them all would be slow.
+
     async def _subscribe(self) -> None:
         cursor = ""
         while True:
@@ -50,11 +55,11 @@ class PolledMirror(CacheMirror):
             if changes is None:
                 self._stop()
             else:
-                self._apply_changes(changes)
+                await self._apply_changes(changes)
             cursor = changes.cursor if changes else ""
             await asyncio.sleep(_POLL_SECONDS)
 
-    def _apply_changes(self, changes: CacheChanges) -> None:
+    async def _apply_changes(self, changes: CacheChanges) -> None:
         cache, now = self._cached, time.monotonic()
         if changes.is_snapshot:
             cache.clear()
@@ -62,4 +67,8 @@ class PolledMirror(CacheMirror):
         cache.block_tokens = changes.block_tokens or cache.block_tokens
         cache.remove(changes.removed)
         for blocks, namespace in ((changes.stored, NO_NAMESPACE), (changes.salted, None)):
-            cache.add([*blocks], [*blocks.values()], namespace, now)
+            names = list(blocks)
+            for start in range(0, len(names), _BLOCKS_PER_SLICE):
+                part = names[start : start + _BLOCKS_PER_SLICE]
+                cache.add(part, [blocks[name] for name in part], namespace, now)
+                await asyncio.sleep(0)

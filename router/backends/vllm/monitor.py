@@ -183,17 +183,12 @@ class Monitor(ProxyMonitor):
             async with running_timeout(_CHECK_SECONDS):
                 health, headers, _ = await self.client.fetch_with_headers("/health")
                 self._read_features(headers)
-                listing, _ = await self.list_models(self.client.key.get_headers())
-                self.requires_key = listing in (401, 403)
-                if health >= 300 and listing != 200 and not self.requires_key:  # A proxy may expose only /v1.
-                    raise PeerUnavailableError("the URL is not a vLLM server", where=where, why=f"/health returned HTTP {health}")
-                has_rescaled = self.mirror is not None and len(self.mirror.ranks) != len(self.rank_loads)
-                if follows_events and Feature.CACHE in self.features and not self.requires_key:
-                    self._follow_events(list_endpoints(len(self.rank_loads)), partial(PolledMirror, self.client))
-                elif follows_events and (next_scrape == -math.inf or has_rescaled):
-                    with contextlib.suppress(PeerUnavailableError):
-                        self._subscribe((await self.client.fetch("/kv_event_sources"))[1])
-                if follows_load or self.cache.wants_totals or self._pending_since < math.inf or now() >= next_scrape:
+                if self._take_listing_turn() or health >= 300:
+                    await self._check_models(health)
+                if follows_events:
+                    await self._follow_cache(may_have_restarted=next_scrape == -math.inf)
+                wants_totals = self.cache.wants_totals and not self._is_fleet_large  # There, the idle scrapes must do.
+                if follows_load or wants_totals or self._pending_since < math.inf or now() >= next_scrape:
                     started = now()
                     self._read_metrics(await self._scraper.scrape())
                     self._scraped_at, next_scrape = started, now() + _IDLE_SCRAPE_SECONDS
@@ -215,6 +210,13 @@ class Monitor(ProxyMonitor):
             raise StoppingError("the vLLM engine is shutting down", where=where)
         self._next_scrape = next_scrape
         self._check_progress()
+
+    async def _check_models(self, health: int) -> None:
+        listing, _ = await self.list_models(self.client.key.get_headers())
+        self.requires_key = listing in (401, 403)
+        if health >= 300 and listing != 200 and not self.requires_key:  # A proxy may expose only /v1.
+            why = f"/health returned HTTP {health}"
+            raise PeerUnavailableError("the URL is not a vLLM server", where=Where(peer=self.client.name), why=why)
 
     def _check_progress(self) -> None:
         """Report a stall if requests wait for an engine that is paused or hung. Raises HungError in the second case."""
@@ -244,6 +246,18 @@ class Monitor(ProxyMonitor):
     def _count_pending_seconds(self) -> float:
         """Return how long the router has seen no progress on the engine's work, or minus infinity if it has none."""
         return self._cluster.running.count_running(self._pending_since)
+
+    async def _follow_cache(self, *, may_have_restarted: bool) -> None:
+        """Mirror the prefix cache from the best source that the instance has."""
+        num_ranks = len(self.rank_loads)
+        if self._follow_feed(num_ranks):
+            return
+        is_outdated = self.mirror is not None and (len(self.mirror.ranks) != num_ranks or self.mirror.ranks[0].is_delayed)
+        if Feature.CACHE in self.features and not self.requires_key:
+            self._follow_events(list_endpoints(num_ranks), partial(PolledMirror, self.client))
+        elif may_have_restarted or is_outdated:
+            with contextlib.suppress(PeerUnavailableError):
+                self._subscribe((await self.client.fetch("/kv_event_sources"))[1])
 
     def _subscribe(self, sources: bytes) -> None:
         """Follow the KV events of each rank. Under hybrid load balancing, their numbers need not start at 0."""
@@ -289,7 +303,9 @@ class Monitor(ProxyMonitor):
         timed = _TIMED.findall(metrics)
         num_timed, seconds = (sum(float(value) for name, value in timed if name == unit) for unit in (b"tokens", b"seconds"))
         saved = {source: count for source, count in tokens.items() if source != "computed"}
-        cache.totals = PromptTotals(self.client.name, tokens.total(), saved, seconds / max(num_timed, 1)) if tokens else None
+        token_seconds = seconds / max(num_timed, 1)
+        now = self._cluster.clock.now()
+        cache.totals = PromptTotals(self.client.name, tokens.total(), saved, token_seconds, read_at=now) if tokens else None
         cache.lacks_totals = "" if tokens else "Run vLLM with this release of the connector, and without --disable-log-stats."
         cache.wants_totals = False
 

@@ -14,6 +14,7 @@ from tests.sim.data_net import Violation
 from tests.sim.loop import Process
 from tests.sim.vllm.caches import build_config, measure, open_cache
 from tests.sim.vllm.device import Device
+from tests.sim.vllm.feed import has_wrong_feed
 from tests.sim.vllm.model import Sequence
 from tests.sim.vllm.plan import MAX_UNITS
 from tests.sim.vllm.worker import Executor
@@ -187,6 +188,7 @@ class Engine:
         pool = self.scheduler.kv_cache_manager.block_pool
         found = {"work": self.has_work, "requests": self.scheduler.requests}
         found["held blocks"] = pool.num_gpu_blocks - 1 - pool.get_num_free_blocks()
+        found["a cache feed that differs from its pool"] = has_wrong_feed(self.core, pool)
         return [f"{self.spec.name} has {what}" for what, left in found.items() if left]
 
     def show_blocks(self):

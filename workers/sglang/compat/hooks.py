@@ -119,6 +119,17 @@ def stream_first_token_at_once(backend: str, is_supported: Callable[[], bool]) -
     HookRegistry.register("sglang.srt.arg_groups.pd_disaggregation_hook.handle_pd_disaggregation", set_default, HookType.BEFORE)
 
 
+def record_kv_events(backend: str, is_wanted: Callable[[], bool]) -> None:
+    """With ``backend``, have a scheduler's radix tree record KV events if ``is_wanted()``, even if SGLang publishes none."""
+
+    def build(original: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        if _uses(backend) and is_wanted():
+            kwargs["enable_kv_cache_events"] = True
+        return original(*args, **kwargs)
+
+    HookRegistry.register("sglang.srt.mem_cache.kv_cache_builder.build_kv_cache", build, HookType.AROUND)
+
+
 def set_disconnect_interval(backend: str, seconds: float) -> None:
     """With ``backend``, check every ``seconds`` whether a request's client has left, unless the operator has set an interval."""
 

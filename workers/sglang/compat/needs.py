@@ -245,6 +245,25 @@ RENDERING = _list_needs(
     {f"{_TOKENIZER}TokenizerManager.": "generate_request(obj,request) _tokenize_texts(texts)"},
 )
 
+LIVENESS = _list_needs("to notice a hung scheduler", {f"{_TOKENIZER}TokenizerManager.": "get_internal_state"})
+
+CACHE_FEED = _list_needs(
+    "to report the prefix cache to routers",
+    {
+        f"{_TOKENIZER}TokenizerManager.": "_dispatch_to_scheduler(obj) _result_dispatcher auto_create_handle_loop "
+        "elastic_worker_count",
+        "managers.io_struct:": "AbortReq.abort_message",
+        _SCHEDULER: "process_input_requests(recv_reqs) ipc_channels tree_cache kv_events_publisher kv_event_lora_names "
+        "_record_kv_event_lora_name(req,lora_name)",
+        "managers.scheduler_components.output_sender:": "SenderWrapper.send_output(output,recv_obj)",
+        "managers.scheduler_components.kv_events_publisher:SchedulerKvEventsPublisher.": "enable_kv_cache_events "
+        "publish_kv_events",
+        "mem_cache.kv_cache_builder:": "build_kv_cache(enable_kv_cache_events)",
+        "mem_cache.base_prefix_cache:BasePrefixCache.": "take_events supports_prefix_sharing",
+        "disaggregation.kv_events:": "is_kv_publisher_rank select_kv_publisher_dp_rank(attn_dp_size,attn_dp_rank,dp_rank)",
+    },
+)
+
 MODEL_NAMES = _list_needs(
     "to keep the model's name valid after a weight update",
     {"entrypoints.openai.serving_responses:": "OpenAIServingResponses._known_model_names"},
@@ -296,6 +315,16 @@ MOVES = _list_needs(
         "disaggregation.utils:": "MetadataBuffers.bootstrap_room MetadataBuffers.cached_tokens",
         "runtime_context:": "get_spec",
         "arg_groups.fields.spec:": "Spec.speculative_algorithm",
+    },
+)
+
+ROOM = _list_needs(
+    "to refuse a move for which there is no room",
+    {
+        _SCHEDULER: "running_reqs waiting_queue get_max_running_requests max_total_num_tokens pool_stats_observer",
+        _DECODE_QUEUE: "queue retracted_queue transfer_queue num_reserved_decode_tokens pp_size",
+        "managers.scheduler_components.pool_stats_observer:": "SchedulerPoolStatsObserver.get_pool_stats "
+        "PoolStats.get_kv_token_stats",
     },
 )
 

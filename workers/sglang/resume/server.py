@@ -17,6 +17,7 @@ from kvferry.common.protocol.retries import RETRY_HEADER
 from kvferry.common.protocol.trails import Action, Feature, Offer, Output, Record
 from kvferry.workers.engine_check import find_missing, intercept
 from kvferry.workers.features import check_needs, report_off
+from kvferry.workers.liveness import LivenessMiddleware
 from kvferry.workers.resume.middleware import CURRENT, ResumeMiddleware
 from kvferry.workers.resume.server_sockets import connect_servers
 from kvferry.workers.resume.stream import Stream
@@ -43,10 +44,25 @@ def install(manager: Any, make_offer: _MakeOffer | None = None, withdraw: Callab
     adapter = ServerAdapter(manager, server and server.app.state, make_offer, withdraw)
     if server:
         adapter.can_render = _add_rendering(server.app, manager)
+        adapter.has_feed = _add_feed(server.app, manager)
         app = extend_aborts(server.app.router.middleware_stack, manager)
         app = TokenizeTimer(app, manager, "_send_one_request")
         servers = connect_servers(manager.config_value("tokenizer_worker_num"))
+        if check_needs(OptionalFeature.LIVENESS, needs.LIVENESS):
+            # SGLang's own watchdog covers only a scheduler that runs a batch. It logs more, so it gets the time to act first.
+            app = LivenessMiddleware(app, servers, manager.get_internal_state, 2 * manager.config_value("watchdog_timeout"))
         server.app.router.middleware_stack = ResumeMiddleware(app, adapter, servers)
+
+
+def _add_feed(app: Any, manager: Any) -> bool:
+    """Let routers follow the prefix cache, and return whether they can."""
+    if not check_needs(OptionalFeature.CACHE_FEED, needs.CACHE_FEED):
+        return False
+    from kvferry.workers.feed.route import add_feed_route
+    from kvferry.workers.sglang.compat.cache_feed import SchedulerClient
+
+    add_feed_route(app, SchedulerClient(manager))
+    return True
 
 
 def _add_rendering(app: Any, manager: Any) -> bool:
@@ -75,6 +91,7 @@ class ServerAdapter:
         self._manager, self._state, self._make_offer = manager, state, make_offer
         self._withdraw = withdraw
         self.can_render = False
+        self.has_feed = False
         self._settings = Settings(manager)
         self._is_incremental = bool(manager.config_value("incremental_streaming_output"))
         self._requests: dict[Stream, _Request] = {}
@@ -88,6 +105,8 @@ class ServerAdapter:
             report_off(OptionalFeature.FAILOVER, reason, is_expected=True)
         self._keep_model_name()
         features = {Feature.RESUME, Feature.PROOF}
+        if self.has_feed:
+            features.add(Feature.RUNS)
         if self.can_render:
             features.add(Feature.RENDER)
         return features | {Feature.OFFERS} if self._make_offer else features

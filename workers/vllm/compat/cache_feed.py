@@ -1,81 +1,153 @@
-"""Connects the :class:`~kvferry.workers.vllm.cache_log.CacheLog` to vLLM's block pool, and to a route of its API server."""
+"""Connects a :class:`FeedLog` to vLLM's block pool, and to a route of its API servers.
+
+Routers of earlier releases poll a :class:`~kvferry.workers.vllm.cache_log.CacheLog` instead, if the engine :func:`has_feed`.
+"""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import AsyncGenerator, Callable, Sequence
+from concurrent.futures import Future
+from functools import partial
 from typing import Any
 
 from kvferry.common.protocol.cache_changes import PATH
 from kvferry.common.protocol.features import OptionalFeature
 from kvferry.workers.engine_check import intercept
 from kvferry.workers.features import report_off
+from kvferry.workers.feed.log import FeedLog
+from kvferry.workers.feed.route import add_feed_route, pull_updates
 from kvferry.workers.vllm.cache_log import CacheLog
 from kvferry.workers.vllm.compat.runtime import find_on_stack
 from kvferry.workers.vllm.compat.types import BlockPool, VllmConfig
 
 __all__ = ["add_route", "follow_pool", "has_feed"]
 
-_METHOD = "kvferry_read_cache"  # The API server can call any method of an engine core by its name.
+# The API server can call any method of an engine core by its name.
+_POLL_METHOD = "kvferry_read_cache"
+_FEED_METHOD = "kvferry_request_cache_update"
 
 
 def has_feed(engine: VllmConfig) -> bool:
-    """Return whether the engine starts its own sidecar. Other deployments configure vLLM's KV events."""
+    """Return whether the engine starts its own sidecar. Otherwise routers of earlier releases read vLLM's KV events."""
     settings = engine.kv_transfer_config.kv_connector_extra_config
     children = [child.get("kv_connector_extra_config") or {} for child in settings.get("connectors", ())]
     return any("sidecar" in each for each in (settings, *children))
 
 
-def follow_pool(pool: BlockPool, windows: Sequence[int | None]) -> None:
+def follow_pool(pool: BlockPool, windows: Sequence[int | None], *, is_polled: bool = True) -> None:
     """Turn on the pool's KV events for the engine core that is being created. vLLM publishes them only if it was told to."""
     if (core := find_on_stack("EngineCore")) is None:
         report_off(OptionalFeature.CACHE_FEED, "the scheduler was not created by an EngineCore")
         return
     if not (hasattr(pool, "enable_kv_cache_events") and hasattr(pool, "take_events")):
         report_off(OptionalFeature.CACHE_FEED, "this release of vLLM lacks BlockPool.take_events or enable_kv_cache_events")
-        setattr(core, _METHOD, lambda _: None)
+        setattr(core, _POLL_METHOD, lambda _: None)
+        setattr(core, _FEED_METHOD, lambda _: None)
         return
-    cache_log, is_published, unpublished = CacheLog(len(pool.blocks), windows), pool.enable_kv_cache_events, list[Any]()
-    pool.enable_kv_cache_events, take_events = True, pool.take_events
+    follower = _PoolFollower(pool, windows, is_polled=is_polled)
+    setattr(core, _POLL_METHOD, follower.read_changes)
+    setattr(core, _FEED_METHOD, follower.request_update)
 
-    def collect() -> None:
-        if events := take_events():
-            cache_log.apply(events)
-            unpublished.extend(events if is_published else ())
 
-    def take(_: Callable[[], list[Any]]) -> list[Any]:
-        collect()
-        events, unpublished[:] = unpublished[:], ()
+class _PoolFollower:
+    """Reads a pool's events before vLLM does."""
+
+    def __init__(self, pool: BlockPool, windows: Sequence[int | None], *, is_polled: bool) -> None:
+        self._log = FeedLog(has_copies=True, group=windows.index(None) if None in windows else 0)
+        self._polled_log = CacheLog(len(pool.blocks), windows) if is_polled else None
+        self._is_published = pool.enable_kv_cache_events
+        self._unpublished: list[Any] = []
+        self._take_events = pool.take_events
+        pool.enable_kv_cache_events = True
+        intercept(pool, "take_events", self._take)
+        if hasattr(pool, "reset_prefix_cache"):
+            intercept(pool, "reset_prefix_cache", self._reset)
+        if hasattr(pool, "emit_cached_block_events"):
+            intercept(pool, "emit_cached_block_events", self._skip_repeats)
+
+    def request_update(self, name: str) -> Future[bytes]:
+        """vLLM replies to the API server once the future is done, and runs on meanwhile."""
+        update: Future[bytes] = Future()
+        self._collect()
+        self._log.request(name, update.set_result)
+        return update
+
+    def read_changes(self, after: str) -> bytes | None:
+        self._collect()
+        return self._polled_log.read(after) if self._polled_log else None
+
+    def _collect(self, *, is_new: bool = True) -> None:
+        events = self._take_events()
+        if self._is_published:
+            self._unpublished += events
+        if events and is_new:
+            self._log.apply(events)
+            if self._polled_log:
+                self._polled_log.apply(events)
+
+    def _take(self, _: Callable[[], list[Any]]) -> list[Any]:
+        self._collect()
+        events = self._unpublished
+        self._unpublished = []
         return events
 
-    def read(after: str) -> bytes:
-        collect()  # A reset of an idle engine's cache has no step that would take its event.
-        return cache_log.read(after)
+    def _reset(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        result = original(*args, **kwargs)
+        self._collect()  # An idle engine has no step that would take the event.
+        return result
 
-    intercept(pool, "take_events", take)
-    setattr(core, _METHOD, read)
+    def _skip_repeats(self, original: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
+        """With ``kv_cache_report_mode=full``, vLLM reports a request's hits as stored. They are no further copies."""
+        self._collect()
+        original(*args, **kwargs)
+        self._collect(is_new=False)
+
+
+class _EngineCores:
+    """The :class:`~kvferry.workers.feed.route.Schedulers` of the FastAPI application with this ``state``."""
+
+    def __init__(self, state: Any) -> None:
+        self._state = state
+
+    def count_ranks(self) -> int:
+        client = getattr(getattr(self._state, "engine_client", None), "engine_core", None)
+        if client is None or not (hasattr(client, "core_engines") and hasattr(client, "_call_utility_async")):
+            report_off(OptionalFeature.CACHE_FEED, "the API server of this vLLM release cannot call each of its engine cores")
+            return 0
+        return len(client.core_engines)
+
+    def is_stopping(self) -> bool:
+        return bool(getattr(getattr(self._state, "server", None), "should_exit", False))
+
+    def subscribe(self, rank: int, interval: float) -> AsyncGenerator[bytes, None]:
+        return pull_updates(partial(self.call, _FEED_METHOD, rank), interval)
+
+    async def call(self, method: str, rank: int, argument: str) -> bytes:
+        """Return the result of an engine core's method, or b"" if it has none or fails."""
+        # vLLM logs an error if the result arrives for a call that was cancelled.
+        return await asyncio.shield(self._call(method, rank, argument))
+
+    async def _call(self, method: str, rank: int, argument: str) -> bytes:
+        client = self._state.engine_client.engine_core
+        try:
+            return bytes(await client._call_utility_async(method, argument, engine=client.core_engines[rank]) or b"")
+        except Exception:  # noqa: BLE001 - vLLM raises a plain Exception for a failed call, and others once its engine has died.
+            return b""
 
 
 def add_route(app: Any) -> None:
-    """Serve the changes of each data-parallel engine's cache from vLLM's FastAPI application."""
+    """Serve the cache of each data-parallel engine from vLLM's FastAPI application."""
     from starlette.responses import Response  # type: ignore[import-not-found, unused-ignore]  # vLLM depends on it.
 
-    async def serve(request: Any) -> Any:
-        client = getattr(getattr(app.state, "engine_client", None), "engine_core", None)
-        if client is None or not (hasattr(client, "core_engines") and hasattr(client, "_call_utility_async")):
-            report_off(OptionalFeature.CACHE_FEED, "the API server of this vLLM release cannot call each of its engine cores")
-            return Response(status_code=404)
-        call = client._call_utility_async
-        engines = dict(enumerate(client.core_engines))
+    cores = _EngineCores(app.state)
+
+    async def serve_poll(request: Any) -> Any:
         rank = request.query_params.get("rank", "0")
-        engine = engines.get(int(rank)) if rank.isdecimal() and len(rank) < 9 else None
-        if engine is None:
+        if not (rank.isdecimal() and len(rank) < 9 and int(rank) < cores.count_ranks()):
             return Response(status_code=404)
-        try:
-            # vLLM logs an error if the result arrives for a call that was cancelled.
-            changes = await asyncio.shield(call(_METHOD, request.query_params.get("after", "")[:64], engine=engine))
-        except Exception:  # noqa: BLE001 - vLLM raises a plain Exception for a failed call, and others once its engine has died.
-            return Response(status_code=503)
+        changes = await cores.call(_POLL_METHOD, int(rank), request.query_params.get("after", "")[:64])
         return Response(changes, media_type="application/msgpack") if changes else Response(status_code=404)
 
-    app.add_route(PATH, serve, methods=["GET"], include_in_schema=False)
+    app.add_route(PATH, serve_poll, methods=["GET"], include_in_schema=False)
+    add_feed_route(app, cores)

@@ -50,6 +50,7 @@ class ServerAdapter:
         transfer = engine.kv_transfer_config
         has_sibling = transfer.kv_connector == "MultiConnector" and find_handoff_sibling(transfer)
         features = (set() if has_sibling else {Feature.SAMPLES}) | ({Feature.CACHE} if has_feed(engine) else set())
+        features.add(Feature.RUNS)
         responses = getattr(self._state, "openai_serving_responses", None)
         if self.can_record(_RESPONSES) and not getattr(responses, "enable_store", True):
             features.add(Feature.STATELESS)
@@ -165,7 +166,8 @@ class ServerAdapter:
             state.queue.put(compat.build_refusal(difference))
         if not difference and self._restore(stream, call, request, state, tokens):
             earlier = stream.get_earlier_computation(call.index)
-            order = Order(generation.name, earlier.weights, earlier.adapter) if earlier else Order()
+            weights = earlier.weights if earlier else None
+            order = Order(generation.name, weights, earlier.adapter if earlier else "", stream.is_move)
             compat.add_extra_args(request, encode(order))
             await original(request)
         elif discarded := compat.build_discarded(request, owns_handoff=state.parent_req is None):

@@ -15,17 +15,18 @@ from kvferry.errors import OverloadedError
 from kvferry.keys import BlockKey, Fingerprint, Namespace
 from kvferry.node import NodeInfo
 from kvferry.router.api.bulk import offload
+from kvferry.router.backends.proxy.mirrors.search import PromptSearch
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
 from kvferry.router.backends.proxy.prefixes.adapter_digests import AdapterDigests
 from kvferry.router.backends.proxy.prefixes.next_turns import NextTurn, estimate_hits
 from kvferry.router.backends.proxy.prefixes.recent_blocks import RecentBlocks
 from kvferry.router.backends.proxy.prefixes.tokenizing import NotTokenizedError, Tokenizer
+from kvferry.router.fleet.cached_runs import remember_salt
 from kvferry.router.fleet.cluster import Cluster
-from kvferry.router.fleet.engine_cache import hash_blocks
 from kvferry.router.fleet.instances import VLLM
 from kvferry.router.request.tokens import Tokens, hash_keys
 from kvferry.router.scheduling.index import Index
-from kvferry.router.scheduling.policy import MIN_HIT_RATIO, Demand
+from kvferry.router.scheduling.policy import Demand
 from kvferry.types import NodeAddress
 
 __all__ = ["PrefixFinder", "StoredPrefix"]
@@ -34,8 +35,7 @@ _TOKENIZE_SECONDS = 0.25  # A long text gets more time.
 _QUEUED_TOKENIZE_SECONDS = 5.0  # The request does not wait for this.
 _LEARN_DELAY_SECONDS = 0.1  # By then, the API servers have tokenized the request itself.
 _NUM_TOKENIZERS = 16  # Compared per request.
-# With more publishers of KV events, small hits are not measured, because a common system prompt matches all of them.
-_MAX_FULL_SEARCHES = 128
+_DEFAULT_BLOCK_TOKENS = 16
 
 
 class _KeySpace(NamedTuple):
@@ -117,6 +117,7 @@ class PrefixFinder:
         A prompt is tokenized only if placement has a choice, or if the request ``is_queued`` and could prefetch.
         ``path`` is its API, by default chat or completions.
         """
+        remember_salt(str(body.get("cache_salt") or ""))
         candidates = self._list_candidates(demand.model, needs_choice=not (is_queued or self._is_predictive))
         if not candidates:
             return None
@@ -226,27 +227,23 @@ class PrefixFinder:
 
     def _apply_events(self, hits: dict[str, float], root: tuple[str, ...], tokens: Tokens) -> tuple[dict[int, list[int]], int]:
         """Correct ``hits``. Return the prompt's hashes by block size, and the tokens of the longest hit."""
-        chains: dict[int, list[int]] = {}
-        max_cached = 0
-        num_recent: dict[int, int] = {}  # By block size.
-        has_delay = False
-        min_ratio = MIN_HIT_RATIO if len(self._publishers) > _MAX_FULL_SEARCHES else 0
-        for name, monitor in self._publishers.items():
-            if (mirror := monitor.mirror) and (size := mirror.block_size):
-                blocks = chains.get(size) or chains.setdefault(size, hash_blocks(root, tokens, size))
-                if mirror.is_complete and (expected := hits.pop(name, 0.0)) and mirror.ranks[0].is_delayed:
-                    if size not in num_recent:
-                        num_recent[size] = self._recent.count_leading(blocks, self._cluster.clock.now())
-                    if num_recent[size]:  # The mirror may not have these blocks yet, so the history still counts for them.
-                        hits[name] = min(expected, num_recent[size] * size / len(tokens))
-                has_delay |= mirror.ranks[0].is_delayed
-                if blocks and blocks[int(min_ratio * len(blocks))] in monitor.cache:
-                    num_cached = mirror.count_cached(blocks) * size
-                    max_cached = max(max_cached, num_cached)
-                    hits[name] = max(hits.get(name, 0.0), num_cached / len(tokens))
-        for blocks in chains.values() if has_delay else ():
-            self._recent.add(blocks, self._cluster.clock.now())
-        return chains, max_cached
+        if not (self._publishers and len(tokens)):
+            return {}, 0
+        search = PromptSearch(root, tokens)
+        search.run(self._publishers)
+        now = self._cluster.clock.now()
+        size = min(search.chains, default=_DEFAULT_BLOCK_TOKENS)
+        blocks = search.hash_prompt(size)
+        recent_ratio = self._recent.count_leading(blocks, now) * size / len(tokens)
+        self._recent.add(blocks, now)
+        for name in hits.keys() & self._publishers.keys():
+            if (mirror := self._publishers[name].mirror) and mirror.is_complete:
+                expected = hits.pop(name)
+                if recent_ratio and mirror.ranks[0].is_delayed:  # It may not have these blocks yet, so the history counts.
+                    hits[name] = min(expected, recent_ratio)
+        for name, num_tokens in chain(search.num_cached.items(), search.num_inferred.items()):
+            hits[name] = max(hits.get(name, 0.0), num_tokens / len(tokens))
+        return search.chains, max(search.num_cached.values(), default=0)
 
     async def _find_stored(
         self, space: _KeySpace, namespace: Namespace, tokens: Tokens, adapter_digest: bytes | None

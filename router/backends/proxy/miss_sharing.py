@@ -1,0 +1,135 @@
+"""Carries the notes of :mod:`kvferry.router.misses.history` between routers, through a stream in the directory.
+
+A router that starts reads the whole stream, and so also knows the prompts of its predecessors.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from kvferry.errors import KvferryError
+from kvferry.router.fleet.cluster import Cluster
+from kvferry.router.misses.history import Note, PromptHistory
+from kvferry.router.shared.state import DAY
+from kvferry.transfer import native
+
+if TYPE_CHECKING:
+    from kvferry.router.shared.redis_stream import RedisStream
+
+log = logging.getLogger(__name__)
+
+_KEY = "{kvferry}:routers:prompts"
+_MAX_STREAM_BYTES = 16 << 20
+_MAX_BATCHES = 10_000
+_MAX_BATCH_BYTES = 32 << 10
+_PAGE_SIZE = 16
+# A note is sent at once, because the next turn may follow within milliseconds. Under steady load, batches get larger.
+_MAX_BATCHES_PER_SECOND = 50
+_MAX_BURST_SECONDS = 0.5
+_RETRY_SECONDS = 0.5
+_MAX_ROUTERS = 1024
+_SEED_SECONDS = 3650 * DAY
+
+
+class _Batch(msgspec.Struct):
+    router: str
+    number: int
+    seed: int
+    notes: list[Note]
+
+
+_decode = msgspec.msgpack.Decoder(_Batch).decode
+
+
+class PromptExchange:
+    """One router's end of the stream. Create it before the first exchange of the shared state, which brings the fleet's seed."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self.history = PromptHistory()
+        self._cluster = cluster
+        self._shared = cluster.shared
+        self._last_numbers: dict[str, int] = {}  # By router.
+        self._has_synced = asyncio.Event()
+        self._seeds = self._shared.add_topic("prompt_seeds", int, _SEED_SECONDS, 1)
+        self._seeds.put("seed", self.history.seed, version=(1 << 44) - time.time_ns() // 1_000_000)  # The oldest wins.
+        self._shared.subscribers.append(self._adopt_seed)
+
+    async def run(self) -> None:
+        """Send and receive until cancelled. An embedded directory has only one router."""
+        link = getattr(self._cluster.directory, "link", None)
+        if link is None or native.prompts is None:
+            return
+        from kvferry.router.shared.redis_stream import RedisStream  # The Redis client is an optional dependency.
+
+        stream = RedisStream(link, _KEY)
+        has_notes = asyncio.Event()
+        self.history.on_note = has_notes.set
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                _ = tasks.create_task(self._receive(stream))
+                await self._send(stream, has_notes)
+        except Exception:  # The router then explains misses from its own requests.
+            log.exception("internal error while sharing prompt hashes with other routers")
+        finally:
+            self.history.on_note = None
+
+    def _adopt_seed(self) -> None:
+        seed = self._seeds.get("seed")
+        if seed is not None and seed >= 0:
+            self.history.seed = seed
+        self._has_synced.set()
+
+    async def _send(self, stream: RedisStream, has_notes: asyncio.Event) -> None:
+        now = self._cluster.clock.now
+        next_turn = now()
+        number = 0
+        mean_bytes = _MAX_STREAM_BYTES / _MAX_BATCHES
+        while True:
+            await has_notes.wait()
+            has_notes.clear()
+            batches = []
+            while notes := self.history.take_notes(_MAX_BATCH_BYTES, self._shared.to_fleet_time(0)):
+                number += 1
+                with suppress(OverflowError, UnicodeEncodeError):  # Engines and clients supply the counts and names.
+                    batches.append(msgspec.msgpack.encode(_Batch(self._shared.router_id, number, self.history.seed, notes)))
+            try:
+                for batch in batches:
+                    mean_bytes += (len(batch) - mean_bytes) / 64
+                    stream.max_entries = min(_MAX_BATCHES, int(_MAX_STREAM_BYTES / mean_bytes))
+                    await stream.append(batch)
+            except KvferryError:  # Polling the directory reports its error.
+                await asyncio.sleep(_RETRY_SECONDS)
+            next_turn = max(next_turn, now() - _MAX_BURST_SECONDS) + 1 / _MAX_BATCHES_PER_SECOND
+            await asyncio.sleep(max(0.0, next_turn - now()))
+
+    async def _receive(self, stream: RedisStream) -> None:
+        await self._has_synced.wait()
+        position = b"0"
+        while True:
+            try:
+                entries = await stream.read(position, _PAGE_SIZE, waits=True)
+            except KvferryError:
+                position = b"0"  # The next server may have another clock, from which it derives positions.
+                await asyncio.sleep(_RETRY_SECONDS)
+                continue
+            for entry_position, data in entries:
+                position = entry_position
+                with suppress(msgspec.DecodeError, ValueError):
+                    self._apply(_decode(data))
+                await asyncio.sleep(0)
+
+    def _apply(self, batch: _Batch) -> None:
+        is_new = batch.router != self._shared.router_id and batch.number > self._last_numbers.get(batch.router, 0)
+        if not is_new or batch.seed != self.history.seed:
+            return
+        self._last_numbers[batch.router] = batch.number
+        if len(self._last_numbers) > _MAX_ROUTERS:
+            del self._last_numbers[next(iter(self._last_numbers))]
+        for note in batch.notes:
+            self.history.receive(batch.router, note, self._shared.to_fleet_time(0))
