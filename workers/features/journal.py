@@ -62,6 +62,8 @@ class Journal:
 
     def export_changes(self) -> list[str]:
         """Return this process's changes since the last call, for :meth:`import_change` in an API server on any host."""
+        if not self._unexported:  # This runs twice in every engine step.
+            return []
         with self._lock:
             lines = list(self._unexported.values())
             self._unexported.clear()

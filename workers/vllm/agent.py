@@ -190,6 +190,11 @@ class TransferAgent(Runtime):
         if (self._loads.is_pending or (queries and queries.pending)) and not (queries and queries.results):
             self._loads.wait(_IDLE_STEP_SECONDS)
 
+    @property
+    def may_have_finished(self) -> bool:
+        """Whether a load has ended, or a finished request waits for the end of its hand-off."""
+        return self._loads.has_ended or self._offers.num_kept > 0
+
     def take_finished(self, finished: Collection[str]) -> FinishedTransfers:
         """Return and clear the finished transfers. ``finished`` lists the requests that vLLM finished since the last call."""
         if self.split is not None:

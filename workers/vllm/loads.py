@@ -121,6 +121,10 @@ class Loads:
         """End a :meth:`wait`, from any thread."""
         self._ended.put(None)
 
+    @property
+    def has_ended(self) -> bool:
+        return not self._ended.empty()
+
     def note_step(self) -> None:
         """Record the start of a step that computes, for the transfers that will overlap with it."""
         if self._cache is not None:

@@ -235,10 +235,7 @@ class WorkerSide:
 
     def begin(self, plan: StepPlan, *, is_idle: bool) -> None:
         """Start a step's loads and store operations. ``is_idle`` means that the step computes no tokens."""
-        self._may_wait = is_idle and not self._is_lockstep
-        if not is_idle:
-            self._cores.work()
-        self._relocate_cache()
+        self._enter_step(is_idle=is_idle)
         self.agent.begin(plan)
         if plan.asked:
             self.agent.query_split_points(plan.asked)
@@ -248,6 +245,12 @@ class WorkerSide:
                 self.agent.wait_for_layers(inf)
         if self._store is not None:
             self._store.begin(plan.stored, self._staging.step_start if self._staging is not None else None)
+        if self._overlaps_steps and not is_idle:
+            self.agent.note_step()
+
+    def begin_plain(self, *, is_idle: bool) -> None:
+        """Start a step with an empty plan, as most decode steps are. It needs no :meth:`end`."""
+        self._enter_step(is_idle=is_idle)
         if self._overlaps_steps and not is_idle:
             self.agent.note_step()
 
@@ -268,6 +271,11 @@ class WorkerSide:
             self._store.end(plan.stored)
         if self._staging is not None and plan.hold:
             self._staging.hold_until(plan.hold, copies)
+
+    @property
+    def may_have_finished(self) -> bool:
+        """Whether :meth:`take_finished` can have anything to do although vLLM has finished no request."""
+        return self._may_wait or self.agent.may_have_finished or (self._store is not None and self._store.pool.has_results)
 
     def take_finished(self, finished: Collection[str]) -> tuple[FinishedTransfers, int]:
         """Return the finished hand-offs and store reads, and the number of successful reads.
@@ -321,6 +329,12 @@ class WorkerSide:
         fingerprint, shards = self._cache.describe_store(self._get_base_fingerprint(), share)
         gpu = self._store_info.pci_address if share.num_ranks == 1 else ""  # A shared pool uses the NICs of all GPUs.
         return replace(self._store_info, layout=share.pool_layout, fingerprint=fingerprint, shards=shards, pci_address=gpu)
+
+    def _enter_step(self, *, is_idle: bool) -> None:
+        self._may_wait = is_idle and not self._is_lockstep
+        if not is_idle:
+            self._cores.work()
+        self._relocate_cache()
 
     def _get_base_fingerprint(self) -> Fingerprint:
         return replace(self.weights.checkpoints.config, revision=self.weights.revision)

@@ -90,6 +90,8 @@ class FirstTokens:
 
     def take_counts(self) -> dict[str, int]:
         """Return and clear the increments of the metric."""
+        if not self._counts:
+            return {}
         counts = {f"first_tokens:{outcome}": count for outcome, count in self._counts.items()}
         self._counts.clear()
         return counts

@@ -45,6 +45,8 @@ class MoveHandoffs:
 
     def make_room(self) -> None:
         """Let the queued prefills run next. Call this between two steps."""
+        if not self._moves:
+            return
         queued = [move for move in self._moves.values() if is_queued(move.prefill)]
         if not queued:
             return

@@ -158,6 +158,10 @@ class RankStore(Session):
         with self._ended:
             self._ended.wait_for(lambda: self._results or not self._num_running, seconds)
 
+    @property
+    def has_results(self) -> bool:
+        return bool(self._results)
+
     def take_results(self) -> tuple[Fetched, tuple[tuple[int, bool], ...]]:
         """Return and clear the finished reads, and the number and success of every finished copy."""
         if not self._results:

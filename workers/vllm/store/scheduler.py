@@ -205,7 +205,7 @@ class StoreScheduler:
     def build_plan(self, step: Step, requests: Mapping[RequestId, Request]) -> StorePlan:
         """Return the ranks' work for a step whose blocks have been allocated."""
         planner = self._planner
-        if not self._accesses:
+        if not self._latest:  # No rank has ever had a pool.
             return EMPTY_STORE_PLAN
         if planner.pools:
             for name, num_tokens in step.num_scheduled_tokens.items():
