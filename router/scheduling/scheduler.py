@@ -135,7 +135,9 @@ class Scheduler:
         source = self.registry.records.get(max(stored, key=stored.__getitem__)) if stored else None
         return Forecast(demand, self.get_profile(candidates.decodes[0].instance), self.network, source, now)
 
-    def _dispatch(self, choice: Choice, forecast: Forecast, now: float, *, had_prefills: bool, is_mirrored: bool = False) -> Flight:
+    def _dispatch(
+        self, choice: Choice, forecast: Forecast, now: float, *, had_prefills: bool, is_mirrored: bool = False
+    ) -> Flight:
         self._num_chosen += 2
         choice.prefill.last_chosen, choice.decode.last_chosen = self._num_chosen - 1, self._num_chosen
         flight = Flight(

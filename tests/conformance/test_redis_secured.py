@@ -14,6 +14,7 @@ import redis
 from kvferry.errors import ConfigError, PeerUnavailableError
 from kvferry.kvstore.directory.redis_link import RedisLink, Script
 from kvferry.kvstore.redis_directory import RedisDirectory
+from kvferry.router.shared.flights import open_stream
 from kvferry.launch.cluster import free_port
 from kvferry.security.authority import Authority
 from tests.fakes.cluster import eventually
@@ -91,7 +92,13 @@ async def deployment(request, tmp_path):
 async def use(url):
     directory = RedisDirectory(url)
     try:
-        return await directory.nodes()
+        nodes = await directory.nodes()
+        stream = open_stream(directory)
+        await stream.append(b"batch")
+        *_, (position, data) = await stream.read(b"0", 16, waits=True)
+        assert data == b"batch"
+        assert not await stream.read(position, 16, waits=False)
+        return nodes
     finally:
         await directory.close()
 

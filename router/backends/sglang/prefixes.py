@@ -6,7 +6,6 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
-from kvferry.router.backends.proxy.bodies import is_batch
 from kvferry.router.backends.proxy.prefixes.prompt_fields import MEDIA_FIELDS
 from kvferry.router.backends.proxy.request import Call
 from kvferry.router.backends.sglang.backend import SglangBackend
@@ -21,7 +20,7 @@ async def refine(backend: SglangBackend, demand: Demand, call: Call) -> Demand:
     The history's estimates remain as lower bounds. The router's mirror lacks the prefixes that HiCache keeps only in host
     memory, and those of requests that are still queued, such as the other samples of an RL group.
     """
-    if is_batch(call.body) or not isinstance(call.body.get("cache_salt") or "", str):
+    if not isinstance(call.body.get("cache_salt") or "", str):
         return demand
     path, body = _translate(call.path, call.body)
     model = demand.model if _selects_adapter(call) else _find_base_model(backend, demand.model)

@@ -87,8 +87,11 @@ class SglangRequest(ProxyRequest[SglangBackend]):
             if known.isdisjoint((self._model, ANY_MODEL)) and self._model != ANY_MODEL:
                 raise UnknownModelError(f"model: {self._model[:200]!r} does not exist", hint="See /v1/models.", field="model")
         demand = replace(self._build_demand(hits, aggregated=not splits), needs_handoff=splits)
-        if not splits or self._backend.history is None or self.is_sample or self.is_resumed:
+        if not splits or self._backend.history is None or self.is_resumed:
             return demand
+        if self.is_sample or bodies.is_batch(self.call.body):
+            self._backend.prefixes.count_unsupported(demand.model)
+            return self._add_homes(demand)
         refined = await prefixes.refine(self._backend, demand, self.call)
         return self._add_homes(demand) if refined is demand else refined
 

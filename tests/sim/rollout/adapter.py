@@ -15,7 +15,7 @@ HAS_PROOF = hasattr(Feature, "PROOF")
 
 if HAS_PROOF:
     from kvferry.workers.resume import computation
-    from tests.sim.rollout.model_checks import SglangCheck, VllmCheck
+    from tests.sim.rollout.model_checks import SglangCheck, VllmCheck, check_room
 
 
 class Adapter:
@@ -85,7 +85,7 @@ class ProvingAdapter(Adapter):
             stream.prompt_tokens = job.prompt
         check = (SglangCheck if self._server.feature is Feature.OFFERS else VllmCheck)(self._instance, job, earlier)
         job.computation = earlier
-        job.check_arrival = lambda: _refuse_if(stream, check.arrive())
+        job.check_arrival = lambda: _refuse_if(stream, check.arrive() or check_room(self._instance, stream, job))
         job.check_step = partial(_check_step, stream, check, self._resolve(job))
         super().submit(stream, job)
 

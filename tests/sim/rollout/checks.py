@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import asyncio
 from itertools import pairwise
 
 from kvferry.errors import UnknownModelError
 from kvferry.router.api.errors import HTTP
 from tests.sim.rollout import oracle, usefulness
+
+# How long a router may count the requests of one that has died.
+MIRROR_SECONDS = 8.0
 
 
 def check_request(world, history):
@@ -21,6 +25,16 @@ def check_blame(world, url, method):
     instance = world.by_url.get(url)
     if instance and instance.is_serving and instance.troubled_at < 0:
         world.report(f"healthy instance blamed: {instance.name}, by {method}")
+
+
+def check_arrival(world, instance, job):
+    """Judge a job that a scheduler has accepted. One that has a healthy place must not overfill another."""
+    owners = job.connection.history.list_owners()
+    is_move = job.connection.attempt and any(each.is_open and each.instance.troubled_at < 0 for each in owners)
+    scheduler = instance.scheduler
+    is_overfull = scheduler.count_used_tokens(job.rank) > instance.settings.capacity
+    if is_move and instance.has_proof and any(job.outputs) and is_overfull and len(scheduler.list_arrived(job.rank)) > 1:
+        world.report(f"no room: {instance.name} has accepted {job.connection.history.name}")
 
 
 def check_expiry(world, instance, job):
@@ -57,6 +71,29 @@ def check_outcomes(world, router):
     for outcomes, (low, high) in bounds.items():
         if not low <= router.count(*outcomes) <= high:
             world.report(f"wrong count: {router.count(*outcomes)} {' or '.join(outcomes)}, instead of {low} to {high}")
+
+
+async def watch_mirrors(world):
+    """Check that no router goes on counting requests that the others do not have."""
+    since = {}
+    while True:
+        await asyncio.sleep(1)
+        since = {name: since.get(name, world.now()) for name in list_overcounted(world)}
+        for name, at in since.items():
+            if world.now() - at > MIRROR_SECONDS:
+                world.report(f"leak: {name}")
+        for router in world.routers:
+            if any(each.num_mirrored for each in router.cluster.registry.records.values()):
+                world.totals["runs with mirrored load"] = 1
+
+
+def list_overcounted(world):
+    found = []
+    for number, router in enumerate(world.routers):
+        for url, record in router.cluster.registry.records.items():
+            if record.load > sum(each.cluster.registry.get_load(url) for each in world.routers):
+                found.append(f"mirrored load on {url} in router {number}")
+    return found
 
 
 def list_held(world):

@@ -14,8 +14,9 @@ from tests.sim.rollout import checks
 async def run_client(world, history):
     planned = history.request
     await asyncio.sleep(planned.at)
-    ready = [each for each in world.routers if each.cluster.registry.is_ready()]
-    history.router = world.rng.choice(ready or world.routers)
+    running = [each for each in world.routers if not each.is_stopping]
+    ready = [each for each in running if each.cluster.registry.is_ready()]
+    history.router = world.rng.choice(ready or running)
     request = history.router.create_request(planned.name, _build_body(planned, world.plan.engine))
 
     def forward(chunk):

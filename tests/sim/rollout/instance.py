@@ -58,6 +58,7 @@ class Instance:
             each.app.servers.peers = [other.app.servers.serve for other in self.servers if other is not each]
         self.node = None
         self._reported = {}
+        self._reported_tokens = {}
         self.announce()
 
     @property
@@ -104,6 +105,12 @@ class Instance:
         if not self.scheduler.num_hangs:
             self._reported[rank] = self.scheduler.count_jobs(rank)
         return self._reported.get(rank, 0)
+
+    def count_reported_tokens(self, rank):
+        """Likewise for the tokens in its KV cache."""
+        if not self.scheduler.num_hangs:
+            self._reported_tokens[rank] = self.scheduler.count_used_tokens(rank)
+        return self._reported_tokens.get(rank, 0)
 
     def describe_start(self, job):
         return replace(self.settings, adapter=job.adapter)

@@ -5,14 +5,25 @@ A check belongs to one job. ``arrive`` returns a difference or nothing, and ``st
 
 from __future__ import annotations
 
+import math
 from types import SimpleNamespace
 
+from kvferry.workers.resume.room import Occupancy, Room
 from kvferry.workers.sglang.tracker import Tracker
 from kvferry.workers.vllm.identity.timeline import BASE, RankChanges
 from kvferry.workers.vllm.resume.messages import Order, Report, encode, take_report
 from kvferry.workers.vllm.resume.model_check import ModelCheck
 
 _ADAPTER_IDS = {"x": 1, "y": 2}
+
+
+def check_room(instance, stream, job):
+    if not stream.is_move:
+        return None
+    scheduler = instance.scheduler
+    num_free = instance.settings.capacity - scheduler.count_used_tokens(job.rank)
+    occupancy = Occupancy(scheduler.list_arrived(job.rank), math.inf, num_free)
+    return None if scheduler.rooms.setdefault(job.rank, Room()).admit(job, job.count_tokens(), occupancy) else "room"
 
 
 class SglangCheck:

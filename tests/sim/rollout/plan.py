@@ -31,6 +31,7 @@ class Settings:
         template: The number of tokens that the chat template adds.
         release: That of kvferry. 4d4d3033 records trails without computations, and fed1a3c has no trails.
         drops_headers: A proxy in front of the instance drops kvferry's headers.
+        capacity: The tokens that fit into the KV cache of each rank.
     """
 
     weights: str = "A"
@@ -45,6 +46,7 @@ class Settings:
     num_ranks: int = 1
     release: str = "current"
     drops_headers: bool = False
+    capacity: int = 65536
 
     def __repr__(self):
         return repr({name: value for name, value in vars(self).items() if value != getattr(Settings, name)})
@@ -104,6 +106,8 @@ class Plan:
         is_discovered: Sidecars announce the instances. Otherwise the routers have only their URLs.
         keeps_urls: A replacement has the URL of its predecessor, as in a StatefulSet.
         has_states: The model has recurrent states, so that SGLang suspends a request while it offers its KV.
+        router_stops: When a router is replaced, and whether it is killed.
+        directory_losses: For each restart of the directory, the time since the previous one and the time that it is down.
     """
 
     seed: int
@@ -116,10 +120,26 @@ class Plan:
     step_seconds: float
     requests: tuple[Request, ...]
     events: tuple[Event, ...]
+    router_stops: tuple[tuple[float, bool], ...] = ()
+    directory_losses: tuple[tuple[float, float], ...] = ()
 
 
 def draw_plan(seed):
-    return _Drawing(seed).draw()
+    plan = _Drawing(seed).draw()
+    rng = Random(f"routers {seed}")
+    added = [0.0] * rng.choice((0, 0, 1))
+    stops = [(rng.uniform(1, 8), rng.random() < 0.4) for _ in range(rng.choice((0, 0, 0, 1, 2)))]
+    losses = [(rng.uniform(1, 7), rng.choice((0, 0, 1, 6))) for _ in range(rng.choice((0, 0, 0, 1, 2)) * plan.is_discovered)]
+    plan = replace(plan, routers=(*plan.routers, *added), router_stops=tuple(stops), directory_losses=tuple(losses))
+    rng = Random(f"crowd {seed}")
+    return _crowd(plan, rng) if rng.random() < 0.06 else plan
+
+
+def _crowd(plan, rng):
+    """Send more requests through three routers, to instances that have room for only a few moves."""
+    copies = [replace(rng.choice(plan.requests), name=f"c{number}") for number in range(6)]
+    slots = {name: (start, replace(each, capacity=32 * rng.randint(4, 10))) for name, (start, each) in plan.slots.items()}
+    return replace(plan, routers=(0.0, 0.0, 0.0), slots=slots, requests=(*plan.requests, *copies))
 
 
 class _Drawing:

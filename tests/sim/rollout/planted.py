@@ -73,6 +73,11 @@ def other_defaults_are_refused(original, earlier, own, *arguments, **named):
     return original(earlier, own, *arguments, **named) if own.sampling == earlier.sampling else "sampling settings"
 
 
+@_replaces("workers.resume.room.Room.admit", "no room")
+def every_move_is_admitted(*_):
+    return True
+
+
 @_replaces("workers.resume.stream.Stream.refuse", "healthy instance blamed")
 def refusal_looks_like_a_failure(_, stream, difference):
     stream.fail(502, difference)
@@ -128,3 +133,13 @@ def later_attempts_lose_the_client_id(_, attempt, name):
 @_replaces("router.request.request_failures.RequestFailures.count_failover", "wrong count")
 def disconnect_counts_as_failed(original, failures, outcome):
     original(failures, "failed" if outcome == "cancelled" else outcome)
+
+
+@_replaces("router.scheduling.peers.mirror.Mirror.expire", "leak")
+def dead_router_stays_mirrored(*_):
+    pass
+
+
+@_replaces("router.fleet.listings.Listings.complete", "needless error|no failover|no move|wrong count|lost")
+def empty_directory_means_departure(original, listings, listing, epoch, now):
+    return listing

@@ -5,10 +5,10 @@ from __future__ import annotations
 import asyncio
 import math
 from random import Random
+from unittest import mock
 
 from kvferry.common.metrics import Metrics
 from kvferry.config import Engine, RouterConfig
-from kvferry.kvstore.directory import EmbeddedDirectory
 from kvferry.proto.codec.channels import Channels
 from kvferry.router.api.exchange import get_idle_seconds
 from kvferry.router.backends.proxy.request import Call
@@ -20,10 +20,9 @@ from kvferry.router.backends.vllm.request import VllmRequest
 from kvferry.router.fleet.cluster import Cluster
 from tests.sim.loop import SimClock
 from tests.sim.rollout import checks
+from tests.sim.rollout.directory import Connection
 from tests.sim.rollout.network import Session
 from tests.sim.rollout.server import CHAT_PATH
-
-_ENTRY_SECONDS = 3.0  # How long the directory lists a sidecar that has died.
 
 
 class Router:
@@ -34,9 +33,13 @@ class Router:
         prefill, decode = (tuple(f"http://{slot}" for slot in listed if slot.startswith(role)) for role in "pd")
         self._config = RouterConfig(prefill=prefill, decode=decode, engine=Engine(plan.engine))
         clock = SimClock(world.loop)
-        directory = EmbeddedDirectory(clock)
-        directory.nodes = self._list_nodes
-        self.cluster = Cluster(directory, Channels(clock, 60), clock, Metrics())
+        self.is_stopping = False
+        self._directory = Connection(world.directory, clock)
+        # Routers that have only URLs have no directory to share.
+        store = self._directory if plan.is_discovered else None
+        with mock.patch("kvferry.router.fleet.cluster.open_store", lambda _: store):
+            self.cluster = Cluster(self._directory, Channels(clock, 60), clock, Metrics())
+        self.cluster.shared.router_id = f"router-{len(world.routers):02}"
         self.cluster.rng = Random(world.rng.random())
         # These are costly, and only write to the log or watch for stalls of the router's loop, which no plan has.
         self.cluster._log_mismatches = lambda: None
@@ -49,7 +52,22 @@ class Router:
         self.backend.await_start = lambda *_: asyncio.sleep(plan.step_seconds, result=True)
         self._watch_blame(self.cluster.registry, "instance_failed")
         self._watch_blame(self.cluster.registry.ledger, "note_outlier")
-        self.task = world.loop.create_task(self.cluster.run(self.backend))
+        loops = [self.cluster.run(self.backend)]
+        if store:
+            loops += [self.cluster.shared.run(), self.cluster.flights.run(store)]
+        self._tasks = [world.loop.create_task(each) for each in loops]
+
+    async def stop(self, *, is_killed):
+        """Exit after the last request. If it is killed, its connections close, and the other routers receive no more of it."""
+        self.is_stopping = True
+        self._directory.is_cut = is_killed
+        histories = [each for each in self._world.histories.values() if each.router is self]
+        for history in histories if is_killed else ():
+            await self._world.operators.disconnect(history, None)
+        if histories:
+            await asyncio.wait([each.task for each in histories])
+        for task in self._tasks:
+            task.cancel()
 
     def create_request(self, name, body):
         kind = VllmRequest if self._world.plan.engine == "vllm" else SglangRequest
@@ -59,11 +77,6 @@ class Router:
     def count(self, *outcomes):
         counter = self.cluster.metrics.counter("stream_failovers")
         return sum(int(counter.labels(each)._value.get()) for each in outcomes)
-
-    async def _list_nodes(self):
-        world = self._world
-        announced = world.instances if world.plan.is_discovered else ()
-        return tuple(each.node for each in announced if world.now() < each.died_at + _ENTRY_SECONDS)
 
     def _release(self, params):
         name, addresses = keepers(params)

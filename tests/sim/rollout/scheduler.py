@@ -6,7 +6,7 @@ import asyncio
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from tests.sim.rollout import model
+from tests.sim.rollout import checks, model
 
 
 class EngineError(Exception):
@@ -73,12 +73,16 @@ class Job:
     weights_name: str = ""
     reported_weights: str = ""
     has_stale_kv: bool = False
+    has_arrived: bool = False
     has_run: bool = False
     is_aborted: bool = False
     num_suspensions: int = 0
 
     def list_unfinished(self):
         return [sample for sample, output in enumerate(self.outputs) if len(output) < self.max_tokens]
+
+    def count_tokens(self):
+        return len(self.prompt) + sum(map(len, self.outputs))
 
     def list_tokens(self, sample):
         return (*self.prompt, *self.outputs[sample])
@@ -98,6 +102,7 @@ class Scheduler:
         self._instance = instance
         self._prefix_cache = set()
         self.jobs = {}
+        self.rooms = {}  # The plug-in's, by rank.
         self.kept = {}
         self.declined = set()
         self.images = set()
@@ -107,6 +112,12 @@ class Scheduler:
 
     def count_jobs(self, rank):
         return sum(job.rank == rank for job in self.jobs)
+
+    def list_arrived(self, rank):
+        return [job for job in self.jobs if job.rank == rank and job.has_arrived]
+
+    def count_used_tokens(self, rank):
+        return sum(job.count_tokens() for job in self.list_arrived(rank))
 
     async def wait_for_step(self, job=None):
         """Raises AbortedError."""
@@ -161,6 +172,8 @@ class Scheduler:
         await self.wait_for_step(job)
         job.weights_name = self._instance.weights_name
         job.check_arrival()
+        job.has_arrived = True
+        checks.check_arrival(self._world, self._instance, job)
 
     def _name_prefix(self, job):
         return job.rank, job.prompt, job.adapter, self._instance.weights_name

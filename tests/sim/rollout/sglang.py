@@ -80,8 +80,8 @@ class SglangServer(Server):
             "dp_rank": rank,
             "timestamp": 1.0 if self._scheduler.num_hangs else self._world.now(),
             "num_running_reqs": self._instance.count_reported(rank),
-            "num_used_tokens": 0,
-            "max_total_num_tokens": 65536,
+            "num_used_tokens": self._instance.count_reported_tokens(rank),
+            "max_total_num_tokens": self._instance.settings.capacity,
         }
 
     def _read_fields(self, connection):

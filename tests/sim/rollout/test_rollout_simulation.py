@@ -18,11 +18,12 @@ def simulate(*arguments):
     return subprocess.run(command, cwd=Path(__file__).parents[3], capture_output=True, text=True, check=False)
 
 
-@pytest.mark.parametrize("first", [0, 100, 200])
+@pytest.mark.parametrize("first", [0, 100])
 def test_invariants_hold_in_random_plans(first):
     done = simulate(f"--first={first}", "--seeds=100")
     assert done.returncode == 0, f"replay a seed with `make sim-rollout SEED=n`:\n{done.stdout}{done.stderr}"
-    for outcome, min_count in {"moved": 10, "stayed": 10, "resumed": 10, "checked for KV": 5}.items():
+    min_counts = dict.fromkeys(("moved", "stayed", "resumed", "router stops", "directory losses", "runs with mirrored load"), 10)
+    for outcome, min_count in (min_counts | {"checked for KV": 5}).items():
         count = sum(map(int, re.findall(rf"(\d+) {outcome}", done.stdout)))
         assert count >= min_count, f"the plans have become too tame: {done.stdout}"
 

@@ -24,7 +24,7 @@ def expect_moves(world, source):
 
 def check_error(world, history):
     """Return a violation if a request has failed although the fleet could have served it."""
-    if history.error is None or history.was_aborted:
+    if history.error is None or history.was_aborted or world.directory.has_hidden_news:
         return None
     # A stream fails over twice, and a request fails on at most three instances. Those that refuse connections count too.
     failed = [each.instance for each in history.attempts if each.has_failed]
@@ -77,7 +77,7 @@ async def _expect_move(world, history, owner):
     deadline = since + _MOVE_SECONDS + _SECONDS_PER_REFUSAL * num_refusals
     while owner.is_open and world.now() < deadline:  # noqa: ASYNC110
         await asyncio.sleep(0.5)
-    if not _is_movable(world, history, owner, since):
+    if world.directory.has_hidden_news or not _is_movable(world, history, owner, since):
         return
     targets = [each for each in others if _can_take(world, each, history, owner)]
     successor = next((each for each in history.list_owners() if each.took_over_at > owner.took_over_at), None)
@@ -105,6 +105,8 @@ def _is_movable(world, history, owner, since):
 
 def _can_take(world, target, history, owner):
     if not _can_continue(target, history, owner) or target.weights_name != owner.job.weights_name:
+        return False
+    if target.settings.capacity < 2 * owner.job.count_tokens() * len(world.histories):  # Others may have taken its room.
         return False
     if target.announced_weights != owner.instance.announced_weights:  # A router does not pause a stream for such a try.
         return False

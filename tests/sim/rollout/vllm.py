@@ -46,9 +46,11 @@ class VllmServer(Server):
 
     def _format_metrics(self):
         settings = self._instance.settings
+        num_blocks = settings.capacity // settings.block_size
         lines = [
             "",
-            f'vllm:cache_config_info{{block_size="{settings.block_size}",num_gpu_blocks="4096"}} 1.0',
+            f'vllm:cache_config_info{{block_size="{settings.block_size}",num_gpu_blocks="{num_blocks}"}} 1.0',
+            f'vllm:kv_cache_usage_perc{{engine="0"}} {self._instance.count_reported_tokens(0) / settings.capacity}',
             f'vllm:generation_tokens_total{{engine="0"}} {self._scheduler.num_steps}',
         ]
         loads = map(self._instance.count_reported, range(settings.num_ranks))

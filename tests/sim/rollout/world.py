@@ -14,6 +14,7 @@ from random import Random
 from tests.sim.loop import SimLoop
 from tests.sim.rollout import checks
 from tests.sim.rollout.clients import run_client
+from tests.sim.rollout.directory import Server
 from tests.sim.rollout.history import History
 from tests.sim.rollout.instance import Instance
 from tests.sim.rollout.operators import Operators
@@ -44,6 +45,7 @@ class World:
         self.instances = []
         self.by_url = {}
         self.routers = []
+        self.directory = Server(self)
         self.histories = {each.name: History(each) for each in plan.requests}
         self.operators = Operators(self)
         self.violations = []
@@ -103,11 +105,33 @@ class World:
         await asyncio.sleep(delay + self.rng.uniform(0, 0.4))
         self.routers.append(Router(self))
 
+    async def _replace_router(self, at, is_killed):
+        """Start a router, and stop an older one once that is ready, as a Deployment does."""
+        await self._start_router(at)
+        new = self.routers[-1]
+        while not new.cluster.registry.is_ready():  # noqa: ASYNC110
+            await asyncio.sleep(0.5)
+        older = [each for each in self.routers[: self.routers.index(new)] if not each.is_stopping]
+        if older:
+            old = self.rng.choice(older)
+            self.log(f"router {self.routers.index(old)} {'is killed' if is_killed else 'stops'}")
+            self.totals["router stops"] += 1
+            await old.stop(is_killed=is_killed)
+
+    async def _restart_directory(self):
+        for delay, seconds in self.plan.directory_losses:
+            await asyncio.sleep(delay)
+            await self.directory.restart(seconds)
+
     async def _run(self):
         for slot, (delay, settings) in self.plan.slots.items():
             self.spawn(self.start_instance(slot, delay, settings))
         for delay in self.plan.routers:
             self.spawn(self._start_router(delay))
+        for at, is_killed in self.plan.router_stops:
+            self.spawn(self._replace_router(at, is_killed))
+        self.spawn(self._restart_directory())
+        self.spawn(checks.watch_mirrors(self))
         for history in self.histories.values():
             history.task = self.spawn(run_client(self, history))
         self.operators.start()
@@ -117,17 +141,18 @@ class World:
                 self.report(f"stuck: {history.name} has not ended")
                 return
             history.task.result()
-        await self._wait_for_release()
+        await self._wait_for_release(checks.list_held, _RELEASE_SECONDS)
+        await self._wait_for_release(checks.list_overcounted, checks.MIRROR_SECONDS)
         for router in self.routers:
             checks.check_outcomes(self, router)
             self.totals.update({each: router.count(each) for each in _OUTCOMES})
         self.totals["requests"] = len(self.histories)
         self.totals["complete answers"] = sum(each.answer.is_complete for each in self.histories.values())
 
-    async def _wait_for_release(self):
-        deadline = self.now() + _RELEASE_SECONDS
+    async def _wait_for_release(self, list_held, seconds):
+        deadline = self.now() + seconds
         await asyncio.sleep(0.5)
-        while held := checks.list_held(self):
+        while held := list_held(self):
             if self.now() >= deadline:
                 self.report(f"leak: {', '.join(held)}")
                 return

@@ -172,6 +172,11 @@ class PrefixFinder:
         )
         return refined, longest
 
+    def count_unsupported(self, model: str) -> None:
+        """Count a request that cannot be searched for, if placement has a choice."""
+        if self._list_candidates(model, needs_choice=not self._is_predictive):
+            self._count_fallback("unsupported", is_queued=False)
+
     def _estimate_turn(self, demand: Demand, root: tuple[str, ...], turn: NextTurn) -> Demand | None:
         """Refine the demand from the known part of its prompt, or return None if the rest could change its placement."""
         known_hits = dict(demand.hit_ratios)

@@ -1,0 +1,53 @@
+"""A known conversation's next turn is placed without its new tokens, unless they could change the choice."""
+
+import json
+
+import numpy as np
+import pytest
+
+from kvferry.router.backends.proxy.prefixes.known_prompts import KnownPrompt, Prompt
+from kvferry.router.backends.proxy.prefixes.next_turns import describe_turn, estimate_hits
+from kvferry.router.fleet.instances import Instance
+from kvferry.router.fleet.records import Record
+from kvferry.types import Role
+
+
+def write_chat(*sizes):
+    messages = [{"role": ("user", "assistant")[index % 2], "content": "x" * size} for index, size in enumerate(sizes)]
+    return json.dumps(messages, separators=(",", ":")).encode()
+
+
+BASE = KnownPrompt(Prompt(b"", write_chat(400_000)), np.zeros(100_000, np.uint32), 0)
+# Another router has served the turn in between.
+TURN = describe_turn(BASE, write_chat(400_000, 1000, 7000, 1000, 3000), len(BASE.prompt.text) - 1)
+
+
+@pytest.fixture
+def records():
+    roles = {"p0": Role.PREFILL, "p1": Role.PREFILL, "d0": Role.DECODE, "d1": Role.DECODE}
+    return {name: Record(Instance(name, role), is_ready=True) for name, role in roles.items()}
+
+
+def test_only_holder_has_every_earlier_turn(records):
+    hits = estimate_hits(TURN, {"p0": 0.999, "p1": 0.1, "d1": 1.0}, records, 0)
+    num_cached = {name: ratio * TURN.num_tokens for name, ratio in hits.items()}
+    assert num_cached == pytest.approx({"p0": 102_000, "p1": 10_000, "d1": 102_000}, abs=50)
+    assert TURN.num_tokens == pytest.approx(103_000, abs=50)
+
+
+@pytest.mark.parametrize("hits", [{}, {"d0": 1}, {"p0": 0.9}, {"p0": 1, "p1": 0.9}, {"p0": 1, "d0": 1, "d1": 1}])
+def test_turn_is_looked_up_without_one_clear_holder(records, hits):
+    assert estimate_hits(TURN, hits, records, 0) is None
+
+
+def test_turn_is_looked_up_if_its_holder_is_busy_or_down(records):
+    records["p0"].backlog.busy_until = 3
+    records["p1"].is_ready = False
+    assert estimate_hits(TURN, {"p0": 1}, records, 0) is None
+    assert estimate_hits(TURN, {"p1": 1}, records, 0) is None
+    assert estimate_hits(TURN, {"p0": 1}, records, 3)
+
+
+def test_edited_or_much_longer_prompt_is_no_next_turn():
+    assert describe_turn(BASE, write_chat(400_000, 10, 10), 300_000) is None
+    assert describe_turn(BASE, write_chat(400_000, 10, 200_000), 400_000) is None

@@ -1,0 +1,114 @@
+"""Routers that mirror each other's flights place requests as one router does."""
+
+from dataclasses import replace
+from random import Random
+
+import msgspec
+import pytest
+
+from kvferry.router.fleet.instances import VLLM
+from kvferry.router.scheduling.peers.messages import Batch
+from kvferry.router.scheduling.peers.mirror import Mirror
+from kvferry.router.scheduling.peers.outbox import Outbox
+from kvferry.router.scheduling.policy import Demand, Failures
+from kvferry.router.scheduling.scheduler import Scheduler
+from kvferry.sim.config import CompareConfig
+from kvferry.sim.inputs import build_cluster, build_objectives, build_routing, load_windows
+from kvferry.sim.results import summarize
+from kvferry.sim.router import Simulation, _register
+from kvferry.sim.workload import set_rate
+
+SPEC = build_cluster(CompareConfig(), 4, 4, 0)
+
+
+class Routers:
+    """A sender and a receiver, whose clock is far ahead."""
+
+    def __init__(self):
+        self.sender = Scheduler(_register(SPEC))
+        self.sender.outbox = Outbox("sender", lambda: None)
+        self.sender.outbox.has_peers = True
+        self.receiver = Scheduler(_register(SPEC))
+        self.mirror = Mirror(self.receiver)
+
+    def place(self, now, **fields):
+        return self.sender.place(Demand("simulated", engine=VLLM, **{"prompt_tokens": 900, **fields}), Failures(), now, Random(0))
+
+    def deliver(self, now, delay=0):
+        batch = msgspec.msgpack.decode(msgspec.msgpack.encode(self.sender.outbox.take(now)), type=Batch)
+        self.mirror.apply(batch, now + delay + 1024)
+        return batch
+
+    def count_mirrored(self):
+        return sum(each.backlog.num_decodes for each in self.receiver.registry.records.values())
+
+
+def describe(scheduler, now):
+    numbers = []
+    for record in scheduler.registry.records.values():
+        profile = scheduler.get_profile(record.instance)
+        numbers += [record.load, record.backlog.decode_tokens, max(0, record.backlog.busy_until - now)]
+        numbers += [profile.kv_bytes_per_token.value, profile.output_tokens.value, profile.prefill_reuse.value]
+    return numbers
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_mirror_has_the_senders_load_and_estimates_after_reports_in_any_order(seed):
+    rng = Random(seed)
+    routers = Routers()
+    flights = []
+    reports = {"prefill_done": (), "first_token": (), "release_prefill": (), "transfer_done": (900, 10**8, 0.1, 0.01)}
+    for step in range(200):
+        now = step / 64
+        if step % 5 == 0:
+            flags = {name: rng.random() < 0.5 for name in ("streams", rng.choice(("aggregated", "needs_handoff")))}
+            hits = {rng.choice(SPEC.prefills): rng.random()}
+            flights.append(routers.place(now, prompt_tokens=rng.randint(1, 9000), hit_ratios=hits, **flags))
+        else:
+            name, values = rng.choice([*reports.items(), ("prefill_done", (900, 100)), ("finish", (rng.randrange(50),))])
+            getattr(rng.choice(flights[-4:]), name)(now, *values)
+        routers.deliver(now)
+        assert describe(routers.receiver, now + 1024) == pytest.approx(describe(routers.sender, now), rel=1e-3, abs=1e-3)
+    assert not any(map(routers.receiver.registry.get_load, SPEC.decodes)), "none of them is the receiver's own"
+
+
+@pytest.mark.parametrize("fault", ["gap", "delay", "silence"])
+def test_flights_are_dropped_if_their_end_could_be_missed(fault):
+    routers = Routers()
+    routers.place(0)
+    routers.mirror.apply(routers.deliver(0), 1024)
+    routers.mirror.expire(1026)
+    assert routers.count_mirrored() == 1, "a repeated batch counts once"
+    if fault == "gap":
+        routers.sender.outbox.take(1)
+        routers.deliver(2)
+    elif fault == "delay":
+        routers.deliver(1, delay=1)
+    else:
+        routers.mirror.expire(1030)
+    assert routers.count_mirrored() == 0
+    routers.place(9)
+    routers.deliver(9)
+    assert routers.count_mirrored() == 1
+
+
+def test_flights_beyond_the_rate_limit_count_through_the_engines_reports():
+    routers = Routers()
+    for _ in range(1000):
+        routers.place(0)
+    routers.deliver(0)
+    routers.receiver.report_engine_load(SPEC.decodes[0], 250, 1024)
+    record = routers.receiver.registry.records[SPEC.decodes[0]]
+    assert (record.load, record.backlog.num_foreign) == (100, 150)
+
+
+@pytest.mark.parametrize("kv_events", [True, False])
+def test_three_simulated_routers_have_the_hits_and_goodput_of_one(kv_events):
+    config = CompareConfig(kv_events=kv_events)
+    requests = set_rate(load_windows(config, 1, 500)[0], 6)  # Near saturation, so short a run depends mostly on its seed.
+    routing = build_routing(config, "auto-remote", 0)
+    runs = [Simulation(SPEC, replace(routing, num_routers=count)).run(requests) for count in (1, 3)]
+    one, three = (summarize(each, build_objectives(config)) for each in runs)
+    assert three.hit_ratio > 0.97 * one.hit_ratio > 0.3
+    assert three.goodput > 0.97 * one.goodput
+    assert three.ttft_mean < 1.08 * one.ttft_mean
