@@ -92,7 +92,7 @@ def test_concurrent_puts_leave_one_whole_value(open_mooncake, start_sidecar):
 
 
 def test_remove_all_covers_the_disk_and_only_its_namespace(open_mooncake, start_sidecar, connect, tmp_path, monkeypatch):
-    monkeypatch.setattr(service, "_MAX_LISTED_HEADS", 2)
+    monkeypatch.setattr(service, "_DISK_BATCH_BYTES", 32)
     sidecar = start_sidecar(disk_dir=tmp_path / "disk", disk_bytes="4MiB")
 
     def open_all():

@@ -70,6 +70,20 @@ def test_newer_value_wins_in_a_drain(join, connect):
     assert second.get_values(["newer on b", "newer on a"]) == [NEW, NEW]
 
 
+def test_value_that_was_replaced_during_a_downgrade_is_kept(join, connect, monkeypatch):
+    sidecar = join("a")
+    with connect(None, sidecar, **SMALL) as client:
+        client.put_value("key", OLD)
+        for method in ("stamp_put", "record_deletes"):
+            monkeypatch.setattr(f"kvferry.kvstore.daemon.order.gate.Gate.{method}", lambda *_: None)
+        with monkeypatch.context() as patch:
+            patch.setattr("kvferry.kvstore.daemon.order.gate.Gate.is_dead", lambda *_: False)
+            client.put_value("key", NEW)
+    sidecar.stop()
+    sidecar.start()
+    assert connect(None, sidecar, **SMALL).get_value("key") == NEW
+
+
 def test_replace_and_delete_reach_a_holder(join, connect):
     writer = connect(None, join("a"), **SMALL)
     holder = connect(None, join("b"), **SMALL)

@@ -133,6 +133,8 @@ class Exchange:
             return str(error) or "the call timed out"
         self._num_nodes = len(nodes)
         for peer in self.peers.values():
+            if peer.pools:  # The previous listing may be old, so it may have left only just now.
+                peer.seen_at = self._now()
             peer.pools = []
         for info in nodes:
             if (listed := self._find_peer(info)) is not None:

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 from kvferry.errors import PeerUnavailableError, Where
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace, get_tenant
 from kvferry.kvstore.disk.records import tenant_of
+from kvferry.kvstore.order.stamps import UNKNOWN_STAMP
 from kvferry.kvstore.pool.journal import Removal
 from kvferry.kvstore.value_heads import Version, read_header, read_version, write_stamp
 from kvferry.layout import CROSS_LAYER
@@ -146,9 +147,13 @@ class Gate:
         if (version := self.read_version(key)) is None or store.find((key,)) != (block,):
             return
         if self.is_dead(key) or self._is_doubtful(key, version.stamp):
-            store.ask(lambda pool, _: pool.evict((key,), Removal.NEEDED))  # The disk keeps its own version.
-        else:
+            disk = self._node.disk
+            why = Removal.NEEDED if disk is not None and disk.may_have(key) else Removal.ASKED  # A disk keeps its own version.
+            store.ask(lambda pool, _: pool.evict((key,), why))
+        elif version.stamp:
             self._order.note_put(key, version.stamp)
+        else:  # Otherwise the disk would date it by its own copy.
+            write_stamp(self._get_arena(), store.layout, block, UNKNOWN_STAMP)
 
     def _is_doubtful(self, head: BlockKey, stamp: int) -> bool:
         """Return whether this sidecar may have acknowledged a later change that its logs lack."""

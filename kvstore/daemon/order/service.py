@@ -5,18 +5,22 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections.abc import Collection
+from collections.abc import AsyncIterator, Collection, Iterable
+from functools import partial
 from pathlib import Path
+
+import numpy as np
 
 from kvferry.common import logs
 from kvferry.errors import NotFoundError, OverloadedError
-from kvferry.keys import BlockKey
+from kvferry.keys import KEY_BYTES, BlockKey
 from kvferry.kvstore.daemon.membership.announcer import TTL_SECONDS
 from kvferry.kvstore.daemon.order.exchange import Exchange, Peer
 from kvferry.kvstore.daemon.order.state import Order
 from kvferry.kvstore.daemon.order.storage import Storage
 from kvferry.kvstore.daemon.pools.cache import CachePool
 from kvferry.kvstore.daemon.rpc.catalog import Catalog
+from kvferry.kvstore.daemon.threads import in_own_thread
 from kvferry.kvstore.directory import Directory
 from kvferry.kvstore.order.floors import KEPT, Floor, Scope
 from kvferry.kvstore.order.messages import Erase, Erasure, RemovedValues, RemoveValues
@@ -33,8 +37,8 @@ _DISK_SECONDS = 10.0
 _FLUSH_SECONDS = 2.0
 _RETRY_SECONDS = 0.5
 _RESULT_SECONDS = 60.0
-_MAX_LISTED_HEADS = 1 << 15
-_SLICE = 512
+_SLICE = 256
+_DISK_BATCH_BYTES = 4096 * KEY_BYTES  # Each batch syncs the index.
 
 
 class OrderService:
@@ -50,6 +54,7 @@ class OrderService:
         disk_dir: Path | None,
     ) -> None:
         self._order = order
+        self._name = address.node
         self._storage = order.storage = Storage(order, socket_dir, disk_dir)
         self.exchange = order.exchange = Exchange(order, self._storage, directory, channels, address)
         self._pools: list[CachePool] = []
@@ -94,7 +99,7 @@ class OrderService:
             raise NotFoundError("the sidecar has no record of this erase", why="it has restarted", hint="Repeat the erase.")
         peers = self.exchange.peers.values()
         present = {peer.name for peer in peers if not peer.error or peer.is_released}
-        absent = sorted({peer.name for peer in peers} - present)
+        absent = sorted({peer.name for peer in peers} - present - {self._name})
         return Erasure(floor.stamp, tuple(report(floor) for report in order.reporters), tuple(absent))
 
     async def remove_values(self, request: RemoveValues, _: rpc.Call) -> RemovedValues:
@@ -120,7 +125,7 @@ class OrderService:
 
     async def _remove_values(self, request: RemoveValues) -> RemovedValues:
         await self.exchange.wait_until_current(for_values=True)
-        pools = list(self._pools)
+        pools = list(filter(_holds_values, self._pools))
         found = await asyncio.gather(*(_list_values(pool, request.marker) for pool in pools))
         listing_error = await self._issue(Scope(marker=request.marker), request.kept)
         problems = []
@@ -129,8 +134,8 @@ class OrderService:
         failures = await asyncio.gather(*map(_remove_dead, pools, found))
         problems += (f"a disk still has their bytes ({why})" for why in failures if why)
         problems += await self._wait_for_peers(listing_error)
-        removed = set[BlockKey]().union(*found).difference(request.kept)
-        return RemovedValues(len(removed), tuple(problems))
+        num_removed = await in_own_thread(partial(_count_distinct, found, request.kept))
+        return RemovedValues(num_removed, tuple(problems))
 
     async def _wait_for_peers(self, listing_error: str) -> list[str]:
         """Retry the listed peers that lack a floor, until the entry of one that has died would expire. Describe what is left."""
@@ -160,46 +165,60 @@ def _may_have_values(peer: Peer) -> bool:
     )
 
 
-async def _list_values(node: CachePool, marker: bytes) -> list[BlockKey]:
-    """Return the heads with ``marker`` that a pool has in memory or on a working disk."""
+def _holds_values(node: CachePool) -> bool:
     store = node.store_or_none
-    if store is None or not store.fingerprint.model.startswith(VALUES_MODEL):
-        return []
+    return store is not None and store.fingerprint.model.startswith(VALUES_MODEL)
+
+
+async def _list_values(node: CachePool, marker: bytes) -> bytearray:
+    """Return the concatenated keys of the heads with ``marker`` that a pool has in memory or on a working disk."""
     if node.disk is not None:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_OPEN_SECONDS):
                 await node.disk.find_format_dirs()
-    catalog = Catalog(store.ask(lambda pool, _: pool), node.disk.index() if node.disk else None)
-    heads: list[BlockKey] = []
-    while True:
-        page = await catalog.find_heads(marker, heads[-1] if heads else b"", _MAX_LISTED_HEADS)
-        heads += page
-        if len(page) < _MAX_LISTED_HEADS:
-            return heads
+    heads = bytearray()
+    if (store := node.store_or_none) is not None:
+        catalog = Catalog(store.ask(lambda pool, _: pool), node.disk.index() if node.disk else None)
+        async for batch in catalog.scan_heads(marker):
+            heads += b"".join(batch)
+    return heads
 
 
-async def _remove_dead(node: CachePool, heads: list[BlockKey]) -> str:
+async def _remove_dead(node: CachePool, heads: bytearray) -> str:
     """Remove those of ``heads`` that lie below a floor from a pool. Return why its disk may still have values, or ""."""
+    async for keys in _split(heads):
+        if dead := list(filter(node.is_dead, keys)):
+            node.discard(dead)
     disk = node.disk
     store = node.store_or_none
-    if store is None or not store.fingerprint.model.startswith(VALUES_MODEL):
-        return ""
-    batches = [heads[first : first + _SLICE] for first in range(0, len(heads), _SLICE)]
-    for batch in batches:
-        node.discard(list(filter(node.gate.is_dead, batch)))
-        await asyncio.sleep(0)
-    if disk is None:
+    if disk is None or store is None:
         return ""
 
     def is_dead_on_disk(head: BlockKey) -> bool:
         record = index.get(head) if (index := disk.index()) is not None else None
         return record is None or record.turn < node.order.floors.find_cutoff(store.weights, record.tenant, head)
 
-    for batch in batches or [[]]:
+    for start in range(0, len(heads) or 1, _DISK_BATCH_BYTES):  # An empty batch still finds a failed drive.
+        dead = []
+        async for keys in _split(heads[start : start + _DISK_BATCH_BYTES]):
+            dead += filter(is_dead_on_disk, keys)
         num_removed = None
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_DISK_SECONDS):
-                num_removed = await disk.delete(list(filter(is_dead_on_disk, batch)))
+                num_removed = await disk.delete(dead)
         if num_removed is None:
             return disk.describe_failure() or "it is opening or slow"
     return ""
+
+
+async def _split(keys: bytearray) -> AsyncIterator[list[BlockKey]]:
+    """Yield concatenated keys in short batches, and let the event loop run in between."""
+    for start in range(0, len(keys), _SLICE * KEY_BYTES):
+        batch = bytes(keys[start : start + _SLICE * KEY_BYTES])
+        yield [BlockKey(batch[at : at + KEY_BYTES]) for at in range(0, len(batch), KEY_BYTES)]
+        await asyncio.sleep(0)
+
+
+def _count_distinct(found: Iterable[bytearray], kept: Iterable[BlockKey]) -> int:
+    """Count the keys that are not ``kept``. Their first eight bytes are enough to tell them apart."""
+    return len(np.setdiff1d(np.frombuffer(b"".join(found), np.int64)[::2], np.frombuffer(b"".join(kept), np.int64)[::2]))

@@ -13,7 +13,7 @@ from kvferry.keys import BlockKey
 from kvferry.kvstore.order.changes import FROM_EARLIER_RUN, FROM_PEER, STAMP, ChangeLog, Rows
 from kvferry.kvstore.order.floors import Floor, Floors, Scope
 from kvferry.kvstore.order.messages import TierErasure
-from kvferry.kvstore.order.stamps import FleetClock
+from kvferry.kvstore.order.stamps import UNKNOWN_STAMP, FleetClock
 
 if TYPE_CHECKING:
     from kvferry.kvstore.daemon.order.exchange import Exchange
@@ -81,7 +81,7 @@ class Order:
 
     def note_put(self, head: BlockKey, stamp: int) -> None:
         """Record the stamp of a peer's copy of a value."""
-        if stamp > self.find_change(head):
+        if stamp > max(UNKNOWN_STAMP, self.find_change(head)):
             self.clock.observe(stamp)
             self.puts.append(head, stamp, FROM_PEER)
             self.notify()

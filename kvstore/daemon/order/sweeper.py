@@ -13,7 +13,7 @@ from kvferry.kvstore.daemon.pools.store import Store
 from kvferry.kvstore.order.changes import STAMP, ChangeLog, list_heads
 from kvferry.kvstore.order.floors import Floor, Scope
 from kvferry.kvstore.order.messages import TierErasure
-from kvferry.kvstore.value_heads import get_marker
+from kvferry.kvstore.value_heads import VALUES_MODEL, get_marker
 
 _BATCH_SECONDS = 0.1
 _RETRY_SECONDS = 0.5
@@ -91,10 +91,11 @@ class Sweeper:
             block = store.peek(key)
             return block is not None and scope.covers(store.weights, hash_tenant(block.namespace))
 
-        if scope.weights not in ("", store.weights):
+        if scope.weights not in ("", store.weights) or (scope.marker and not store.fingerprint.model.startswith(VALUES_MODEL)):
             return
-        batches = store.ask(lambda pool, _: pool.scan_keys())
-        while (keys := store.ask(lambda *_: next(batches, None))) is not None and store is self._node.store_or_none:
+        for keys in store.ask(lambda pool, _: pool.scan_keys()):
+            if store is not self._node.store_or_none:
+                return
             for start in range(0, len(keys), _SLICE):
                 self._num_erased[scope] += self._discard_dead(filter(is_covered, keys[start : start + _SLICE]))
                 await asyncio.sleep(0)

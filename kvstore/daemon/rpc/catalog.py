@@ -115,19 +115,21 @@ class Catalog:
     async def find_heads(self, marker: bytes, after: bytes, max_heads: int) -> list[BlockKey]:
         """Return the first keys after ``after`` that have ``marker`` and whose blocks have no parent, in ascending order."""
         found: list[BlockKey] = []
-
-        def merge(keys: Iterable[BlockKey]) -> None:
+        async for keys in self.scan_heads(marker, after):
             last = found[-1] if len(found) == max_heads else None
             if new := [key for key in keys if key > after and (last is None or key < last)]:
                 found[:] = islice(dict.fromkeys(sorted(found + new)), max_heads)
+        return found
 
-        async for keys in _slice(list(self._memory)):
+    async def scan_heads(self, marker: bytes, after: bytes = b"") -> AsyncIterator[list[BlockKey]]:
+        """Yield the keys with ``marker`` whose blocks have no parent, once for each tier. It may skip those before ``after``."""
+        for keys in self._pool.scan_keys():
             marked = (key for key in keys if get_marker(key) == marker)
-            merge(key for key in marked if (entry := self.get(key)) is None or entry.parent is None)
+            yield [key for key in marked if (entry := self.get(key)) is None or entry.parent is None]
+            await asyncio.sleep(0)
         if len(marker) == MARKER_BYTES:
             async for slots in self._scan(KeyPattern.marked_by(lambda key: mark_head(key, marker))):
-                merge(list_keys(self._disk.slots.rows[select_roots(self._disk, slots, after)]))
-        return found
+                yield list_keys(self._disk.slots.rows[select_roots(self._disk, slots, after)])
 
     async def list_prompts(self, wanted: ListPrompts, now: float) -> StoredPrompts:
         """List prefixes. Unless the filter or the order needs them, only the lengths of the returned ones are computed."""

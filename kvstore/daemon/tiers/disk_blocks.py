@@ -35,8 +35,9 @@ from kvferry.kvstore.disk.index import DiskIndex, Keep, SlotBusyError
 from kvferry.kvstore.disk.records import Record, tenant_of
 from kvferry.kvstore.disk.stripes import StripedFiles
 from kvferry.kvstore.disk.tiers import Tiers
+from kvferry.kvstore.order.stamps import MIN_STAMP
 from kvferry.kvstore.pool.journal import Removal, Stored
-from kvferry.kvstore.value_heads import is_head
+from kvferry.kvstore.value_heads import read_version, write_stamp
 from kvferry.node import DiskUse
 from kvferry.transfer.regions import Bytes
 from kvferry.types import BlockId, DiskWrite, OwnerId
@@ -200,7 +201,11 @@ class DiskBlocks:
 
         def accepts(block: BlockId) -> bool:
             """Refuse the head of a value while a newer one may be found. No other block changes under its key."""
-            return not (may_be_outdated and not first and is_head(self._arena, self.store.layout, block))
+            if first or (version := read_version(self._arena, self.store.layout, block)) is None:
+                return True
+            if not version.stamp and records[0].turn > MIN_STAMP:  # An earlier release has stored it after a downgrade.
+                write_stamp(self._arena, self.store.layout, block, records[0].turn)
+            return not may_be_outdated
 
         records = records[first - stored :]
         restore = Restore(self.store, self._arena, self._files, self._buffers, owner, held.blocks, records, accepts)
