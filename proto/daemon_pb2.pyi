@@ -270,6 +270,7 @@ class TierErasure(_message.Message):
     NUM_ERASED_FIELD_NUMBER: _builtins.int
     NUM_UNATTRIBUTED_FIELD_NUMBER: _builtins.int
     PROBLEM_FIELD_NUMBER: _builtins.int
+    STORED_WEIGHTS_FIELD_NUMBER: _builtins.int
     tier: _builtins.str
     is_done: _builtins.bool
     num_erased: _builtins.int
@@ -278,6 +279,10 @@ class TierErasure(_message.Message):
     """The blocks that were kept because they name no tenant."""
     problem: _builtins.str
     """Why the erase cannot finish for now. The sidecar keeps trying."""
+    @_builtins.property
+    def stored_weights(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """For an erase of weights, the digests of all weights of which the tier still has blocks."""
+
     def __init__(
         self,
         *,
@@ -286,10 +291,11 @@ class TierErasure(_message.Message):
         num_erased: _builtins.int = ...,
         num_unattributed: _builtins.int = ...,
         problem: _builtins.str = ...,
+        stored_weights: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_done", b"is_done", "num_erased", b"num_erased", "num_unattributed", b"num_unattributed", "problem", b"problem", "tier", b"tier"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_done", b"is_done", "num_erased", b"num_erased", "num_unattributed", b"num_unattributed", "problem", b"problem", "stored_weights", b"stored_weights", "tier", b"tier"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

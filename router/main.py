@@ -33,6 +33,7 @@ from kvferry.router.api.auth import list_http_warnings
 from kvferry.router.api.connections import count_max_requests
 from kvferry.router.api.exchange import get_idle_seconds
 from kvferry.router.app import Router
+from kvferry.router.collector import collect_garbage
 from kvferry.router.fleet.lag import RunningClock
 from kvferry.router.huge_pages import collapse_heap
 from kvferry.types import NodeAddress
@@ -116,6 +117,7 @@ async def _serve(config: RouterConfig) -> None:
         collapse_heap()
         keep_spare_memory()
         gc.set_threshold(MAX_YOUNG_OBJECTS)
+        stack.callback(asyncio.create_task(collect_garbage()).cancel)
         await router.serve(listener)
 
 

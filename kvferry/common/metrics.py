@@ -10,7 +10,7 @@ from typing import Any
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram
 
-from kvferry.keys import namespace_label
+from kvferry.common.protocol.pool_lists import list_samples
 from kvferry.node import NodeStatus
 from kvferry.security import get_credentials
 from kvferry.security.reloading import Reloading
@@ -129,7 +129,7 @@ TABLE: tuple[Metric, ...] = (
         "fleet_lost_seconds",
         Kind.COUNTER,
         ("model", "seen_by", "cause"),
-        "Estimated prefill time of missed tokens. The two views overlap: router has this router's requests, and store all "
+        "Estimated prefill time of missed tokens. The two views overlap: router has all routers' requests, and store all "
         "lookups in the sidecars' stores.",
     ),
     Metric(
@@ -347,38 +347,5 @@ class Metrics:
         for row in _NODE_TABLE:
             (self.gauge(row.name) if row.kind is Kind.GAUGE else self.counter(row.name)).clear()
         for status in statuses:
-            self._add_storage(status.info.address.node, status)
-            self._add_traffic(status.info.address.node, status)
-
-    def _add_storage(self, node: str, status: NodeStatus) -> None:
-        for state in ("free", "cached", "owned", "leased", "quarantined"):
-            self.gauge("pool_blocks").labels(node, state).set(getattr(status.pool, state))
-        if status.engine_managed:
-            self.gauge("held_load_blocks").labels(node).set(sum(each.blocks for each in status.holdings if each.cause))
-        for use in status.namespaces:
-            label = namespace_label(use.namespace)
-            self.gauge("namespace_blocks").labels(node, label).set(use.blocks)
-            self.counter("namespace_sent_bytes").labels(node, label).inc(use.sent_bytes)
-            self.counter("prompt_blocks").labels(node, label, "found").inc(use.found)
-            for missed in use.missed:
-                self.counter("prompt_blocks").labels(node, label, missed.reason.value).inc(missed.blocks)
-        if status.disk is not None or status.disk_error:
-            self.gauge("disk_failed").labels(node).set(bool(status.disk_error))
-        if status.disk is not None:
-            self.gauge("disk_blocks").labels(node).set(status.disk.blocks)
-        for tier, counts in (("disk", status.disk), ("objects", status.objects)):
-            for event in ("written", "restored", "damaged") if counts is not None else ():
-                self.counter("tier_blocks").labels(node, tier, event).inc(getattr(counts, event))
-
-    def _add_traffic(self, node: str, status: NodeStatus) -> None:
-        for refused in status.refusals:
-            self.counter("refusals").labels(node, refused.port.value, refused.reason).inc(refused.count)
-        for read in status.reads:
-            self.counter("block_reads").labels(node, read.outcome).inc(read.reads)
-            if read.path is not None:
-                self.counter("blocks_read").labels(node, read.path.value).inc(read.blocks)
-        for port in status.rails:
-            self.gauge("rails").labels(node, port.port).set(port.rails)
-            self.counter("rails_broken").labels(node, port.port).inc(port.broken)
-            self.counter("rail_sent_bytes").labels(node, port.port).inc(port.sent_bytes)
-        self.counter("replicas").labels(node).inc(status.replicas)
+            for name, labels, value in list_samples(status):
+                (self._gauges.get(name) or self._counters[name]).labels(*labels).inc(value)

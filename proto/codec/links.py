@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from dataclasses import asdict
 from typing import Any
+
+from msgspec import to_builtins
 
 from kvferry.common.protocol.links import (
     MAX_ORDERS,
@@ -82,7 +83,7 @@ def _read_grant(message: pb.OpenProbeResponse) -> ProbeGrant:
 
 def _define(method: str, read_request: Any, read_response: Any) -> Rpc[Any, Any]:
     def wire(kind: Any, read: Any) -> Wire[Any]:
-        return Wire(kind, lambda value: kind(**asdict(value)), read)
+        return Wire(kind, lambda value: kind(**to_builtins(value, enc_hook=dict)), read)
 
     request, response = getattr(pb, f"{method}Request"), getattr(pb, f"{method}Response")
     return Rpc(_SERVICE, method, wire(request, read_request), wire(response, read_response))

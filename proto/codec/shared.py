@@ -40,7 +40,7 @@ __all__ = [
 # In characters. A status or listing with many names must fit into one message.
 _MAX_NAME = 256
 # Routers list the directory twice a second and most entries do not change, so conversions are cached.
-_MAX_CACHED = 2048
+_MAX_CACHED = 4096
 _MAX_CACHED_BYTES = 2048
 # Earlier releases reject a path that they do not know, so these are sent as RDMA, with their name in another field.
 _DIRECT_PATHS = {path.value: path for path in Path if f"PATH_{path.name}" not in types_pb2.Path.DESCRIPTOR.values_by_name}

@@ -16,6 +16,7 @@ from weakref import WeakKeyDictionary
 
 import msgspec
 
+from kvferry.common.pacing import gather_paced
 from kvferry.common.protocol.features import PATHS, FeatureOff, FeatureReport
 from kvferry.errors import KvferryError
 from kvferry.router.admin.events import EventLog
@@ -33,6 +34,8 @@ _TICK_SECONDS = 0.5
 _POLL_SECONDS = 10.0
 _FAULT_POLL_SECONDS = 1.0  # Most faults, such as a restart of the sidecar, pass quickly.
 _TIMEOUT_SECONDS = 5.0
+_MAX_INSTANCES_AT_FULL_RATE = 64
+_MAX_SLOWDOWN = 6.0
 _MAX_NAMED_INSTANCES = 3
 _RECORDS_PER_SLICE = 256
 
@@ -60,10 +63,14 @@ class FeatureTracker:
             while True:
                 for backend in self._backends:
                     self._start_polls(backend, tasks)
-                await asyncio.sleep(_TICK_SECONDS)
+                await asyncio.sleep(_TICK_SECONDS * self._get_slowdown())
+
+    def _get_slowdown(self) -> float:
+        return min(max(1.0, len(self._cluster.registry.records) / _MAX_INSTANCES_AT_FULL_RATE), _MAX_SLOWDOWN)
 
     def _start_polls(self, backend: ProxyBackend[Any], tasks: asyncio.TaskGroup) -> None:
         now = self._cluster.clock.now()
+        due = []
         for name, monitor in backend.monitors.items():
             record = self._cluster.registry.records.get(name)
             schedule = self._schedules.setdefault(monitor, _Schedule())
@@ -73,8 +80,10 @@ class FeatureTracker:
                 if record is not None:  # It may return with other settings.
                     record.features_off = ()
             elif not schedule.is_polling and (now >= schedule.due_at or state != schedule.state):
-                self._schedules[monitor] = _Schedule(now + _POLL_SECONDS, state, is_polling=True)
-                _ = tasks.create_task(self._poll(backend, monitor, record))
+                self._schedules[monitor] = _Schedule(now + _POLL_SECONDS * self._get_slowdown(), state, is_polling=True)
+                due.append((monitor, record))
+        if due:
+            _ = tasks.create_task(gather_paced(lambda each: self._poll(backend, *each), due))
 
     async def _poll(self, backend: ProxyBackend[Any], monitor: ProxyMonitor, record: Record) -> None:
         try:

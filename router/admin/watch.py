@@ -4,20 +4,27 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import dataclass
+from functools import partial
+from itertools import chain
 
 from kvferry.clock import Clock
 from kvferry.common.metrics import Metrics
-from kvferry.control import Empty
+from kvferry.common.pacing import gather_paced
 from kvferry.errors import KvferryError
 from kvferry.node import NodeInfo, NodeStatus
-from kvferry.proto.codec import api, rpc
 from kvferry.proto.codec.channels import Channels
 from kvferry.router.admin.control.fleet import Pool
+from kvferry.router.admin.control.statuses import StatusReader, Target, count_handoffs_per_pool, group_by_sidecar
+from kvferry.router.admin.features import export_feature_metrics
+from kvferry.router.admin.node_metrics import NodeMetrics, unregister_node_metrics
 from kvferry.router.fleet.registry import Registry
 
 __all__ = ["Answer", "Watch"]
 
 _TIMEOUT_SECONDS = 1.0
+# In a large fleet, calls also wait for each other.
+_EXTRA_SECONDS_PER_SIDECAR = 0.02
+_MAX_EXTRA_SECONDS = 3.0
 _FRESH_SECONDS = 0.5
 
 
@@ -39,26 +46,57 @@ class Watch:
 
     def __init__(self, members: Registry, channels: Channels, clock: Clock, metrics: Metrics) -> None:
         self._members = members
-        self._channels = channels
+        self._reader = StatusReader(channels)
         self._clock = clock
-        self._metrics = metrics
+        unregister_node_metrics(metrics)
         self._lock = asyncio.Lock()
         self._statuses: tuple[Answer, ...] = ()
         self._fetched_at = float("-inf")
+        self._metrics = NodeMetrics()
+        self._pools: list[Pool] = []
+        self._scraped_at = float("-inf")
+        self._grouped: tuple[NodeInfo, ...] = ()
+        self._sidecars: list[tuple[Target, ...]] = []
 
     async def answers(self) -> tuple[Answer, ...]:
-        """Return the status of every registered node and update the per-node metrics."""
+        """Return the status of every registered node."""
         async with self._lock:
             if self._clock.now() - self._fetched_at >= _FRESH_SECONDS:
-                self._statuses = tuple(await asyncio.gather(*(self._fetch(node) for node in self._members.nodes())))
+                nodes = self._members.nodes()
+                sidecars = self._list_sidecars()
+                max_handoffs = count_handoffs_per_pool(len(nodes))
+                read = partial(self._reader.read_statuses, max_handoffs=max_handoffs, seconds=self._choose_timeout())
+                statuses = dict(zip(chain(*sidecars), chain(*await gather_paced(read, sidecars)), strict=True))
+                self._statuses = tuple(Answer(node, statuses[node.address.node, node.control]) for node in nodes)
                 self._fetched_at = self._clock.now()
-                self._metrics.set_node_statuses(each.status for each in self._statuses if isinstance(each.status, NodeStatus))
             return self._statuses
 
-    async def _fetch(self, node: NodeInfo) -> Answer:
-        channel = self._channels.to(node.control)
+    async def scrape(self) -> tuple[NodeMetrics, list[Pool]]:
+        """Return the per-node metrics, and the pools as far as the savings need them."""
+        async with self._lock:
+            if self._clock.now() - self._scraped_at < _FRESH_SECONDS:
+                return self._metrics, self._pools
+            metrics = NodeMetrics(self._metrics)
+            pools = await gather_paced(partial(self._scrape_sidecar, metrics), self._list_sidecars())
+            await export_feature_metrics(list(self._members.records.values()), metrics)
+            self._metrics = metrics
+            self._scraped_at = self._clock.now()
+            self._pools = list(chain(*pools))
+            return metrics, self._pools
+
+    async def _scrape_sidecar(self, metrics: NodeMetrics, targets: tuple[Target, ...]) -> list[Pool]:
         try:
-            status = await rpc.call(channel, api.GET_STATUS, Empty(), _TIMEOUT_SECONDS, str(node.address))
+            listed = await self._reader.read_metrics(targets, self._choose_timeout())
         except KvferryError as error:
-            return Answer(node, error)
-        return Answer(node, status)
+            return [Pool(*targets[0], error=error)]
+        metrics.add(listed.series, listed.values)
+        return [Pool(each.info.address.node, each.info.control, each) for each in listed.pools]
+
+    def _choose_timeout(self) -> float:
+        return _TIMEOUT_SECONDS + min(_EXTRA_SECONDS_PER_SIDECAR * len(self._sidecars), _MAX_EXTRA_SECONDS)
+
+    def _list_sidecars(self) -> list[tuple[Target, ...]]:
+        if (nodes := self._members.nodes()) is not self._grouped:
+            self._grouped = nodes
+            self._sidecars = group_by_sidecar((node.address.node, node.control) for node in nodes)
+        return self._sidecars

@@ -6,12 +6,14 @@ import asyncio
 import logging
 import math
 from collections.abc import Callable, Coroutine
+from functools import partial
 from random import Random
 from typing import Any, TypeVar
 
 from kvferry.clock import Clock
 from kvferry.common.logs import shown
 from kvferry.common.metrics import Metrics
+from kvferry.common.pacing import gather_paced
 from kvferry.common.redact import redact
 from kvferry.common.waiting import wait_for_event
 from kvferry.errors import (
@@ -56,6 +58,7 @@ T = TypeVar("T")
 _POLL_SECONDS = 0.5
 # An unchanged listing is applied again after this time, so that backends release the state of instances that have left.
 _REAPPLY_SECONDS = 60.0
+_MAX_NODES_IN_ONE_STEP = 1024
 _MIN_CONCURRENT_PROBES = 4
 _INSTANCES_PER_PROBE = 16
 # How long a request waits for workers that have served before. A worker restarts in 10 to 20 seconds.
@@ -121,22 +124,31 @@ class Cluster:
 
     def apply_listing(self, listing: tuple[NodeInfo, ...], backend: Backend) -> None:
         """Update the registry from a directory listing."""
-        registry, self._listing, self._listed_at = self.registry, listing, self.clock.now()
-        before = {node.address.node: node for node in registry.nodes()}
-        registry.set_nodes(listing)
+        self._apply_nodes(listing)
+        self._apply_instances(backend)
+
+    def _apply_nodes(self, listing: tuple[NodeInfo, ...]) -> None:
+        self._listing = listing
+        before = self.registry.get_nodes_by_name()
+        self.registry.set_nodes(listing)
+        after = self.registry.get_nodes_by_name()
+        for name, node in after.items():
+            if (known := before.get(name)) is not node and known != node:
+                worker = node.engine.worker if node.engine else node.worker
+                role = worker.role.value if worker else "no worker"
+                log.info("%s", shown(node=node.address, state=node.state.value, role=role, model=worker and worker.model))
+        for name in sorted(before.keys() - after.keys()):
+            log.info("node left: %s", shown(node=before[name].address))
+
+    def _apply_instances(self, backend: Backend) -> None:
+        registry = self.registry
+        self._listed_at = self.clock.now()
         instances = backend.discover(registry.nodes())
         registry.set_instances(instances, self.clock.now())
         self.suspensions.apply(self.clock.now())
         if instances:  # A restarted directory is empty at first.
             self.scheduler.prune()
         self.gate.controller.num_decode_instances = sum(instance.role.decodes for instance in instances)
-        for node in registry.nodes():
-            if (known := before.pop(node.address.node, None)) is not node and known != node:
-                worker = node.engine.worker if node.engine else node.worker
-                role = worker.role.value if worker else "no worker"
-                log.info("%s", shown(node=node.address, state=node.state.value, role=role, model=worker and worker.model))
-        for node in before.values():
-            log.info("node left: %s", shown(node=node.address))
         self._notify()
 
     async def acquire(self, demand: Demand, failures: Failures, deadline: float) -> Flight:
@@ -281,18 +293,23 @@ class Cluster:
                 self.directory_error = None
                 epoch = getattr(self.directory, "epoch", b"")  # Only Redis can lose its data without an outage.
                 listing = listings.complete(listing, epoch, self.clock.now())
-                if listing != self._listing or self.clock.now() - self._listed_at >= _REAPPLY_SECONDS:
-                    self.apply_listing(listing, backend)
+                if has_changed := listing is not self._listing and listing != self._listing:
+                    self._apply_nodes(listing)
+                if has_changed or self.clock.now() - self._listed_at >= _REAPPLY_SECONDS:
+                    if len(listing) > _MAX_NODES_IN_ONE_STEP:
+                        await asyncio.sleep(0)
+                    self._apply_instances(backend)
+                    await asyncio.sleep(0)
                     self._start_probes(backend, tasks)
+                    workers = {node.worker.target for node in listing if node.worker}
+                    await self.channels.close_idle(workers | {node.control for node in listing})
                 self.registry.expire(self.clock.now())
-                workers = {node.worker.target for node in listing if node.worker}
-                await self.channels.close_idle(workers | {node.control for node in listing})
             await asyncio.sleep(_POLL_SECONDS)
 
     def _start_probes(self, backend: Backend, tasks: asyncio.TaskGroup) -> None:
         limit = max(_MIN_CONCURRENT_PROBES, len(self.registry.records) // _INSTANCES_PER_PROBE)
-        for pair in self.registry.take_due(self.clock.now(), limit):
-            _ = tasks.create_task(self._probe(backend, pair))
+        if pairs := self.registry.take_due(self.clock.now(), limit):
+            _ = tasks.create_task(gather_paced(partial(self._probe, backend), pairs))
 
     async def _probe(self, backend: Backend, pair: Pair) -> None:
         started = self.clock.now()

@@ -73,7 +73,8 @@ class PairTable:
             status.report, status.error, status.retry_seconds, status.next_probe = result, None, 0.0, math.inf
         if pair.is_aggregated:
             status.next_probe = min(status.next_probe, now + _HEALTH_CHECK_SECONDS)
-        self._transition(status, _Event.PROBE_FAILED if status.error else _Event.PROBE_OK)
+        if status.error or status.state is not PairState.READY:  # Most health checks change nothing.
+            self._transition(status, _Event.PROBE_FAILED if status.error else _Event.PROBE_OK)
         for side, name in enumerate(pair.key):
             if record := self._records.get(name):
                 record.was_probed = True

@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 from itertools import product
 
@@ -19,7 +19,7 @@ from kvferry.router.fleet.instances import ANY_MODEL, REFERENCE, SGLANG, Instanc
 from kvferry.router.fleet.pairs import PairTable
 from kvferry.router.fleet.records import Incompatible, PairState, PairStatus, Record
 from kvferry.router.scheduling.probes import take_probes
-from kvferry.types import NodeId, Role
+from kvferry.types import NodeAddress, NodeId, Role
 
 __all__ = ["Incompatible", "PairState", "PairStatus", "Record", "Registry"]
 
@@ -46,7 +46,8 @@ class Registry:
         self._draining: dict[str, Record] = {}  # Removed instances that still have requests in flight.
         self._table = PairTable(self.records, self._unlisted)
         self._nodes: tuple[NodeInfo, ...] = ()
-        self._incarnations: dict[tuple[str, str], int] = {}  # The listing in which each first appeared.
+        self._newest: dict[NodeId, NodeInfo] = {}
+        self._incarnations: dict[NodeAddress, int] = {}  # Where several share a name, the listing in which each first appeared.
         self._num_listings = 0
         self._past_capacity: dict[tuple[str, float], float] = {}  # (model, max tokens) of removed pairs, with the time.
         self._first_ready_at = math.inf
@@ -55,14 +56,25 @@ class Registry:
     def set_nodes(self, listing: Iterable[NodeInfo]) -> None:
         """Store the directory's listing, dropping superseded incarnations whose entries have not expired yet."""
         self._num_listings += 1
-        known, self._incarnations = self._incarnations, {}
-        newest: dict[NodeId, tuple[int, NodeInfo]] = {}
+        newest: dict[NodeId, NodeInfo] = {}
+        rivals: dict[NodeId, list[NodeInfo]] = {}
         for node in listing:
-            name, _ = key = node.address.node, node.address.incarnation
-            order = self._incarnations[key] = known.get(key, self._num_listings)
-            if name not in newest or newest[name][0] <= order:
-                newest[name] = order, node
-        self._nodes = tuple(node for _, node in newest.values())
+            if (first := newest.setdefault(node.address.node, node)) is not node:
+                rivals.setdefault(node.address.node, [first]).append(node)
+        known = self._incarnations
+        self._incarnations = {}
+        for name, nodes in rivals.items():
+            if name in self._newest:
+                known.setdefault(self._newest[name].address, 0)
+            for node in nodes:
+                self._incarnations[node.address] = known.get(node.address, self._num_listings)
+            newest[name] = max(reversed(nodes), key=lambda node: self._incarnations[node.address])
+        self._newest = newest
+        self._nodes = tuple(newest.values())
+
+    def get_nodes_by_name(self) -> Mapping[NodeId, NodeInfo]:
+        """Return :meth:`nodes` as a mapping, which later listings do not change."""
+        return self._newest
 
     def set_instances(self, instances: Sequence[Instance], now: float) -> None:
         """Replace the set of instances, and choose probe partners for those that have too few.
@@ -78,9 +90,8 @@ class Registry:
             elif current.get(name) != record.instance:
                 self._unlisted[name] = self.records.pop(name), now
                 self._table.reindex_with_partners(record)
-        announced = {node.address.node for node in self._nodes}
         for name, (record, since) in list(self._unlisted.items()):
-            has_changed = current[name] != record.instance if name in current else record.instance.label in announced
+            has_changed = current[name] != record.instance if name in current else record.instance.label in self._newest
             if has_changed or now - since > _RETENTION_SECONDS:
                 self._remove(record, since)
         for order, (name, instance) in enumerate(current.items(), -len(current)):
@@ -93,7 +104,7 @@ class Registry:
     def update_instance(self, instance: Instance, now: float = -math.inf) -> None:
         """Apply a standalone instance's new models or settings without taking it out of service."""
         record = self.records.get(instance.name)
-        if record is not None and record.instance != instance:
+        if record is not None and record.instance is not instance and record.instance != instance:
             before, after = set(record.instance.models), set(instance.models)
             if record.is_ready and ANY_MODEL not in before:
                 self.note_change(before ^ after if record.instance.kv_format == instance.kv_format else before | after, now)

@@ -8,6 +8,7 @@ import logging
 from collections.abc import Callable, Sequence
 
 from kvferry.clock import Clock
+from kvferry.common.pacing import gather_paced
 from kvferry.common.protocol.links import LinkReport, ReportLinks
 from kvferry.errors import KvferryError
 from kvferry.node import NodeInfo
@@ -42,7 +43,7 @@ class LinkMonitor:
         self._channels = channels
 
     async def run(self) -> None:
-        """Poll until cancelled. A tick's polls are spread over half of it, so that they do not delay requests."""
+        """Poll until cancelled."""
         async with asyncio.TaskGroup() as tasks:
             while True:
                 try:
@@ -50,8 +51,8 @@ class LinkMonitor:
                 except Exception:  # Monitoring must not end the router.
                     log.exception("internal error in link monitoring")
                     polls = []
-                for index, (sidecar, request) in enumerate(polls):
-                    _ = tasks.create_task(self._poll(sidecar, request, index * TICK_SECONDS / 2 / len(polls)))
+                if polls:
+                    _ = tasks.create_task(gather_paced(lambda each: self._poll(*each), polls))
                 await asyncio.sleep(TICK_SECONDS)
 
     def refresh_nodes(self) -> None:
@@ -87,8 +88,7 @@ class LinkMonitor:
             self.on_incident(incident)
         return self.tracker.take_polls(self.clock.now())
 
-    async def _poll(self, sidecar: PolledSidecar, request: ReportLinks, delay_seconds: float) -> None:
-        await asyncio.sleep(delay_seconds)
+    async def _poll(self, sidecar: PolledSidecar, request: ReportLinks) -> None:
         result: LinkReport | KvferryError
         try:
             channel = self._channels.to(sidecar.node.control)

@@ -25,6 +25,9 @@ TICK_SECONDS = 1.0
 
 _NUM_PEERS = 4
 _MAX_ROUTINE_POLLS, _MAX_URGENT_POLLS = 50, 32  # per tick
+_MIN_ROUTINE_POLLS = 16
+# Between those two rates, each sidecar is polled once in this many ticks.
+_ROUTINE_TICKS = 10
 # The probe interval grows with the fleet, so that the rate of results at a router does not.
 _INTERVAL_SECONDS_PER_SIDECAR = 0.1
 _SUSPECT_INTERVAL, _WITNESS_INTERVAL, _CHRONIC_INTERVAL = 1.5, 3.0, 10.0
@@ -88,7 +91,11 @@ class LinkTracker:
 
     @property
     def _poll_seconds(self) -> float:
-        return TICK_SECONDS * math.ceil(len(self.sidecars) / _MAX_ROUTINE_POLLS)
+        return TICK_SECONDS * math.ceil(len(self.sidecars) / self._num_routine_polls)
+
+    @property
+    def _num_routine_polls(self) -> int:
+        return min(max(_MIN_ROUTINE_POLLS, math.ceil(len(self.sidecars) / _ROUTINE_TICKS)), _MAX_ROUTINE_POLLS)
 
     def set_nodes(self, nodes: Sequence[NodeInfo]) -> None:
         self._owners = {node.address.node: node.sidecar or node.address.node for node in nodes}
@@ -120,7 +127,7 @@ class LinkTracker:
         ]
         urgent = (each for each in idle if each.name in follow_ups or each.requested or each.num_pending)
         routine = (each for each in idle if self._peers.get(each.name) or not each.is_supported)
-        chosen = heapq.nsmallest(_MAX_URGENT_POLLS, urgent, by_age) + heapq.nsmallest(_MAX_ROUTINE_POLLS, routine, by_age)
+        chosen = heapq.nsmallest(_MAX_URGENT_POLLS, urgent, by_age) + heapq.nsmallest(self._num_routine_polls, routine, by_age)
         return [(each, self._start_poll(each, follow_ups.get(each.name, ()), now)) for each in dict.fromkeys(chosen)]
 
     def record(self, sidecar: PolledSidecar, result: LinkReport | KvferryError, now: float) -> None:

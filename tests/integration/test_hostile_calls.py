@@ -19,6 +19,7 @@ import pytest
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 
+from kvferry.common.protocol.pool_lists import ListPools
 from kvferry.control import (
     CopyPrompt,
     Drain,
@@ -73,6 +74,7 @@ def right(world: Scene, ticket: Ticket) -> dict[Rpc[Any, Any], Any]:
         api.OPEN_GRANT: OpenGrant(RequestId("opened"), TOKENS, tuple(FETCHED[:2]), SECONDS),
         api.REVOKE_GRANT: unknown,
         api.GET_STATUS: Empty(),
+        api.LIST_POOLS: ListPools(("p", "d"), 1, world.random.random() < 0.5),
         api.GET_LOOKUPS: RequestId("opened"),
         api.FIND_BLOCKS: FindBlocks(tuple(READ)),
         api.LIST_PROMPTS: ListPrompts("", 10),

@@ -150,6 +150,8 @@ class Fleet:
         self.channels = channels
         self.list_targets = list_targets
         self.tokenize = tokenize
+        self.list_departed: Callable[[], Iterable[str]] = tuple
+        """Returns the instances that have recently left without a drain."""
         self.statuses: Memo[list[Pool]] = Memo(_MAX_POOLS)
         self._reader = StatusReader(channels)
         self._list_caches = list_caches

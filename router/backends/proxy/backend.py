@@ -84,12 +84,14 @@ class ProxyBackend(ABC, Generic[M]):
 
         An instance stays while its sidecar is listed without an engine, as happens briefly during a weight update.
         """
+        if not self.monitors and not any(node.engine.kind == self.engine for node in nodes if node.engine):
+            return []
         sidecars = {node.address.node: node for node in nodes}
-        stores = {
-            node.sidecar: node
-            for node in sorted(nodes, key=lambda each: each.address.node, reverse=True)  # store0 wins over later stages.
-            if node.worker and node.worker.role is Role.STORE and not node.worker.layout.tp_rank
-        }
+        first_ranks = [
+            node for node in nodes if node.worker and node.worker.role is Role.STORE and not node.worker.layout.tp_rank
+        ]
+        first_ranks.sort(key=lambda each: each.address.node, reverse=True)  # store0 wins over later stages.
+        stores = {node.sidecar: node for node in first_ranks}
         for node in sorted((each for each in nodes if each.engine), key=lambda each: not each.draining):
             if (engine := node.engine) and engine.kind == self.engine and engine.url:
                 monitor = self._ensure_monitor(engine.url, engine.worker.role)
@@ -104,7 +106,9 @@ class ProxyBackend(ABC, Generic[M]):
                 self._follow_static_drain(name, sidecar)
             if sidecar and sidecar.draining:
                 self._drained.add(name)
-            if name not in self._drained and (name in self._static or (sidecar and (not sidecar.engine or sidecar == known))):
+            if name not in self._drained and (
+                name in self._static or (sidecar and (not sidecar.engine or sidecar is known or sidecar == known))
+            ):
                 if self._absent_since.pop(name, None) is not None and name not in self._watches:
                     monitor.note_return()
                 instances.append(monitor.instance)

@@ -58,7 +58,8 @@ class VllmBackend(ProxyBackend[Monitor]):
         self.prefetcher = Prefetcher(cluster, self.prefixes)
 
     def discover(self, nodes: Sequence[NodeInfo]) -> list[Instance]:
-        versions = {(node.engine.worker.model, strip_placement(node.engine.worker.fingerprint)) for node in nodes if node.engine}
+        announced = {(node.engine.worker.model, node.engine.worker.fingerprint) for node in nodes if node.engine}
+        versions = {(model, strip_placement(fingerprint)) for model, fingerprint in announced}
         self._mixed_models = {model for model, count in Counter(model for model, _ in versions).items() if count > 1}
         return super().discover(nodes)
 

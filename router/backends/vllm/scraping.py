@@ -6,6 +6,7 @@ Formatting all of them, mostly histograms, holds the API server's GIL and thus d
 from __future__ import annotations
 
 import contextlib
+import re
 from urllib.parse import urlencode
 
 from kvferry.errors import PeerUnavailableError
@@ -29,6 +30,7 @@ _NAMES = (
 )
 # The slash leads to prometheus_client's own application, which can select metrics.
 SELECTION_PATH = "/metrics/?" + urlencode([("name[]", f"vllm:{name}") for name in _NAMES])
+_SELECTED_LINE = re.compile(rf"\nvllm:(?:{'|'.join(_NAMES)})\b.*".encode())
 
 
 class Scraper:
@@ -51,4 +53,4 @@ class Scraper:
                     return text
             self._can_select = False
         _, text = await self._client.fetch("/metrics")
-        return text
+        return b"".join(_SELECTED_LINE.findall(text))  # The monitor searches the text once for each metric.

@@ -29,8 +29,9 @@ from kvferry.router.fleet.lag import running_timeout
 __all__ = ["Session", "WebSocket", "create_tls_context"]
 
 _CONNECT_SECONDS = 3.0
-# Engines close a connection after 5 idle seconds, and a request sent at that moment would be lost.
-_KEEPALIVE_SECONDS = 2.0
+# Engines close a connection after 5 idle seconds, and a request sent at that moment would be lost. Health checks are
+# frequent enough to keep their connection.
+_KEEPALIVE_SECONDS = 4.5
 # If a reused connection closes this soon without a response, the request raced with a keep-alive close and is retried.
 _CROSSING_SECONDS = 0.5
 _DNS_SECONDS = 10.0
