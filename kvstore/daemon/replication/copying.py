@@ -29,6 +29,12 @@ _LEASE_SECONDS = 5.0
 _STATUS_SECONDS = 5.0
 
 
+def name_copy(kind: str, node: CachePool, number: int) -> RequestId:
+    """Return a request ID that is unique at the peer. The pools of a sidecar have one incarnation, but each counts by itself."""
+    pool = node.control.partition("#")[2]
+    return RequestId(f"{kind}-{node.address.incarnation}{pool}-{number}")
+
+
 @contextlib.contextmanager
 def lease_prefix(node: CachePool, owner: OwnerId, keys: Sequence[BlockKey], namespace: Namespace = NO_NAMESPACE) -> Iterator[int]:
     """Lease the cached prefix of ``keys`` for a remote read, and yield its length in blocks.

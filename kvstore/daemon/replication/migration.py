@@ -22,13 +22,13 @@ from kvferry.handoff import Ticket
 from kvferry.keys import BlockKey
 from kvferry.kvstore.daemon.membership.announcer import TTL_SECONDS
 from kvferry.kvstore.daemon.pools.cache import CachePool
-from kvferry.kvstore.daemon.replication.copying import fetch_pool_counts, lease_prefix, receiving, store_received
+from kvferry.kvstore.daemon.replication.copying import fetch_pool_counts, lease_prefix, name_copy, receiving, store_received
 from kvferry.kvstore.daemon.replication.peers import can_use, successors
 from kvferry.kvstore.directory import Directory
 from kvferry.node import NodeInfo
 from kvferry.proto.codec import api, rpc
 from kvferry.transfer.transport import TrafficClass
-from kvferry.types import NodeAddress, OwnerId, RequestId
+from kvferry.types import NodeAddress, OwnerId
 
 __all__ = ["Migration", "MigrationReceiver"]
 
@@ -145,7 +145,7 @@ class Migration:
     async def _move(self, keys: Sequence[BlockKey], channel: grpc.aio.Channel, target: NodeAddress) -> int:
         """Migrate one prefix and return the number of blocks transferred."""
         self._prompts += 1
-        request = RequestId(f"migration-{self._node.address.incarnation}-{self._prompts}")
+        request = name_copy("migration", self._node, self._prompts)
         owner, life = OwnerId(f"{request}/source"), self._node.generation
         self.lease, missing = owner, 0
         with lease_prefix(self._node, owner, keys) as stored:

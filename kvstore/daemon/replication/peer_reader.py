@@ -21,7 +21,7 @@ from kvferry.errors import DeadlineExceededError, KvferryError, OutOfBlocksError
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
 from kvferry.kvstore.daemon.pools.cache import CachePool
 from kvferry.kvstore.daemon.pools.store import Store
-from kvferry.kvstore.daemon.replication.copying import count_missing, receiving
+from kvferry.kvstore.daemon.replication.copying import count_missing, name_copy, receiving
 from kvferry.kvstore.daemon.replication.peers import Offer, Stripe, plan_stripes, rank_sources
 from kvferry.kvstore.daemon.tiers.costs import READ_OVERHEAD_SECONDS
 from kvferry.kvstore.daemon.tiers.restorer import RESTORE_SECONDS
@@ -30,7 +30,7 @@ from kvferry.node import NodeInfo
 from kvferry.proto.codec import api, rpc
 from kvferry.proto.codec.channels import Channels
 from kvferry.stored import MissReason
-from kvferry.types import BlockId, NodeAddress, OwnerId, RequestId, decode_owner
+from kvferry.types import BlockId, NodeAddress, OwnerId, decode_owner
 
 __all__ = ["PeerReader", "StripedRead"]
 
@@ -167,7 +167,7 @@ class PeerReader:
         """Return how many leading blocks of the stripe the peer has. They were transferred only if it has all of them."""
         node, first = self._node, 0 if stripe.first == reading.stored else stripe.first
         keys, there = reading.keys[first : stripe.end], stripe.first - first
-        request = RequestId(f"read-{node.address.incarnation}-{next(self._numbers)}")
+        request = name_copy("read", node, next(self._numbers))
         seconds = _BASE_SECONDS + len(keys) * reading.store.layout.block_bytes / _SLOWEST_BYTES_PER_SECOND
         seconds = max(0.0, min(seconds, reading.until - self._clock.now()))
         with ExitStack() as held:

@@ -29,7 +29,7 @@ from kvferry.errors import (
 )
 from kvferry.kvstore.daemon.pools.cache import CachePool
 from kvferry.kvstore.daemon.pools.store import Store
-from kvferry.kvstore.daemon.replication.copying import count_missing, fetch_pool_counts, read, receiving
+from kvferry.kvstore.daemon.replication.copying import count_missing, fetch_pool_counts, name_copy, read, receiving
 from kvferry.kvstore.daemon.replication.peers import (
     HotPrefix,
     HotPrefixTracker,
@@ -43,7 +43,7 @@ from kvferry.layout import FieldDifference, render_differences
 from kvferry.node import NodeInfo, WorkerInfo
 from kvferry.proto.codec import api, rpc
 from kvferry.transfer.plan import require_compatible, require_same_fingerprint
-from kvferry.types import NodeAddress, RequestId
+from kvferry.types import NodeAddress
 
 __all__ = ["Fetcher", "Replicator"]
 
@@ -175,7 +175,7 @@ class Fetcher:
             return 0
         if request.spare_only:
             self._make_room(request)
-        name = RequestId(f"fetch-{node.address.incarnation}-{next(self._numbers)}")
+        name = name_copy("fetch", node, next(self._numbers))
         if request.copy_id:
             node.links.record(f"{request.copy_id:.64}/{len(keys)}", keys)
         with receiving(node, name, keys, seconds, request.namespace) as ticket:
