@@ -23,7 +23,7 @@ from tests.sim.store.plan import draw_plan
 from tests.sim.store.planted import PLANTED, plant
 from tests.sim.store.world import World
 
-_SEEDS_PER_PROCESS = 20
+_SEEDS_PER_PROCESS = 40
 _SCENARIOS = {"host": (World, draw_plan), "fleet": (FleetWorld, draw_fleet_plan)}
 
 
@@ -31,24 +31,25 @@ def main():
     parser = argparse.ArgumentParser(prog="make sim-store", description="Simulate the KV store.")
     parser.add_argument("--seeds", type=int, default=200, help="the number of seeds")
     parser.add_argument("--first", type=int, help="the first seed; by default a random one")
-    parser.add_argument("--seed", type=int, help="replay this seed and print its trace")
+    parser.add_argument("--seed", type=int, nargs="+", help="replay these seeds and print their traces")
     parser.add_argument("--plant", choices=PLANTED, help="plant this bug, and stop at the first seed that finds it")
     parser.add_argument(
         "--scenario", choices=_SCENARIOS, help="by default, every fourth seed is a host and the others are fleets"
     )
     options = parser.parse_args()
     seeds = new_seeds(options.seeds) if options.first is None else range(options.first, options.first + options.seeds)
-    seeds = seeds if options.seed is None else range(options.seed, options.seed + 1)
+    seeds = options.seed or seeds
     open_files.raise_limit()
     gc.disable()
-    warm_up = World(replace(draw_plan(1), faults=())).run()  # The children inherit what it imports and caches.
+    # The children inherit what this imports and caches.
+    warm_up = FleetWorld(replace(draw_fleet_plan(1), num_rounds=1)).run()
     num_broken = 0
     with plant(options.plant) if options.plant else nullcontext():
         for first in range(0, len(seeds), _SEEDS_PER_PROCESS):
             num_broken += _run_in_child(seeds[first : first + _SEEDS_PER_PROCESS], options, [warm_up])
             if options.plant and num_broken:
                 return 1
-    print(f"{num_broken} of the seeds {seeds.start} to {seeds.stop - 1} violate an invariant")
+    print(f"{num_broken} of the seeds {seeds[0]} to {seeds[-1]} violate an invariant")
     return 1 if num_broken else 0
 
 

@@ -7,6 +7,7 @@ import fcntl
 import io
 import os
 from collections import defaultdict
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from types import SimpleNamespace
@@ -169,6 +170,18 @@ def read_file(path, offset, size=1 << 20):
     """Read from the medium, whatever fault its drive has."""
     with _REAL.io_open(path, "rb", buffering=0) as file:
         return _REAL.pread(file.fileno(), size, offset)
+
+
+def read_written(path):
+    """Return a file's content without its holes."""
+    parts = []
+    end = 0
+    with _REAL.io_open(path, "rb", buffering=0) as file, suppress(OSError):  # Seeking fails after the last part.
+        while True:
+            start = file.seek(end, os.SEEK_DATA)
+            end = file.seek(start, os.SEEK_HOLE)
+            parts.append(_REAL.pread(file.fileno(), end - start, start))
+    return b"".join(parts)
 
 
 def _overwrite(path, offset, data):

@@ -94,7 +94,7 @@ class Media:
     def __init__(self, drives):
         self._links = {}  # the key and parent key of each copy, by tag
         for folder in (folder for drive in drives for folder in list_formats(drive)):
-            index = read_file(folder / "index", 4096)
+            index = read_file(folder / "index", 4096, 1 << 16)
             num_slots = min(len(index) // _RECORD.size, -(-len(index.rstrip(b"\0")) // _RECORD.size))
             blocks = read_file(folder / "blocks", 0, num_slots * BLOCK_BYTES)
             for slot in range(num_slots):

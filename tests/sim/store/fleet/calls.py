@@ -47,16 +47,18 @@ class Calls:
             write.tags = self.make_tags(num_blocks or random.choice(_VALUE_BLOCKS))
             write.data = fill_blocks(write.tags).tobytes()[VALUE_HEADER_BYTES : -random.randrange(1, BLOCK_BYTES // 2)]
             call = client.put(item.name, write.data)
+        writes = [write, *self._begin_in_other_formats(write, item)]
         write.is_doubtful = not self._contract.has_all_erases(item, client.host.name)
         if await self._call(f"put {item} as {write.tags[0]}..{write.tags[-1]}", call) is _FAILED:
             self.failed.append((client, self.put, item))
             return
-        self._contract.acknowledge(write)
+        for each in writes:
+            self._contract.acknowledge(each)
         if is_stored:
             self._copies.add(write, client)
 
     async def delete(self, client, item):
-        write = self._contract.begin("delete", client.host.name, [item])
+        write = self._contract.begin("delete", client.host.name, [item, *self._list_other_formats(item)])
         if await self._call(f"delete {item}", client.delete(item.name)) is _FAILED:
             self.failed.append((client, self.delete, item))
         else:
@@ -88,6 +90,14 @@ class Calls:
         world.log(f"{item} has {num_hits} blocks, and must have {num_expected} {where}")
         if num_hits is not None and num_hits < num_expected and world.is_calm and live == list_live(item):
             world.violate(f"needless miss: {item} has {num_expected} blocks {where}, but {num_hits} hit on {client.place}")
+
+    def _list_other_formats(self, item):
+        """Return the same key under other values of ``value_block_bytes``. The values of two models are unrelated."""
+        others = [each for each in self._world.items if each is not item and not self._world.plan.has_chains]
+        return [each for each in others if (each.tenant, each.name) == (item.tenant, item.name)]
+
+    def _begin_in_other_formats(self, write, item):
+        return [self._contract.begin(write.kind, write.host, [each]) for each in self._list_other_formats(item)]
 
     async def _get_chain(self, client, item, dead):
         out = np.zeros((len(item.tags), BLOCK_BYTES), np.uint8)

@@ -7,11 +7,11 @@ import asyncio
 from kvferry.errors import KvferryError
 from kvferry.kvstore.disk.records import tenant_of
 from kvferry.proto.codec import api, rpc
-from tests.sim.store.drives import list_formats, read_file
+from tests.sim.store.drives import list_formats, read_written
 from tests.sim.store.oracle import find_tags
 
 _CALL_SECONDS = 20.0
-_MAX_SCRUB_SECONDS = 60
+_SCRUB_PAUSES = (1, 2, 4, 8, 15, 30, 0)  # in seconds
 
 
 async def erase(world, client, item):
@@ -47,10 +47,10 @@ async def erase(world, client, item):
 
 async def check_scrubbed(world):
     """Wait until no erased byte is left in a calm fleet."""
-    for _ in range(_MAX_SCRUB_SECONDS):
+    for seconds in _SCRUB_PAUSES:
         if not (left := next(_find_erased(world), "")):
             return
-        await asyncio.sleep(1.0)
+        await asyncio.sleep(seconds)
     world.violate(f"erased bytes: {left}")
 
 
@@ -62,7 +62,7 @@ def _find_erased(world):
         contents = dict(world.machine.bucket.objects) if "objects" in host.settings.features else {}
         for drive in host.drives:
             for folder in list_formats(drive):
-                contents[f"a drive of {host.name} ({folder.name})"] = read_file(folder / "blocks", 0, 2 << 20)
+                contents[f"a drive of {host.name} ({folder.name})"] = read_written(folder / "blocks")
         for name, data in contents.items():
             if name not in world.machine.bucket.damaged and (tags := erased & find_tags(data)):
                 yield f"{name} still has the blocks {sorted(tags)}"

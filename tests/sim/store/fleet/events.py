@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import shutil
 from functools import partial
 
-from kvferry.control import Drain
+from kvferry.control import Drain, PinPrompt
 from kvferry.errors import KvferryError
 from kvferry.proto.codec import api, rpc
+from kvferry.types import Pin
 from tests.sim.store.fleet.plan import FAULTS
 
 _DRAIN_SECONDS = 8.0
@@ -81,6 +83,28 @@ class Events:
             world.copies.lose_memory(host)
         await asyncio.sleep(0.01)
         await world.start([each for each in world.hosts if each.is_up])
+
+    async def replace_host(self, host):
+        """Stop a host. The one that takes its name has empty drives."""
+        await self.stop(host)
+        self._world.contract.end_sidecar(host.name, has_disk=False)
+        self._world.copies.lose_disk(host)
+        host.clear_socket_dir()
+        if host.drives:
+            shutil.rmtree(host.drives[0].path, ignore_errors=True)
+
+    async def pin(self, host):
+        """Pin the chains that a pool has. Small pools get soft pins, because a put of their whole size must succeed."""
+        client = self._random.choice(host.clients)
+        pin = Pin.SOFT if "tight_pools" in host.settings.features else self._random.choice((Pin.SOFT, Pin.HARD))
+        chains = [each for each in self._world.items if each.tags and client.owns(each)]
+        async with rpc.connect(f"{host.name}:control#store{client.place.pool * host.settings.num_drives}") as channel:
+            for chain in chains:
+                key = client.client._key_space.hash_names([str(tag) for tag in chain.tags])[-1]
+                try:
+                    await rpc.call(channel, api.PIN_PROMPT, PinPrompt(key.hex(), pin), 2.0, host.name)
+                except KvferryError as error:
+                    self._world.log(f"pin {chain}: {error}")
 
     async def expire_object(self, _):
         self._machine.bucket.expire_oldest()

@@ -9,7 +9,8 @@ ROOMY_BLOCKS = 320  # A pool or drive of this size evicts nothing in most runs.
 TIGHT_BLOCKS = 36
 
 # Each is a method of ``Events``. No call may fail because of an operation, but any may during a fault.
-OPERATIONS = ("stop", "stop", "restart", "restart", "drain", "drain", "change_format", "expire_object")
+OPERATIONS = ("stop", "stop", "restart", "restart", "drain", "drain", "change_format", "replace_host")
+CHAIN_OPERATIONS = ("expire_object", "pin", "pin")
 FAULTS = (
     "crash",
     "lose_power",
@@ -56,7 +57,7 @@ class FleetPlan:
     max_skew_seconds: float
     features: frozenset[str]
     events: tuple[str, ...]
-    index_chunk_slots: int = 256
+    index_chunk_slots: int = 1024
 
     @property
     def has_chains(self):
@@ -92,14 +93,16 @@ def draw_fleet_plan(seed):
         "erase": 0.4,
     }
     features = {name for name, odd in odds.items() if random.random() < odd}
+    pool = random.choice(("values", "values", "mooncake", "mooncake", "shared", "own"))
+    operations = OPERATIONS + CHAIN_OPERATIONS if pool in ("shared", "own") else OPERATIONS
     return FleetPlan(
         seed=seed,
-        pool=random.choice(("values", "values", "mooncake", "mooncake", "shared", "own")),
+        pool=pool,
         num_hosts=random.choices((1, 2, 3), (1, 7, 2))[0],
         num_rounds=random.choice((1, 1, 2)),
         batch_blocks=random.choice((3, 16, 16)),
         io_seconds=random.choice((1e-4, 1e-3, 1e-2)),
         max_skew_seconds=random.choice((0.0, 0.0, 4.0, 7200.0)),
         features=frozenset({"peer", *features}),
-        events=(*random.sample(OPERATIONS, 2), *random.sample(FAULTS, random.choice((0, 1, 2, 2)))),
+        events=(*random.sample(operations, 2), *random.sample(FAULTS, random.choice((0, 1, 2, 2)))),
     )
