@@ -41,6 +41,6 @@ test-images: setup ## build the router, sidecar and worker images with Buildah a
 	scripts/install-tool $(COMPOSE_TOOL)
 	TORCH_INDEX='$(TORCH_INDEX)' $(PYTEST) tests/deploy/test_images.py $(ARGS)
 
-test-objects: setup ## test the object tier against SeaweedFS
+test-objects: setup ## test the object tier and an erase against SeaweedFS
 	scripts/install-tool seaweedfs=4.18
-	$(PYTEST) tests/deploy/test_seaweedfs.py $(ARGS)
+	$(PYTEST) tests/deploy/test_seaweedfs.py tests/deploy/test_seaweedfs_erase.py $(ARGS)

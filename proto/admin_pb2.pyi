@@ -3132,6 +3132,69 @@ class LiftSuspensionsResponse(_message.Message):
 Global___LiftSuspensionsResponse: _TypeAlias = LiftSuspensionsResponse  # noqa: Y015
 
 @_typing.final
+class EraseCacheRequest(_message.Message):
+    """Set exactly one of the first five fields."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    TENANT_FIELD_NUMBER: _builtins.int
+    NO_TENANT_FIELD_NUMBER: _builtins.int
+    MODEL_FIELD_NUMBER: _builtins.int
+    WEIGHTS_FIELD_NUMBER: _builtins.int
+    EVERYTHING_FIELD_NUMBER: _builtins.int
+    BACKGROUND_FIELD_NUMBER: _builtins.int
+    tenant: _builtins.str
+    """A tenant with all its salts."""
+    no_tenant: _builtins.bool
+    """The default namespace, and all blocks whose tenant is unknown."""
+    model: _builtins.str
+    """The weights that instances now serve under this name."""
+    everything: _builtins.bool
+    background: _builtins.bool
+    """Respond at once, and report progress and errors through GetOperation."""
+    @_builtins.property
+    def weights(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Digests of fingerprints, each 16 hex digits."""
+
+    def __init__(
+        self,
+        *,
+        tenant: _builtins.str = ...,
+        no_tenant: _builtins.bool = ...,
+        model: _builtins.str = ...,
+        weights: _abc.Iterable[_builtins.str] | None = ...,
+        everything: _builtins.bool = ...,
+        background: _builtins.bool = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["background", b"background", "everything", b"everything", "model", b"model", "no_tenant", b"no_tenant", "tenant", b"tenant", "weights", b"weights"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___EraseCacheRequest: _TypeAlias = EraseCacheRequest  # noqa: Y015
+
+@_typing.final
+class EraseCacheResponse(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    OPERATION_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def operation(self) -> Global___Operation: ...
+    def __init__(
+        self,
+        *,
+        operation: Global___Operation | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["operation", b"operation"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["operation", b"operation"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___EraseCacheResponse: _TypeAlias = EraseCacheResponse  # noqa: Y015
+
+@_typing.final
 class GetOperationRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -3242,11 +3305,13 @@ class Operation(_message.Message):
     NUM_REQUESTS_FIELD_NUMBER: _builtins.int
     DETAIL_FIELD_NUMBER: _builtins.int
     RESULTS_FIELD_NUMBER: _builtins.int
+    NUM_BLOCKS_UNATTRIBUTED_FIELD_NUMBER: _builtins.int
+    NOTES_FIELD_NUMBER: _builtins.int
     id: _builtins.str
     time: _builtins.float
     """Of its start."""
     action: _builtins.str
-    """"pin", "unpin", "evict", "migrate" or "drain"."""
+    """"pin", "unpin", "evict", "migrate", "drain" or "erase"."""
     caller: _builtins.str
     """The caller's name and address. Shown only to admins."""
     state: _builtins.str
@@ -3260,7 +3325,7 @@ class Operation(_message.Message):
     instance: _builtins.str
     destination: _builtins.str
     num_blocks_done: _builtins.int
-    """Blocks that have reached the destination, out of `num_blocks`. A drain does not know its total."""
+    """Blocks that have reached the destination, out of `num_blocks`. A drain or erase does not know its total."""
     num_blocks: _builtins.int
     num_blocks_copied: _builtins.int
     """Of a migration: blocks that the destination lacked, and blocks evicted from the source."""
@@ -3268,10 +3333,14 @@ class Operation(_message.Message):
     num_requests: _builtins.int
     """Of a drain: requests in flight, or aborted once it has finished, and why cached blocks were left behind."""
     detail: _builtins.str
+    num_blocks_unattributed: _builtins.int
+    """Of an erase: the blocks that were kept because they do not record their tenant or weights, and what else may hold the data."""
     @_builtins.property
     def results(self) -> _containers.RepeatedCompositeFieldContainer[Global___InstanceResult]:
-        """Of pin, unpin and evict. The operation has failed if any result has an error."""
+        """Of pin, unpin, evict and erase. The operation has failed if any result has an error."""
 
+    @_builtins.property
+    def notes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
     def __init__(
         self,
         *,
@@ -3293,10 +3362,12 @@ class Operation(_message.Message):
         num_requests: _builtins.int = ...,
         detail: _builtins.str = ...,
         results: _abc.Iterable[Global___InstanceResult] | None = ...,
+        num_blocks_unattributed: _builtins.int = ...,
+        notes: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "caller", b"caller", "destination", b"destination", "detail", b"detail", "error", b"error", "error_reason", b"error_reason", "id", b"id", "instance", b"instance", "key", b"key", "num_blocks", b"num_blocks", "num_blocks_copied", b"num_blocks_copied", "num_blocks_done", b"num_blocks_done", "num_blocks_evicted", b"num_blocks_evicted", "num_requests", b"num_requests", "results", b"results", "state", b"state", "summary", b"summary", "time", b"time"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["action", b"action", "caller", b"caller", "destination", b"destination", "detail", b"detail", "error", b"error", "error_reason", b"error_reason", "id", b"id", "instance", b"instance", "key", b"key", "notes", b"notes", "num_blocks", b"num_blocks", "num_blocks_copied", b"num_blocks_copied", "num_blocks_done", b"num_blocks_done", "num_blocks_evicted", b"num_blocks_evicted", "num_blocks_unattributed", b"num_blocks_unattributed", "num_requests", b"num_requests", "results", b"results", "state", b"state", "summary", b"summary", "time", b"time"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -154,6 +154,11 @@ class AdminServiceStub(object):
                 request_serializer=kvferry_dot_proto_dot_admin__pb2.LiftSuspensionsRequest.SerializeToString,
                 response_deserializer=kvferry_dot_proto_dot_admin__pb2.LiftSuspensionsResponse.FromString,
                 _registered_method=True)
+        self.EraseCache = channel.unary_unary(
+                '/kvferry.v1.AdminService/EraseCache',
+                request_serializer=kvferry_dot_proto_dot_admin__pb2.EraseCacheRequest.SerializeToString,
+                response_deserializer=kvferry_dot_proto_dot_admin__pb2.EraseCacheResponse.FromString,
+                _registered_method=True)
         self.GetOperation = channel.unary_unary(
                 '/kvferry.v1.AdminService/GetOperation',
                 request_serializer=kvferry_dot_proto_dot_admin__pb2.GetOperationRequest.SerializeToString,
@@ -335,6 +340,13 @@ class AdminServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def EraseCache(self, request, context):
+        """Erase stored KV from all sidecars and tiers, and wait until its bytes are gone. Admin only.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
     def GetOperation(self, request, context):
         """Return the progress of an action.
         """
@@ -466,6 +478,11 @@ def add_AdminServiceServicer_to_server(servicer, server):
                     servicer.LiftSuspensions,
                     request_deserializer=kvferry_dot_proto_dot_admin__pb2.LiftSuspensionsRequest.FromString,
                     response_serializer=kvferry_dot_proto_dot_admin__pb2.LiftSuspensionsResponse.SerializeToString,
+            ),
+            'EraseCache': grpc.unary_unary_rpc_method_handler(
+                    servicer.EraseCache,
+                    request_deserializer=kvferry_dot_proto_dot_admin__pb2.EraseCacheRequest.FromString,
+                    response_serializer=kvferry_dot_proto_dot_admin__pb2.EraseCacheResponse.SerializeToString,
             ),
             'GetOperation': grpc.unary_unary_rpc_method_handler(
                     servicer.GetOperation,
@@ -1104,6 +1121,33 @@ class AdminService(object):
             '/kvferry.v1.AdminService/LiftSuspensions',
             kvferry_dot_proto_dot_admin__pb2.LiftSuspensionsRequest.SerializeToString,
             kvferry_dot_proto_dot_admin__pb2.LiftSuspensionsResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def EraseCache(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/kvferry.v1.AdminService/EraseCache',
+            kvferry_dot_proto_dot_admin__pb2.EraseCacheRequest.SerializeToString,
+            kvferry_dot_proto_dot_admin__pb2.EraseCacheResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -84,6 +84,8 @@ class AdminServiceStub:
     """Take an instance out of service: its sidecar finishes requests, migrates cached blocks and exits. Admin only."""
     LiftSuspensions: _grpc.UnaryUnaryMultiCallable[_admin_pb2.LiftSuspensionsRequest, _admin_pb2.LiftSuspensionsResponse]
     """Put suspended pairs back into service on all routers, such as after an audit's finding was fixed. Admin only."""
+    EraseCache: _grpc.UnaryUnaryMultiCallable[_admin_pb2.EraseCacheRequest, _admin_pb2.EraseCacheResponse]
+    """Erase stored KV from all sidecars and tiers, and wait until its bytes are gone. Admin only."""
     GetOperation: _grpc.UnaryUnaryMultiCallable[_admin_pb2.GetOperationRequest, _admin_pb2.GetOperationResponse]
     """Return the progress of an action."""
     ListOperations: _grpc.UnaryUnaryMultiCallable[_admin_pb2.ListOperationsRequest, _admin_pb2.ListOperationsResponse]
@@ -145,6 +147,8 @@ class AdminServiceAsyncStub(AdminServiceStub):
     """Take an instance out of service: its sidecar finishes requests, migrates cached blocks and exits. Admin only."""
     LiftSuspensions: _aio.UnaryUnaryMultiCallable[_admin_pb2.LiftSuspensionsRequest, _admin_pb2.LiftSuspensionsResponse]  # type: ignore[assignment]
     """Put suspended pairs back into service on all routers, such as after an audit's finding was fixed. Admin only."""
+    EraseCache: _aio.UnaryUnaryMultiCallable[_admin_pb2.EraseCacheRequest, _admin_pb2.EraseCacheResponse]  # type: ignore[assignment]
+    """Erase stored KV from all sidecars and tiers, and wait until its bytes are gone. Admin only."""
     GetOperation: _aio.UnaryUnaryMultiCallable[_admin_pb2.GetOperationRequest, _admin_pb2.GetOperationResponse]  # type: ignore[assignment]
     """Return the progress of an action."""
     ListOperations: _aio.UnaryUnaryMultiCallable[_admin_pb2.ListOperationsRequest, _admin_pb2.ListOperationsResponse]  # type: ignore[assignment]
@@ -341,6 +345,14 @@ class AdminServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_admin_pb2.LiftSuspensionsResponse, _abc.Awaitable[_admin_pb2.LiftSuspensionsResponse]]:
         """Put suspended pairs back into service on all routers, such as after an audit's finding was fixed. Admin only."""
+
+    @_abc_1.abstractmethod
+    def EraseCache(
+        self,
+        request: _admin_pb2.EraseCacheRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_admin_pb2.EraseCacheResponse, _abc.Awaitable[_admin_pb2.EraseCacheResponse]]:
+        """Erase stored KV from all sidecars and tiers, and wait until its bytes are gone. Admin only."""
 
     @_abc_1.abstractmethod
     def GetOperation(

@@ -32,9 +32,9 @@ UNKNOWN_WEIGHTS = "unknown"
 
 @dataclass
 class Tally:
-    """The blocks that a sweep has erased, and those that it has left, by weights and by whether they name a tenant."""
+    """The blocks that a sweep has erased, by weights, and those that it has left, by weights and by whether they name a tenant."""
 
-    num_erased: int = 0
+    erased: Counter[str] = field(default_factory=Counter)
     left: Counter[tuple[str, bool]] = field(default_factory=Counter)
 
     def count_left(self, weights: str, tenants: Rows) -> None:
@@ -94,7 +94,7 @@ def _sweep_format(header: bytes, parts: Sequence[_Files], cutoffs: Cutoffs, tall
     is_dead = select_erased(rows, numbers, cutoffs, weights)
     if has_values:
         is_dead |= select_removed_values(rows, numbers, cutoffs, is_whole=is_whole)
-    tally.num_erased += int(is_dead.sum())
+    tally.erased[weights] += int(is_dead.sum())
     tally.count_left(weights, rows[~is_dead, TENANT])
     for files, slots in zip(parts, used, strict=True):
         is_dead_here, is_dead = np.split(is_dead, [len(slots)])

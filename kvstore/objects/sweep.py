@@ -27,13 +27,13 @@ _CLOCK_MARGIN = 2 * SECOND  # Stores round modification times to seconds.
 
 
 class BucketSweep:
-    """Deletes the objects below the stamps of ``floors``, and calls ``on_erased`` for each. Its methods raise KvferryError.
+    """Deletes the objects below the stamps of ``floors``, and passes the weights of each to ``on_erased``. Raises KvferryError.
 
     Attributes:
         left: The blocks that it has seen and kept, by weights and by whether they name a tenant.
     """
 
-    def __init__(self, bucket: Bucket, floors: Mapping[Scope, int], on_erased: Callable[[], None]) -> None:
+    def __init__(self, bucket: Bucket, floors: Mapping[Scope, int], on_erased: Callable[[str], None]) -> None:
         self.left: Counter[tuple[str, bool]] = Counter()
         self._bucket = bucket
         self._floors = floors
@@ -44,6 +44,8 @@ class BucketSweep:
         for folder in filter(_FOLDER.fullmatch, await self._bucket.list_folders()):
             if any(scope.weights in ("", _get_weights(folder)) for scope in self._floors):
                 await self._visit_folder(folder, partial(self._visit, clock_lead=clock_lead))
+            else:
+                self.left[_get_weights(folder), True] += len(await self._list_first_page(folder)) * RUN_BLOCKS
 
     async def sweep_names(self, names: Sequence[str]) -> None:
         async def visit(name: str) -> None:
@@ -57,8 +59,7 @@ class BucketSweep:
         for folder in filter(_FOLDER.fullmatch, await self._bucket.list_folders()):
             if folder in other_folders:
                 continue
-            async with aclosing(self._bucket.list_pages(folder)) as pages:
-                sample = await anext(pages, None) or []
+            sample = await self._list_first_page(folder)
             if any(map(_holds_value, sample)):
                 await self._visit_folder(folder, self._remove)
             elif sample:
@@ -69,6 +70,10 @@ class BucketSweep:
         weights = _get_weights(name)
         scopes = (Scope(), Scope(tenant), Scope(None, weights), Scope(tenant, weights))
         return max(self._floors.get(scope, 0) for scope in scopes)
+
+    async def _list_first_page(self, folder: str) -> list[ObjectInfo]:
+        async with aclosing(self._bucket.list_pages(folder)) as pages:
+            return await anext(pages, None) or []
 
     async def _visit_folder(self, folder: str, visit: Callable[[ObjectInfo], Awaitable[None]]) -> None:
         async with aclosing(self._bucket.list_pages(folder)) as pages:
@@ -89,7 +94,7 @@ class BucketSweep:
 
     async def _remove(self, found: ObjectInfo) -> None:
         await self._bucket.remove(found.name)
-        self._on_erased()
+        self._on_erased(_get_weights(found.name))
 
 
 async def fetch_origin(bucket: Bucket, found: ObjectInfo) -> Origin | None:

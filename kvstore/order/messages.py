@@ -44,6 +44,7 @@ class TierErasure:
     num_erased: int = 0
     num_unattributed: int = 0
     problem: str = ""
+    stored_weights: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

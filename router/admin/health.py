@@ -97,6 +97,9 @@ class HealthTracker:
         self._is_directory_down = False
         self._missing = cluster.shared.add_topic("missing", _Missing, _GONE_SECONDS, _MAX_GONE)
 
+    def list_gone(self) -> list[str]:
+        return [name for name, health in self.instances.items() if health.state == "gone"]
+
     def update(self) -> bool:
         """Compare with the registry, and return whether any state has changed."""
         self._adopt_missing()

@@ -111,6 +111,7 @@ class AdminService:
         self._vllm_monitors = backend.vllm.monitors
         self._plane = ControlPlane(self.fleet, self._record_operation)
         self._health = HealthTracker(cluster, self.events)
+        self.fleet.list_departed = self._health.list_gone
         self._requests = RequestLog(cluster.shared)
         self._operations = OperationLog(cluster, self._apply_operation)
         self._series = TimeSeries(time.time(), cluster.shared)

@@ -20,11 +20,16 @@ _CREDENTIALS = {"accessKey": "kvferry-test", "secretKey": "kvferry-test-secret"}
 
 
 @contextlib.contextmanager
-def running():
-    """Run the server, and replace all AWS variables by its endpoint and keys, so that no credential provider is consulted."""
+def running(*, may_list=False):
+    """Run the server, and replace all AWS variables by its endpoint and keys, so that no credential provider is consulted.
+
+    Yields a function that compacts the server's volumes, as it does by itself from time to time, and returns its folder.
+    """
     with tempfile.TemporaryDirectory() as name, httpx.Client(trust_env=False, timeout=30) as http:
         folder = Path(name)
         identity = {"name": "sidecar", "credentials": [_CREDENTIALS], "actions": [f"Read:{BUCKET}", f"Write:{BUCKET}"]}
+        if may_list:
+            identity["actions"].append(f"List:{BUCKET}")
         (folder / "s3.json").write_text(json.dumps({"identities": [identity]}))
         ports = {f"{part}.port{kind}": free_port() for part in ("master", "volume", "filer", "s3") for kind in ("", ".grpc")}
         command = [
@@ -37,6 +42,11 @@ def running():
         endpoint = f"http://127.0.0.1:{ports['s3.port']}"
         with (folder / "log").open("wb") as log:
             server = subprocess.Popen(command, stdout=log, stderr=log, cwd=folder, env={"PATH": os.environ["PATH"], "HOME": name})
+
+        def vacuum():
+            http.get(f"http://127.0.0.1:{ports['master.port']}/vol/vacuum?garbageThreshold=0.0001").raise_for_status()
+            return folder
+
         try:
             deadline = time.monotonic() + 120
             while True:
@@ -60,7 +70,7 @@ def running():
             with mock.patch.dict(os.environ, inherited | variables, clear=True):
                 # The first upload to a new server can take longer than the tier's timeout.
                 S3Store(BUCKET).put("first", bytes(1 << 20))
-                yield
+                yield vacuum
         finally:
             server.kill()
             server.wait()

@@ -8,8 +8,9 @@ from typing import Any
 
 from kvferry import security
 from kvferry.cli import drain
-from kvferry.cli.blocks import explain, listing, migrate, namespaces, retention, states
+from kvferry.cli.blocks import erase, explain, listing, migrate, namespaces, retention, states
 from kvferry.cli.blocks.options import (
+    EraseConfig,
     EvictConfig,
     ExplainConfig,
     FindConfig,
@@ -59,6 +60,12 @@ _ACTIONS = {
     "unpin": _Action(UnpinConfig, retention.unpin, "Remove the pin from a cached prefix.", ("unpin 3f9c02b1d4e8",)),
     "evict": _Action(
         EvictConfig, retention.evict, "Evict a cached prefix.", ("evict 3f9c02b1d4e8", "evict 3f9c02b1d4e8 --node decode-0")
+    ),
+    "erase": _Action(
+        EraseConfig,
+        erase.run,
+        "Erase a tenant's, a model's or all KV from every sidecar and tier.",
+        ("erase --tenant acme", "erase --model Qwen/Qwen3-8B", "erase --everything --yes"),
     ),
     "migrate": _Action(
         MigrateConfig,

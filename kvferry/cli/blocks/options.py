@@ -26,6 +26,7 @@ __all__ = [
 
 _NODES = "node selection"
 _OWNERS = "block owners"
+_SCOPE = "what to erase"
 _TEXT = "prompt text"
 
 
@@ -130,3 +131,26 @@ class MigrateConfig(PromptConfig):
 @dataclass(frozen=True, slots=True, kw_only=True, repr=False)
 class EvictConfig(PromptConfig):
     """Evict a cached prefix and all prefixes that extend it. Blocks in use or shared are kept. A hard pin prevents it."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True, repr=False)
+class EraseConfig(NodesConfig):
+    """Erase stored KV from the memory and disks of all sidecars and from the object store, including pinned prefixes."""
+
+    tenant: str = option("", "Erase this tenant, with all its salts.", parse_name, variable="ERASE_TENANT", group=_SCOPE)
+    no_tenant: bool = option(
+        False, "Erase the default namespace and all blocks whose tenant is unknown.", variable="ERASE_NO_TENANT", group=_SCOPE
+    )
+    model: str = option(
+        "", "Erase the KV of the weights now served under this name.", parse_name, variable="ERASE_MODEL", group=_SCOPE
+    )
+    weights: tuple[str, ...] = option(
+        (),
+        "Erase the KV of the weights with these digests, which need not be served.",
+        list_of(parse_name),
+        variable="ERASE_WEIGHTS",
+        group=_SCOPE,
+        metavar="DIGEST",
+    )
+    everything: bool = option(False, "Erase all stored KV and values.", variable="ERASE_EVERYTHING", group=_SCOPE)
+    yes: bool = option(False, "Do not ask for confirmation.", variable="ERASE_YES")

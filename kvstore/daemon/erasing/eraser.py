@@ -12,7 +12,7 @@ from kvferry.common.backoff import double_delay
 from kvferry.common.waiting import wait_for_event
 from kvferry.errors import KvferryError
 from kvferry.kvstore.daemon.order.state import Order
-from kvferry.kvstore.disk.closed_formats import UNKNOWN_WEIGHTS
+from kvferry.kvstore.disk.closed_formats import UNKNOWN_WEIGHTS, Tally
 from kvferry.kvstore.disk.dead_records import Cutoffs
 from kvferry.kvstore.disk.stripes import DirectoryError
 from kvferry.kvstore.order.floors import Floor, Scope
@@ -31,25 +31,36 @@ class Eraser:
         describe_obstacle: Returns why a sweep that is running cannot end, or "".
 
     Attributes:
-        num_erased: The blocks that the tier has erased since the sidecar started. The tier adds to it.
         left: The blocks that the last sweep has left, by weights and by whether they name a tenant. The tier sets it.
     """
 
     def __init__(
         self, tier: str, order: Order, sweep: Callable[[Cutoffs], Awaitable[None]], describe_obstacle: Callable[[], str] = str
     ) -> None:
-        self.num_erased = 0
         self.left: Counter[tuple[str, bool]] = Counter()
         self._tier = tier
         self._floors = order.floors
         self._sweep = sweep
         self._describe_obstacle = describe_obstacle
         self._swept: dict[Scope, Floor] = {}
-        self._num_before = 0  # erased before the latest floor arrived
+        self._num_erased = 0  # since the latest floor arrived
+        self._num_by_weights: Counter[Floor] = Counter()
         self._problem = ""
         self._wakeup = asyncio.Event()
         order.on_floor.append(self._note_floor)
         order.reporters.append(self.report)
+
+    def count(self, weights: str, num_blocks: int) -> None:
+        """Count erased blocks of the fingerprint with this digest."""
+        self._num_erased += num_blocks
+        if (floor := self._floors.get(Scope(weights=weights))) is not None:  # An erase of a model may have several floors.
+            self._num_by_weights[floor] += num_blocks
+
+    def record(self, tally: Tally) -> None:
+        """Take in the result of a disk's sweep."""
+        for weights, num_blocks in tally.erased.items():
+            self.count(weights, num_blocks)
+        self.left = tally.left
 
     def repeat(self) -> None:
         """Sweep for all floors again, because the tier may have data that earlier sweeps did not see."""
@@ -66,7 +77,9 @@ class Eraser:
                 num_unattributed += num_blocks
         is_done = self._swept.get(scope) == floor
         problem = "" if is_done else self._problem or self._describe_obstacle()
-        return TierErasure(self._tier, is_done, self.num_erased - self._num_before, num_unattributed, problem)
+        stored = {weights for weights, _ in +self.left if scope.weights} - {UNKNOWN_WEIGHTS}
+        num_erased = self._num_by_weights[floor] if scope.weights else self._num_erased
+        return TierErasure(self._tier, is_done, num_erased, num_unattributed, problem, tuple(sorted(stored)))
 
     async def run(self) -> None:
         """Sweep until cancelled."""
@@ -92,6 +105,6 @@ class Eraser:
             swept.update((floor.scope, floor) for floor in pending)
 
     def _note_floor(self) -> None:
-        self._num_before = self.num_erased
+        self._num_erased = 0
         self._problem = ""
         self._wakeup.set()

@@ -50,8 +50,7 @@ class UnopenedDisks:
                 with contextlib.suppress(OSError):
                     await in_own_thread(partial(self._sweep_together, [directory], cutoffs, is_whole=False))
             raise
-        self._eraser.num_erased += tally.num_erased
-        self._eraser.left = tally.left
+        self._eraser.record(tally)
 
     def _sweep_together(self, directories: Collection[Path], cutoffs: Cutoffs, *, is_whole: bool) -> Tally:
         with contextlib.ExitStack() as locks:

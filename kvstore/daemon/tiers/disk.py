@@ -353,14 +353,10 @@ class DiskTier:
     async def _sweep(self, cutoffs: Cutoffs) -> None:
         """Remove what lies below some floors from all formats. Raises OSError unless that has reached every directory."""
 
-        def count(tally: Tally) -> int:
-            self._eraser.num_erased += tally.num_erased
-            self._eraser.left = tally.left
-            return tally.num_erased
-
         async def sweep_open(blocks: DiskBlocks) -> int:
             assert self._files is not None  # noqa: S101 - the tier is serving
-            return count(await OpenSweep(blocks, self._files, self._drives.by_directory, self._threads, cutoffs).run())
+            self._eraser.record(await OpenSweep(blocks, self._files, self._drives.by_directory, self._threads, cutoffs).run())
+            return 0
 
         def sweep_closed(directories: Sequence[Path]) -> Tally:
             self._threads.is_quiet(None)
@@ -373,7 +369,7 @@ class DiskTier:
             async with self._opening:
                 stays_closed = self._is_disabled or self._node.store_or_none is None or self._node.is_engine_managed
                 if stays_closed and self.index() is None:
-                    count(await in_own_thread(partial(sweep_closed, self._drives.usable)))
+                    self._eraser.record(await in_own_thread(partial(sweep_closed, self._drives.usable)))
                     break
             is_swept = await self._submit(sweep_open, is_background=True) is not None
         if why := self._drives.describe_failure():

@@ -15,7 +15,7 @@ from kvferry.common.redact import redact
 from kvferry.errors import CancelledByCallerError, InternalError, KvferryError, NotFoundError, OverloadedError
 from kvferry.proto import admin_pb2 as pb
 from kvferry.proto.codec.admin import METHODS
-from kvferry.router.admin.control import actions, explain, placement, search, usage
+from kvferry.router.admin.control import actions, erasing, explain, placement, search, usage
 from kvferry.router.admin.control.fleet import Fleet
 from kvferry.router.admin.control.paging import take_page
 
@@ -31,6 +31,7 @@ ACTIONS: dict[str, _Action] = {
     "EvictPrefix": actions.evict,
     "MigratePrefix": actions.migrate,
     "DrainInstance": actions.drain,
+    "EraseCache": erasing.erase,
 }
 _QUERIES: dict[str, Callable[[Fleet, Any], Awaitable[Message]]] = {
     "ExplainRequest": explain.explain_request,
@@ -68,7 +69,7 @@ class ControlPlane:
         return await _QUERIES[method](self._fleet, request)
 
     async def close(self) -> None:
-        """Stop the running operations. A sidecar finishes a drain by itself."""
+        """Stop the running operations. A sidecar finishes a drain or an erase by itself."""
         for task in self._running:
             task.cancel()
         await asyncio.gather(*self._running, self._fleet.statuses.close(), return_exceptions=True)
@@ -84,7 +85,7 @@ class ControlPlane:
             action=action.__name__,
             caller=caller,
             state="running",
-            instance=request.instance,
+            instance=getattr(request, "instance", ""),
         )
         self._operations[operation.id] = operation
         self._on_change(operation)

@@ -8,6 +8,7 @@ import { ErrorNotice, State } from "../components/status";
 import { closeDialog } from "../lib/dialogs";
 import { formatCount, shortenKey } from "../lib/format";
 import { ACTIONS, type Action, startAction } from "./actions";
+import { EraseFields } from "./EraseFields";
 import { Progress } from "./Progress";
 
 const listOptions = (names: string[]) =>
@@ -71,6 +72,7 @@ function DrainFields({ name }: { name: string }) {
 }
 
 function Fields({ action }: { action: Action }) {
+  if (action.kind === "erase") return <EraseFields />;
   if (action.kind === "drain") return <DrainFields name={action.instance} />;
   if (action.kind === "migrate") return <MigrateFields holders={action.holders} />;
   return (
@@ -123,6 +125,11 @@ function Outcome({ started }: { started: Operation }) {
   );
 }
 
+function describeTarget(action: Action): string {
+  if (action.kind === "erase") return "stored KV";
+  return action.kind === "drain" ? action.instance : `prefix ${shortenKey(action.key)}`;
+}
+
 /** Confirms an action, starts it and follows its progress. */
 export function ActionDialog({ action }: { action: Action }) {
   const { verb, effect, isDestructive } = ACTIONS[action.kind];
@@ -132,10 +139,7 @@ export function ActionDialog({ action }: { action: Action }) {
     if (form.current) setStarted((await startAction(action, new FormData(form.current))).operation);
   });
   return (
-    <Dialog
-      title={`${verb} ${action.kind === "drain" ? action.instance : `prefix ${shortenKey(action.key)}`}`}
-      onClose={closeDialog}
-    >
+    <Dialog title={`${verb} ${describeTarget(action)}`} onClose={closeDialog}>
       {started ? (
         <Outcome started={started} />
       ) : (

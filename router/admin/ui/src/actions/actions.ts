@@ -8,7 +8,7 @@ export interface PrefixAction {
   holders: string[];
 }
 
-export type Action = PrefixAction | { kind: "drain"; instance: string };
+export type Action = PrefixAction | { kind: "drain"; instance: string } | { kind: "erase" };
 
 export const ACTIONS = {
   pin: { verb: "Pin", isDestructive: false, effect: "A pin protects the prefix from eviction until you remove it." },
@@ -18,6 +18,11 @@ export const ACTIONS = {
     verb: "Evict",
     isDestructive: true,
     effect: "This removes the prefix and its extensions from host memory and disk. Shared, held and hard-pinned blocks stay.",
+  },
+  erase: {
+    verb: "Erase",
+    isDestructive: true,
+    effect: "This removes stored KV from all sidecars, disks and the object store, even if it is pinned. It cannot be undone.",
   },
   drain: {
     verb: "Drain",
@@ -31,6 +36,18 @@ export function startAction(action: Action, form: FormData): Promise<{ operation
   const read = (name: string) => String(form.get(name) ?? "");
   if (action.kind === "drain") {
     return call("DrainInstance", { instance: action.instance, timeoutSeconds: Number(read("timeout")), background: true });
+  }
+  if (action.kind === "erase") {
+    return call("EraseCache", {
+      tenant: read("tenant").trim(),
+      model: read("model"),
+      weights: read("weights")
+        .split(/[\s,]+/)
+        .filter(Boolean),
+      noTenant: read("scope") === "noTenant",
+      everything: read("scope") === "everything",
+      background: true,
+    });
   }
   const target = { prefix: { key: action.key }, instance: read("instance") };
   switch (action.kind) {

@@ -1,3 +1,4 @@
+import { ActionButton } from "../actions/ActionButton";
 import { Progress } from "../actions/Progress";
 import { usePagedQuery } from "../api/queries";
 import type { ClusterEvent, Operation } from "../api/schema";
@@ -19,10 +20,10 @@ const TIME: Column<{ time: number }> = {
   ),
 };
 
-function Target({ operation: { instance, destination } }: { operation: Operation }) {
+function Target({ operation: { action, instance, destination } }: { operation: Operation }) {
   return (
     <span class="row">
-      {instance ? <InstanceLink name={instance} /> : "any"}
+      {instance ? <InstanceLink name={instance} /> : action === "erase" ? "all" : "any"}
       {destination && (
         <>
           →<InstanceLink name={destination} />
@@ -60,7 +61,11 @@ export function ActionsView() {
   );
   return (
     <>
-      <Panel title="Audit log" note="Actions through this router, from the dashboard, the CLI or gRPC">
+      <Panel
+        title="Audit log"
+        tools={<ActionButton action={{ kind: "erase" }} />}
+        note="Actions through this router, from the dashboard, the CLI or gRPC"
+      >
         <Loaded query={operations}>
           {(data) => <Table columns={OPERATIONS} rows={data.operations} getKey={({ id }) => id} empty={noOperations} />}
         </Loaded>

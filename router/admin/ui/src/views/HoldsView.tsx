@@ -1,3 +1,4 @@
+import { ActionButton } from "../actions/ActionButton";
 import { useOverview } from "../api/overview";
 import { usePagedQuery } from "../api/queries";
 import type { Hold, TenantUsage } from "../api/schema";
@@ -131,7 +132,16 @@ export function HoldsView() {
   );
   return (
     <>
-      <Panel title="Tenants" note={tenants.data && formatCount(tenants.data.totalSize)} tools={<ActiveFilter param="instance" />}>
+      <Panel
+        title="Tenants"
+        note={tenants.data && formatCount(tenants.data.totalSize)}
+        tools={
+          <>
+            <ActiveFilter param="instance" />
+            <ActionButton action={{ kind: "erase" }} />
+          </>
+        }
+      >
         <Loaded query={tenants}>
           {(data) => (
             <Table

@@ -1,0 +1,217 @@
+"""Erases a tenant, some weights or everything on all sidecars, and follows their tiers until the bytes are gone.
+
+One sidecar issues the floor and the others get its stamp. From then on they finish by themselves, so the router only reports.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import time
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+
+from kvferry.common.redact import redact
+from kvferry.common.values import format_count
+from kvferry.errors import InvalidRequestError, KvferryError, NotFoundError, PeerUnavailableError, ProtocolError
+from kvferry.keys import Namespace, get_tenant, namespace_label
+from kvferry.kvstore.disk.records import tenant_of
+from kvferry.kvstore.order.floors import Scope
+from kvferry.kvstore.order.messages import Erase, Erasure, TierErasure
+from kvferry.proto import admin_pb2 as pb
+from kvferry.proto.codec import api, rpc
+from kvferry.router.admin.control.fleet import Fleet, Member, list_pools
+
+_CALL_SECONDS = 15.0
+_POLL_SECONDS = 0.25
+_POLLS_PER_SECOND = 100
+_PATIENCE_SECONDS = 3.0  # A problem that lasts this long is reported. The sidecar goes on trying.
+_MAX_WEIGHTS = 64
+_MAX_NAMED = 16
+_AWAY = "it is stopped or unreachable, and erases its copies when it rejoins"
+_RELEASED = "it runs an earlier release, and erases its copies once it is upgraded"
+_NO_SIDECAR = "the router does not know its sidecar"
+
+
+@dataclass(eq=False)
+class _Sidecar:
+    """One sidecar's part of an erase. ``problem`` is final once it ``has_ended``."""
+
+    name: str
+    control: str
+    reports: dict[Scope, Erasure] = field(default_factory=dict)
+    problem: str = ""
+    has_ended: bool = False
+
+    @property
+    def tiers(self) -> Sequence[TierErasure]:
+        """The progress of each tier in each scope."""
+        return [tier for report in self.reports.values() for tier in report.tiers]
+
+    async def call(self, fleet: Fleet, request: Erase) -> Erasure:
+        report = await rpc.call(fleet.channels.to(self.control), api.ERASE, request, _CALL_SECONDS, self.name)
+        self.reports[request.scope] = report
+        return report
+
+
+async def erase(fleet: Fleet, request: pb.EraseCacheRequest, operation: pb.Operation) -> None:
+    """Serve EraseCache. The operation fails, after doing all else, if any sidecar or tier may still have the data."""
+    members = await fleet.select(fresh=True)
+    what, scopes = _resolve(request, members)
+    reachable_first = sorted(members, key=lambda member: member.error is not None)
+    sidecars = [_Sidecar(member.name, member.pools[0].control.partition("#")[0]) for member in reachable_first if member.pools]
+    stamps = {scope: await _issue(fleet, sidecars, scope) for scope in scopes}
+    pause = max(_POLL_SECONDS, len(sidecars) / _POLLS_PER_SECOND)
+    async with asyncio.TaskGroup() as group:
+        running = {group.create_task(_follow(fleet, sidecar, stamps, pause)) for sidecar in sidecars}
+        while running:
+            _show_progress(operation, f"erasing {what}", sidecars)
+            _, running = await asyncio.wait(running, timeout=pause)
+    sidecars += _list_unreached(fleet, members, sidecars)
+    for sidecar in sidecars:
+        num_blocks = sum(tier.num_erased for tier in sidecar.tiers)
+        operation.results.add(instance=sidecar.name, num_blocks=num_blocks, error=sidecar.problem)
+    if unfinished := [sidecar.name for sidecar in sidecars if sidecar.problem]:
+        operation.error = f"not finished on {_join_some(unfinished)}"
+    _show_progress(operation, f"{'partly erased' if unfinished else 'erased'} {what}", sidecars)
+    _add_notes(operation, scopes, members, sidecars)
+
+
+def _resolve(request: pb.EraseCacheRequest, members: Sequence[Member]) -> tuple[str, list[Scope]]:
+    """Return the request's scopes, and a description that does not reveal its tenant."""
+    if sum(map(bool, (request.tenant, request.no_tenant, request.model, request.weights, request.everything))) != 1:
+        raise InvalidRequestError("give exactly one of tenant, no_tenant, model, weights and everything")
+    if request.everything:
+        return "everything", [Scope()]
+    if request.tenant or request.no_tenant:
+        tenant = Namespace(request.tenant)
+        if get_tenant(tenant) != tenant:
+            raise InvalidRequestError("tenant: one salt cannot be erased alone", hint="Give the name before ~.", field="tenant")
+        return f"tenant {namespace_label(tenant)}" if tenant else "the blocks without a tenant", [Scope(tenant_of(tenant))]
+    digests = sorted({each.strip().lower() for each in request.weights} or _find_weights(request.model, members))
+    if len(request.weights) > _MAX_WEIGHTS or not all(re.fullmatch("[0-9a-f]{16}", each) for each in digests):
+        raise InvalidRequestError(f"weights: must be up to {_MAX_WEIGHTS} digests of 16 hex digits", field="weights")
+    return f"weights {_join_some(digests)}", [Scope(weights=digest) for digest in digests]
+
+
+def _find_weights(model: str, members: Sequence[Member]) -> set[str]:
+    """Return the fingerprints under which the instances of a model store their blocks. Raises NotFoundError."""
+    by_name: dict[str, set[str]] = {}
+    for member, pool in list_pools(members):
+        if pool in member.stores and (worker := pool.worker) is not None:
+            is_engine = member.cache is not None or member.worker is not member.stores[0].worker
+            for name in {worker.model} | (member.model_names if is_engine else set()):
+                by_name.setdefault(name, set()).add(worker.fingerprint.digest())
+    if model not in by_name:
+        why = f"the models with a store are: {_join_some(sorted(by_name)) or 'none'}"
+        hint = "For a model that is no longer served, give the digest of its weights."
+        raise NotFoundError(f"no reachable instance stores KV of {model!r}", why=why, hint=hint, field="model")
+    return by_name[model]
+
+
+async def _issue(fleet: Fleet, sidecars: Sequence[_Sidecar], scope: Scope) -> int:
+    """Return the stamp of a new floor, from the first sidecar that can issue one."""
+    why = "none is known"
+    for sidecar in sidecars:
+        try:
+            return (await sidecar.call(fleet, Erase(scope))).stamp
+        except KvferryError as error:
+            why = f"{sidecar.name}: {'it runs an earlier release' if isinstance(error, ProtocolError) else error}"
+    raise PeerUnavailableError("no sidecar has recorded the erase", why=why, hint="Repeat it once a current sidecar is running.")
+
+
+async def _follow(fleet: Fleet, sidecar: _Sidecar, stamps: Mapping[Scope, int], pause: float) -> None:
+    healthy_at = time.monotonic()
+    while not await _poll(fleet, sidecar, stamps):
+        if not sidecar.problem:
+            healthy_at = time.monotonic()
+        elif time.monotonic() - healthy_at > _PATIENCE_SECONDS:
+            break
+        await asyncio.sleep(pause)
+    sidecar.has_ended = True
+
+
+async def _poll(fleet: Fleet, sidecar: _Sidecar, stamps: Mapping[Scope, int]) -> bool:
+    """Update a sidecar's state, and return whether that is final. It has no problem while any tier makes progress."""
+    try:
+        for scope, stamp in stamps.items():
+            report = await sidecar.call(fleet, Erase(scope, stamp, is_poll=scope in sidecar.reports))
+            if report.stamp < stamp:  # It has restarted, and knows only an earlier erase.
+                await sidecar.call(fleet, Erase(scope, stamp))
+    except KvferryError as error:
+        if isinstance(error, NotFoundError):
+            sidecar.reports.clear()
+        is_released = isinstance(error, ProtocolError)
+        sidecar.problem = _RELEASED if is_released else f"{_AWAY} ({redact(error.why or error.what)})"
+        return is_released
+    unfinished = [tier for tier in sidecar.tiers if not tier.is_done]
+    problems = dict.fromkeys(f"{tier.tier}: {redact(tier.problem)}" for tier in unfinished if tier.problem)
+    # Free memory waits for memory, and reports if that is stuck.
+    is_stuck = all(tier.problem for tier in unfinished if tier.tier != "memory")
+    sidecar.problem = "; ".join(problems) if is_stuck else ""
+    return not unfinished
+
+
+def _list_unreached(fleet: Fleet, members: Sequence[Member], sidecars: Sequence[_Sidecar]) -> list[_Sidecar]:
+    problems = {member.name: _NO_SIDECAR for member in members}
+    problems |= dict.fromkeys(fleet.list_departed(), _AWAY)
+    for sidecar in sidecars:
+        for report in sidecar.reports.values():
+            problems |= dict.fromkeys(report.absent, _AWAY)
+    names = problems.keys() - {sidecar.name for sidecar in sidecars}
+    return [_Sidecar(name, "", problem=problems[name], has_ended=True) for name in sorted(names)]
+
+
+def _show_progress(operation: pb.Operation, state: str, sidecars: Sequence[_Sidecar]) -> None:
+    erased = Counter[str]()
+    awaited: dict[str, None] = {}
+    for sidecar in sidecars:
+        for tier in sidecar.tiers:
+            erased[tier.tier] += tier.num_erased
+            if not tier.is_done and not sidecar.has_ended:
+                awaited[tier.tier] = None
+    num_done = sum(sidecar.has_ended and not sidecar.problem for sidecar in sidecars)
+    operation.num_blocks_done = erased.total()
+    summary = f"{state}: {num_done} of {format_count(len(sidecars), 'sidecar')} done, {_format_blocks(erased)}"
+    operation.summary = f"{summary}; waiting for {', '.join(sorted(awaited))}" if awaited else summary
+
+
+def _add_notes(operation: pb.Operation, scopes: Sequence[Scope], members: Sequence[Member], sidecars: Sequence[_Sidecar]) -> None:
+    """Name what may hold the same data, but lies outside the scopes or outside the store."""
+    unattributed = Counter[str]()
+    stored_weights = set[str]()
+    for sidecar in sidecars:
+        report = sidecar.reports.get(scopes[-1])  # Those for the other scopes count the same blocks.
+        for tier in report.tiers if report else ():
+            unattributed[tier.tier] += tier.num_unattributed
+            stored_weights.update(tier.stored_weights)
+    operation.num_blocks_unattributed = unattributed.total()
+    if unattributed.total() and scopes[0].weights:
+        operation.notes.append(f"Kept {_format_blocks(unattributed)} whose weights their files do not identify.")
+    elif unattributed.total():
+        operation.notes.append(
+            f"Kept {_format_blocks(unattributed)} without a tenant: of the default namespace, of an earlier release, or of "
+            "SGLang's HiCache. `kvferry blocks erase --no-tenant` erases them."
+        )
+    served = {pool.worker.fingerprint.digest() for _, pool in list_pools(members) if pool.worker}
+    if scopes[0].weights and (others := stored_weights - served - {scope.weights for scope in scopes}):
+        operation.notes.append(
+            f"Kept the blocks of weights that no instance serves: {_join_some(sorted(others))}. They may be earlier checkpoints "
+            "or formats of the same model. `kvferry blocks erase --weights` erases them."
+        )
+    engines = {member.name for member, pool in list_pools(members) if pool.status and pool.status.engine_managed}
+    if engines := engines | {member.name for member in members if member.cache is not None}:
+        operation.notes.append(
+            f"The engines of {_join_some(sorted(engines))} keep their own prefix caches and hand-off buffers. Restart them, with "
+            "their sidecars, to clear those."
+        )
+
+
+def _format_blocks(by_tier: Counter[str]) -> str:
+    parts = ", ".join(f"{tier} {count}" for tier, count in sorted(by_tier.items()) if count)
+    return format_count(by_tier.total(), "block") + (f" ({parts})" if parts else "")
+
+
+def _join_some(names: Sequence[str]) -> str:
+    return ", ".join(names[:_MAX_NAMED]) + (f" and {len(names) - _MAX_NAMED} more" if len(names) > _MAX_NAMED else "")
