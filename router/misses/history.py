@@ -5,7 +5,6 @@ Routers send each other a note when a request is dispatched, and again when its 
 
 from __future__ import annotations
 
-import secrets
 from array import array
 from collections import Counter, OrderedDict
 from collections.abc import Callable
@@ -48,8 +47,8 @@ class PromptHistory:
         on_note: Is called when there are notes to send. Without it, none are kept.
     """
 
-    def __init__(self) -> None:
-        self.seed = secrets.randbits(64)
+    def __init__(self, seed: int) -> None:
+        self.seed = seed
         self.sent = SentPrompts()
         self.on_note: Callable[[], None] | None = None
         self._last_number = 0

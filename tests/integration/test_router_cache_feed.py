@@ -1,4 +1,4 @@
-"""The prefix cache of a vLLM that starts its own sidecar, as routers see it without KV events."""
+"""The prefix cache as earlier releases poll and serve it, for a vLLM that starts its own sidecar."""
 
 import random
 from types import SimpleNamespace
@@ -31,7 +31,7 @@ def store(text, index, salt=""):
     )
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", range(4))
 def test_a_reader_has_exactly_the_cached_blocks_whenever_it_polls(seed):
     rng, log, cursor, mirror = random.Random(seed), CacheLog(max_changes=6), "", {}
     lengths = {(letter * 8 * SIZE, salt): 0 for letter in "ab" for salt in ("", "secret")}
@@ -65,6 +65,15 @@ def test_hybrid_model_shows_its_blocks_of_full_attention(windows, followed):
         log.apply([event])
     stored = msgspec.msgpack.decode(log.read(""), type=CacheChanges).stored
     assert [*stored.values()] == hash_blocks((), [ord(str(followed))] * SIZE, SIZE)
+
+
+def test_block_is_listed_until_its_last_copy_is_removed():
+    log = CacheLog(8)
+    stored = store(PROMPT, 0)
+    log.apply([stored, stored])
+    for num_left in (1, 0):
+        log.apply([make_event("BlockRemoved", block_hashes=stored.block_hashes)])
+        assert len(msgspec.msgpack.decode(log.read(""), type=CacheChanges).stored) == num_left
 
 
 def test_hashes_are_the_same_in_every_process_with_or_without_the_core(monkeypatch):

@@ -25,7 +25,7 @@ def count_pages(router, prompts):
 def draw_prompts(name, number):
     """Return prompts that diverge between two of the feed's hashes."""
     rng = random.Random(name)
-    return [[1, 2, 3, *rng.choices(range(VOCAB_SIZE), k=NUM_TOKENS - 2)] for _ in range(number)]
+    return [[1, 2, 3, index, *rng.choices(range(VOCAB_SIZE), k=NUM_TOKENS - 3)] for index in range(number)]
 
 
 def check_late_router(servers, early, prefill, decode, page_size):
@@ -53,11 +53,13 @@ def test_late_router_with_a_store_and_kv_events(moe, servers):
 def test_default_page_size_with_two_api_servers_and_no_kv_events(servers):
     flags = "--page-size=1", "--dp-size=2", "--tokenizer-worker-num=2"
     prefill = servers.start_instance("prefill", "prefill", *flags, SGLANG_CPU_OMP_THREADS_BIND="0|1")
-    decode = servers.start_instance("decode", "decode", "--page-size=1")
+    flags = "--page-size=1", "--disaggregation-decode-enable-radix-cache"
+    decode = servers.start_instance("decode", "decode", *flags, SGLANG_UNIFIED_RADIX_TREE_CORE_BACKEND="python")
     router = start_router(servers, "early", prefill.wait(), decode.wait())
     check_late_router(servers, router, prefill, decode, 1)
 
     prompts = draw_prompts("evicted", 80)  # They exceed the cache, and the updates of one order.
     for prompt in prompts:
         router.generate(prompt, 1, disagg_prefill_dp_rank=0).raise_for_status()
+    flush(decode)
     wait_until(lambda: count_pages(router, [prompts[0], prompts[-1]]) == [0, NUM_TOKENS], "the router has seen evictions", 30)

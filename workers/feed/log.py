@@ -13,7 +13,7 @@ import msgspec
 
 from kvferry.common.protocol.cache_runs import Update
 from kvferry.common.protocol.features import OptionalFeature
-from kvferry.kvstore.mirror.events import Event, EventReader
+from kvferry.transfer.mirror.events import Event, EventReader
 from kvferry.workers.features import report_off
 
 log = logging.getLogger(__name__)
@@ -56,9 +56,7 @@ class FeedLog:
             self._reader.tree.settle()
         except Exception as error:  # The engine must outlive its feed.
             log.exception("cannot follow the prefix cache")
-            report_off(OptionalFeature.CACHE_FEED, f"the engine's KV events caused a {type(error).__name__}")
-            self._has_failed = True
-            self._reader.clear(is_complete=False)
+            self.turn_off(f"the engine's KV events caused a {type(error).__name__}")
         changed = self._reader.tree.take_changed_keys()
         for name, subscriber in list(self._subscribers.items()):
             if self._reader.tree is not tree:
@@ -79,6 +77,12 @@ class FeedLog:
             if oldest.reply is not None:
                 oldest.reply(b"")
         self._serve(subscriber)
+
+    def turn_off(self, reason: str) -> None:
+        """End every stream from now on, so that routers use another source."""
+        report_off(OptionalFeature.CACHE_FEED, reason)
+        self._has_failed = True
+        self._reader.clear(is_complete=False)
 
     def _serve(self, subscriber: _Subscriber) -> None:
         reader = self._reader

@@ -16,9 +16,9 @@ from kvferry.types import PoolCounts, request_of
 __all__ = ["describe_member", "list_holds", "list_instances", "list_tenants"]
 
 _ENGINE_NOTES = {
-    True: "Positions are not the engine's block IDs, and age counts from when the router learned of a block. "
-    "With --kv-events-config and a separate sidecar, blocks from before the router started are missing.",
-    False: "Start the engine with --kv-events-config, or vLLM with the sidecar setting. The router needs a --placement other "
+    True: "Positions are not the engine's block IDs, and age counts from when the latest block nearby was stored. "
+    "If the engine has only KV events, blocks from before the router started are missing.",
+    False: "Run the engine with this release of kvferry, or with --kv-events-config. The router needs a --placement other "
     "than load, and for an engine with an API key, --engine-api-key-file.",
 }
 

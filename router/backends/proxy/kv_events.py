@@ -30,7 +30,8 @@ _MAX_SOCKETS = 3 << 14  # A subscription takes one, and its monitor two.
 _RECONNECT_SECONDS = 0.1
 _HOST_TOPIC = "host="
 # After a late start, most evictions are of unknown blocks, and only a scan shows that.
-_SETTLE_SECONDS = 2.0
+_SETTLE_SECONDS = 5.0
+_MAX_CHEAP_SCAN_BLOCKS = 1024
 
 
 def resolve_endpoint(bound: str, url: str, topic: str = "") -> str:
@@ -163,10 +164,7 @@ class CacheMirror:
             self._cached.clear()
         if 0 < self._cached.num_blocks < events.tree.num_blocks:
             events.tree.remove_survivors()
-        if events.is_complete:
-            events.tree.settle()
-        elif not events.tree.is_settled and self._settling is None:
-            self._settling = asyncio.get_running_loop().call_later(_SETTLE_SECONDS, self._settle)
+        self._finish_removals()
         self._copy_changes()
         self.is_complete = events.is_complete
         self.cleared_at = max(self.cleared_at, events.cleared_at)
@@ -175,6 +173,15 @@ class CacheMirror:
             self.block_size = events.block_tokens
             self.runs.block_tokens = events.block_tokens
             self._cached.block_tokens = events.page_tokens
+
+    def _finish_removals(self) -> None:
+        tree = self.events.tree
+        if self.events.is_complete or tree.num_blocks <= _MAX_CHEAP_SCAN_BLOCKS:
+            tree.settle()
+        elif not self._has_copies:  # A radix tree evicts only leaves.
+            tree.discard_unsettled()
+        elif not tree.is_settled and self._settling is None:
+            self._settling = asyncio.get_running_loop().call_later(_SETTLE_SECONDS, self._settle)
 
     def _settle(self) -> None:
         self._settling = None

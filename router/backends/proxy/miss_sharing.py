@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import secrets
 import time
 from contextlib import suppress
 from typing import TYPE_CHECKING
@@ -51,7 +52,7 @@ class PromptExchange:
     """One router's end of the stream. Create it before the first exchange of the shared state, which brings the fleet's seed."""
 
     def __init__(self, cluster: Cluster) -> None:
-        self.history = PromptHistory()
+        self.history = PromptHistory(secrets.randbits(64))
         self._cluster = cluster
         self._shared = cluster.shared
         self._last_numbers: dict[str, int] = {}  # By router.

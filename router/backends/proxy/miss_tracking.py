@@ -6,6 +6,7 @@ import asyncio
 import logging
 import math
 import re
+import secrets
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
@@ -56,7 +57,7 @@ class MissLedger:
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
-        self.history = PromptHistory()
+        self.history = PromptHistory(secrets.randbits(64))
         self._has_warned = False
         self._num_lookups = _MAX_SAVED_LOOKUPS
         self._batch: list[tuple[str, Match, Circumstances, list[Miss]]] = []

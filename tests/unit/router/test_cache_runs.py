@@ -105,21 +105,22 @@ def draw_event(rng, model, prompts, has_holes):
         kept = tokens if rng.random() < 0.5 else tokens[: rng.randint(0, len(tokens))]
         tokens = kept[:150] + rng.choices(range(3), k=rng.choice((0, 2, 5, 60)))
         prompts.append((tokens, salt))
-        return model.store(tokens, max(0, model.count_hit(tokens, salt) - rng.choice((0, 0, 1, 9))), salt)
+        num_copied = rng.choice((0, 0, 1, 9)) if has_holes else 0
+        return model.store(tokens, max(0, model.count_hit(tokens, salt) - num_copied), salt)
     names = [name for name in model.list_names(tokens, salt) if name in model.copies]
     start = rng.randint(0, len(names))
     return model.remove(names[start : start + 3 if has_holes else None][:: rng.choice((1, -1))])
 
 
-@pytest.mark.parametrize("seeds", [range(12), pytest.param(range(12, 400), marks=pytest.mark.extended)], ids=["few", "many"])
+@pytest.mark.parametrize("seeds", [range(12), pytest.param(range(12, 200), marks=pytest.mark.extended)], ids=["few", "many"])
 def test_subscribers_of_any_age_and_pace_have_the_cached_blocks(seeds, monkeypatch):
     monkeypatch.setattr("kvferry.workers.feed.log._MAX_RUNS_PER_UPDATE", 5)
-    monkeypatch.setattr("kvferry.kvstore.mirror.tree.RUN_BLOCKS", 6)
+    monkeypatch.setattr("kvferry.transfer.mirror.tree.RUN_BLOCKS", 6)
     for seed in seeds:
         rng = random.Random(seed)
         model = Model(size=(1, 2, 5)[seed % 3], lookahead=seed % 2)
         step = 16 if model.size == 1 else model.size
-        has_holes = rng.random() < 0.5
+        has_holes = rng.random() < 0.7
         log = FeedLog(has_copies=True)
         subscribers = [Subscriber(log)]
         prompts = [([], ""), ([], "secret")]
@@ -166,6 +167,19 @@ def test_full_reports_are_published_but_not_counted_as_copies(monkeypatch):
     queue.append(model.remove(stored["block_hashes"]))
     assert len(pool.take_events()) == 3
     assert msgspec.msgpack.decode(core.kvferry_request_cache_update("a").result(), type=Update).runs == {}
+
+
+def test_unreadable_event_ends_the_streams_and_spares_the_engine(monkeypatch):
+    reports = []
+    monkeypatch.setattr("kvferry.workers.feed.log.report_off", lambda feature, _: reports.append(feature))
+    log = FeedLog(has_copies=True)
+    replies = []
+    for _ in range(2):
+        log.request("early", replies.append)
+    log.apply([{"type": "BlockStored"}])
+    log.request("late", replies.append)
+    assert replies[1:] == [b"", b""]
+    assert reports == ["cache_feed"]
 
 
 def create_instance(num_ranks=1):

@@ -17,6 +17,8 @@ from typing import Any
 
 from sglang.srt.disaggregation.kv_events import is_kv_publisher_rank, select_kv_publisher_dp_rank
 from sglang.srt.managers.io_struct import AbortReq
+from sglang.srt.mem_cache.cpp_utils.native_hash import ensure_native_hash
+from sglang.srt.mem_cache.events import KVCacheEventRecorder
 from sglang.srt.runtime_context import get_disagg, get_parallel
 
 from kvferry.workers.engine_check import intercept
@@ -90,6 +92,19 @@ class SchedulerFeed:
             self._rank = select_kv_publisher_dp_rank(parallel.attn_dp_size, parallel.attn_dp_rank, parallel.dp_rank)
             intercept(scheduler.tree_cache, "take_events", self._take_events)
             intercept(scheduler, "_record_kv_event_lora_name", self._name_adapter)
+            self._prepare_hashing()
+
+    def _prepare_hashing(self) -> None:
+        """A tree in Python, unlike the default one in Rust, compiles an extension for its first event, and crashes without it."""
+        cache = self._scheduler.tree_cache
+        recorder = getattr(getattr(cache, "tree_core", cache), "kv_events", None)
+        if type(recorder) is not KVCacheEventRecorder or not cache.supports_prefix_sharing():
+            return
+        try:
+            ensure_native_hash()
+        except RuntimeError:
+            recorder.enabled = False
+            self._log.turn_off("SGLang cannot compile its hash extension, which needs a C++ compiler and libssl-dev")
 
     def _process(self, original: Callable[[list[Any]], None], /, inputs: list[Any]) -> None:
         others = []

@@ -258,6 +258,7 @@ CACHE_FEED = _list_needs(
         "managers.scheduler_components.output_sender:": "SenderWrapper.send_output(output,recv_obj)",
         "managers.scheduler_components.kv_events_publisher:SchedulerKvEventsPublisher.": "enable_kv_cache_events "
         "publish_kv_events",
+        "mem_cache.": "cpp_utils.native_hash:ensure_native_hash events:KVCacheEventRecorder.enabled",
         "mem_cache.kv_cache_builder:": "build_kv_cache(enable_kv_cache_events)",
         "mem_cache.base_prefix_cache:BasePrefixCache.": "take_events supports_prefix_sharing",
         "disaggregation.kv_events:": "is_kv_publisher_rank select_kv_publisher_dp_rank(attn_dp_size,attn_dp_rank,dp_rank)",

@@ -13,9 +13,9 @@ import numpy as np
 import numpy.typing as npt
 
 from kvferry.common.protocol.cache_runs import RUN_BLOCKS
-from kvferry.kvstore.mirror.events import Event, EventReader
 from kvferry.router.fleet.cached_runs import CachedRuns, remember_salt
 from kvferry.router.request.tokens import Tokens
+from kvferry.transfer.mirror.events import Event, EventReader
 from kvferry.transfer.prefix_hashes import hash_blocks
 
 # No adapter or salt is empty, so no prompt has this seed.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from array import array
 from collections import ChainMap
 from collections.abc import Container, Mapping, Sequence
 from contextlib import suppress
@@ -53,6 +54,11 @@ class StoredPrefix(NamedTuple):
     space: _KeySpace
     namespace: Namespace
     keys: tuple[BlockKey, ...]
+
+
+def _pack(chains: Mapping[int, list[int]]) -> dict[int, Sequence[int]]:
+    """A request keeps its hashes while it waits, and as a list they would take as much memory as its body."""
+    return {size: array("q", blocks) for size, blocks in chains.items()}
 
 
 class PrefixFinder:
@@ -166,7 +172,7 @@ class PrefixFinder:
             demand,
             hit_ratios=hits,
             prompt_tokens=len(tokens),
-            block_hashes=chains,
+            block_hashes=_pack(chains),
             stored_ratios=stored_ratios,
             fetchers=fetchers,
         )
@@ -184,7 +190,7 @@ class PrefixFinder:
         hits = estimate_hits(turn, known_hits, self._cluster.registry.records, self._cluster.clock.now())
         if hits is None or not hits.keys() <= self._publishers.keys():
             return None
-        return replace(demand, hit_ratios=hits, prompt_tokens=turn.num_tokens, block_hashes=chains)
+        return replace(demand, hit_ratios=hits, prompt_tokens=turn.num_tokens, block_hashes=_pack(chains))
 
     async def _learn_turn(
         self, monitor: ProxyMonitor, root: tuple[str, ...], body: Mapping[str, Any], headers: Mapping[str, str], path: str
@@ -236,19 +242,26 @@ class PrefixFinder:
             return {}, 0
         search = PromptSearch(root, tokens)
         search.run(self._publishers)
-        now = self._cluster.clock.now()
-        size = min(search.chains, default=_DEFAULT_BLOCK_TOKENS)
-        blocks = search.hash_prompt(size)
-        recent_ratio = self._recent.count_leading(blocks, now) * size / len(tokens)
-        self._recent.add(blocks, now)
-        for name in hits.keys() & self._publishers.keys():
-            if (mirror := self._publishers[name].mirror) and mirror.is_complete:
-                expected = hits.pop(name)
-                if recent_ratio and mirror.ranks[0].is_delayed:  # It may not have these blocks yet, so the history counts.
-                    hits[name] = min(expected, recent_ratio)
+        self._drop_estimates(hits, search, len(tokens))
         for name, num_tokens in chain(search.num_cached.items(), search.num_inferred.items()):
             hits[name] = max(hits.get(name, 0.0), num_tokens / len(tokens))
         return search.chains, max(search.num_cached.values(), default=0)
+
+    def _drop_estimates(self, hits: dict[str, float], search: PromptSearch, num_tokens: int) -> None:
+        """Remove the history's hits where a mirror is complete, except for a prefix that is too new to have been reported."""
+        now = self._cluster.clock.now()
+        size = min(search.chains, default=_DEFAULT_BLOCK_TOKENS)
+        blocks = search.hash_prompt(size)
+        num_recent = self._recent.count_leading(blocks, now) * size
+        self._recent.add(blocks, now)
+        holders = (name for name, num_cached in search.num_cached.items() if num_cached >= num_recent)
+        reported_roles = {self._publishers[name].instance.role for name in holders} if num_recent else set()
+        for name in hits.keys() & self._publishers.keys():
+            monitor = self._publishers[name]
+            if monitor.mirror and monitor.mirror.is_complete:
+                expected = hits.pop(name)
+                if num_recent and monitor.mirror.ranks[0].is_delayed and monitor.instance.role not in reported_roles:
+                    hits[name] = min(expected, num_recent / num_tokens)
 
     async def _find_stored(
         self, space: _KeySpace, namespace: Namespace, tokens: Tokens, adapter_digest: bytes | None

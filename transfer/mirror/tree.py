@@ -129,8 +129,11 @@ class BlockTree:
             parent = names[end - 1]
             start = end
 
-    def remove(self, names: Sequence[int]) -> None:
-        """Remove one copy per name. Blocks inside a segment remain until :meth:`settle`."""
+    def remove(self, packed: bytes) -> None:
+        """Remove one copy per packed name. Blocks inside a segment remain until :meth:`settle`."""
+        names = memoryview(packed).cast("Q")
+        if not (self._num_copies or self._survivors):
+            names = names[: self._remove_whole_segments(packed)]
         gone = set(names)
         if copied := self._num_copies.keys() & gone:
             for name, num_removed in Counter(filter(copied.__contains__, names)).items():
@@ -149,7 +152,7 @@ class BlockTree:
         """Remove every block of which a copy was removed, because the copies have turned out to be miscounted."""
         for name in self._survivors:
             self._num_copies.pop(name, None)
-        self.remove(list(self._survivors))
+        self.remove(array("Q", self._survivors).tobytes())
 
     def settle(self) -> None:
         """Complete the removals, in one scan."""
@@ -171,6 +174,19 @@ class BlockTree:
             else:  # An earlier removal has split it.
                 self._unsettled = gone
         self.settle()
+
+    def discard_unsettled(self) -> None:
+        """Take the incomplete removals to be of unknown blocks, instead of scanning for them."""
+        self._unsettled.clear()
+
+    def _remove_whole_segments(self, packed: bytes) -> int:
+        """Remove the segments that ``packed`` ends with, as it does for a node of SGLang's tree. Return the names left."""
+        names = memoryview(packed).cast("Q")
+        end = len(names)
+        while end and (last := self._by_last.get(names[end - 1])) and packed.endswith(last.names, 0, end * HASH_BYTES):
+            self._unlink(last)
+            end -= len(last)
+        return end
 
     def _store_again(self, new: Segment) -> int:
         """Return how many of the first blocks are in the segment that starts alike, and end that segment after them."""

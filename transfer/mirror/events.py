@@ -13,7 +13,7 @@ import numpy as np
 import numpy.typing as npt
 
 from kvferry.common.protocol.cache_runs import UNKNOWN_SALT, digest_salt
-from kvferry.kvstore.mirror.tree import BlockTree, Segment
+from kvferry.transfer.mirror.tree import BlockTree, Segment
 from kvferry.transfer.prefix_hashes import hash_blocks, shorten_hash
 
 Event = Mapping[str, Any]
@@ -88,7 +88,7 @@ class EventReader:
 
     def _remove(self, engine_hashes: Sequence[int | bytes]) -> None:
         if engine_hashes:
-            self.tree.remove(memoryview(_pack_names(engine_hashes)).cast("Q"))
+            self.tree.remove(_pack_names(engine_hashes))
 
     def _store(self, event: Event, now: float) -> None:
         size = event["block_size"]
