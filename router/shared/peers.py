@@ -44,6 +44,9 @@ class Peers:
     def has_any(self) -> bool:
         return bool(self._read())
 
+    def count_routers(self) -> int:
+        return 1 + len(self._read())
+
     def count_requests(self) -> int:
         """Return the open requests of all routers."""
         return self.count_own_requests() + sum(each.num_requests for each in self._read().values())

@@ -21,6 +21,7 @@ _EXPLANATIONS: dict[str, str] = {
     Difference.ADAPTER: "the instance has another adapter than produced the response, or cannot identify it",
     Difference.PROMPT: "the instance builds another prompt from the request, so its template, tokenizer or media differ",
     Difference.CONTEXT_LENGTH: "the instance's context length is too short for the rest of the response",
+    Difference.ROOM: "the instance has no room for it in its KV cache or its batch",
     Difference.EVENTS: "the instance did not repeat the stream's earlier events, so its parsers or settings differ",
 }
 

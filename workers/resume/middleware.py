@@ -189,7 +189,9 @@ class ResumeMiddleware:
             async with in_order:
                 await send(message)
 
-        if Feature.SILENT in get_header(scope, _FEATURES_HEADER).replace(",", " ").split():
+        features = get_header(scope, _FEATURES_HEADER).replace(",", " ").split()
+        stream.is_move = stream.action is Action.RESUME and Feature.MOVE in features
+        if Feature.SILENT in features:
             stream.send_silent = send_silent
         try:
             await self._app(scope, receive, send_rewritten)

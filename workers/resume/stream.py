@@ -41,6 +41,7 @@ class Stream:
         send_silent: Sends the result of :meth:`take_silent_event`. It is None unless the router accepts such events.
         earlier_prompt: The prompt's tokens on the previous instance, if the router has sent them. They replace the engine's own.
         prompt_tokens: The engine's prompt, if another instance can adopt it. The adapter sets this, and need not copy the tokens.
+        is_move: The request still runs on its previous instance, so the engine may refuse it for lack of room.
         difference: Why the engine has refused the trail, if it has.
         withdraw_offer: Ends the offer of this request's KV. The adapter sets it when it makes one.
     """
@@ -54,6 +55,7 @@ class Stream:
         self.send_silent: Callable[[], Awaitable[None]] | None = None
         self.earlier_prompt: list[int] | None = None
         self.prompt_tokens: Sequence[int] | None = None
+        self.is_move = False
         self.difference = ""
         self.withdraw_offer: Callable[[], None] = lambda: None
         self._earlier_computations = {each.prompt: each.computation for each in self.earlier_outputs if each.computation}

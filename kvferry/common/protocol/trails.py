@@ -68,6 +68,9 @@ has the first sample's index. They wait for that one, and then find the prompt i
 DISCARDS_OUTPUT = "discards_output"
 """Is true in a vLLM prefill request's ``kv_transfer_params`` if the router needs neither its text nor its block IDs."""
 
+MOVE_HEADROOM = 0.25
+"""The room that a moving request needs beyond its KV, as a fraction of that. It and the target's own requests go on growing."""
+
 MIN_LOGPROB = -9999.0
 """JSON has no infinity, and vLLM's responses have no lower value than this."""
 Logprobs = list[tuple[int, float, int | None, str | None]] | None
@@ -94,6 +97,8 @@ class Feature(StrEnum):
     """The engine serves :mod:`kvferry.common.protocol.rendering`."""
     SILENT = "silent"
     """The router keeps silent events from the client."""
+    MOVE = "move"
+    """The request to resume still runs on another instance, so an engine without room for it should refuse it."""
     PROOF = "proof"
     """The engine records each :class:`Computation` and checks that of a trail. It also knows ``PROMPT`` and ``WITHDRAW``."""
 
@@ -123,6 +128,7 @@ class Difference(StrEnum):
     CONTEXT_LENGTH = "context length"
     SAMPLING = "sampling settings"
     EVENTS = "events"
+    ROOM = "room"
 
 
 class Computation(Struct, frozen=True, omit_defaults=True):

@@ -350,7 +350,8 @@ class ProxyAttempt(ABC, Generic[M]):
         """Send the call to an instance. Return a successful response, which the caller must close, or raise its failure."""
         headers = {**self._call.headers, **self._get_headers(name), **tracing.get_headers()}
         if self._trail and (name == self._decode or self._prefills_output):
-            headers |= self._trail.get_headers(None if name == self._decode else Action.PREFILL, self._offer)
+            action = None if name == self._decode else Action.PREFILL
+            headers |= self._trail.get_headers(action, self._offer, is_move=self._run.origin is not None)
         client = self._monitors[name].client
         sent_at = self._now()
         response = await client.open(self._call.path, headers, body, allowed=(500, 501))

@@ -136,10 +136,14 @@ def draw_plan(seed):
 
 
 def _crowd(plan, rng):
-    """Send more requests through three routers, to instances that have room for only a few moves."""
-    copies = [replace(rng.choice(plan.requests), name=f"c{number}") for number in range(6)]
-    slots = {name: (start, replace(each, capacity=32 * rng.randint(4, 10))) for name, (start, each) in plan.slots.items()}
-    return replace(plan, routers=(0.0, 0.0, 0.0), slots=slots, requests=(*plan.requests, *copies))
+    """Fill one decode instance through three routers, and stop it once others have started that have room for only a few."""
+    copies = [replace(rng.choice(plan.requests), name=f"c{number}", at=_FIRST_REQUEST_AT) for number in range(6)]
+    slots = dict(plan.slots)
+    for name, (_, settings) in plan.slots.items():
+        if name.startswith("d") and name != "d0":
+            slots[name] = 2.0, replace(settings, capacity=32 * rng.randint(2, 4))
+    departure = Event(rng.uniform(3.5, 5), "drain" if plan.is_discovered else "terminate", "d0", 8, slots["d0"][1])
+    return replace(plan, routers=(0.0,) * 3, slots=slots, requests=(*plan.requests, *copies), events=(*plan.events, departure))
 
 
 class _Drawing:

@@ -23,12 +23,12 @@ from kvferry.common.protocol.trails import Computation, Offer, Output
 from kvferry.config import DaemonConfig
 from kvferry.kvstore.daemon.main import serve
 from kvferry.workers.sglang.compat import moves
-from kvferry.workers.sglang.constants import EARLIER_OUTPUT, OFFER
+from kvferry.workers.sglang.constants import EARLIER_OUTPUT, MOVE, OFFER
 from kvferry.workers.sglang.tracker import TRAIL_KEY, Report
 from tests.sglang.servers import build_hicache_arguments
 from tests.sim.sglang.instances import Instance
 from tests.sim.sglang.model import continue_prompt
-from tests.sim.sglang.plan import DECODE, FREEZES, PREFILL, SIDES, Plan, Request, add_stalled_request
+from tests.sim.sglang.plan import CROWDING_TOKENS, DECODE, FREEZES, PREFILL, SIDES, Plan, Request, add_stalled_request
 
 _BOOTSTRAP_PORT = 19000  # Below the ports of the test servers, which may share the network namespace.
 _LIVENESS_SECONDS = 120
@@ -168,6 +168,9 @@ class World(ExitStack):
         for flight in flights:
             found += flight.check_computation()
             flight.may_fail |= bool(flight.resumption) and self._was_short  # A shortage of memory ends offers.
+            if flight.report.difference == "room":
+                self.counts["no room"] += 1
+                flight.may_fail |= len(flights) > 2 or len(flight.request.prompt) > CROWDING_TOKENS
             if flight.tokens and 1 not in flight.reports and not (flight.resumption or self._holds_first_token):
                 found.append(f"the first token of {flight.name} waits for the second")
             request = flight.request
@@ -243,6 +246,8 @@ class World(ExitStack):
             if side == DECODE and update_after and len(flight.tokens) >= update_after and not self._was_updated:
                 self._was_updated = True
                 self.counts["update"] += 1
+                for each in flights:  # Those before it in the list can fail in this very step.
+                    each.may_fail |= not each.tokens
                 yield io.UpdateWeightVersionReqInput(new_version=f"{plan.versions[side]}+1", abort_all_requests=False)
             flight.may_fail |= self._was_updated and not flight.tokens  # Its KV is that of other weights.
             if flight.aborts.get(side) == tick:
@@ -281,7 +286,7 @@ class World(ExitStack):
         move = old.request.move
         earlier = msgspec.json.encode(Output(old.tokens[: len(old.tokens) - move.num_behind])).decode()
         request = old.request._replace(arrivals={DECODE: tick + 3}, aborts={}, move=None)
-        new = Flight(next(self._rooms), request, {EARLIER_OUTPUT: earlier, OFFER: text})
+        new = Flight(next(self._rooms), request, {EARLIER_OUTPUT: earlier, OFFER: text, MOVE: "true"})
         flights[new.name], new.may_fail = new, offer.is_suspended and move.num_behind
         new.num_earlier = len(old.tokens) - move.num_behind
         new.earlier = _build_computation(old.reports[new.num_earlier], move.obstacle)

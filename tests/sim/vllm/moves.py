@@ -45,7 +45,7 @@ class Moves:
         await has_reached_cut.wait()
         if len(original.tokens) >= cut:
             report = original.reports[cut - 1]
-            order = Order(name, report.weights, report.adapter)
+            order = Order(name, report.weights, report.adapter, is_move=cut > 1)
             moving = replace(job, num_tokens=cut + 2, earlier=tuple(original.tokens[:cut]), order=order)
             params = await self._hand_off(f"{name}p", source, moving) if source is not target else None
             if adapter and random.random() < 0.5:
@@ -81,6 +81,8 @@ class Moves:
                 Violation(f"{resumed.name} continues on another model: {own} and {job.adapter} after {weights} and {adapter}")
             if resumed.difference:
                 Violation(f"{resumed.name} is refused after its first token")
+        elif resumed.difference == "room" and job.order.is_move:
+            return
         elif not (faults.weight_updates or faults.sleeps) and (job.adapter == adapter or resumed.difference != "adapter"):
             Violation(f"{resumed.name} is refused without cause: {resumed.difference}")
 

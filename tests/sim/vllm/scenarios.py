@@ -10,6 +10,7 @@ from vllm import SamplingParams
 from vllm.lora.request import LoRARequest
 from vllm.v1.request import Request
 
+from kvferry.workers.vllm.resume.messages import Order
 from tests.sim.data_net import Violation
 from tests.sim.vllm.caches import find_adapter
 from tests.sim.vllm.clients import Clients, Job
@@ -401,3 +402,17 @@ async def weights_change_while_the_first_token_travels(world, send, prefill, dec
     await decode.call(reload)
     await response.done
     _require((decode.first_starts["d"], decode.adopted), (99, {}), "the hit, and the requests with the prefill's token")
+
+
+@_scenario(replace(_DECODE, room=1, store_blocks=0))
+async def moves_beyond_the_room_are_refused(world, send, decode):
+    async def move(name, count, num_blocks):
+        prompts = [[number + 1] * (num_blocks * world.unit_tokens - 8) for number in range(count)]
+        jobs = [Job(prompt, 6, order=Order(f"{name}{prompt[0]}", is_move=True)) for prompt in prompts]
+        responses = await asyncio.gather(*(send(decode, job.order.stream, job).done for job in jobs))
+        return [each.difference or len(each.tokens) for each in responses]
+
+    num_free = decode.scheduler.kv_cache_manager.block_pool.get_num_free_blocks()
+    batch_size = decode.scheduler.max_num_running_reqs
+    _require(await move("large", 4, num_free // 3), [6, 6, "room", "room"], "the outcome in a small cache")
+    _require(await move("small", batch_size + 1, 1), [6] * batch_size + ["room"], "the outcome in a full batch")

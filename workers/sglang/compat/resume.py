@@ -22,8 +22,8 @@ from sglang.srt.managers.scheduler import Scheduler
 from kvferry.common.protocol.trails import Computation, Difference, Output
 from kvferry.workers.engine_check import intercept
 from kvferry.workers.resume.computation import describe_difference
-from kvferry.workers.sglang.compat import runtime
-from kvferry.workers.sglang.constants import EARLIER_OUTPUT
+from kvferry.workers.sglang.compat import admission, runtime
+from kvferry.workers.sglang.constants import EARLIER_OUTPUT, MOVE
 from kvferry.workers.sglang.inputs import label_request
 from kvferry.workers.sglang.tracker import TRAIL_KEY, Tracker
 
@@ -50,6 +50,7 @@ def _track(scheduler: Any, req: Any, weights: str) -> None:
     params = dict(req.sampling_params.custom_params)
     earlier = msgspec.json.decode(params.pop(TRAIL_KEY), type=Computation | None)
     encoded = params.pop(EARLIER_OUTPUT, None)
+    is_move = params.pop(MOVE, None) is not None
     req.sampling_params = copy.copy(req.sampling_params)  # SGLang passes the original on to the next pipeline stage.
     req.sampling_params.custom_params = params or None
     runtime.notify_of_request(label_request, scheduler, req)  # The patch that labels all requests may run after this one.
@@ -58,7 +59,11 @@ def _track(scheduler: Any, req: Any, weights: str) -> None:
     req.kvferry_tracker = tracker
     is_prefill = scheduler.disaggregation_mode.value == "prefill"
     if tracker.check_arrival(weights, is_prefill=is_prefill) and encoded:
-        tracker.refuse(_restore_output(scheduler, req, msgspec.json.decode(encoded, type=Output), is_prefill=is_prefill))
+        output = msgspec.json.decode(encoded, type=Output)
+        if is_move and not admission.admit(scheduler, req.rid, len(req.origin_input_ids) + len(output.tokens)):
+            tracker.refuse(Difference.ROOM)
+        else:
+            tracker.refuse(_restore_output(scheduler, req, output, is_prefill=is_prefill))
     if tracker.report.difference:
         req.set_finish_with_abort(describe_difference(tracker.report.difference))
     elif req.output_ids:

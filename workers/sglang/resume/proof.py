@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from kvferry.common.protocol.trails import Action, Computation, Output
 from kvferry.workers.resume.computation import digest_prompt, find_request_difference
 from kvferry.workers.resume.stream import Stream
-from kvferry.workers.sglang.constants import EARLIER_OUTPUT, OFFER
+from kvferry.workers.sglang.constants import EARLIER_OUTPUT, MOVE, OFFER
 from kvferry.workers.sglang.resume.settings import Settings, adopt_sampling, describe_sampling
 from kvferry.workers.sglang.tracker import TRAIL_KEY, Report
 
@@ -102,6 +102,8 @@ class Proof:
     def _list_params(self) -> dict[str, object]:
         stream = self._stream
         params: dict[str, object] = {TRAIL_KEY: self._earlier}
+        if stream.is_move:
+            params[MOVE] = True
         if tokens := stream.list_tokens(0, 0):
             logprobs = [position for output in stream.earlier_outputs for position in output.logprobs or ()]
             params[EARLIER_OUTPUT] = Output(tokens, logprobs=logprobs)
@@ -115,5 +117,5 @@ def drop_forged_params(sampling_params: object) -> None:
     for params in sampling_params if isinstance(sampling_params, list) else [sampling_params]:
         custom = params.get("custom_params") if isinstance(params, dict) else None
         if isinstance(custom, dict):
-            for name in (TRAIL_KEY, EARLIER_OUTPUT, OFFER):
+            for name in (TRAIL_KEY, EARLIER_OUTPUT, MOVE, OFFER):
                 custom.pop(name, None)

@@ -21,6 +21,11 @@ _QUEUE_NAMES = (
     "vllm.v1.request:Request.num_in_flight_tokens",
 )
 QUEUE_NEEDS = [Need(name, "to hand off the KV of a request that is still running") for name in _QUEUE_NAMES]
+_ROOM_NAMES = (
+    *(_SCHEDULER + name for name in ("max_num_running_reqs", "_request_remaining_blocks(request)")),
+    "vllm.v1.core.block_pool:BlockPool.get_num_free_blocks",
+)
+ROOM_NEEDS = [Need(name, "to refuse a move for which there is no room") for name in _ROOM_NAMES]
 
 
 def is_queued(request: Request) -> bool:
@@ -66,14 +71,27 @@ class Queues:
         self._scheduler = scheduler
 
     @property
+    def max_batch_size(self) -> int:
+        return int(getattr(self._scheduler, "max_num_active_reqs", self._scheduler.max_num_running_reqs))
+
+    @property
     def is_batch_full(self) -> bool:
-        scheduler = self._scheduler
-        return bool(len(scheduler.running) >= getattr(scheduler, "max_num_active_reqs", scheduler.max_num_running_reqs))
+        return len(self._scheduler.running) >= self.max_batch_size
 
     @property
     def has_loaded_requests(self) -> bool:
         """Whether requests wait that load or have loaded their KV. vLLM schedules them before all others."""
         return bool(getattr(self._scheduler, "kv_holding_waiting", None))
+
+    def count_free_blocks(self) -> int:
+        return int(self._scheduler.kv_cache_manager.block_pool.get_num_free_blocks())
+
+    def count_missing_blocks(self, request: Request) -> int:
+        """Return the blocks that a request still needs for its tokens so far, if it has no hit in the prefix cache."""
+        return int(self._scheduler._request_remaining_blocks(request))
+
+    def list_unfinished(self) -> list[Request]:
+        return [each for each in self._scheduler.requests.values() if not each.is_finished()]
 
     def list_started(self) -> list[Request]:
         return [each for each in self._scheduler.requests.values() if each.num_output_tokens and not each.is_finished()]

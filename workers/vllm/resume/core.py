@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 from kvferry.common.protocol.features import OptionalFeature
+from kvferry.common.protocol.trails import Difference
 from kvferry.workers.engine_check import intercept
 from kvferry.workers.features import check_needs, report_off
 from kvferry.workers.vllm.compat import scheduling
@@ -15,6 +16,7 @@ from kvferry.workers.vllm.compat.types import Request, Step, VllmConfig
 from kvferry.workers.vllm.groups import Groups
 from kvferry.workers.vllm.identity.timeline import ModelChange
 from kvferry.workers.vllm.identity.weights import EngineWeights
+from kvferry.workers.vllm.resume.admission import MoveAdmission
 from kvferry.workers.vllm.resume.handoffs import MoveHandoffs
 from kvferry.workers.vllm.resume.messages import Report, encode
 from kvferry.workers.vllm.resume.model_check import ModelCheck
@@ -33,6 +35,7 @@ class ResumedRequests:
         self._outputs = OutputRestorer(engine, hands_off=hands_off)
         self._models = ModelCheck()
         self._handoffs: MoveHandoffs | None = None
+        self._admission: MoveAdmission | None = None
         scheduler = find_on_stack("SchedulerInterface")
         if scheduler is None:
             report_off(OptionalFeature.FAILOVER, "the connector was not created by a SchedulerInterface")
@@ -46,12 +49,16 @@ class ResumedRequests:
         if check_needs(OptionalFeature.MOVES_WITH_KV, scheduling.QUEUE_NEEDS):
             may_preempt = groups.has_all_tokens and engine.cache_config.enable_prefix_caching
             self._handoffs = MoveHandoffs(scheduling.Queues(scheduler), may_preempt=may_preempt)
+        if check_needs(OptionalFeature.MOVE_ADMISSION, scheduling.ROOM_NEEDS):
+            self._admission = MoveAdmission(scheduling.Queues(scheduler))
 
     def add_request(self, request: Request) -> int:
         """Take in a new request. If it is a prefill, return how many tokens of earlier output now end its prompt."""
         num_outputs = self._outputs.add_request(request)
         if self._is_enabled:
             self._models.add_request(request)
+        if self._admission is not None and not self._admission.admit(request):
+            self._models.refuse(request.request_id, Difference.ROOM)
         if num_outputs and self._handoffs is not None:
             self._handoffs.add_request(request, num_outputs)
         return num_outputs
@@ -82,6 +89,8 @@ class ResumedRequests:
     def finish_request(self, request: Request) -> None:
         self._outputs.finish_request(request)
         self._models.finish_request(request.request_id)
+        if self._admission is not None:
+            self._admission.finish_request(request.request_id)
         if self._handoffs is not None:
             self._handoffs.finish_request(request.request_id)
 

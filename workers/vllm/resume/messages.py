@@ -18,11 +18,13 @@ class Order(msgspec.Struct, frozen=True):
     Attributes:
         stream: The same for all sequences of one response.
         weights: Those of the trail, or None if any will do.
+        is_move: Also refuse it if there is no room for it.
     """
 
     stream: str = ""
     weights: str | None = None
     adapter: str = ""
+    is_move: bool = False
 
 
 class Report(msgspec.Struct, frozen=True):

@@ -12,7 +12,8 @@ from typing import Any
 import msgspec
 
 from kvferry.common.backoff import compute_delay
-from kvferry.common.protocol.trails import Action, Feature, Offer, Record
+from kvferry.common.protocol.features import OptionalFeature
+from kvferry.common.protocol.trails import MOVE_HEADROOM, Action, Feature, Offer, Record
 from kvferry.errors import DeadlineExceededError, KvferryError, Stage
 from kvferry.router.backends.proxy.bodies import is_set, write
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
@@ -34,8 +35,6 @@ _FIRST_TAKEOVER_POLL_SECONDS = 0.05
 _MAX_TAKEOVER_POLL_SECONDS = 0.5
 _OFFER_SECONDS = 5.0  # The engine's scheduler answers between two steps.
 _CATCH_UP_SECONDS, _POLL_SECONDS = 2.0, 0.01
-# The moved requests go on growing, and the instance has its own.
-_HEADROOM = 1.25
 # How long a request runs before it tries an instance again that has not taken it. This doubles, because each try pauses it.
 _FIRST_BACKOFF_SECONDS = 4.0
 # The delay applies to all instances after this many tries, and doubles after as many more, because a whole fleet may differ.
@@ -114,8 +113,16 @@ class Mover:
     def _reserve(self, attempt: Movable, target: str) -> float:
         """Take room on the target until its next report, and return how much."""
         num_tokens = _count_room(attempt.trail)
+        if not self._checks_room(target):  # The other routers have read the same report.
+            num_tokens *= self._cluster.peers.count_routers()
         self._monitors[target].free_tokens -= num_tokens
         return num_tokens
+
+    def _checks_room(self, name: str) -> bool:
+        """Return whether an instance itself refuses the moves that do not fit."""
+        record = self._cluster.registry.records[name]
+        is_off = any(each.feature == OptionalFeature.MOVE_ADMISSION for each in record.features_off)
+        return record.instance.can_prove and not is_off
 
     async def _move(self, attempt: Movable, target: str, num_reserved: float) -> None:
         """Try to move an attempt with its KV, and then without if only the hand-off has failed."""
@@ -258,4 +265,4 @@ class Mover:
 def _count_room(trail: Trail) -> float:
     """Return the tokens for which a request's new instance needs room."""
     last = trail.read_last()
-    return _HEADROOM * (last.num_prompt_tokens + last.num_output_tokens)
+    return (1 + MOVE_HEADROOM) * (last.num_prompt_tokens + last.num_output_tokens)

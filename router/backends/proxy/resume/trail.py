@@ -89,13 +89,14 @@ class Trail:
     def is_started(self) -> bool:
         return bool(self._lines)
 
-    def get_headers(self, action: Action | None = None, offer: Offer | None = None) -> dict[str, str]:
+    def get_headers(self, action: Action | None = None, offer: Offer | None = None, *, is_move: bool = False) -> dict[str, str]:
         """Return the headers of a request with ``action``. The default is that of the decode request."""
         action = action or (Action.RESUME if self.is_resumed else Action.RECORD)
         # An engine of release 4d4d3033 would take a prefill for the request whose KV it hands off, which still runs there.
         id_ = f"{self._id}-prefill" if action is Action.PREFILL else self._id
         value = f"{action} {id_} {_encode(offer).decode()}" if offer else f"{action} {id_}"
-        return {ACTION_HEADER: value, FEATURES_HEADER: Feature.SILENT}
+        features = f"{Feature.SILENT}, {Feature.MOVE}" if is_move else Feature.SILENT
+        return {ACTION_HEADER: value, FEATURES_HEADER: features}
 
     def get_fields(self) -> dict[str, str]:
         """Return what a request needs in its body besides the client's fields."""

@@ -1,0 +1,42 @@
+"""Admits or refuses the requests that move to a decode scheduler, by the room in its KV pool and its batch."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+from kvferry.common.protocol.features import OptionalFeature
+from kvferry.workers.features import check_needs, report_off
+from kvferry.workers.resume.room import Occupancy, Room
+from kvferry.workers.sglang.compat import needs
+
+
+def install(queue: Any) -> None:
+    """Turn the check on for the scheduler of a ``DecodePreallocQueue``. Its tensor-parallel ranks all reach the same result."""
+    if not check_needs(OptionalFeature.MOVE_ADMISSION, needs.ROOM):
+        return
+    if queue.pp_size > 1:
+        report_off(OptionalFeature.MOVE_ADMISSION, "pipeline stages free their KV at different times", is_expected=True)
+        return
+    queue.scheduler.kvferry_admit = partial(_admit, Room(), queue)
+
+
+def admit(scheduler: Any, rid: str, num_tokens: int) -> bool:
+    """Return whether a moving request may be queued."""
+    check = getattr(scheduler, "kvferry_admit", None)
+    return check is None or bool(check(rid, num_tokens))
+
+
+def _admit(room: Room, queue: Any, rid: str, num_tokens: int) -> bool:
+    scheduler = queue.scheduler
+    unallocated = [*queue.queue, *queue.retracted_queue]
+    allocated = [*scheduler.running_reqs, *scheduler.waiting_queue, *queue.transfer_queue.queue]
+    ids = {each.rid for each in (*unallocated, *allocated) if not each.finished()}
+    _, usage = scheduler.pool_stats_observer.get_pool_stats().get_kv_token_stats()
+    num_free = (1 - usage) * scheduler.max_total_num_tokens - sum(map(_count_tokens, unallocated))
+    num_free -= queue.num_reserved_decode_tokens * (len(ids) + 1)  # SGLang would make the request wait for these.
+    return room.admit(rid, num_tokens, Occupancy(ids, scheduler.get_max_running_requests(), num_free))
+
+
+def _count_tokens(req: Any) -> int:
+    return len(req.origin_input_ids) + len(req.output_ids)

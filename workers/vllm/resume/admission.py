@@ -1,0 +1,44 @@
+"""Admits or refuses the requests that move to vLLM's scheduler, by the room in its KV cache and its batch."""
+
+from __future__ import annotations
+
+from kvferry.workers.resume.room import Occupancy, Room
+from kvferry.workers.vllm.compat.scheduling import Queues, is_running
+from kvferry.workers.vllm.compat.types import Request
+from kvferry.workers.vllm.resume.messages import read_order
+
+
+class MoveAdmission:
+    """The samples of a response share their prompt's blocks, so the first one to arrive decides for all."""
+
+    def __init__(self, queues: Queues) -> None:
+        self._queues = queues
+        self._room = Room()
+        self._streams: dict[str, str] = {}  # of the moving requests, by ID
+        self._refused: set[str] = set()  # they stay in the queue until the end of the next step
+
+    def admit(self, request: Request) -> bool:
+        """Return False for a new request that moves here and does not fit."""
+        order = read_order(request.sampling_params and request.sampling_params.extra_args)
+        if order is None or not order.is_move:
+            return True
+        req_id = request.request_id
+        if sibling := next((other for other, stream in self._streams.items() if stream == order.stream), None):
+            is_admitted = sibling not in self._refused
+        else:
+            is_admitted = self._room.admit(req_id, self._queues.count_missing_blocks(request), self._measure(request))
+        self._streams[req_id] = order.stream
+        if not is_admitted:
+            self._refused.add(req_id)
+        return is_admitted
+
+    def finish_request(self, req_id: str) -> None:
+        self._streams.pop(req_id, None)
+        self._refused.discard(req_id)
+
+    def _measure(self, arriving: Request) -> Occupancy:
+        queues = self._queues
+        others = [each for each in queues.list_unfinished() if each is not arriving and each.request_id not in self._refused]
+        unallocated = [each for each in others if not is_running(each) or each.num_computed_tokens < each.num_prompt_tokens]
+        num_free = queues.count_free_blocks() - sum(map(queues.count_missing_blocks, unallocated))
+        return Occupancy({each.request_id for each in others}, queues.max_batch_size, num_free)
