@@ -95,7 +95,15 @@ class EventLog:
             position += 1
 
     def _list_retained(self) -> list[tuple[int, _Event]]:
-        return sorted((int(key), event) for key, event in self._topic.read().items())
+        """Return the events by number. Two routers can have added one observation under different numbers."""
+        retained = []
+        latest: dict[str, _Event] = {}
+        for key, event in sorted(self._topic.read().items()):
+            previous = latest.get(event.subject)
+            if previous is None or not event.repeats(previous):
+                latest[event.subject] = event
+                retained.append((int(key), event))
+        return retained
 
     def _is_known(self, event: _Event) -> bool:
         latest = self._topic.get(_format_key(self._latest.get(event.subject, 0)))

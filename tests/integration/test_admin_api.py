@@ -155,7 +155,8 @@ async def test_listings_and_their_clients(tmp_path, capsys, monkeypatch):
             assert json.loads(capsys.readouterr().out) == [{"node": "a", "error": None, "blocks": 6}]
         assert len((await admin("ListOperations")).operations) == 1, "only the call with a key went through the router"
 
-        bodies = dict.fromkeys(METHODS.keys() - {*ACTIONS, "WatchEvents", "GetOperation", "ProbeLinks", "AuditPrompt"}, "{}")
+        for_admins = {*ACTIONS, "ProbeLinks", "AuditPrompt", "LiftSuspensions"}
+        bodies = dict.fromkeys(METHODS.keys() - {*for_admins, "WatchEvents", "GetOperation"}, "{}")
         bodies |= {"ExplainRequest": '{"requestId": "r"}', "LocatePrefix": '{"prefix": {"requestId": "r"}}'}
         bodies["GetBlockMap"], public = '{"instance": "a", "end": 64}', ""
         for name, body in bodies.items():

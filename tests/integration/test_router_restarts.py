@@ -5,14 +5,17 @@ import contextlib
 import json
 import shutil
 
+import aiohttp
 import pytest
 import redis.asyncio
 
 from kvferry.clock import SystemClock
+from kvferry.common import open_files
 from kvferry.kvstore.directory import EmbeddedDirectory
 from kvferry.kvstore.redis_directory import RedisDirectory
 from kvferry.router.fleet.listings import Listings
 from kvferry.types import Role
+from tests.fakes import https
 from tests.fakes.cluster import eventually, serving
 from tests.fakes.node import FakeNode
 from tests.fakes.vllm import ANSWER, REQUEST, vllm_cluster
@@ -72,6 +75,47 @@ async def test_instances_keep_serving_while_redis_fills_up_again(loss, model_dir
         await routers[0].directory.withdraw(fleet.nodes["d1"].address)  # It has returned, so now it really leaves.
         await wait_for_polls(routers)
         assert await route(fleet, side="decode") == {"d2"}
+
+
+@pytest.mark.slow
+@pytest.mark.extended
+@pytest.mark.skipif(not shutil.which("redis-server"), reason="redis-server is not installed (apt-get install redis-server)")
+async def test_no_request_is_rejected_beside_600_streams_while_redis_fills_up_again(model_dir, hub, tmp_path, monkeypatch):
+    monkeypatch.setattr("kvferry.router.fleet.cluster._POLL_SECONDS", 0.05)
+    with contextlib.suppress(ImportError):  # Earlier releases can run this test, and fail it.
+        monkeypatch.setattr("kvferry.router.fleet.listings._REFILL_SECONDS", 600)
+    monkeypatch.setattr("kvferry.kvstore.directory.redis_link._CALL_SECONDS", 60.0)
+    open_files.raise_limit()
+    server = RedisServer(tmp_path)
+    async with contextlib.AsyncExitStack() as stack:
+        stack.callback(server.kill)
+        directory = CountingDirectory(server.url)
+        stack.push_async_callback(directory.close)
+        # The streams are silent, which must not count as a hang.
+        router = await stack.enter_async_context(serving([], wait_ready=False, listed_in=directory, stall_timeout=600))
+        await wait_for_polls([router])
+        fleet = Fleet(router, stack, model_dir, hub)
+        await fleet.add("p", "d1", "d2", "d3")
+        decodes = [fleet.servers[name] for name in ("d1", "d2", "d3")]
+        for each in decodes:
+            each.hold = asyncio.Event()
+        connector = aiohttp.TCPConnector(limit=0, ssl=https.create_client_context() or False)
+        session = await stack.enter_async_context(aiohttp.ClientSession(router.url, connector=connector))
+        tasks = await stack.enter_async_context(asyncio.TaskGroup())
+        streams = [tasks.create_task(session.post("/v1/completions", json=REQUEST | {"stream": True})) for _ in range(600)]
+        await eventually(lambda: sum(len(each.asked) for each in decodes) >= 600, "all streams are open", 120)
+        for each in decodes:
+            each.hold = None
+
+        server.kill()
+        server.start()
+        await wait_for_polls([router])
+        await fleet.announce("d1")
+        await wait_for_polls([router])
+        assert [(await fleet.ask()).status_code for _ in range(20)] == [200] * 20
+        for stream in streams:
+            if not stream.cancel():  # A keep-alive has started its response.
+                stream.result().close()
 
 
 async def test_nodes_that_do_not_return_after_an_outage_leave(model_dir, hub):
