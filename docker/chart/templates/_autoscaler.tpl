@@ -30,7 +30,8 @@ spec:
       metricType: Value # The pressure is already a mean over the instances.
       metadata:
         serverAddress: {{ quote $url }}
-        query: {{ $scaling.query | default (printf "max(avg_over_time(%s[2m]))" $series) | quote }}
+        {{- /* Routers are averaged first, so that neither their number nor their age affects the result. */}}
+        query: {{ $scaling.query | default (printf "avg_over_time(max(avg by (model) (%s))[2m:10s])" $series) | quote }}
         threshold: {{ $scaling.target | default (eq .role "prefill" | ternary 0.3 0.7) | quote }}
         ignoreNullValues: "false" # A missing series must not shrink the pool.
 {{- end }}
