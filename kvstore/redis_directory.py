@@ -6,6 +6,7 @@ inventory tag that marks its placements.
 
 from __future__ import annotations
 
+import asyncio
 import secrets
 from collections.abc import Sequence
 from typing import Any
@@ -52,11 +53,14 @@ class RedisDirectory:
         num_joins: How many announcements were of a node that Redis did not list, and whose inventory it therefore lacks.
     """
 
+    batches_announcements = True
+
     def __init__(self, url: str) -> None:
         """Take a URL as described for :class:`RedisLink`. Raises ConfigError if it is invalid."""
         self.epoch = b""
         self._link = RedisLink(url)
         self.num_joins = 0
+        self._announcements: list[tuple[Script, asyncio.Future[bool]]] = []
         self._nodes = NodeMirror(self._run, self._link.peer)
         # Cached owner of each inventory tag. Redis sends the table again only when its version has changed.
         self._tags_version = b"unknown"
@@ -69,9 +73,33 @@ class RedisDirectory:
         return self._link
 
     async def announce(self, node: NodeInfo, ttl_seconds: float) -> None:
-        arguments = (format_member(node.address), node_to_json(node), round(ttl_seconds * 1000))
-        [is_new] = await self._run(Script(ANNOUNCE, KEYS, arguments))
-        self.num_joins += bool(is_new)
+        """List a node. The announcements of one iteration of the event loop share a round trip, which the first one makes."""
+        script = Script(ANNOUNCE, KEYS, (format_member(node.address), node_to_json(node), round(ttl_seconds * 1000)))
+        was_sent: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
+        self._announcements.append((script, was_sent))
+        if len(self._announcements) == 1:
+            await self._send_announcements()
+        elif not await was_sent:
+            await self._run_announcements([script])
+
+    async def _send_announcements(self) -> None:
+        batch = self._announcements
+        is_sent = False
+        try:
+            await asyncio.sleep(0)
+            self._announcements = []
+            await self._run_announcements([script for script, was_sent in batch if not was_sent.cancelled()])
+            is_sent = True
+        finally:
+            if self._announcements is batch:
+                self._announcements = []
+            for _, was_sent in batch:
+                if not was_sent.done():
+                    was_sent.set_result(is_sent)
+
+    async def _run_announcements(self, scripts: Sequence[Script]) -> None:
+        results = await self._run(*scripts)
+        self.num_joins += sum(map(bool, results))
 
     async def withdraw(self, address: NodeAddress) -> None:
         await self._run(Script(WITHDRAW, KEYS, (format_member(address),)))

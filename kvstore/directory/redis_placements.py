@@ -4,7 +4,7 @@ Each block key is a field in one of 65,536 small hashes, called buckets. Redis e
 30 bytes instead of the 104 of a top-level key. The field's value concatenates the tags (4 random bytes each) of the inventories
 that contain the block. :mod:`kvferry.kvstore.redis_directory` maps tags to nodes. Deleting a tag there invalidates the whole
 inventory at once, and :func:`reclaim` frees the memory later. So that it need not search the buckets, each inventory also lists
-its own keys, in up to 4,096 small hashes called shards.
+its own keys: the first 32,000 or so in packed strings, and the rest in up to 4,096 small hashes called shards.
 
 Buckets are grouped into 16 partitions. Each occupies one Redis Cluster slot and keeps its own digest of every inventory.
 """
@@ -18,7 +18,7 @@ from typing import Any
 
 from redis.crc import REDIS_CLUSTER_HASH_SLOTS, key_slot
 
-from kvferry.keys import BlockKey
+from kvferry.keys import KEY_BYTES, BlockKey
 from kvferry.kvstore.directory.placements import InventoryDigest, InventoryReport, split
 from kvferry.kvstore.directory.redis_link import RedisLink, Script
 
@@ -34,8 +34,9 @@ _BUCKETS_PER_CLEANUP = 128
 # Interval between scans for orphaned tags. The first node that reports after the interval does the scan.
 _CLEANING_MS = 5_000
 
-# ARGV[4] concatenates the keys: removed blocks first, then stored blocks. After KEYS[3], each has its bucket and its shard.
-# KEYS[3] lists the tags that have shards, which an earlier release leaves behind when it deletes a tag from KEYS[1].
+# ARGV[4] concatenates the keys: removed blocks first, then stored blocks. After KEYS[4], each has its bucket and its shard.
+# KEYS[3] has the tags that list their keys, because an earlier release leaves those behind when it deletes a tag from KEYS[1].
+# KEYS[4] has the packed strings.
 # When out of memory, Redis rejects a script's first write if it may allocate, but accepts every write after a deletion. The
 # script therefore probes for memory with HSET if it has blocks to store, and then runs HDEL so that it cannot fail halfway.
 _REPORT = """
@@ -46,15 +47,29 @@ local full = stores and type(redis.pcall('HSET', KEYS[1], tag, digest)) == 'tabl
 redis.call('HDEL', KEYS[1], tag)
 if stores and not full then redis.call('HSET', KEYS[3], tag, '') end
 local blocks, xor = string.match(digest, '(%d+) (%d+)')
+local function list_key(key, shard)
+  local field = string.byte(key, 15) % 16
+  if redis.call('HSTRLEN', KEYS[4], field) >= 2032 then return redis.call('HSET', shard, key, '') end
+  redis.call('HSET', KEYS[4], field, (redis.call('HGET', KEYS[4], field) or '') .. key)
+end
+local function unlist_key(key, shard)
+  if redis.call('HDEL', shard, key) == 1 then return end
+  local field = string.byte(key, 15) % 16
+  local packed = redis.call('HGET', KEYS[4], field) or ''
+  local at = 0
+  repeat at = string.find(packed, key, at + 1, true) until not at or at % 16 == 1
+  if packed == key then redis.call('HDEL', KEYS[4], field)
+  elseif at then redis.call('HSET', KEYS[4], field, string.sub(packed, 1, at - 1) .. string.sub(packed, at + 16)) end
+end
 for i = 1, full and removed or #keys / 16 do
-  local bucket, shard = KEYS[2 * i + 2], KEYS[2 * i + 3]
+  local bucket, shard = KEYS[2 * i + 3], KEYS[2 * i + 4]
   local whole_key = string.sub(keys, i * 16 - 15, i * 16)
-  if i > removed then redis.call('HSET', shard, whole_key, '') else redis.call('HDEL', shard, whole_key) end
   local key = string.sub(whole_key, 1, 14)
   local tags = redis.call('HGET', bucket, key) or ''
   local place = 1
   while place < #tags and string.sub(tags, place, place + 3) ~= tag do place = place + 4 end
   local had = place < #tags
+  if i <= removed then unlist_key(whole_key, shard) elseif not had then list_key(whole_key, shard) end
   if had ~= (i > removed) then
     tags = had and string.sub(tags, 1, place - 1) .. string.sub(tags, place + 4) or tags .. tag
     if tags == '' then redis.call('HDEL', bucket, key) else redis.call('HSET', bucket, key, tags) end
@@ -98,7 +113,7 @@ for i = 2, #KEYS do
 end
 """
 # Returns whether the tag still has placements.
-_FORGET_SHARDS = "redis.call('HDEL', KEYS[2], ARGV[1]) return redis.call('HEXISTS', KEYS[1], ARGV[1])"
+_FORGET_SHARDS = "redis.call('HDEL', KEYS[2], ARGV[1]) redis.call('DEL', KEYS[3]) return redis.call('HEXISTS', KEYS[1], ARGV[1])"
 _CLEAN = """
 local void = {}
 for _, tag in ipairs(ARGV) do void[tag] = true end
@@ -192,17 +207,23 @@ def read_lookup(answers: Sequence[Sequence[Any]], positions: Sequence[Sequence[i
 
 
 async def reclaim(link: RedisLink, partition: int, tags: Collection[bytes]) -> None:
-    """Delete orphaned inventories from a partition. O(their blocks), unless a release without shards has written them."""
+    """Delete orphaned inventories from a partition. O(their blocks), unless an earlier release has written them."""
     unfinished = []
     for tag in tags:
         prefix = _format_shard_prefix(tag, partition)
+        [strings] = await link.run([Script("return redis.call('HVALS', KEYS[1])", (prefix + b"packed",))])
+        packed = b"".join(strings)
+        keys = [BlockKey(packed[start : start + KEY_BYTES]) for start in range(0, len(packed), KEY_BYTES)]
+        for start in range(0, len(keys), _BLOCKS_PER_CLEANUP):
+            await link.run([_build_update(tag, partition, keys[start : start + _BLOCKS_PER_CLEANUP], ())])
         shards = [b"%b%d" % (prefix, shard) for shard in range(_SHARDS)]
         while shards:
             reading = Script(_READ_SHARDS, (_MARKERS[partition], *shards), (_CLEANING_MS, _BLOCKS_PER_CLEANUP))
             [(num_read, keys)] = await link.run([reading])
             del shards[:num_read]
             await link.run([_build_update(tag, partition, keys, ())])
-        [has_placements] = await link.run([Script(_FORGET_SHARDS, (_INVENTORIES[partition], _SHARDED[partition]), (tag,))])
+        names = (_INVENTORIES[partition], _SHARDED[partition], prefix + b"packed")
+        [has_placements] = await link.run([Script(_FORGET_SHARDS, names, (tag,))])
         if has_placements:
             unfinished.append(tag)
     if unfinished:
@@ -228,7 +249,7 @@ def _group_by_partition(keys: Sequence[BlockKey]) -> list[list[BlockKey]]:
 def _build_update(tag: bytes, partition: int, removed: Sequence[BlockKey], stored: Sequence[BlockKey]) -> Script:
     keys = [*removed, *stored]
     prefix = _format_shard_prefix(tag, partition)
-    names = [_INVENTORIES[partition], _MARKERS[partition], _SHARDED[partition]]
+    names = [_INVENTORIES[partition], _MARKERS[partition], _SHARDED[partition], prefix + b"packed"]
     for key in keys:
         names.append(_find_bucket(key)[1])
         names.append(b"%b%d" % (prefix, key[14]))

@@ -11,6 +11,7 @@ from functools import partial
 from pathlib import Path
 from random import Random
 from tempfile import TemporaryDirectory
+from unittest.mock import AsyncMock
 
 import pytest
 from hypothesis import given, settings
@@ -242,6 +243,19 @@ async def test_a_listing_reads_only_the_nodes_that_have_changed(fresh: Opened, k
 
 
 @in_redis
+async def test_announcements_share_a_round_trip_but_no_cancellation(fresh: Opened, monkeypatch: pytest.MonkeyPatch) -> None:
+    run = AsyncMock(wraps=fresh.other._link.run)
+    monkeypatch.setattr(fresh.other._link, "run", run)
+    await asyncio.gather(*(fresh.other.announce(each, 600) for each in (A, B)))
+    assert run.call_count == 1
+    first, second = (asyncio.create_task(fresh.other.announce(each, 600)) for each in (A2, C))
+    await asyncio.sleep(0)
+    first.cancel()
+    await second
+    assert await fresh.directory.nodes() == (A, B, C)
+
+
+@in_redis
 async def test_listings_follow_all_releases_and_losses(
     fresh: Opened, kind: str, rigs: Callable[[str], Rig], run_seed: int
 ) -> None:
@@ -283,13 +297,13 @@ async def test_forgetting_a_store_reads_no_other_blocks(
     await fresh.other.withdraw(A.address)
     before = read_stat(rigs(kind), "keyspace_hits")
     await reclaim_orphans(fresh)
-    assert read_stat(rigs(kind), "keyspace_hits") - before < 5 * len(CHAIN)
+    assert read_stat(rigs(kind), "keyspace_hits") - before < 6 * len(CHAIN)
     assert rigs(kind).placements() == num_keys
     assert await fresh.directory.locate(others) == (Replica(B.address, len(others)),)
 
 
 @in_redis
-@pytest.mark.parametrize("earlier_release", ["wrote", "cleaned"])
+@pytest.mark.parametrize("earlier_release", ["wrote", "cleaned", "absent"])
 async def test_a_store_is_forgotten_whole_beside_an_earlier_release(
     fresh: Opened, kind: str, rigs: Callable[[str], Rig], monkeypatch: pytest.MonkeyPatch, earlier_release: str
 ) -> None:
@@ -297,11 +311,17 @@ async def test_a_store_is_forgotten_whole_beside_an_earlier_release(
     monkeypatch.setattr(redis_placements, "_BLOCKS_PER_CLEANUP", 30)
     for each in (A, B):
         await fresh.other.announce(each, 600)
-    await fresh.other.report(InventoryReport(A.address, tuple(BlockKey(key[:15] + b"\0") for key in CHAIN)))
+    # These overflow one packed string, in which they also match at the wrong offsets.
+    keys = tuple(BlockKey(bytes(index % 13) + bytes([index]) + bytes(15 - index % 13)) for index in reversed(range(200)))
+    await fresh.other.report(InventoryReport(A.address, keys))
+    await fresh.other.report(InventoryReport(A.address, removed=keys[::3]))
+    await fresh.other.report(InventoryReport(A.address, keys[-1::-6]))
     tag = fresh.other._find_tag(A.address)
     await fresh.other.withdraw(A.address)
     if earlier_release == "cleaned":
         await fresh.other._link.run(list(redis_placements.cleaning(0, [tag])))
+    elif earlier_release == "absent":
+        monkeypatch.delattr(redis_placements, "cleaning")
     else:
         for server in rigs(kind).data:
             for name in (*server.ask("KEYS", f"*:{tag.hex()}:*"), *server.ask("KEYS", "*:sharded")):

@@ -170,7 +170,7 @@ async def test_a_redis_that_returns_is_repaired_within_a_report_interval(
         let_the_server_age(DEAD_LISTED_SECONDS)
     else:
         assert not await world.router.nodes()
-    await world.let_pass(repaired)
+    await world.let_pass(ANNOUNCE_SECONDS + 1.0 if comes_back == "empty" else repaired)
 
     assert await world.router.nodes() == (successor.info, stays.info)
     assert await world.located(OLD) == set()

@@ -29,6 +29,9 @@ __all__ = ["LocalRank", "connect_ahead", "sends_to"]
 log = logging.getLogger(__name__)
 
 _LIST_SECONDS = 1.0
+# After this many equal listings, the interval grows by this factor. A new engine takes far longer to start.
+_NUM_EQUAL_LISTINGS = 10
+_STABLE_FACTOR = 4
 # Every sidecar lists every node, so in a large fleet each does it less often.
 _NODES_PER_SECOND = 25
 # A peer is visited when its nodes or the local ranks change, and then at intervals that double. That retries failed links and
@@ -68,6 +71,8 @@ class _Sidecar:
 async def connect_ahead(directory: Directory, connector: _Connector, own: NodeAddress) -> None:
     """Keep the connections that hand-offs will need, until cancelled. ``own`` is the address of any local pool."""
     ahead, seconds = _Ahead(connector), _LIST_SECONDS
+    previous: tuple[NodeInfo, ...] = ()
+    num_equal = 0
     try:
         while True:
             await asyncio.sleep(seconds)
@@ -77,7 +82,10 @@ async def connect_ahead(directory: Directory, connector: _Connector, own: NodeAd
                 except KvferryError as error:  # The announcer reports a directory that is down.
                     log.debug("cannot list the peers to connect to: %s", error)
                 else:
-                    seconds = max(_LIST_SECONDS, len(listing) / _NODES_PER_SECOND)
+                    num_equal = num_equal + 1 if listing == previous else 0
+                    previous = listing
+                    factor = _STABLE_FACTOR if num_equal >= _NUM_EQUAL_LISTINGS else 1
+                    seconds = max(factor * _LIST_SECONDS, len(listing) / _NODES_PER_SECOND)
                     ahead.update(ranks, (each for each in listing if each.address.incarnation != own.incarnation))
     finally:
         ahead.update([], ())

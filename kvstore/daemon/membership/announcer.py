@@ -72,8 +72,15 @@ class Announcer:
             else:
                 if failing:
                     log.info("announced again")
-                pause, failing = ANNOUNCE_SECONDS, False
+                pause = self._choose_interval()
+                failing = False
             await wait_for_event(self._changed, pause)
+
+    def _choose_interval(self) -> float:
+        """If that saves round trips, all pools of a sidecar renew their entries at the same moments."""
+        if not getattr(self._directory, "batches_announcements", False):
+            return ANNOUNCE_SECONDS
+        return ANNOUNCE_SECONDS - asyncio.get_running_loop().time() % ANNOUNCE_SECONDS
 
     async def withdraw(self) -> None:
         """Remove the node's entry. If the directory is unreachable, the entry expires instead."""
