@@ -12,6 +12,7 @@ from kvferry.bench.dashboard.config import BenchDashboardConfig
 from kvferry.bench.directory.config import BenchDirectoryConfig
 from kvferry.bench.disk.config import BenchDiskConfig
 from kvferry.bench.eviction.config import BenchEvictionConfig
+from kvferry.bench.fleet.config import BenchFleetConfig
 from kvferry.bench.handoff.config import BenchHandoffConfig
 from kvferry.bench.index.config import BenchIndexConfig
 from kvferry.bench.objects.config import BenchObjectsConfig
@@ -97,6 +98,9 @@ _BENCHES = {
     ),
     "router": _Benchmark(
         "Prefix hit ratio, CPU time and scaling of the router.", BenchRouterConfig, ("--vllm-router vllm-router",)
+    ),
+    "fleet": _Benchmark(
+        "Memory, CPU and stalls of a router over hundreds of instances.", BenchFleetConfig, ("--instances 1000",)
     ),
     "security": _Benchmark("Cost of mTLS, HTTPS and API keys in TTFT and throughput.", BenchSecurityConfig, ("--path shm",)),
     "sglang": _Benchmark(

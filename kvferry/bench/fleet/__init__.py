@@ -1,0 +1,1 @@
+"""The cost of a large fleet to one router and to Redis."""
