@@ -14,7 +14,7 @@ import msgspec
 
 from kvferry.common.metrics import TABLE, Kind, Metric, Metrics
 
-_ROWS = {row.name: row for row in TABLE if "node" in row.labels or row.name == "feature_off"}
+_ROWS = {row.name: row for row in TABLE if "node" in row.labels}
 _SOURCES_PER_CHUNK = 256
 _decode_series = msgspec.json.Decoder(list[tuple[str, list[str]]]).decode
 

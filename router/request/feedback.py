@@ -51,6 +51,7 @@ class Feedback:
         match event:
             case steps.Decoded():
                 if not self._has_token and event.has_token and flight.demand.streams:
+                    flight.demand.release_hashes()
                     self._has_token = True
                     flight.first_token(self._now())
                 if isinstance(output, bytes):

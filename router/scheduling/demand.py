@@ -47,6 +47,11 @@ class Demand:
     prefetched_at: str = ""
     block_hashes: Mapping[int, Sequence[int]] = field(default_factory=dict)
 
+    def release_hashes(self) -> None:
+        """Free the hashes of a request that is streaming, and keep their block sizes. They take an eighth of its body."""
+        if isinstance(self.block_hashes, dict):
+            self.block_hashes.update(dict.fromkeys(self.block_hashes, ()))
+
 
 @dataclass(slots=True)
 class Failures:
