@@ -64,7 +64,7 @@ export function ActionsView() {
       <Panel
         title="Audit log"
         tools={<ActionButton action={{ kind: "erase" }} />}
-        note="Actions through this router, from the dashboard, the CLI or gRPC"
+        note="Actions from the dashboard, the CLI or gRPC"
       >
         <Loaded query={operations}>
           {(data) => <Table columns={OPERATIONS} rows={data.operations} getKey={({ id }) => id} empty={noOperations} />}

@@ -13,7 +13,7 @@ interface Props {
   children: (series: GetTimeSeriesResponse, windowLabel: string) => ComponentChildren;
 }
 
-/** Loads this router's time series for a window that the user selects. */
+/** Loads the time series for a window that the user selects. */
 export function TimeWindow({ title, children }: Props) {
   const seconds = parseOption(useParams().window, WINDOWS, "300");
   const query = useQuery("GetTimeSeries", { windowSeconds: Number(seconds) }, { keepPrevious: true });

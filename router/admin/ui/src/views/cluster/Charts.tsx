@@ -24,7 +24,7 @@ const CHARTS: ChartSpec<TimeSample>[] = [
 
 export function Charts() {
   return (
-    <TimeWindow title="Traffic through this router">
+    <TimeWindow title="Traffic">
       {({ samples }, windowLabel) =>
         samples.every((each) => each.requestsPerSecond === 0) ? (
           <div class="panel">

@@ -68,7 +68,7 @@ function Plots({ series: { samples, stepSeconds, latency } }: { series: GetTimeS
 
 export function Latency() {
   return (
-    <TimeWindow title="Latency through this router">
+    <TimeWindow title="Latency">
       {(series, windowLabel) => (
         <>
           {series.latency?.ttft?.count ? (

@@ -18,7 +18,7 @@ const SOURCES: Record<string, string> = {
   peer: "Other instances",
   objects: "Object store",
 };
-const VIEWPOINTS = { router: "This router's requests", store: "All store lookups" };
+const VIEWPOINTS = { router: "Routed requests", store: "All store lookups" };
 
 function Headline({ savings }: { savings: GetSavingsResponse }) {
   const { instances, health, numProblems } = useOverview();

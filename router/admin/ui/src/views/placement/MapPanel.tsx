@@ -1,12 +1,13 @@
 import type { ComponentChildren } from "preact";
-import { useMemo, useRef } from "preact/hooks";
+import { useEffect, useMemo, useRef, useState } from "preact/hooks";
 import { useOverview } from "../../api/overview";
 import { useQuery } from "../../api/queries";
 import type { BlockMap, Instance, LocatePrefixResponse } from "../../api/schema";
 import { Empty, Legend, Panel } from "../../components/basics";
-import { Filter, Segmented } from "../../components/controls";
+import { Filter, Pager, Segmented } from "../../components/controls";
 import { Loaded } from "../../components/status";
 import { matchesFilter } from "../../lib/collections";
+import { formatCount } from "../../lib/format";
 import { linkWith, type Params, parseOption, useParams } from "../../lib/route";
 import type { Appearance } from "./BlockGrid";
 import { assignTenantColors, COLOR_MODES, type ColorMode, createPalette } from "./cells";
@@ -14,6 +15,7 @@ import { InstanceCard } from "./InstanceCard";
 import { InstanceMap, MAX_ZOOMED_CELLS } from "./InstanceMap";
 
 const MAX_LARGE_CARDS = 9;
+const MAX_CARDS_PER_PAGE = 64;
 
 function usePalette(mode: ColorMode, maps: BlockMap[] | undefined) {
   const tenantColors = useRef(new Map<string, string>());
@@ -36,17 +38,29 @@ function parseZoom(instance: Instance, params: Params) {
 }
 
 function Cards({ instances, ...rest }: Appearance & { instances: Instance[]; maps: BlockMap[]; isCompact: boolean }) {
+  const [wantedPage, setPage] = useState(0);
+  useEffect(() => setPage(0), [rest.located?.key]);
   if (instances.length === 0) return <Empty title="No instance matches the filter" />;
   // In a large cluster, degraded instances and the longest matches must not be below the fold.
   const matches = new Map(rest.located?.matches.map((each) => [each.instance, each.numCachedBlocks]));
   const rank = ({ name, state }: Instance) => (state === "ready" ? (matches.get(name) ?? 0) : Number.MAX_SAFE_INTEGER);
   const ordered = rest.isCompact ? instances.toSorted((a, b) => rank(b) - rank(a)) : instances;
+  const page = Math.min(wantedPage, Math.ceil(ordered.length / MAX_CARDS_PER_PAGE) - 1);
+  const start = page * MAX_CARDS_PER_PAGE;
+  const end = Math.min(start + MAX_CARDS_PER_PAGE, ordered.length);
   return (
-    <div class={rest.isCompact ? "cards compact" : "cards"}>
-      {ordered.map((each) => (
-        <InstanceCard key={each.name} instance={each} {...rest} />
-      ))}
-    </div>
+    <>
+      <div class={rest.isCompact ? "cards compact" : "cards"}>
+        {ordered.slice(start, end).map((each) => (
+          <InstanceCard key={each.name} instance={each} {...rest} />
+        ))}
+      </div>
+      <Pager
+        label={`${start + 1}–${end} of ${formatCount(ordered.length)}`}
+        onPrevious={page > 0 ? () => setPage(page - 1) : undefined}
+        onNext={end < ordered.length ? () => setPage(page + 1) : undefined}
+      />
+    </>
   );
 }
 

@@ -127,9 +127,7 @@ export function RequestDetail({ id }: { id: string }) {
               {request ? (
                 <Summary request={request} descriptions={missDescriptions} />
               ) : (
-                <Notice tone="info">
-                  This router has no timings for the request. It is still running, is too old, or went through another router.
-                </Notice>
+                <Notice tone="info">There are no timings for the request. It is still running, or is too old.</Notice>
               )}
               <h3>Cache lookups</h3>
               {lookups.length === 0 ? (

@@ -89,8 +89,7 @@ export function RequestsView() {
       <Empty title="No request matches the filters" />
     ) : (
       <Empty title="No requests yet">
-        Requests to this router's <code>/v1</code> API appear here when they finish. The overview also counts those of other
-        routers.
+        Requests to the <code>/v1</code> API appear here when they finish.
       </Empty>
     );
   return (
