@@ -35,7 +35,8 @@ async def send_turn(router, chat, turn):
     """Return the prefill instance."""
     messages = []
     for index in range(2 * turn + 1):
-        messages.append({"role": ("user", "assistant")[index % 2], "content": f"chat {chat}, message {index}. " * 50})
+        role = ("user", "assistant")[index % 2]
+        messages.append({"role": role, "content": f"chat {chat}, message {index}. " * 50})
     response = await router.http.post("/v1/chat/completions", json={"model": "m", "messages": messages})
     return response.raise_for_status().json()["kvferry"]["prefill"]
 

@@ -191,6 +191,7 @@ async def test_prefill_is_not_asked_to_repeat_the_prompt(logprobs):
     [
         ({}, {}, "no_cache_reports"),
         ({}, {"image_data": "AAAA"}, "media"),
+        ({}, {"text": ["a", "b"]}, "unsupported"),
         ({"disable_radix_cache": True}, {}, None),
     ],
 )

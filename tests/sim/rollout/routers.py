@@ -37,7 +37,7 @@ class Router:
         self._directory = Connection(world.directory, clock)
         # Routers that have only URLs have no directory to share.
         store = self._directory if plan.is_discovered else None
-        with mock.patch("kvferry.router.fleet.cluster.open_store", lambda _: store):
+        with mock.patch("kvferry.router.fleet.cluster.open_store", return_value=store):
             self.cluster = Cluster(self._directory, Channels(clock, 60), clock, Metrics())
         self.cluster.shared.router_id = f"router-{len(world.routers):02}"
         self.cluster.rng = Random(world.rng.random())
