@@ -89,6 +89,7 @@ class Sandbox:
         seconds = spec[kind].get("timeoutSeconds", 1)
         try:
             if "exec" in spec[kind]:
+                seconds += 20  # Entering a container starts an interpreter here, which is slow on a busy machine.
                 return self.containers[spec["name"]].execute(spec[kind]["exec"]["command"], seconds).returncode == 0
             probe = spec[kind]["httpGet"]
             [port] = [port["containerPort"] for port in spec["ports"] if port["name"] == probe["port"]]

@@ -50,7 +50,9 @@ class Container:
         return process
 
     def execute(self, command, seconds=300):
-        return subprocess.run(self._wrap(command), capture_output=True, text=True, timeout=seconds, check=False)
+        return subprocess.run(
+            self._wrap(command), capture_output=True, text=True, timeout=seconds, check=False, start_new_session=True
+        )
 
     def read_status(self, field):
         return re.search(rf"^{field}:\s+(\S+)", Path(f"/proc/{self.process.pid}/status").read_text(), re.MULTILINE)[1]
@@ -74,7 +76,8 @@ class Runtime:
         self.folder, self.stack, self.containers = folder, stack, []
         self.images = {}  # by Dockerfile target
         self.trees = {}  # By image tag: the source tree that replaces this checkout.
-        self.mock_vllm = None  # A script that replaces vLLM.
+        self.pythons = dict(ENGINE_PYTHONS)
+        self.vllm_script = None  # It replaces the command vllm.
         self.on_close = contextlib.ExitStack()  # The owner closes this before ``stack``.
         self._numbers = itertools.count()
         self._networks = {}
@@ -146,7 +149,7 @@ class Runtime:
 
     def _mount_host(self, target, tree):
         """Return the mounts that stand in for an image."""
-        python = Path(sys.executable if self.mock_vllm else ENGINE_PYTHONS.get(target, sys.executable))
+        python = Path(self.pythons.get(target, sys.executable))
         python = python.parent.resolve() / python.name  # The environment may be a link out of the checkout.
         shared = (*_SYSTEM_DIRECTORIES, tree, sys.base_prefix, python.parents[1])
         return {path: (path, True) for path in shared if Path(path).exists()} | {"/image": (self._create_image(python), True)}
@@ -154,9 +157,9 @@ class Runtime:
     def _create_image(self, python):
         image = self.create_directory()
         entry_points = dict(_ENTRY_POINTS)
-        if self.mock_vllm:
-            shutil.copy(self.mock_vllm, image / "mock_vllm.py")
-            entry_points["vllm"] = "/image/mock_vllm.py"
+        if self.vllm_script:
+            shutil.copy(self.vllm_script, image / "serve.py")
+            entry_points["vllm"] = "/image/serve.py"
         for name, arguments in entry_points.items():
             (image / name).write_text(f'#!/bin/sh\nexec "{python}" {arguments} "$@"\n')
             (image / name).chmod(0o755)

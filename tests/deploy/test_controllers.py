@@ -3,6 +3,7 @@
 import compileall
 import os
 import re
+import shutil
 import signal
 import time
 from pathlib import Path
@@ -18,6 +19,7 @@ from tests.deploy.enter import CAPABILITIES
 from tests.deploy.helm import decode
 from tests.deploy.serving import CPU_ENVIRONMENT, needs_vllm
 from tests.deploy.test_pods import RDMA, build_vllm_values
+from tests.vllm import forking
 
 pytestmark = pytest.mark.timeout(3000)
 RELEASE = "4d4d3033"
@@ -26,10 +28,15 @@ VALUES = {"model": {"name": "tiny"}, "sidecar": {"args": ["--pool-bytes=32MiB"]}
 RELEASED_IMAGE = {"image": {"registry": "registry.example.com", "tag": RELEASE}}
 
 
+def start_with_mocks(runtime, num_nodes):
+    runtime.pythons.clear()
+    runtime.vllm_script = mock_vllm.__file__
+    return Cluster(runtime, num_nodes)
+
+
 @pytest.fixture
 def cluster(runtime):
-    runtime.mock_vllm = Path(mock_vllm.__file__)
-    return Cluster(runtime)
+    return start_with_mocks(runtime, num_nodes=2)
 
 
 @pytest.fixture
@@ -113,8 +120,7 @@ def test_scaling_a_drain_and_the_loss_of_redis(cluster):
 
 @pytest.mark.extended
 def test_stateful_set_on_the_host_network_with_an_init_container(runtime):
-    runtime.mock_vllm = Path(mock_vllm.__file__)
-    cluster = Cluster(runtime, num_nodes=4)  # An engine takes its host's ports.
+    cluster = start_with_mocks(runtime, num_nodes=4)  # An engine takes its host's ports.
     for index in range(2):
         volume = {"capacity": {"storage": "1Gi"}, "accessModes": ["ReadWriteOnce"], "hostPath": {"path": "/unused"}}
         cluster.api.create("/api/v1/persistentvolumes", {"metadata": {"name": f"cache-{index}"}, "spec": volume})
@@ -147,7 +153,7 @@ def test_pods_do_not_wait_for_replacements_that_will_not_come(cluster):
 @pytest.mark.extended
 def test_upgrade_over_vllm(runtime, released_chart, model):
     cluster = Cluster(runtime)
-    values = build_values(model)
+    values = prepare_vllm(runtime, model)
     cluster.api.install(cluster.namespace, values | RELEASED_IMAGE, chart=released_chart)
     lengths = (4, 60)
     answers = compute_answers(model, lengths)
@@ -163,7 +169,7 @@ def test_upgrade_over_vllm(runtime, released_chart, model):
 def test_hung_vllm_is_restarted_and_a_paused_one_is_not(runtime, model):
     cluster = Cluster(runtime)
     settings = {"VLLM_EXECUTE_MODEL_TIMEOUT_SECONDS": "10", "VLLM_SERVER_DEV_MODE": "1"}
-    cluster.install(build_values(model, **settings) | scale(router=1, prefill=0))
+    cluster.install(prepare_vllm(runtime, model, **settings) | scale(router=1, prefill=0))
     [pod] = cluster.list_pods("decode")
     key = decode(cluster.get("Secret", "kvferry-auth"), "engine-api-key")
     headers = {"authorization": f"Bearer {key}"}
@@ -180,8 +186,19 @@ def test_hung_vllm_is_restarted_and_a_paused_one_is_not(runtime, model):
     cluster.settle()  # The router is ready only if it can use the engine.
 
 
-def build_values(model, **variables):
+def prepare_vllm(runtime, model, **variables):
+    """Make the engine image start vLLM quickly, and return the chart's values for it."""
+    runtime.vllm_script = forking.__file__
+    # The model then runs in the engine core's process, as it does on one GPU.
+    variables |= {"VLLM_ENABLE_V1_MULTIPROCESSING": "0", "VLLM_CACHE_ROOT": "/cache"}
     values = VALUES | build_vllm_values(model, CPU_ENVIRONMENT | variables)
+    # vLLM starts one process less if it has seen the model's class before.
+    cache = runtime.create_directory(0o777)
+    if (known := Path.home() / ".cache/vllm/modelinfos").exists():
+        copy = shutil.copytree(known, cache / known.name, copy_function=shutil.copyfile)
+        copy.chmod(0o777)
+    values["pod"]["volumes"].append({"name": "shared", "hostPath": {"path": str(cache)}})
+    values["engine"]["volumeMounts"].append({"name": "shared", "mountPath": "/cache"})
     del values["drainSeconds"]
     values["engine"]["connector"] = {"staging_bytes": "32Mi"}
     return values

@@ -56,9 +56,11 @@ def wait(prefix, seconds, own):
     while time.monotonic() < deadline:
         if not is_serving(own):
             return "this engine does not serve"
-        if any(map(is_staying, (resolve(f"{prefix}-ready") or set()) - {own})):
+        ready = (resolve(f"{prefix}-ready") or set()) - {own}
+        if any(map(is_staying, ready)):
             time.sleep(min(DISCOVERY_SECONDS, seconds))
-            return "another pod is ready"
+            if any(map(is_staying, ready)):  # A pod that was deleted together with this one shows that only now.
+                return "another pod is ready"
         pods = resolve(f"{prefix}-all")
         if pods == set():
             return "the pool was deleted"
