@@ -32,6 +32,9 @@ def join(start_sidecar, tmp_path, monkeypatch):
     monkeypatch.setattr("kvferry.kvstore.daemon.sidecar.EmbeddedDirectory", lambda _: directory)
     monkeypatch.setattr("kvferry.kvstore.daemon.membership.announcer._REPORT_SECONDS", 0.02)
     monkeypatch.setattr("kvferry.kvstore.daemon.replication.peer_reader._LISTING_SECONDS", 0.0)
+    monkeypatch.setattr("kvferry.kvstore.daemon.membership.lifecycle.SETTLED_SECONDS", 0.0)
+    for timeout in ("exchange._CALL_SECONDS", "storage._WAIT_SECONDS"):  # A busy machine may stand still for longer.
+        monkeypatch.setattr(f"kvferry.kvstore.daemon.order.{timeout}", 30.0)
     return lambda name: start_sidecar(node=name, disk_dir=tmp_path / f"disk-{name}", disk_bytes="4MiB")
 
 

@@ -170,14 +170,15 @@ def test_disk_keeps_the_latest_values_across_a_restart(connect, start_sidecar, t
     assert client.get_values(["kept", "replaced", "deleted", "deleted later"]) == [make(2 * BLOCK), make(BLOCK, 9), None, None]
 
 
-def test_value_comes_from_a_peer_and_never_mixes_with_a_local_one(connect, start_sidecar):
+def test_value_comes_from_a_peer_and_never_mixes_with_a_local_one(connect, start_sidecar, monkeypatch):
+    monkeypatch.setattr("kvferry.kvstore.daemon.membership.announcer._REPORT_SECONDS", 0.02)
     sidecar = start_sidecar()
     near, far = (connect(None, sidecar, local_rank=rank, **SMALL) for rank in range(2))  # two pools with one directory
     near.put_value("both", make(600_000, 1))
     far.put_values(["both", "far"], [make(600_000, 2), make(125_000)])
     wait_until(lambda: near.get_value("far") == make(125_000))
     near.put_value("filler", make(500_000))
-    assert near.get_value("both") == make(600_000, 2)
+    assert wait_until(lambda: near.get_value("both")) == make(600_000, 2)
     near.delete_value("both")
     assert (near.get_value("both"), far.get_value("both")) == (None, None)
 

@@ -12,7 +12,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 
 from kvferry.common.waiting import wait_for_event
-from kvferry.errors import KvferryError, OverloadedError, PeerUnavailableError, ProtocolError
+from kvferry.errors import DeadlineExceededError, KvferryError, OverloadedError, PeerUnavailableError, ProtocolError
 from kvferry.kvstore.daemon.order.state import Order
 from kvferry.kvstore.daemon.order.storage import Storage
 from kvferry.kvstore.directory import Directory
@@ -36,6 +36,7 @@ _NODES_PER_SECOND = 25
 _CALLS_PER_SECOND = 100
 _MAX_BATCH_SECONDS = 2.0
 _NUM_RELAYS = 3
+_NUM_START_RETRIES = 2
 _PAGE_ROWS = 8192
 _PAGE_FLOOR_BYTES = 1 << 20
 _FLOOR_BYTES = 64
@@ -190,6 +191,10 @@ class Exchange:
         await self.refresh_peers()
         preceding = self._list_ring()[-2 * _NUM_RELAYS :]
         await self.send_to(preceding, wants_news=True)
+        for _ in range(_NUM_START_RETRIES):
+            if all(peer.error for peer in preceding):  # A busy peer may be the only one that knows of an erase.
+                slow = [peer for peer in preceding if isinstance(peer.error, DeadlineExceededError | OverloadedError)]
+                await self.send_to([peer for peer in slow if peer.pools], wants_news=True)
         self._has_floors.set()
         finished_at = self._now()
         await self._uses_values.wait()
@@ -274,7 +279,9 @@ class Exchange:
             async with asyncio.timeout(_CALL_SECONDS * 0.7):
                 await self._send(peer)
                 return False
-        return peer.sent.ends != before
+        if peer.sent.ends == before:
+            raise OverloadedError(f"{self._address.node} could not send its news in time", hint="Retry.")
+        return True
 
     async def _send(self, peer: Peer, *, wants_news: bool = False) -> None:
         deadline = self._now() + _CATCH_UP_SECONDS
