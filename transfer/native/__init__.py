@@ -6,7 +6,7 @@ the peer of the other.
 In the core, ``endpoint.cpp`` owns the links, which have a folder for each path (``shm``, ``tcp``, ``rdma``) and share ``common``.
 Their work runs as tasks of ``common/reactor.cpp``, on threads that the whole process shares.
 ``doorbell.cpp`` is the ring between an engine and its sidecar, ``baselines.cpp`` serves benchmarks, and ``bindings`` is the API.
-``relay`` forwards the router's streams.
+``relay`` forwards the router's streams. ``pool`` has the per-block state of the sidecar's pools.
 ``prompts`` scans the router's JSON bodies, hashes their tokens and compares them with recent prompts.
 """
 
@@ -99,6 +99,8 @@ if TYPE_CHECKING:
     )
     from kvferry.transfer.native._core import Prompt as Prompt
     from kvferry.transfer.native.fallback import Doorbell, Endpoint, Link, checksums, copy, create_doorbell, create_ring
+
+    block_state: object  # kvstore/native_pool.pyi describes it.
 else:
     _chosen, DETAIL = _select_implementation()
     Doorbell = _chosen.Doorbell
@@ -118,6 +120,7 @@ else:
     copy_and_hash = getattr(_chosen, "copy_and_hash", None)
     open_block_window = getattr(_chosen, "open_block_window", None)
     open_strided_window = getattr(_chosen, "open_strided_window", None)
+    block_state = getattr(_chosen, "pool", None)
     prompts = getattr(_chosen, "prompts", None)
     receive_now = getattr(_chosen, "receive_now", None)
     send_now = getattr(_chosen, "send_now", None)

@@ -61,6 +61,7 @@ void bind_doorbell(nb::module_& m);
 void bind_endpoint(nb::module_& m);
 void bind_link(nb::module_& m);
 void bind_poller(nb::module_& m);
+void bind_pool(nb::module_& m);
 void bind_prompts(nb::module_& m);
 void bind_relay(nb::module_& m);
 void bind_sockets(nb::module_& m);
