@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Container, Sequence
 from dataclasses import dataclass
 from itertools import count
 
-from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
+from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace, get_tenant
 from kvferry.kvstore.hold_steps import HoldState
 from kvferry.types import BlockId, BlockState, OwnerId, Pin
 
@@ -31,6 +31,7 @@ class Block:
         used_at: Time of the latest release.
         retained_until: Time until which the block is protected from eviction, or 0.
         may_be_sampled: False once the hit predictor has found that it does not follow this key.
+        acquired_at: When the block left the adaptive policy, on that policy's clock, or 0 if it has never been in it.
     """
 
     id: BlockId
@@ -50,6 +51,7 @@ class Block:
     hits: int = 0
     retained_until: float = 0.0
     may_be_sampled: bool = True
+    acquired_at: float = 0.0
 
     def judged(self) -> BlockState:
         """Return the state that the writer and the reference counts imply."""
@@ -58,6 +60,18 @@ class Block:
         if self.holders == self.quarantined:
             return BlockState.QUARANTINED
         return BlockState.OWNED if self.holders == 1 and self.writer is not None else BlockState.LEASED
+
+    def is_idle(self, now: float, seconds: float, limited: Container[Namespace]) -> bool:
+        """Return whether it has been cached for ``seconds`` without a hit or protection, and its tenant is not ``limited``."""
+        return (
+            not self.uses
+            and self.key is not None
+            and self.state is BlockState.FREE
+            and self.pin is None
+            and not self.retained_until
+            and now - self.used_at >= seconds
+            and get_tenant(self.namespace) not in limited
+        )
 
 
 @dataclass(slots=True, eq=False)
@@ -88,6 +102,12 @@ class Hold:
     is_unlinked: bool = False
     is_joint: bool = False
 
+    def append(self, blocks: Sequence[BlockId]) -> None:
+        """Add newly allocated blocks."""
+        self.places.update(zip(blocks, count(len(self.blocks))))
+        self.blocks += blocks
+        self.keys += [None] * len(blocks)
+
     def index_blocks(self) -> dict[BlockId, int]:
         """Return the index of each block, including the shared ones."""
         return dict(zip(self.blocks, count()))
@@ -104,9 +124,7 @@ def check(blocks: Sequence[Block], holds: dict[OwnerId, Hold], counts: Counter[B
     """
     held, quarantined, written = [0] * len(blocks), [0] * len(blocks), [False] * len(blocks)
     for owner, hold in holds.items():
-        places = dict(zip(hold.blocks[hold.shared :], count(hold.shared)))
-        if not len(set(hold.blocks)) == len(hold.blocks) == len(hold.keys) >= hold.shared or hold.places != places:
-            raise AssertionError(f"{owner}: the hold's blocks, places and keys disagree: {hold}")
+        check_hold(owner, hold)
         is_quarantined = hold.state is HoldState.QUARANTINE
         for block in hold.blocks:
             held[block] += 1
@@ -132,6 +150,13 @@ def check(blocks: Sequence[Block], holds: dict[OwnerId, Hold], counts: Counter[B
     empty = [entry.id for entry in blocks if entry.key is None and entry.state is BlockState.FREE]
     holds_true(sorted(plain) == empty, "the free list must contain each empty block once")
     holds_true(all(counts[state] == states.count(state) for state in BlockState), "the state counts must match the blocks")
+
+
+def check_hold(owner: OwnerId, hold: Hold) -> None:
+    """Raise AssertionError unless the fields of a hold agree with each other."""
+    places = dict(zip(hold.blocks[hold.shared :], count(hold.shared)))
+    if not len(set(hold.blocks)) == len(hold.blocks) == len(hold.keys) >= hold.shared or hold.places != places:
+        raise AssertionError(f"{owner}: the hold's blocks, places and keys disagree: {hold}")
 
 
 def _describe_mismatch(blocks: Sequence[Block], holds: dict[OwnerId, Hold]) -> str:

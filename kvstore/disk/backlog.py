@@ -7,10 +7,11 @@ check the journal after each copy, because a block that was evicted meanwhile ma
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from itertools import chain, islice
+from itertools import islice
 
-from kvferry.keys import BlockKey
+from kvferry.keys import KEY_BYTES, BlockKey
 from kvferry.kvstore.pool.journal import Changes, Removal, Removed, Stored
+from kvferry.kvstore.pool.key_map import create_key_map
 
 __all__ = ["Backlog"]
 
@@ -18,16 +19,19 @@ __all__ = ["Backlog"]
 class Backlog:
     """A FIFO write queue. Evicted blocks are dropped from it, so it never outgrows the pool.
 
-    The newest ``spared`` blocks are held back, which implements write-back caching.
+    The newest ``spared`` blocks are held back, which implements write-back caching. ``find_parent`` saves the memory for their
+    parents, which it looks up in the pool.
     """
 
-    def __init__(self, spared: int = 0) -> None:
+    def __init__(self, spared: int = 0, find_parent: Callable[[BlockKey], BlockKey | None] | None = None) -> None:
+        self._find_parent = find_parent
         self._spared = spared
         self.position = -1
         """Journal position of the first change that has not been applied."""
         self.missed = 0
         """Number of blocks that were evicted before they could be written."""
-        self._waiting: dict[BlockKey, Stored] = {}
+        self._waiting = create_key_map(0 if find_parent else KEY_BYTES)
+        self._offered: dict[BlockKey, Stored] = {}  # the waiting blocks that next() has returned
         self._urgent: dict[BlockKey, Stored] = {}
 
     def __len__(self) -> int:
@@ -41,7 +45,8 @@ class Backlog:
     def hurry(self, blocks: Iterable[Stored]) -> None:
         """Queue blocks of the pool before all others, and do not hold them back."""
         for block in blocks:
-            self._urgent[block.key] = self._waiting.pop(block.key, block)
+            self._waiting.pop(block.key)
+            self._urgent[block.key] = self._offered.pop(block.key, block)
 
     def hold_back_none(self) -> None:
         """Make every block due, from now on."""
@@ -51,24 +56,32 @@ class Backlog:
         """Apply the pool's changes since :attr:`position`. ``written`` returns whether a key is already on disk."""
         self.position = changes.position
         if changes.anew:
-            self._waiting.clear()
+            self._waiting = create_key_map(0 if self._find_parent else KEY_BYTES)
+            self._offered.clear()
         for event in changes.events:
             key = event.key
             if isinstance(event, Removed):
-                was_waiting = (self._waiting.pop(key, None) or self._urgent.pop(key, None)) is not None
+                self._offered.pop(key, None)
+                was_waiting = self._waiting.pop(key) is not None or self._urgent.pop(key, None) is not None
                 self.missed += was_waiting and event.why not in (Removal.ASKED, Removal.EXPIRED)
             elif not written(key) and key not in self._urgent:
-                self._waiting[key] = event
+                self._waiting.put(key, b"" if self._find_parent else event.parent or b"")
 
     def next(self, most: int) -> tuple[Stored, ...]:
         """Return up to ``most`` of the oldest blocks, leaving them queued."""
-        return tuple(islice(chain(self._urgent.values(), self._waiting.values()), max(0, min(most, self.num_due))))
+        num_blocks = max(0, min(most, self.num_due))
+        blocks = list(islice(self._urgent.values(), num_blocks))
+        for key in self._waiting.list_oldest(num_blocks - len(blocks)):
+            parent = self._find_parent(key) if self._find_parent else self._waiting.get(key)
+            blocks.append(self._offered.setdefault(key, Stored(key, BlockKey(parent) if parent else None)))
+        return tuple(blocks)
 
     def unchanged(self, block: Stored) -> bool:
         """Return whether the block has stayed in the pool since :meth:`next` returned it."""
-        return (self._waiting.get(block.key) or self._urgent.get(block.key)) is block
+        return (self._offered.get(block.key) or self._urgent.get(block.key)) is block
 
     def done(self, block: Stored) -> None:
         """Remove a block that was written or skipped."""
-        self._waiting.pop(block.key, None)
+        self._waiting.pop(block.key)
+        self._offered.pop(block.key, None)
         self._urgent.pop(block.key, None)

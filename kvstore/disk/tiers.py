@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+import sys
+from collections.abc import Callable, Iterator, Sequence
 from typing import Protocol
 
 from kvferry.keys import BlockKey
@@ -23,6 +24,8 @@ class Pool(Protocol):
     def position(self) -> int: ...
 
     def changes(self, position: int) -> Changes: ...
+
+    def read_changes(self, position: int, max_events: int) -> Changes: ...
 
     def find(self, keys: Sequence[BlockKey]) -> tuple[BlockId | None, ...]: ...
 
@@ -53,15 +56,26 @@ class Tiers:
         """The pool's current journal position."""
         return self.pool.position
 
+    @property
+    def has_disk_changes(self) -> bool:
+        return self._position != self.disk.journal.position
+
     def changes(self, position: int) -> Changes:
         """Return the changes in both tiers since the pool's journal ``position``.
 
         After a resync, or once ``disk.reported`` was cleared, blocks already on disk arrive in one batch per call, so that a
         large disk does not stall the event loop. An event may repeat, but it always reflects the current state.
         """
+        return self._merge(self.pool.changes, position, sys.maxsize)
+
+    def read_changes(self, position: int, max_events: int) -> Changes:
+        """Like :meth:`changes`, but read about ``max_events`` of each journal."""
+        return self._merge(lambda start: self.pool.read_changes(start, max_events), position, max_events)
+
+    def _merge(self, read_pool: Callable[[int], Changes], position: int, max_events: int) -> Changes:
         disk = self.disk
-        written = disk.journal.since(self._position)
-        changes = self.pool.changes(position if written is not None else -1)
+        written = disk.journal.since(self._position, max_events)
+        changes = read_pool(position if written is not None else -1)
         if written is None or changes.anew:
             written = Changes(disk.journal.position, ())
             self._listing = list_by_value(disk, _MAX_LISTED)

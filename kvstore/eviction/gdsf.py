@@ -16,6 +16,7 @@ from itertools import count
 from kvferry.keys import BlockKey
 from kvferry.kvstore.eviction.policy import Policy
 from kvferry.kvstore.holds import Block
+from kvferry.kvstore.native_pool import Table
 
 __all__ = ["Gdsf"]
 
@@ -68,4 +69,8 @@ class Gdsf(Policy):
         return evicted
 
     def __len__(self) -> int:
-        return len(self._sequences)
+        return self._table.num_evictable if self._table else len(self._sequences)
+
+    def delegate(self, table: Table) -> None:
+        super().delegate(table)
+        table.use_gdsf(self._cost_per_position)

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import math
 from collections import OrderedDict
 from collections.abc import Iterable
 
 from kvferry.kvstore.eviction.policy import Policy
 from kvferry.kvstore.holds import Block
+from kvferry.kvstore.native_pool import Table
 
 __all__ = ["Lru"]
 
@@ -28,4 +30,8 @@ class Lru(Policy):
         return [self._added.popitem(last=False)[0] for _ in range(min(count, len(self._added)))]
 
     def __len__(self) -> int:
-        return len(self._added)
+        return self._table.num_evictable if self._table else len(self._added)
+
+    def delegate(self, table: Table) -> None:
+        super().delegate(table)
+        table.use_lru(math.inf)

@@ -10,6 +10,7 @@ from numpy.typing import NDArray
 
 from kvferry.keys import BlockKey
 from kvferry.kvstore.holds import Block
+from kvferry.kvstore.native_pool import Table
 
 __all__ = ["Policy"]
 
@@ -20,11 +21,15 @@ class Policy(ABC):
     A block must never be evicted before its descendants. Using a block also uses its ancestors, so the pool guarantees that
     ancestors have at least the block's ``uses`` and are added after it.
 
+    The built-in policies hand their queues to the native core (:meth:`delegate`). For any other, including their subclasses, the
+    pool keeps a Python object per block.
+
     Attributes:
         class_shape: For a policy that learns, the number of values of each feature by which it classifies blocks.
     """
 
     class_shape: tuple[int, ...] = ()
+    _table: Table | None = None
 
     @abstractmethod
     def add(self, blocks: Iterable[Block], now: float) -> None:
@@ -51,6 +56,12 @@ class Policy(ABC):
         Only a policy that may evict the latest blocks first needs to act on this. The largest request counts.
         """
 
+    def count_miss(self, keys: Sequence[BlockKey], num_found: int) -> None:  # noqa: B027 - optional
+        """Learn of a lookup that found only the first ``num_found`` of its keys. The others may never be stored again."""
+
+    def expect_values(self) -> None:  # noqa: B027 - optional
+        """Learn that the pool is storing a value: a chain that is useless unless it is whole."""
+
     def find_class(self, key: BlockKey) -> int:
         """Return the class of a block that is cached or was evicted recently, as a flat index into ``class_shape``."""
         return 0
@@ -70,3 +81,15 @@ class Policy(ABC):
     def next_expiry(self) -> float | None:
         """Return the next time at which a block expires, or None."""
         return None
+
+    # Only for the built-in policies.
+
+    def delegate(self, table: Table) -> None:
+        """Let the core order the blocks of an empty table. The pool then passes no blocks to this object."""
+        self._table = table
+
+    def follow_release(self, now: float) -> None:  # noqa: B027 - optional
+        """Learn that the core may have made blocks evictable."""
+
+    def prepare_eviction(self, count: int) -> None:  # noqa: B027 - optional
+        """Learn that ``count`` blocks are about to be evicted."""

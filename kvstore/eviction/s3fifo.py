@@ -17,6 +17,7 @@ from itertools import islice, takewhile
 from kvferry.keys import BlockKey
 from kvferry.kvstore.eviction.policy import Policy
 from kvferry.kvstore.holds import Block
+from kvferry.kvstore.native_pool import Table
 
 __all__ = ["S3Fifo"]
 
@@ -77,7 +78,11 @@ class S3Fifo(Policy):
         return evicted
 
     def __len__(self) -> int:
-        return len(self._small) + len(self._main)
+        return self._table.num_evictable if self._table else len(self._small) + len(self._main)
+
+    def delegate(self, table: Table) -> None:
+        super().delegate(table)
+        table.use_s3fifo(self._max_small, self._max_ghosts)
 
     def _count_small_victims(self, count: int) -> int:
         """Return how many of the next ``count`` evictions are certain to come from the small queue."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from kvferry.kvstore.eviction.lru import Lru
 from kvferry.kvstore.holds import Block
+from kvferry.kvstore.native_pool import Table
 
 __all__ = ["Ttl"]
 
@@ -23,3 +24,7 @@ class Ttl(Lru):
 
     def next_expiry(self) -> float | None:
         return next(iter(self._added.values())) + self._seconds if self._added else None
+
+    def delegate(self, table: Table) -> None:
+        super().delegate(table)
+        table.use_lru(self._seconds)

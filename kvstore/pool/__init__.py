@@ -1,8 +1,11 @@
 """Allocates the blocks of one arena and keeps its prefix cache. Pure package.
 
-``allocator`` has :class:`BlockPool`, which is built from ``free_runs``, ``deadlines``, ``quotas`` and ``cache``. The cache keeps
-its blocks in a ``tree``, which ``chains`` walks, and the retained ones in ``retention``. ``journal`` logs its changes, and
-``idle`` finds its cold blocks. ``prefixes`` serves lookups. ``pin_file`` is the format in which pins outlive the sidecar.
+``allocator`` has :class:`BlockPool`, which tracks holds and their ``deadlines``. The state of the blocks is in a ``table``,
+usually the ``native`` one. ``object_table`` is its pure-Python counterpart, built from ``free_runs``, ``quotas`` and ``cache``.
+That keeps its blocks in a ``tree``, which ``chains`` walks and ``prefixes`` searches, and the retained ones in ``retention``.
+
+``journal`` logs a pool's ``changes``, and ``idle`` finds its cold blocks. ``pin_file`` is the format in which pins outlive the
+sidecar. ``key_map`` is for other state that grows with a pool.
 
 ``prompts``, ``block_map``, ``misses`` and ``key_links`` explain a pool's contents to ``kvferry blocks`` and the dashboard.
 """

@@ -1,4 +1,4 @@
-"""Block allocator and prefix cache for one arena. It tracks which owner holds each block, and until when.
+"""Tracks which owner holds each block of one arena, and until when. A ``table`` keeps the state of the blocks themselves.
 
 Each block is in exactly one state (invariant I3)::
 
@@ -18,33 +18,37 @@ also pins its ancestors. A namespace at its quota evicts its own cached blocks f
 from __future__ import annotations
 
 import contextlib
-from collections import Counter
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from dataclasses import replace
 from types import MappingProxyType
 
 from kvferry.common.protocol.block_tables import to_mask
 from kvferry.control import Acquired
 from kvferry.errors import OutOfBlocksError, ProtocolError
-from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace, get_tenant
+from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
+from kvferry.kvstore import native_pool
 from kvferry.kvstore.eviction import Policy
 from kvferry.kvstore.eviction.s3fifo import S3Fifo
 from kvferry.kvstore.hold_steps import Event, HoldState, follow
-from kvferry.kvstore.holds import Block, Hold, check
-from kvferry.kvstore.pool.cache import Cache
+from kvferry.kvstore.holds import Block, Hold
+from kvferry.kvstore.pool.chains import stored_prefix
+from kvferry.kvstore.pool.changes import read_changes, take_snapshot
 from kvferry.kvstore.pool.deadlines import Deadlines
-from kvferry.kvstore.pool.free_runs import FreeRuns
 from kvferry.kvstore.pool.journal import Changes, Removal
-from kvferry.kvstore.pool.prefixes import Prefix
+from kvferry.kvstore.pool.native.table import NativeTable
+from kvferry.kvstore.pool.object_table import ObjectTable
 from kvferry.kvstore.pool.quotas import Quotas
-from kvferry.kvstore.pool.tree import Tree
-from kvferry.node import Holding, ranges_of
-from kvferry.types import BlockId, BlockState, OwnerId, Pin, PoolCounts
+from kvferry.kvstore.pool.table import BlockTable
+from kvferry.kvstore.pool.tree import SCAN_BLOCKS, Tree
+from kvferry.node import Holding
+from kvferry.types import BlockId, OwnerId, Pin, PoolCounts
 
 __all__ = ["BlockPool"]
 
 # Each eviction frees this extra fraction of the pool, so that isolated free blocks can merge into runs. In a long-running full
 # pool of 10,000 blocks, a 100-block allocation then spans 15 runs instead of 68.
 _EXTRA_EVICTION_FRACTION = 1 / 256
+_MAX_EXTRA_EVICTIONS = 1024  # This bounds the time of one allocation in a large pool.
 
 # A lower tier may lag behind by this fraction of the blocks that it does not hold back.
 _COPY_WINDOW_FRACTION = 1 / 4
@@ -58,82 +62,78 @@ class BlockPool:
 
     def __init__(self, blocks: int, policy: Policy | None = None, quotas: Mapping[Namespace, int] = MappingProxyType({})) -> None:
         """Create a pool of ``blocks`` blocks. ``policy`` defaults to S3-FIFO, and ``quotas`` are block limits per namespace."""
-        self._blocks = [Block(BlockId(block)) for block in range(blocks)]
-        self._counts: Counter[BlockState] = Counter({BlockState.FREE: blocks})
+        self._size = blocks
         self._holds: dict[OwnerId, Hold] = {}
         # Claims (blocks, deadline, start) that no other field shows yet. Most end before anything needs their records.
         self._claims: dict[OwnerId, tuple[Sequence[BlockId], float, float, int]] = {}
         self._claimed = 0  # a bit per block
-        self._empty = FreeRuns(blocks)
-        self._spare = int(blocks * _EXTRA_EVICTION_FRACTION)
+        self._spare = min(int(blocks * _EXTRA_EVICTION_FRACTION), _MAX_EXTRA_EVICTIONS)
         self.policy = S3Fifo(blocks) if policy is None else policy
-        self._cache = Cache(blocks, self.policy)
-        self.predictor = self._cache.predictor
-        self._quotas = Quotas(quotas)
+        # The core would bypass whatever a subclass of a built-in policy overrides.
+        is_native = native_pool.IS_AVAILABLE and "delegate" in vars(type(self.policy))
+        self._table: BlockTable = NativeTable(blocks, self.policy, self._holds) if is_native else ObjectTable(blocks, self.policy)
+        self._table.set_quotas(Quotas(quotas))
+        self.predictor = self._table.predictor
         self._deadlines: Deadlines[OwnerId] = Deadlines()
         self._now = 0.0  # The latest time seen, for methods such as release() that take none.
 
     def counts(self) -> PoolCounts:
         """Return the number of blocks in each state. O(1)."""
-        return PoolCounts(
-            free=self._counts[BlockState.FREE] - self._claimed.bit_count(),
-            owned=self._counts[BlockState.OWNED] + self._claimed.bit_count(),
-            leased=self._counts[BlockState.LEASED],
-            quarantined=self._counts[BlockState.QUARANTINED],
-            cached=len(self._cache),
-        )
+        counts = self._table.counts()
+        num_claimed = self._claimed.bit_count()
+        return replace(counts, free=counts.free - num_claimed, owned=counts.owned + num_claimed) if num_claimed else counts
 
     @property
     def usable(self) -> int:
         """Pool size in blocks, excluding cached blocks with a hard pin."""
-        return len(self._blocks) - self._cache.kept
+        return self._size - self._table.count_kept()
 
     @property
     def available(self) -> int:
         """Number of blocks that can be allocated now: the free blocks without a hard pin."""
-        return self._counts[BlockState.FREE] - self._claimed.bit_count() - self._cache.kept
+        return self._table.count_available() - self._claimed.bit_count()
 
     @property
     def num_unprotected(self) -> int:
         """Number of blocks that can be allocated without evicting a pinned or retained one."""
-        return self.available + self._cache.kept - self._cache.num_protected
+        return self.available + self._table.count_kept() - self._table.count_protected()
 
     @property
     def num_retained(self) -> int:
         """Number of cached blocks without a pin that a retention protects."""
-        return len(self._cache.retained)
+        return self._table.count_retained()
 
     @property
     def tree(self) -> Tree:
         """A live view of the stored blocks and their links. Do not modify it."""
-        return self._cache.tree
+        return self._table.tree
 
     @property
     def quotas(self) -> Quotas:
         """The usage and limit of each namespace."""
         self._record_claims()
-        return self._quotas
+        return self._table.quotas
 
     @quotas.setter
     def quotas(self, quotas: Quotas) -> None:
         self._record_claims()
-        self._quotas = quotas
+        self._table.set_quotas(quotas)
 
     @property
     def pinned(self) -> Collection[BlockKey]:
         """The last key of each pinned prefix. The ancestors of these blocks are pinned as well."""
-        return self._cache.pinned
+        return self._table.pinned
 
     @property
     def slots(self) -> Sequence[Block]:
         """A read-only view of all blocks by ID. It is live, except that only the next access shows new claims."""
         self._record_claims()
-        return self._blocks
+        return self._table.slots
 
     @property
     def num_children(self) -> Mapping[BlockKey, int]:
         """A live view of the number of stored children of each key that has any."""
-        return self._cache.num_children
+        return self.tree.num_children
 
     def owners(self) -> tuple[OwnerId, ...]:
         """Return all owners that hold blocks, including quarantined ones."""
@@ -148,7 +148,7 @@ class BlockPool:
     def namespace_of(self, owner: OwnerId) -> Namespace:
         """Return the namespace of the owner's blocks, or NO_NAMESPACE for an unknown owner."""
         hold = self._holds.get(owner)
-        return self._blocks[hold.blocks[0]].namespace if hold else NO_NAMESPACE
+        return self._table.slots[hold.blocks[0]].namespace if hold else NO_NAMESPACE
 
     def held_since(self, owner: OwnerId) -> float:
         """Return the time at which the owner acquired its blocks. Raises KeyError for an unknown owner."""
@@ -169,7 +169,7 @@ class BlockPool:
                 blocks=len(hold.blocks),
                 held_seconds=now - hold.since,
                 remaining_seconds=None if deadline is None else max(0.0, deadline - now),
-                ranges=ranges_of((block, self._blocks[block].state) for block in sorted(hold.blocks)),
+                ranges=self._table.list_ranges(sorted(hold.blocks)),
             )
             for owner, hold in self._holds.items()
             for deadline in (self._deadlines.get(owner),)
@@ -179,11 +179,7 @@ class BlockPool:
         """Advance the pool's clock to ``now``, end expired retentions, and evict cached blocks whose TTL has passed."""
         self._now = max(self._now, now)
         self.policy.pass_time(self._now)
-        if self._cache.retained:
-            self._quotas.let_go(self._cache.end_retention(self._now))
-        expiry = self._cache.next_expiry()
-        if expiry is not None and expiry <= now:
-            self._empty.add(self._uncharge(self._cache.expire(now)))
+        self._table.pass_time(self._now)
 
     def acquire(
         self,
@@ -212,16 +208,13 @@ class BlockPool:
         state = self._get_initial_state(owner, deadline)
         if blocks < 1:
             raise ProtocolError(f"{owner} requested {blocks} blocks", why="an allocation needs at least one block")
-        found = self._find_prefix(owner, keys, now)
-        prefix = found.blocks[:blocks]
+        prefix = self._find_prefix(owner, keys, now)[:blocks]
         new = blocks - len(prefix)
         if blocks > self.available:
-            num_cached = len([entry for entry in prefix if not entry.holders and entry.pin is not Pin.HARD])
+            entries = map(self._table.slots.__getitem__, prefix)
+            num_cached = sum(not entry.holders and entry.pin is not Pin.HARD for entry in entries)
             self._require_free(owner, new + num_cached, blocks)
-        hold = self._create_hold(owner, state, prefix, found.ids, keys, deadline, now, counts=counts, replaces=replaces)
-        if namespace:
-            self._quotas.claim(namespace, prefix)
-        hold.namespace = prefix[0].namespace if prefix else namespace
+        hold = self._create_hold(owner, state, prefix, keys, deadline, now, namespace, counts=counts, replaces=replaces)
         self._allocate(owner, hold, new)
         return Acquired(tuple(hold.blocks), len(prefix))
 
@@ -232,8 +225,7 @@ class BlockPool:
             ProtocolError: The owner already holds blocks, or ``first`` holds none.
         """
         state, theirs = self._get_initial_state(owner, None), self._step(first, Event.USED)
-        entries = [self._blocks[block] for block in theirs.blocks]
-        hold = self._create_hold(owner, state, entries, theirs.blocks, (), None, now, counts=False)
+        hold = self._create_hold(owner, state, theirs.blocks, (), None, now, NO_NAMESPACE, counts=False)
         hold.keys, hold.namespace = list(theirs.keys), theirs.namespace
         hold.is_joint = theirs.is_joint = True
 
@@ -245,13 +237,12 @@ class BlockPool:
         """
         if owner in self._claims or owner in self._holds:
             self._get_initial_state(owner, deadline)  # It raises.
-        mask = to_mask(blocks, len(self._blocks))
+        mask = to_mask(blocks, self._size)
         if not blocks or (mask and mask.bit_count() != len(blocks)):
             raise ProtocolError(f"{owner} cannot claim {len(blocks)} blocks", why="the list of blocks is empty or has duplicates")
         self.pass_time(now)
-        is_free = len(self._empty) == len(self._blocks) or self._empty.has(blocks)  # A transfer pool usually has no holds.
-        if mask is None or mask & self._claimed or not is_free:
-            taken = min(block for block in blocks if not self._empty.has((block,)) or self._claimed >> block & 1)
+        if mask is None or mask & self._claimed or not self._table.are_empty(blocks):
+            taken = min(block for block in blocks if not self._can_claim(block))
             raise ProtocolError(f"{owner} cannot claim block {taken}", why="the block is in use or outside the pool")
         self._claims[owner] = tuple(blocks), deadline, now, mask
         self._claimed |= mask
@@ -275,34 +266,32 @@ class BlockPool:
         Raises:
             ProtocolError: The owner already holds blocks, or ``keys`` has duplicates.
         """
-        found = self._find_prefix(owner, keys, now)
-        prefix = found.blocks
-        is_extension = extends and self._count_leased(owner, found.ids) > 0
+        prefix = self._find_prefix(owner, keys, now)
+        is_extension = extends and self._count_leased(owner, prefix) > 0
         state = HoldState.TIMED if is_extension else self._get_initial_state(owner, deadline)
-        if namespace:
-            self._quotas.claim(namespace, prefix)
         if prefix:
-            hold = self._create_hold(owner, state, prefix, found.ids, keys, deadline, now, counts=counts, replaces=owner)
-            hold.namespace = prefix[0].namespace
-        return tuple(found.ids)
+            self._create_hold(owner, state, prefix, keys, deadline, now, namespace, counts=counts, replaces=owner)
+        return tuple(prefix)
 
     def count_prefix(self, keys: Sequence[BlockKey]) -> int:
         """Return the length of the longest stored prefix of ``keys``."""
-        return len(self._cache.find_prefix(keys).blocks)
+        return self._table.count_prefix(tuple(keys))
 
     def find(self, keys: Sequence[BlockKey]) -> tuple[BlockId | None, ...]:
         """Return the block stored under each key, or None. The blocks are not held, so any later call may evict them."""
-        found = map(self._cache.get, keys)
-        return tuple(None if entry is None else entry.id for entry in found)
+        return self._table.find(keys)
 
     def spare_for_copies(self, num_held_back: int = 0) -> None:
         """Give a lower tier time to copy new blocks, which it begins once ``num_held_back`` newer ones have been stored."""
-        self.policy.spare_latest(num_held_back + int((len(self._blocks) - num_held_back) * _COPY_WINDOW_FRACTION))
+        self.policy.spare_latest(num_held_back + int((self._size - num_held_back) * _COPY_WINDOW_FRACTION))
 
     def count_lookup(self, keys: Sequence[BlockKey]) -> None:
-        """Tell :attr:`predictor` that a request asks for the prefix ``keys``."""
-        found = self._cache.find_prefix(keys).blocks
-        self.predictor.count_lookup(keys, len(found), self._now, found)
+        """Tell :attr:`predictor` and the eviction policy that a request asks for the prefix ``keys``."""
+        chain = tuple(keys)
+        num_found = self._table.count_prefix(chain)
+        self.predictor.count_sampled(self._table.select_sampled(chain), len(chain), num_found, self._now)
+        if num_found < len(chain):
+            self.policy.count_miss(chain, num_found)
 
     def renew(self, owner: OwnerId, deadline: float) -> None:
         """Set a new deadline for the owner's hold. Raises ProtocolError unless it has a hold with a deadline."""
@@ -345,23 +334,21 @@ class BlockPool:
             )
         place_of = hold.places if all(map(hold.places.__contains__, blocks)) else hold.index_blocks()
         places = [place_of.get(block, -1) for block in blocks]
-        known, now = hold.keys, self._now
+        known = hold.keys
         for place, block, key in zip(places, blocks, keys, strict=True):
             if place < 0 or (known[place] != key and (known[place] is not None or place < hold.shared)):
                 raise self._make_seal_error(owner, hold, block, place)
         if after is not None:
             hold.after = after
-        entries, parents = [self._blocks[block] for block in blocks], []
-        for entry, place, key in zip(entries, places, keys, strict=True):
+        parents = []
+        for place, key in zip(places, keys, strict=True):
             known[place] = key
             parents.append(known[place - 1] if place else hold.after)
-            if entry.key is None:
-                entry.stored_at = now
-        self._cache.tree.add(zip(entries, keys, parents, places, strict=True))
+        self._table.store(blocks, keys, parents, places, self._now)
 
     def add_tail(self, boundary: BlockKey, keys: Sequence[BlockKey]) -> None:
         """Record the stored blocks of ``keys`` as the tail of the prefix that ends at ``boundary``, whose pin covers them."""
-        self._cache.tree.add_tail(boundary, keys)
+        self._table.tree.add_tail(boundary, keys)
         if boundary in self.pinned and (pin := self.stored()[boundary].pin):
             with contextlib.suppress(OutOfBlocksError):
                 self.pin((boundary,), pin)
@@ -392,16 +379,12 @@ class BlockPool:
         """Keep the owner's blocks reserved until :meth:`release_quarantine`, because a peer may still access them."""
         hold = self._step(owner, Event.QUARANTINED)
         self._deadlines.drop(owner)
-        for block in hold.blocks:
-            self._blocks[block].quarantined += 1
-            self._update_state(self._blocks[block])
+        self._table.add_quarantined(hold.blocks, 1)
 
     def release_quarantine(self, owner: OwnerId) -> None:
         """Release quarantined blocks once no peer can access them. Raises InternalError if the owner is not quarantined."""
         hold = self._step(owner, Event.QUIESCED)
-        for block in hold.blocks:
-            self._blocks[block].quarantined -= 1
-            self._update_state(self._blocks[block])
+        self._table.add_quarantined(hold.blocks, -1)
         self._drop(owner, hold)
 
     def expire(self, now: float, touched: Collection[OwnerId] = ()) -> tuple[OwnerId, ...]:
@@ -425,34 +408,32 @@ class BlockPool:
         """Return the next time at which a hold or cached block expires, or None."""
         self._record_claims()
         due = self._deadlines.first()
-        return min((time for time in (due and due[1], self._cache.next_expiry()) if time is not None), default=None)
+        return min((time for time in (due and due[1], self._table.next_expiry()) if time is not None), default=None)
 
     def pin(self, keys: Collection[BlockKey], pin: Pin) -> int:
         """Pin the stored blocks among ``keys``, their tails and their ancestors, and return how many there are.
 
         A hard pin is never downgraded. Raises OutOfBlocksError if hard pins would cover more than half of the pool.
         """
-        return self._cache.pin(keys, pin, self._now)
+        return self._table.pin(keys, pin, self._now)
 
     def unpin(self, keys: Collection[BlockKey]) -> int:
         """Unpin ``keys`` and their descendants, and return the number of blocks unpinned."""
-        return self._requeue(self._cache.unpin(keys, self._now))
+        return self._table.unpin(keys, self._now)
 
     def unpin_prefix(self, last: BlockKey) -> int:
         """Unpin the prefix that ends at ``last`` except for blocks that other pins need, and return how many were unpinned."""
-        return self._requeue(self._cache.unpin_prefix(last, self._now))
+        return self._table.unpin_prefix(last, self._now)
 
     def forget_pin(self, key: BlockKey) -> bool:
         """Remove ``key`` from :attr:`pinned` and return whether it was there. Its blocks stay pinned for longer prefixes."""
-        found = key in self._cache.pinned
-        self._cache.pinned.discard(key)
+        found = key in self._table.pinned
+        self._table.pinned.discard(key)
         return found
 
     def evict(self, keys: Collection[BlockKey], why: Removal = Removal.ASKED) -> int:
         """Evict ``keys`` and their descendants, except held or hard-pinned blocks. Returns the count."""
-        removed = self._cache.evict_from(keys, why)
-        self._empty.add(self._uncharge(removed))
-        return len(removed)
+        return self._table.evict(keys, why)
 
     def unlink(self, keys: Collection[BlockKey], owners: Collection[OwnerId]) -> int:
         """Remove those of ``keys`` and their descendants that only the quarantined ``owners`` hold, and return the count.
@@ -468,28 +449,31 @@ class BlockPool:
         for hold, places in holds.items():
             for place in (places[entry.id] for entry in found if entry.id in places):
                 hold.keys[place], hold.is_unlinked = None, True
-        self._cache.unlink(found)
+        self._table.unlink(found)
         return len(found)
 
     def count_attainable(self, keys: Sequence[BlockKey], since: float) -> int:
         """Return how many leading ``keys`` could be in the pool at once if the holds that began after ``since`` ended."""
         lasting = (hold for hold in self._holds.values() if hold.since <= since or hold.state is HoldState.QUARANTINE)
         taken = {block for hold in lasting for block in hold.blocks}
-        num_there = sum(each.id in taken or (each.pin is Pin.HARD and not each.holders) for each in self._cache.prefix(keys))
+        prefix = stored_prefix(self.stored(), keys)
+        num_there = sum(each.id in taken or (each.pin is Pin.HARD and not each.holders) for each in prefix)
         return min(len(keys), self.usable - len(taken) + num_there)
+
+    def count_idle(self, step: int, now: float, seconds: float) -> int:
+        """Return how many of every ``step``-th block have been idle for ``seconds``. See :meth:`Block.is_idle`."""
+        return self._table.count_idle(step, now, seconds)
 
     def give_way(self, count: int, may_go: Callable[[Block], bool]) -> bool:
         """Evict exactly ``count`` blocks that ``may_go`` accepts, or evict none and return False. O(prefixes + count).
 
         ``may_go`` must accept only cached blocks. Older prefixes are evicted first, each from its last block backwards.
         """
-        removed = self._cache.give_way(count, may_go)
-        self._empty.add(self._uncharge(removed))
-        return len(removed) == count
+        return self._table.give_way(count, may_go)
 
     def stored(self) -> Mapping[BlockKey, Block]:
         """Return the stored blocks by key. Do not modify the mapping; it is valid until the next call."""
-        return self._cache.stored
+        return self._table.tree.stored
 
     def stored_prompts(self, known: Collection[BlockKey] = ()) -> tuple[tuple[BlockKey, ...], ...]:
         """Return the key chains of the cached prefixes, most recently used first. O(prefixes + blocks held or returned).
@@ -497,65 +481,49 @@ class BlockPool:
         A chain is omitted if a longer one contains it or its last key is in ``known``. At most 256 are returned, because
         thousands of conversations may repeat one long shared prefix.
         """
-        return self._cache.prompts(known)
+        return self._table.list_prompts(known)
 
     @property
     def position(self) -> int:
         """The current journal position. Pass it to :meth:`changes` to get only later events."""
-        return self._cache.position
+        return self._table.tree.journal.position
 
     def changes(self, position: int) -> Changes:
         """Return the blocks stored and removed since the journal ``position``. O(changes).
 
         If ``position`` is -1 or has left the journal, return a full snapshot with parents before children. O(stored blocks).
         """
-        return self._cache.changes(position)
+        return self.tree.journal.since(position) or take_snapshot(self._table)
 
     def read_changes(self, position: int, max_events: int) -> Changes:
         """Like :meth:`changes`, but in batches of about ``max_events``. The reader has caught up at :attr:`position`.
 
         A large snapshot spans several batches, of which only the first is marked ``anew``. Until it ends, positions are negative,
-        blocks come in any order, and an event may repeat or remove a key that was not listed. The fallback makes one batch.
+        blocks come in any order, and an event may repeat or remove a key that was not listed.
         """
-        return self._cache.changes(position)
-
-    def list_changed(self, position: int, max_events: int) -> list[BlockKey] | None:
-        """Return the keys of the next journal events, or None if ``position`` has left the journal."""
-        entries = self.tree.journal.read(position)
-        return None if entries is None else [key for key, _ in entries][:max_events]
-
-    def list_keys(self, start: int, count: int) -> list[BlockKey] | None:
-        """Return the keys that are stored in ``count`` blocks from the ID ``start`` on, or None beyond the last block."""
-        if start >= len(self._blocks):
-            return None
-        return [block.key for block in self._blocks[start : start + count] if block.key]
+        return read_changes(self._table, position, max_events)
 
     def scan_keys(self, tenant: Namespace | None = None) -> Iterator[list[BlockKey]]:
         """Yield the stored keys, or those of one tenant, in short batches. The pool may change between two, and needs no lock."""
-        blocks = list(self.stored().values())
-        for first in range(0, len(blocks), 2048):
-            batch = blocks[first : first + 2048]
-            yield [block.key for block in batch if block.key and tenant in (None, get_tenant(block.namespace))]
+        for start in range(0, self._size, SCAN_BLOCKS):
+            yield self._table.list_keys(start, SCAN_BLOCKS, tenant)
 
     def check_invariants(self) -> None:
         """Raise AssertionError if the pool's bookkeeping is inconsistent. O(blocks)."""
         self._record_claims()
-        check(self._blocks, self._holds, self._counts, list(self._empty))
-        self._empty.check_invariants()
-        self._cache.check_invariants(self._blocks)
-        self._quotas.check_invariants(self._blocks)
+        self._table.check_invariants(self._holds)
         self._deadlines.check_invariants()
         timed = [owner for owner, hold in self._holds.items() if hold.state is HoldState.TIMED]
         if len(timed) != len(self._deadlines) or any(self._deadlines.get(owner) is None for owner in timed):
             raise AssertionError("exactly the TIMED holds must have deadlines")
 
-    def _find_prefix(self, owner: OwnerId, keys: Sequence[BlockKey], now: float) -> Prefix:
+    def _find_prefix(self, owner: OwnerId, keys: Sequence[BlockKey], now: float) -> Sequence[BlockId]:
         """Return the prefix of ``keys`` that is stored at ``now``. Raises ProtocolError if they have duplicates."""
         chain = tuple(keys)
-        if not self._cache.find_prefix(chain).is_distinct:
+        if self._table.find_prefix(chain) is None:
             raise ProtocolError(f"{owner} passed the same block key twice", why="the keys of a prefix must be distinct")
         self.pass_time(now)
-        return self._cache.find_prefix(chain)
+        return self._table.find_prefix(chain) or []
 
     def _count_leased(self, owner: OwnerId, blocks: Sequence[BlockId]) -> int:
         """Return the length of the owner's hold if that is a lease on the start of ``blocks``, and otherwise 0."""
@@ -564,17 +532,17 @@ class BlockPool:
 
     def _require_free(self, owner: OwnerId, needed: int, total: int) -> None:
         free = self.available
-        if total > len(self._blocks):
+        if total > self._size:
             raise OutOfBlocksError(
                 f"{owner} needs {total} blocks",
-                why=f"the whole pool has {len(self._blocks)}, so it can never fit",
+                why=f"the whole pool has {self._size}, so it can never fit",
                 hint="Give the sidecar a larger --pool-bytes, or shorten the request.",
             )
         if needed > free:
             raise OutOfBlocksError(
                 f"{owner} needs {needed} free blocks",
-                why=f"{free} of {len(self._blocks)} are free"
-                + (f", and {self._cache.kept} are pinned" if self._cache.kept else ""),
+                why=f"{free} of {self._size} are free"
+                + (f", and {self._table.count_kept()} are pinned" if self._table.count_kept() else ""),
                 hint="Retry when other requests have ended.",
             )
 
@@ -603,89 +571,39 @@ class BlockPool:
         self,
         owner: OwnerId,
         state: HoldState,
-        prefix: Sequence[Block],
-        ids: Sequence[BlockId],
+        prefix: Sequence[BlockId],
         keys: Sequence[BlockKey],
         deadline: float | None,
         now: float,
+        namespace: Namespace,
         *,
         counts: bool = True,
         replaces: OwnerId | None = None,
     ) -> Hold:
-        """Create a hold on a stored prefix. ``ids`` and ``keys`` start with those of its blocks."""
-        blocks = list(ids[: len(prefix)])
+        """Create a hold on a stored prefix. ``keys`` starts with those of its blocks."""
+        blocks = list(prefix)
         num_leased = 0
         if replaces is not None and (num_leased := self._count_leased(replaces, blocks)):
             del self._holds[replaces]
             self._deadlines.drop(replaces)
-        self._add_reader(prefix[num_leased:])
-        if counts:
-            self._cache.count_hits(prefix)
-        hold = self._holds[owner] = Hold(now, len(prefix), blocks, {}, list(keys[: len(prefix)]), state)
+        if blocks:
+            self._table.share(blocks, num_leased, namespace, counts=counts)
+            namespace = self._table.slots[blocks[0]].namespace
+        hold = self._holds[owner] = Hold(now, len(prefix), blocks, {}, list(keys[: len(prefix)]), state, namespace)
         if deadline is not None:
             self._deadlines.set(owner, deadline)
         return hold
 
-    def _add_reader(self, entries: Sequence[Block]) -> None:
-        """Count a new holder of shared blocks, and exempt those that were cached from eviction."""
-        leased = BlockState.LEASED
-        cached = []
-        for entry in entries:
-            if not entry.holders:
-                entry.holders = 1
-                entry.state = leased
-                cached.append(entry)
-                continue
-            entry.holders += 1
-            if entry.state is not leased:
-                self._update_state(entry)
-        self._cache.dequeue(cached)
-        self._move_count(len(cached), BlockState.FREE, leased)
-
-    def _remove_reader(self, blocks: Iterable[BlockId]) -> list[Block]:
-        """Undo :meth:`_add_reader` for stored blocks and a holder outside quarantine. Return the blocks that have no other."""
-        entries = self._blocks
-        free = BlockState.FREE
-        now = self._now
-        cached = []
-        for block in blocks:
-            entry = entries[block]
-            if entry.holders == 1:
-                entry.holders = 0
-                entry.state = free
-                entry.used_at = now
-                cached.append(entry)
-                continue
-            entry.holders -= 1
-            if entry.quarantined or entry.writer is not None:
-                self._update_state(entry)
-        self._move_count(len(cached), BlockState.LEASED, free)
-        return cached
-
     def _allocate(self, owner: OwnerId, hold: Hold, count: int) -> tuple[BlockId, ...]:
-        """Allocate ``count`` blocks in few contiguous runs, because each run transfers as one copy.
-
-        Contiguity does not influence eviction: overriding the policy would lower the hit rate.
-        """
-        self._enforce_quota(hold.namespace, count)
-        if len(self._empty) < count:
-            self._empty.add(self._uncharge(self._cache.evict(count - len(self._empty), self._spare)))
-        taken = self._empty.take(count, hold.blocks[-1] if hold.blocks else None)
-        self._assign(owner, hold, taken)
+        self._table.enforce_quota(hold.namespace, count)
+        if not count:
+            return ()
+        taken = self._table.allocate(owner, hold, count, self._spare)
+        hold.append(taken)
         return tuple(taken)
 
-    def _assign(self, owner: OwnerId, hold: Hold, taken: Sequence[BlockId]) -> None:
-        """Append empty blocks to a hold, with the owner as their writer."""
-        count, entries, owned, namespace = len(taken), self._blocks, BlockState.OWNED, hold.namespace
-        self._quotas.take(namespace, count)
-        self._move_count(count, BlockState.FREE, owned)
-        for block in taken:
-            entry = entries[block]
-            entry.state, entry.writer = owned, owner
-            entry.holders, entry.namespace = 1, namespace
-        hold.places.update(zip(taken, range(len(hold.blocks), len(hold.blocks) + count), strict=True))
-        hold.blocks += taken
-        hold.keys += [None] * count
+    def _can_claim(self, block: BlockId) -> bool:
+        return 0 <= block < self._size and self._table.are_empty((block,)) and not self._claimed >> block & 1
 
     def _record_claims(self) -> None:
         """Turn the claims into ordinary holds."""
@@ -694,102 +612,13 @@ class BlockPool:
         claims, self._claims, self._claimed = self._claims, {}, 0
         for owner, (blocks, deadline, since, _) in claims.items():
             hold = self._holds[owner] = Hold(since, 0, [], {}, [], HoldState.TIMED)
-            self._empty.remove(blocks)
-            self._assign(owner, hold, blocks)
+            self._table.claim(owner, blocks)
+            hold.append(blocks)
             self._deadlines.set(owner, deadline)
 
     def _drop(self, owner: OwnerId, hold: Hold, *, wanted: bool = False) -> None:
         del self._holds[owner]
         self._deadlines.drop(owner)
-        if not hold.shared and hold.keys.count(None) == len(hold.keys) and not (hold.is_unlinked or hold.is_joint):
-            self._free_unsealed(hold)
-        else:
-            self._return_to_cache(hold)
+        self._table.release(hold, self._now)
         if not wanted:
-            self._enforce_quota(hold.namespace, 0)
-
-    def _free_unsealed(self, hold: Hold) -> None:
-        """Free a hold without keys. Such blocks cannot be shared, so they all have the same state."""
-        entries, free = self._blocks, BlockState.FREE
-        if hold.blocks:
-            self._move_count(len(hold.blocks), entries[hold.blocks[0]].state, free)
-        for block in hold.blocks:
-            entry = entries[block]
-            entry.state, entry.writer, entry.holders = free, None, 0
-        self._empty.add(hold.blocks)
-        self._quotas.give_back(hold.namespace, len(hold.blocks))
-
-    def _return_to_cache(self, hold: Hold) -> None:
-        """Release blocks from the last one backwards, so that the cache receives children before parents."""
-        num_stored = 0 if hold.is_joint or hold.is_unlinked else hold.shared  # These leading blocks all have their keys.
-        entries = [self._blocks[block] for block in hold.blocks[num_stored:]]
-        keys = hold.keys
-        now = self._now
-        free, leased, owned = BlockState.FREE, BlockState.LEASED, BlockState.OWNED
-        num_leased = num_owned = 0
-        empty: list[BlockId] = []
-        cached: dict[Block, None] = {}
-        placed = enumerate(entries, num_stored)
-        duplicates = {entry: place for place, entry in placed if entry.key is None and keys[place] is not None}
-        for entry, place in duplicates.items():
-            self._cache.store_copied(entry, hold, place)
-        for entry in entries[hold.shared - num_stored :]:
-            entry.writer = None
-        for entry in reversed(entries):
-            if duplicates and entry in duplicates:
-                self._cache.use_copied(entry, hold, duplicates[entry], cached)
-            entry.holders -= 1
-            if entry.holders:
-                self._update_state(entry)
-                continue
-            if entry.state is leased:
-                num_leased += 1
-            else:
-                num_owned += 1
-            entry.state = free
-            if entry.key is None:
-                empty.append(entry.id)
-            else:
-                entry.used_at = now
-                cached[entry] = None
-        self._move_count(num_leased, leased, free)
-        self._move_count(num_owned, owned, free)
-        released = [*cached, *self._remove_reader(reversed(hold.blocks[:num_stored]))]
-        if hold.retention_seconds:
-            stored, deadline = self._cache.stored, now + hold.retention_seconds
-            for entry in map(stored.__getitem__, filter(None, keys)):
-                entry.retained_until = max(entry.retained_until, deadline)
-        self._empty.add(empty)
-        self._cache.let_go(released, now)
-        self._quotas.give_back(hold.namespace, len(empty))
-        self._requeue(released)
-
-    def _enforce_quota(self, namespace: Namespace, more: int) -> None:
-        """Evict the namespace's own cached blocks until ``more`` new ones fit within its quota."""
-        excess = self._quotas.excess(namespace, more)
-        if excess:
-            self._empty.add(self._uncharge(self._cache.give_up(excess)))
-        if self._cache.retained and (count := self._quotas.count_excess(tenant := get_tenant(namespace), more)):
-            self._empty.add(self._uncharge(self._cache.give_up_retained(count, tenant)))
-
-    def _requeue(self, blocks: Collection[Block]) -> int:
-        """Account for blocks that were released or unpinned, children before parents, and return their number."""
-        self._quotas.let_go(blocks)
-        if self._cache.retained:
-            self._quotas.let_go(self._cache.end_retention(self._now, self._quotas.most))
-        return len(blocks)
-
-    def _uncharge(self, blocks: Sequence[Block]) -> list[BlockId]:
-        """Remove evicted blocks from their namespaces' usage and return their IDs."""
-        self._quotas.uncharge(blocks)
-        return [entry.id for entry in blocks]
-
-    def _update_state(self, entry: Block) -> None:
-        state = entry.judged()
-        if state is not entry.state:
-            self._move_count(1, entry.state, state)
-            entry.state = state
-
-    def _move_count(self, blocks: int, before: BlockState, after: BlockState) -> None:
-        self._counts[before] -= blocks
-        self._counts[after] += blocks
+            self._table.enforce_quota(hold.namespace, 0)

@@ -24,7 +24,7 @@ from kvferry.types import BlockState, Pin
 
 __all__ = ["Cache"]
 
-_MAX_PREFIXES = 256
+MAX_PREFIXES = 256
 _MAX_USES = 3
 # Fraction of the pool. The remainder can still serve requests, at lower concurrency.
 _MAX_HARD_PIN_FRACTION = 0.5
@@ -153,6 +153,8 @@ class Cache:
 
     def let_go(self, blocks: Collection[Block], now: float) -> None:
         """Mark released blocks as cached. ``blocks`` must list children before parents."""
+        if not blocks:
+            return
         self._sequence = sequence = self._sequence + 1
         plain, retained = [], []
         for block in blocks:
@@ -209,7 +211,7 @@ class Cache:
         wanted |= chains.up_to(self._stored, (key for tail in tails.values() for key in tail))
         changed = [block for block in reversed(wanted.values()) if block.pin is not Pin.HARD]
         if pin is Pin.HARD:
-            self._require_room_for_pins(len(changed))
+            require_room_for_pins(len(changed), self._hard_pins, self._size)
             self._hard_pins += len(changed)
         self.pinned.update(ends)
         self._pinned_tails |= tails
@@ -289,7 +291,7 @@ class Cache:
             and not any(child.state is _FREE for child in self.tree.get_children(block.key))
         ]
         leaves.sort(key=attrgetter("let_go"), reverse=True)
-        return tuple(islice(filter(None, (chains.prompt(self._stored, block) for block in leaves)), _MAX_PREFIXES))
+        return tuple(islice(filter(None, (chains.prompt(self._stored, block) for block in leaves)), MAX_PREFIXES))
 
     @property
     def position(self) -> int:
@@ -340,6 +342,7 @@ class Cache:
             block.pin = None
             block.uses = block.hits = 0
             block.may_be_sampled = True
+            block.acquired_at = 0.0
             block.retained_until = 0.0
         return blocks
 
@@ -361,11 +364,13 @@ class Cache:
             block.pin = pin
         self.let_go(cached, now)
 
-    def _require_room_for_pins(self, more: int) -> None:
-        limit = int(self._size * _MAX_HARD_PIN_FRACTION)
-        if self._hard_pins + more > limit:
-            raise OutOfBlocksError(
-                f"cannot hard-pin {more} more blocks",
-                why=f"{self._hard_pins} of {self._size} are hard-pinned, and the limit is {limit} to leave room for requests",
-                hint="Unpin other prefixes, or use soft pins.",
-            )
+
+def require_room_for_pins(more: int, num_pinned: int, num_blocks: int) -> None:
+    """Raise OutOfBlocksError unless a pool with ``num_pinned`` hard pins may have ``more``."""
+    limit = int(num_blocks * _MAX_HARD_PIN_FRACTION)
+    if num_pinned + more > limit:
+        raise OutOfBlocksError(
+            f"cannot hard-pin {more} more blocks",
+            why=f"{num_pinned} of {num_blocks} are hard-pinned, and the limit is {limit} to leave room for requests",
+            hint="Unpin other prefixes, or use soft pins.",
+        )

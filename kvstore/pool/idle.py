@@ -9,10 +9,8 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from kvferry.keys import BlockKey, get_tenant
-from kvferry.kvstore.holds import Block
+from kvferry.keys import BlockKey
 from kvferry.kvstore.pool import BlockPool
-from kvferry.types import BlockState
 
 __all__ = ["IDLE_SECONDS", "ROOM", "about", "give_way"]
 
@@ -22,30 +20,19 @@ ROOM = 4
 must still fit beside the replica's."""
 
 _SAMPLE_SIZE = 4096
+_MAX_SCANNED_BLOCKS = 1 << 17
 
 
 def about(pool: BlockPool, now: float) -> int:
     """Return the number of idle blocks. For a large pool it is estimated from a sample."""
-    stored = pool.stored()
-    step = 1 if len(stored) < _SAMPLE_SIZE else len(pool.slots) // _SAMPLE_SIZE + 1
-    return step * sum(_is_idle(block, pool, now) for block in (stored.values() if step == 1 else pool.slots[::step]))
+    is_exact = len(pool.stored()) < _SAMPLE_SIZE and len(pool.slots) <= _MAX_SCANNED_BLOCKS
+    step = 1 if is_exact else len(pool.slots) // _SAMPLE_SIZE + 1
+    return step * pool.count_idle(step, now, IDLE_SECONDS)
 
 
 def give_way(pool: BlockPool, blocks: int, kept: Collection[BlockKey], now: float) -> bool:
     """Evict ``blocks`` idle blocks outside ``kept``. Returns False and evicts none unless :data:`ROOM` times as many are idle."""
     kept = set(kept)
     return about(pool, now) >= ROOM * blocks and pool.give_way(
-        blocks, lambda block: _is_idle(block, pool, now) and block.key not in kept
-    )
-
-
-def _is_idle(block: Block, pool: BlockPool, now: float) -> bool:
-    return (
-        not block.uses
-        and block.key is not None
-        and block.state is BlockState.FREE
-        and block.pin is None
-        and not block.retained_until
-        and now - block.used_at >= IDLE_SECONDS
-        and get_tenant(block.namespace) not in pool.quotas.most
+        blocks, lambda block: block.is_idle(now, IDLE_SECONDS, pool.quotas.most) and block.key not in kept
     )

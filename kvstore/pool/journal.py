@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
@@ -14,6 +15,12 @@ __all__ = ["Changes", "Journal", "Removal", "Removed", "Stored"]
 
 # Replacing 1 MiB blocks at 1 GB/s fills this in about 30 s, far longer than the readers' polling interval of one second.
 _MAX_EVENTS = 1 << 16
+_BLOCKS_PER_EVENT = 16
+
+
+def count_max_events(num_blocks: int) -> int:
+    """Return the capacity of the native core's journal. It grows with the pool, as does the cost of falling behind."""
+    return max(_MAX_EVENTS, num_blocks // _BLOCKS_PER_EVENT)
 
 
 # Events are immutable, but not frozen: that would triple the cost of reading the journal.
@@ -76,21 +83,28 @@ class Journal:
         self._details += details
         self._position += len(keys)
 
-    def since(self, position: int) -> Changes | None:
+    def since(self, position: int, max_events: int = sys.maxsize) -> Changes | None:
         """Return the events from ``position`` on. Returns None if it is outside the buffer; the reader then needs a snapshot."""
-        if (entries := self.read(position)) is None:
+        if (entries := self.read(position, max_events)) is None:
             return None
         events = [Removed(key, detail) if isinstance(detail, Removal) else Stored(key, detail) for key, detail in entries]
-        return Changes(self._position, tuple(events))
+        return Changes(position + len(events), tuple(events))
 
-    def read(self, position: int) -> Iterator[tuple[BlockKey, BlockKey | Removal | None]] | None:
+    def read(self, position: int, max_events: int = sys.maxsize) -> Iterator[tuple[BlockKey, BlockKey | Removal | None]] | None:
         """Like :meth:`since`, but return the key and detail of each event, which is cheaper."""
+        columns = self.read_columns(position, max_events)
+        return None if columns is None else zip(*columns, strict=True)
+
+    def read_columns(self, position: int, max_events: int) -> tuple[list[BlockKey], list[BlockKey | Removal | None]] | None:
+        """Like :meth:`read`, but return a list of the keys and one of the details."""
         missing = self._position - position
         if not 0 <= missing <= len(self._keys):
             return None
         # Reading from the left would walk the whole buffer.
-        keys, details = [*islice(reversed(self._keys), missing)], [*islice(reversed(self._details), missing)]
-        return zip(reversed(keys), reversed(details), strict=True)
+        num_skipped = max(0, missing - max_events)
+        keys = list(islice(reversed(self._keys), num_skipped, missing))
+        details = list(islice(reversed(self._details), num_skipped, missing))
+        return keys[::-1], details[::-1]
 
     @property
     def position(self) -> int:

@@ -6,18 +6,21 @@ so their key chains can be matched by position. An operator can then address a w
 
 from __future__ import annotations
 
-from bisect import bisect_left
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 from kvferry.keys import KEY_BYTES, BlockKey
+from kvferry.kvstore.pool.key_map import create_key_map
 
 __all__ = ["KeyLinks", "RankGroup"]
 
 _MAX_PENDING = 256
 # Smaller tables are not pruned. This leaves time for a block that was just looked up to be computed and stored.
 _MIN_LINKS = 1 << 16
+# An engine's hash finds a block in its GPU cache, which has only recently used ones. These are 8 million tokens, in 21 MB.
+_MAX_ENGINE_HASHES = 1 << 19
+_ENGINE_HASH_BYTES = 8
 
 
 @dataclass(slots=True)
@@ -41,8 +44,8 @@ class KeyLinks:
         self.is_stored = is_stored
         self.salt = ""
         self._group, self._rank = RankGroup(), 0
-        self._rank_keys: OrderedDict[BlockKey, bytes] = OrderedDict()
-        self._engine_hashes: OrderedDict[BlockKey, bytes] = OrderedDict()
+        self._rank_keys = create_key_map()
+        self._engine_hashes = create_key_map(_ENGINE_HASH_BYTES)
 
     def join(self, group: RankGroup, local_rank: int, tp_size: int) -> None:
         self._group, self._rank = group, local_rank
@@ -52,8 +55,8 @@ class KeyLinks:
         """Record this rank's keys for a request or copy that has the same ID on every rank."""
         group = self._group
         if engine_hashes and not self._rank:
-            num_linked = self._count_linked(keys, engine_hashes)
-            self._insert(self._engine_hashes, keys[num_linked:], engine_hashes[num_linked:])
+            self._engine_hashes.append_all(keys, engine_hashes)
+            self._engine_hashes.trim(_MAX_ENGINE_HASHES)
         if (num_ranks := min(group.tp_size, len(group.members))) < 2:
             return
         chains = group.pending.setdefault(request, {})
@@ -61,36 +64,28 @@ class KeyLinks:
         if all(rank in chains for rank in range(num_ranks)):
             del group.pending[request]
             first, rows = group.members[0], zip(*(chains[rank] for rank in range(1, num_ranks)), strict=False)
-            first._insert(first._rank_keys, chains[0], map(b"".join, rows))
+            first._link_ranks(chains[0], list(map(b"".join, rows)))
         elif len(group.pending) > _MAX_PENDING:
             group.pending.popitem(last=False)
 
     def find_rank_keys(self, key: BlockKey) -> tuple[BlockKey, ...]:
         """Return the block's keys on the second and later ranks, or none if they are unknown."""
-        row = self._rank_keys.get(key, b"")
+        row = self._rank_keys.get(key) or b""
         return tuple(BlockKey(row[at : at + KEY_BYTES]) for at in range(0, len(row), KEY_BYTES))
 
     def find_engine_hashes(self, keys: Sequence[BlockKey]) -> tuple[bytes, ...]:
         """Return the engine's hashes of those blocks for which they are known."""
         return tuple(filter(None, map(self._engine_hashes.get, keys)))
 
-    def _count_linked(self, keys: Sequence[BlockKey], hashes: Sequence[bytes]) -> int:
-        """Return how many leading blocks are stored and have these hashes already. Each hash covers the blocks before it."""
-
-        def is_new(index: int) -> bool:
-            return self._engine_hashes.get(keys[index]) != hashes[index] or not self.is_stored(keys[index])
-
-        num_blocks = min(len(keys), len(hashes))
-        # Another engine, with other hashes, may have used the start of the prompt since.
-        return 0 if not num_blocks or is_new(0) else bisect_left(range(num_blocks), True, key=is_new)
-
-    def _insert(self, table: OrderedDict[BlockKey, bytes], keys: Sequence[BlockKey], values: Iterable[bytes]) -> None:
+    def _link_ranks(self, keys: Sequence[BlockKey], rows: Sequence[bytes]) -> None:
         """Add links, and check two old ones for each new one, which bounds the table to twice the stored blocks."""
+        if rows and not self._rank_keys:
+            self._rank_keys = create_key_map(len(rows[0]))
+        table = self._rank_keys
         size_before = len(table)
-        for key, value in zip(keys, values, strict=False):
-            table[key] = value
-            table.move_to_end(key)
-        for _ in range(min(2 * (len(table) - size_before), len(table) - _MIN_LINKS)):
-            key, value = table.popitem(last=False)
-            if self.is_stored(key):
-                table[key] = value
+        table.append_all(keys, rows)
+        num_checked = min(2 * (len(table) - size_before), len(table) - _MIN_LINKS)
+        for key in table.list_oldest(max(0, num_checked)):
+            row = table.pop(key)
+            if row and self.is_stored(key):
+                table.put(key, row)

@@ -11,6 +11,7 @@ from collections.abc import Iterator, Sequence
 from itertools import islice
 
 from kvferry.keys import BlockKey
+from kvferry.kvstore import native_pool
 
 
 class KeyMap:
@@ -61,4 +62,4 @@ class KeyMap:
 
 def create_key_map(value_bytes: int = 0) -> KeyMap:
     """Return an empty map that is compact for values of exactly ``value_bytes``. Others work too."""
-    return KeyMap()
+    return native_pool.KeyMap(value_bytes) if native_pool.IS_AVAILABLE else KeyMap()

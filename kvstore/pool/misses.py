@@ -6,38 +6,29 @@ block is stored again.
 
 from __future__ import annotations
 
-from collections import OrderedDict
+import struct
 from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass
 from itertools import compress, repeat
 from operator import is_
 
 from kvferry.keys import BlockKey
 from kvferry.kvstore.pool.journal import Changes, Removal, Removed
+from kvferry.kvstore.pool.key_map import create_key_map
 from kvferry.stored import LookupPart, MissReason
 
 __all__ = ["Misses"]
 
-# Equal to the journal's capacity. It takes about 12 MB.
-_MAX_KEYS = 1 << 16
+_MAX_KEYS = 1 << 16  # They take 3 MB.
 _EVICTION_DETAILS = {
     Removal.NEEDED: "the pool was full",
     Removal.EXPIRED: "unused for longer than the TTL",
     Removal.ASKED: "an operator requested the eviction",
     Removal.QUOTA: "the namespace reached its quota",
 }
-
-
-@dataclass(frozen=True, slots=True)
-class _Cause:
-    """Why and since when a block is unavailable. ``since`` is None if the block has no recorded history."""
-
-    reason: MissReason
-    since: float | None = None
-    detail: str = ""
-
-
-_UNKNOWN = _Cause(MissReason.NEVER_STORED)
+# A cause is packed as indexes into these two, its time, and then any other detail.
+_REASONS = tuple(MissReason)
+_DETAILS = ("", *_EVICTION_DETAILS.values())
+_CAUSE = struct.Struct("<BBd")
 
 
 class Misses:
@@ -45,16 +36,18 @@ class Misses:
 
     def __init__(self, most: int = _MAX_KEYS) -> None:
         self._max_keys = most
-        self._causes: OrderedDict[BlockKey, _Cause] = OrderedDict()
+        self._causes = create_key_map(_CAUSE.size)
 
     def note(self, keys: Iterable[BlockKey], reason: MissReason, now: float, detail: str = "") -> None:
         """Record that ``keys`` became unavailable. ``detail`` is shown to operators and names, for example, a peer or field."""
-        causes, cause = self._causes, _Cause(reason, now, detail)
-        for key in keys:
-            causes[key] = cause
-            causes.move_to_end(key)
-        for _ in range(len(causes) - self._max_keys):
-            causes.popitem(False)
+        if not (listed := list(keys)):
+            return
+        if detail in _DETAILS:
+            cause = _CAUSE.pack(_REASONS.index(reason), _DETAILS.index(detail), now)
+        else:
+            cause = _CAUSE.pack(_REASONS.index(reason), 0, now) + detail.encode(errors="replace")
+        self._causes.append_all(listed, [cause] * len(listed))
+        self._causes.trim(self._max_keys)
 
     def follow(self, changes: Changes, now: float) -> None:
         """Record the evictions in ``changes``, and clear the entries of blocks that were stored again."""
@@ -63,7 +56,7 @@ class Misses:
     def apply(self, latest: Mapping[BlockKey, BlockKey | Removal | None], now: float) -> None:
         """Like :meth:`follow`, given the detail of each key's latest journal event."""
         for key in filter(self._causes.__contains__, latest):
-            del self._causes[key]
+            self._causes.pop(key)
         for why, detail in _EVICTION_DETAILS.items():
             keys = compress(latest, map(is_, latest.values(), repeat(why)))
             self.note(keys, MissReason.EXPIRED if why is Removal.EXPIRED else MissReason.EVICTED, now, detail)
@@ -73,12 +66,14 @@ class Misses:
 
         ``stored`` has one flag per key. A stored block after a gap is unusable and inherits the reason of the gap.
         """
-        found = [*stored, False].index(False)
+        flags = bytes(stored) + b"\0"
+        found = flags.index(0)
         parts = [LookupPart(0, found)] if found else []
-        first, cause = found, _UNKNOWN
-        for place in () if self._causes.keys().isdisjoint(keys[found:]) else range(found, len(keys)):
-            latest = cause if stored[place] else self._causes.get(keys[place], _UNKNOWN)
-            if latest is not cause and latest != cause and place > first:
+        first = found
+        cause = None
+        for place in range(found, len(keys)):
+            latest = cause if stored[place] else self._causes.get(keys[place])
+            if latest != cause and place > first:
                 parts.append(_make_part(first, place, cause, now))
                 first = place
             cause = latest
@@ -87,5 +82,8 @@ class Misses:
         return tuple(parts)
 
 
-def _make_part(first: int, end: int, cause: _Cause, now: float) -> LookupPart:
-    return LookupPart(first, end - first, cause.reason, cause.detail, None if cause.since is None else now - cause.since)
+def _make_part(first: int, end: int, cause: bytes | None, now: float) -> LookupPart:
+    if cause is None:
+        return LookupPart(first, end - first, MissReason.NEVER_STORED)
+    reason, detail, since = _CAUSE.unpack_from(cause)
+    return LookupPart(first, end - first, _REASONS[reason], _DETAILS[detail] or cause[_CAUSE.size :].decode(), now - since)

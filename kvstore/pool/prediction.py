@@ -35,6 +35,7 @@ class HitPredictor:
 
     Attributes:
         half_life_seconds: The time after which a lookup has half of its weight.
+        max_hash: It follows the keys whose CRC-32 is at most this.
     """
 
     def __init__(self, num_blocks: int, policy: Policy) -> None:
@@ -42,7 +43,7 @@ class HitPredictor:
         self._policy = policy
         self._size = min(num_blocks, _MAX_SAMPLED)
         self._rate = self._size / num_blocks if num_blocks else 1.0
-        self._max_hash = math.ceil(self._rate * (1 << 32)) - 1
+        self.max_hash = math.ceil(self._rate * (1 << 32)) - 1
         num_rows = int((SIZE_FACTORS[-1] + 1 + _BATCH_FRACTION) * self._size) + 1
         self._row_of: dict[BlockKey, int] = {}
         self._keys: dict[int, BlockKey] = {}
@@ -59,12 +60,18 @@ class HitPredictor:
 
     def add(self, blocks: Sequence[Block], num_protected: int) -> None:
         """Follow blocks that the policy has just received. ``num_protected`` other blocks are pinned or retained."""
-        if not (sampled := self._select_blocks(blocks)[-self._size :]):
-            return
-        rows = np.array(list(map(self._find_row, map(_get_key, sampled))))
+        if sampled := self._select_blocks(blocks):
+            classes, times = self._policy.describe(sampled)
+            self.add_sampled(list(zip(map(_get_key, sampled), classes, times, strict=True)), num_protected)
+
+    def add_sampled(self, sampled: Sequence[tuple[BlockKey, int, float]], num_protected: int) -> None:
+        """Like :meth:`add`, given the key, class and time of each sampled block."""
+        keys, classes, times = zip(*sampled[-self._size :], strict=True)
+        rows = np.array(list(map(self._find_row, keys)))
         self._num_pending += int(np.count_nonzero(self._levels[rows]))
         self._levels[rows] = 0
-        self._classes[rows], self._times[rows] = self._policy.describe(sampled)
+        self._classes[rows] = classes
+        self._times[rows] = times
         self._sequence[rows] = np.arange(self._num_released, self._num_released + len(rows))
         self._num_released += len(rows)
         if self._num_pending > _BATCH_FRACTION * self._size:
@@ -76,15 +83,23 @@ class HitPredictor:
 
     def count_lookup(self, keys: Sequence[BlockKey], num_found: int, now: float, found: Sequence[Block] = ()) -> None:
         """Record a lookup, of which the real pool has the first ``num_found`` keys. Passing the ``found`` blocks is faster."""
+        self.count_sampled(self.select_sampled(keys, found), len(keys), num_found, now)
+
+    def select_sampled(self, keys: Sequence[BlockKey], found: Sequence[Block]) -> list[BlockKey]:
+        """Return the sampled keys of a chain that starts with the blocks ``found``."""
+        sampled = list(map(_get_key, self._select_blocks(found)))
+        return sampled + [key for key in keys[len(found) :] if crc32(key) <= self.max_hash]
+
+    def count_sampled(self, sampled: Sequence[BlockKey], num_asked: int, num_found: int, now: float) -> None:
+        """Like :meth:`count_lookup`, given only the sampled keys."""
         weight = 0.5 ** (max(now - self._counted_at, 0.0) / self.half_life_seconds)
         self._counted_at = now
-        self._num_asked = weight * self._num_asked + len(keys)
+        self._num_asked = weight * self._num_asked + num_asked
         self._num_found = weight * self._num_found + num_found
-        sampled = list(map(_get_key, self._select_blocks(found)))
-        sampled += [key for key in keys[len(found) :] if crc32(key) <= self._max_hash]
         rows = [self._row_of.get(key, -1) for key in sampled]
         self._num_found_by_level *= weight
-        self._num_found_by_level += np.bincount(self._levels[rows], minlength=_ABSENT + 1)
+        if rows:
+            self._num_found_by_level += np.bincount(self._levels[rows], minlength=_ABSENT + 1)
 
     def predict(self) -> tuple[PredictedHitRatio, ...]:
         """Return the fraction of the blocks in recent lookups that each size would have had. Empty before the first lookup."""
@@ -97,7 +112,7 @@ class HitPredictor:
     def _select_blocks(self, blocks: Iterable[Block]) -> list[Block]:
         """Return the stored blocks whose keys are sampled. The other keys are hashed only once."""
         candidates = [block for block in blocks if block.may_be_sampled]
-        max_hash = self._max_hash
+        max_hash = self.max_hash
         for block in candidates:
             block.may_be_sampled = crc32(block.key or b"") <= max_hash
         return [block for block in candidates if block.may_be_sampled]

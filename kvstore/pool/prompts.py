@@ -9,7 +9,8 @@ from __future__ import annotations
 import re
 from collections import Counter
 from collections.abc import Callable, Collection, Container, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import fields
+from operator import attrgetter
 from typing import TypeVar
 
 from kvferry.common.protocol.tail_keys import is_tail
@@ -117,13 +118,15 @@ def keys_of(pool: BlockPool, digits: str) -> tuple[BlockKey, ...]:
 
 def keys_up_to(pool: BlockPool, last: BlockKey) -> tuple[BlockKey, ...]:
     """Return all keys of the prefix that ends at ``last``, or none unless it is fully stored. O(prefix length)."""
-    block = pool.stored().get(last)
-    return () if block is None else chains.prompt(pool.stored(), block)
+    links = list(pool.tree.list_links((last,)))
+    is_whole = links and links[0][1] is None
+    return tuple(key for key, _ in links) if is_whole else ()
 
 
 def copied(pool: BlockPool) -> dict[BlockKey, Block]:
     """Return a snapshot of the stored blocks' metadata that stays valid while the pool changes."""
-    return {key: replace(block) for key, block in pool.stored().items()}
+    get_fields = attrgetter(*(field.name for field in fields(Block)))
+    return {key: Block(*get_fields(block)) for key, block in pool.stored().items()}
 
 
 def list_prompts(stored: Mapping[BlockKey, Entry], digits: str, most: int, now: float) -> StoredPrompts:

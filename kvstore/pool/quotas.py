@@ -73,7 +73,7 @@ class Quotas:
 
     def count_excess(self, tenant: Namespace, more: int) -> int:
         """Return by how many blocks a tenant would exceed its quota with ``more`` new ones."""
-        return max(0, self._blocks[tenant] + more - self.most[tenant]) if tenant in self.most else 0
+        return max(0, self.blocks(tenant) + more - self.most[tenant]) if tenant in self.most else 0
 
     def excess(self, namespace: Namespace, more: int) -> list[Block]:
         """Select the least recently used blocks that a namespace must evict to allocate ``more`` within its quota."""

@@ -7,9 +7,13 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
 from kvferry.keys import BlockKey
 from kvferry.kvstore.holds import Block, holds_true
+from kvferry.kvstore.pool import chains
 from kvferry.kvstore.pool.journal import Journal, Removal
 
 __all__ = ["Tree"]
+
+SCAN_BLOCKS = 2048
+"""The blocks in one step of a scan."""
 
 
 class Tree:
@@ -81,8 +85,6 @@ class Tree:
             del stored[key]
             leaves.pop(block, None)
             block.key = block.parent = None
-            if key in self._boundaries:
-                self.tails.pop(self._boundaries.pop(key), None)
             if parent is None:
                 continue
             if parent in forks:
@@ -96,6 +98,7 @@ class Tree:
                 del child[parent]
                 if parent in stored:
                     leaves[stored[parent]] = None
+        self.forget_tails(keys)
         self.journal.extend(keys, [why] * len(keys))
         return keys
 
@@ -108,6 +111,22 @@ class Tree:
         self.add((block, key, boundary, 0) for key, block in found.items() if block.parent is None)
         self.tails.pop(self._boundaries.get(last, boundary), None)
         self.tails[boundary], self._boundaries[last] = tuple(found), boundary
+
+    def forget_tails(self, removed: Iterable[BlockKey]) -> None:
+        """Drop the tails that end at removed keys."""
+        for key in filter(self._boundaries.__contains__, removed):
+            self.tails.pop(self._boundaries.pop(key), None)
+
+    def list_links(self, keys: Iterable[BlockKey]) -> Iterable[tuple[BlockKey, BlockKey | None]]:
+        """Return the key and parent of the stored blocks among ``keys`` and of their ancestors, parents before children."""
+        return [(key, block.parent) for key, block in chains.up_to(self.stored, keys).items()]
+
+    def scan_ends(self, *, with_forks: bool) -> Iterator[list[BlockKey]]:
+        """Yield the keys of the leaves, and optionally of the forks, in short batches between which the tree may change."""
+        keys = [key for block in list(self.leaves) if (key := block.key)]  # Copying a dictionary's keys is atomic.
+        keys += self.forks if with_forks else ()
+        for first in range(0, len(keys), SCAN_BLOCKS):
+            yield keys[first : first + SCAN_BLOCKS]
 
     def find_descendants(self, keys: Iterable[BlockKey]) -> dict[BlockKey, Block]:
         """Return the stored blocks among ``keys`` and their descendants, parents before children. O(blocks found)."""

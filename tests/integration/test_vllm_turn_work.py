@@ -12,8 +12,7 @@ from kvferry.keys import block_keys
 from kvferry.kvstore.daemon.membership.directory_client import GrpcDirectory
 from kvferry.kvstore.daemon.pools.store import Store
 from kvferry.kvstore.daemon.tiers.costs import CostModel
-from kvferry.kvstore.pool import BlockPool, prefixes
-from kvferry.kvstore.pool.key_links import KeyLinks
+from kvferry.kvstore.pool.native.table import NativeTable
 from kvferry.proto.codec import api
 from kvferry.proto.codec.framed import FramedChannel
 from kvferry.workers.vllm import metadata
@@ -62,14 +61,12 @@ async def test_lookup_holds_the_prefix_once_and_otherwise_handles_only_new_block
     monkeypatch.setattr(CostModel, "computing", lambda _: 1.0)  # Asking peers is then always worthwhile.
     work = Work()
     work.watch(monkeypatch, GrpcDirectory, "locate", lambda _, keys: len(keys))
-    work.watch(monkeypatch, prefixes, "stored_prefix", lambda _, keys: len(keys))
-    work.watch(monkeypatch, KeyLinks, "_insert", lambda _, __, keys, ___: len(keys))
     work.watch(monkeypatch, index, "describe_block", lambda *_: 1)
     work.watch(monkeypatch, Chains, "list_chain", lambda _, first, end: end - first)
-    work.watch(monkeypatch, BlockPool, "_add_reader", lambda _, blocks: len(blocks))
+    work.watch(monkeypatch, NativeTable, "share", lambda _, blocks, num_held, __: len(blocks) - num_held)
     assert await engine.compute(range(NUM_BLOCKS * SIZE), TABLES, block_hashes=HASHES) == NUM_OLD * SIZE
-    assert work.pop("_add_reader") == NUM_OLD
-    assert work == dict.fromkeys(("locate", "stored_prefix", "_insert", "describe_block", "list_chain"), NUM_NEW)
+    assert work.pop("share") == NUM_OLD
+    assert work == dict.fromkeys(("locate", "describe_block", "list_chain"), NUM_NEW)
 
 
 async def test_long_lookup_is_sent_before_vllm_goes_on(conversation, monkeypatch):

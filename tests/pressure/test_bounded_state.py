@@ -35,7 +35,7 @@ SHARED = (types.FrameType, type, types.ModuleType, asyncio.AbstractEventLoop, lo
 # Timers decide the size of these. They hold idle connections, or copies of a pool's keys.
 UNSTEADY = ("_Server.", "Connection.", "_Pool.", "ClientSite.", "Placements.", "Inventory.", "ReportedKeys.")
 # These fill and empty in turn. Their bounds have tests of their own.
-UNSTEADY += ("RecentHashes.", "History._recent", "History._earlier")
+UNSTEADY += ("RecentHashes.", "VisitTable._recent", "VisitTable._earlier")
 # These count the prefixes in a full pool, which the eviction policy decides and the pool's size bounds.
 UNSTEADY += ("Adaptive._runs", "Tree.leaves")
 
@@ -164,13 +164,14 @@ def test_retained_prefixes_expire_while_the_disk_is_unusable(start_sidecar, tmp_
 
 
 def test_the_eviction_history_forgets_old_keys(monkeypatch):
-    monkeypatch.setattr("kvferry.kvstore.eviction.adaptive.history._MIN_KEYS", 0)
+    monkeypatch.setattr("kvferry.kvstore.eviction.adaptive.history._MIN_KEYS", 16)
+    monkeypatch.setattr("kvferry.kvstore.native_pool.IS_AVAILABLE", False)  # The core's table has a fixed size.
     pool = BlockPool(8, Adaptive(8))
     for number in range(200):
         pool.seal("o", pool.acquire("o", (), 1, None, number).blocks, [number.to_bytes(16)])
         pool.release("o")
     sizes = measure([pool])
-    assert 16 <= sizes["History._recent"] + sizes["History._earlier"] <= 2 * 17
+    assert 16 <= sizes["VisitTable._recent"] + sizes["VisitTable._earlier"] <= 2 * 17
 
 
 def test_owners_that_never_finish_are_forgotten():

@@ -14,6 +14,7 @@ from kvferry.control import Acquire, Acquired
 from kvferry.errors import ProtocolError
 from kvferry.handoff import PagesReady
 from kvferry.keys import Namespace, block_keys
+from kvferry.kvstore import native_pool
 from kvferry.kvstore.daemon.handoff.outgoing import OutgoingTransfers
 from kvferry.kvstore.daemon.pools.store import PoolGeneration, Store
 from kvferry.kvstore.daemon.replication import copying
@@ -65,12 +66,13 @@ def _epoch_not_compared() -> Iterator[Patch]:
 
 def _double_free() -> Iterator[Patch]:
     """A block that is let go is put among the free ones twice: who gets it is not the only one."""
+    yield native_pool, "IS_AVAILABLE", False  # The core's free list cannot be patched.
     drop, take = BlockPool._drop, FreeRuns.take
     twice: WeakKeyDictionary[FreeRuns, set[BlockId]] = WeakKeyDictionary()
 
     def dropped(self: BlockPool, owner: OwnerId, hold: Hold) -> None:
         drop(self, owner, hold)
-        twice.setdefault(self._empty, set()).update(block for block in hold.places if self._empty.has((block,)))
+        twice.setdefault(self._table._empty, set()).update(block for block in hold.places if self._table._empty.has((block,)))
 
     def taken(self: FreeRuns, count: int, after: BlockId | None = None) -> list[BlockId]:
         blocks = take(self, count, after)

@@ -7,6 +7,7 @@ import re
 from collections import Counter, OrderedDict, deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
+from itertools import islice
 
 from kvferry.clock import Clock
 from kvferry.control import Acquire, Acquired
@@ -25,6 +26,10 @@ _MAX_CHAIN_BYTES = 8 << 20
 # Clients choose namespaces freely, so the counters are an LRU cache. An evicted namespace restarts from 0.
 _MAX_NAMESPACES = 64
 _FOLLOW_SECONDS = 5.0
+_BUSY_FOLLOW_SECONDS = 0.05
+_EVENTS_PER_STEP = 4096  # about 2 ms
+_MAX_STEPS_PER_LOOKUP = 4
+_MAX_LOST_KEYS = 1 << 15
 # vLLM turns a request ID into [SAMPLE_][ENDPOINT-]ID[-PROMPT][-RANDOM], such as cmpl-ID-0-83222783.
 _VLLM_PREFIX = re.compile(r"(\d+_)?([a-z]+-)*")
 _VLLM_SUFFIX = re.compile(r"([-_]\d+)?(-[0-9a-f]{8})?")
@@ -57,7 +62,7 @@ class Lookups:
         before, self._store, self._position = self._store, store, 0
         if before is None or before.fingerprint != store.fingerprint:
             return  # Keys of another fingerprint are never looked up again.
-        keys = [event.key for event in before.changes(-1).events]
+        keys = before.ask(lambda pool, _: list(islice(pool.stored(), _MAX_LOST_KEYS)))
         detail = render_differences(differences(before.layout, store.layout)) or "the memory layout changed"
         self.misses.note(keys, MissReason.LAYOUT, self._clock.now(), detail)
 
@@ -73,8 +78,9 @@ class Lookups:
             return
         num_found = self._store.count_prefix(keys)
         is_stored = [True] * num_found + [block is not None for block in self._store.find(keys[num_found:])]
-        if num_found < len(keys):
-            self._apply_journal(self._store)
+        for _ in range(_MAX_STEPS_PER_LOOKUP if num_found < len(keys) else 0):
+            if self._apply_journal(self._store) < _EVENTS_PER_STEP:
+                break
         now = self._clock.now()
         parts = self.misses.explain(keys, is_stored, now)
         stage = Stage.DECODE if owner == decode_owner(request) else Stage.PREFILL
@@ -118,9 +124,11 @@ class Lookups:
     async def run(self) -> None:
         """Poll the pool's journal to timestamp evictions, until cancelled."""
         while True:
-            await asyncio.sleep(_FOLLOW_SECONDS)
-            if self._store is not None:
-                self._apply_journal(self._store)
+            num_events = self._apply_journal(self._store) if self._store is not None else 0
+            if num_events == _EVENTS_PER_STEP:
+                await asyncio.sleep(0)
+            else:
+                await asyncio.sleep(_BUSY_FOLLOW_SECONDS if num_events else _FOLLOW_SECONDS)
 
     def _keep_chain(self, request: RequestId, chain: bytes) -> None:
         self._chains.append((request, chain))
@@ -144,10 +152,17 @@ class Lookups:
         blocks, quota = self._store.ask(lambda pool, _: (pool.quotas.blocks(namespace), pool.quotas.most.get(namespace)))
         return NamespaceUse(namespace, use.blocks[None], missed, blocks, quota, use.sent_bytes)
 
-    def _apply_journal(self, store: Store) -> None:
-        entries, self._position = store.ask(lambda pool, _: (pool.tree.journal.read(self._position), pool.position))
-        latest = store.ask(lambda pool, _: dict.fromkeys(pool.stored())) if entries is None else dict(entries)
-        self.misses.apply(latest, self._clock.now())
+    def _apply_journal(self, store: Store) -> int:
+        """Apply the next events and return their number. Skipping those that have left the journal counts as a full step."""
+        columns = store.ask(lambda pool, _: pool.tree.journal.read_columns(self._position, _EVENTS_PER_STEP))
+        if columns is None:
+            self._position = store.position
+            return _EVENTS_PER_STEP
+        keys, details = columns
+        if keys:
+            self._position += len(keys)
+            self.misses.apply(dict(zip(keys, details, strict=True)), self._clock.now())
+        return len(keys)
 
 
 def _belongs_to(recorded: str, request: str) -> bool:

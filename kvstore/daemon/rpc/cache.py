@@ -366,6 +366,7 @@ class CacheServices:
             return False
         if not is_head(generation.regions.memory(_ARENA_REGION), store.layout, first[0]):
             return False
+        store.ask(lambda pool, _: pool.policy.expect_values())
         if store.count_prefix(request.keys[:1]) or (self._node.disk and self._node.disk.may_have(request.keys[0])):
             async with _limit_wait():
                 await self._node.retire_head(request.keys[0])

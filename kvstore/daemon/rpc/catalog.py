@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 import math
 from collections.abc import AsyncIterator, Collection, Iterable, Mapping, Sequence
 from itertools import compress, islice, takewhile
@@ -27,7 +28,7 @@ __all__ = ["Catalog"]
 
 T = TypeVar("T")
 
-_SLICE = 2048  # Less than a millisecond.
+_SLICE = 512  # A few milliseconds.
 _DISK_SLICE = 512  # Lookups on disk take microseconds each.
 # A listing ranks at most this many prefixes on disk, the newest ones, and walks about this many blocks to rank them.
 _MAX_DISK_ENDS, _MAX_MEASURED_BLOCKS = 1 << 14, 1 << 18
@@ -38,7 +39,7 @@ _MAX_PROMPTS = 10_000  # About 50 bytes each, well within the message size limit
 class Catalog:
     """Lists and resolves the prefixes in host memory and, if given, the disk tier. Create one for each call.
 
-    It takes no lock. It copies the pool's keys, then reads live metadata in short slices and yields to the event loop between
+    It takes no lock. It reads the pool's keys and their live metadata in short slices and yields to the event loop between
     them, so hand-offs continue. Blocks that are stored or evicted meanwhile may or may not appear.
     """
 
@@ -61,7 +62,7 @@ class Catalog:
         if full := prompts.parse_key(digits):
             return full if (self.get(full) or full in more) and not is_tail(full) else None
         found: set[BlockKey] = set()
-        async for keys in _slice([*self._memory, *more]):
+        async for keys in _pace(itertools.chain(self._pool.scan_keys(), [list(more)])):
             found.update(key for key in keys if key.hex().startswith(digits) and not is_tail(key))
         async for keys in self._scan_digits(digits):
             found.update(key for key in keys if not is_tail(key))
@@ -94,7 +95,7 @@ class Catalog:
                 if not len(pages) % _DISK_SLICE:
                     await asyncio.sleep(0)
         wanted, extras = {get_page_id(each) for each in pages if not is_extra(each)}, set[BlockKey]()
-        async for keys in _slice(list(self._memory)):
+        async for keys in _pace(self._pool.scan_keys()):
             extras.update(key for key in keys if is_extra(key) and get_page_id(key) in wanted)
         async for slots in self._scan(KeyPattern.marked_by(mark_extra)):
             extras.update(key for key in list_keys(self._disk.slots.rows[slots]) if get_page_id(key) in wanted)
@@ -166,10 +167,11 @@ class Catalog:
                 if not num_children or (wanted.shared and (num_children > 1 or key in pool.pinned)):
                     ends[key] = end
 
-        # Copying a dictionary's keys is atomic.
-        async for blocks in _slice(list(pool.tree.leaves)):
-            consider(block.key for block in blocks if block.key)
-        async for keys in _slice([*pool.pinned, *pool.tree.forks] if wanted.shared else []):
+        for batch in pool.tree.scan_ends(with_forks=wanted.shared):
+            async for keys in _slice(batch):
+                consider(keys)
+            await asyncio.sleep(0)
+        async for keys in _slice(list(pool.pinned) if wanted.shared else []):
             consider(keys)
         async for keys in _slice(await self._list_disk_ends(wanted), _DISK_SLICE):
             consider(keys)
@@ -179,7 +181,7 @@ class Catalog:
         """Return the keys on disk at which a prefix may end, newest first, or with a key filter those that it may pass."""
         disk, found = self._disk, list[BlockKey]()
         if wanted.key:
-            async for keys in _slice(list(self._memory)):
+            async for keys in _pace(self._pool.scan_keys()):
                 found += (key for key in keys if key.hex().startswith(wanted.key))
             async for keys in self._scan_digits(wanted.key):
                 found += keys[: max(0, _MAX_DISK_ENDS - len(found))]
@@ -280,4 +282,10 @@ def _passes(end: Entry, wanted: ListPrompts) -> bool:
 async def _slice(items: Sequence[T], size: int = _SLICE) -> AsyncIterator[Sequence[T]]:
     for start in range(0, len(items), size):
         yield items[start : start + size]
+        await asyncio.sleep(0)
+
+
+async def _pace(batches: Iterable[T]) -> AsyncIterator[T]:
+    for batch in batches:
+        yield batch
         await asyncio.sleep(0)

@@ -15,6 +15,7 @@ __all__ = ["EvictionFeed"]
 _POLL_SECONDS = 1.0
 # 72 KiB in one message.
 _MAX_KEYS = 4096
+_MAX_EVENTS = 2048  # in one step of the event loop
 
 
 class EvictionFeed:
@@ -35,15 +36,18 @@ class EvictionFeed:
         if stored is None:
             return
         reader = stored.from_now() if isinstance(stored, Tiers) else stored
+        pool = stored.pool if isinstance(stored, Tiers) else stored
         position = reader.position
         yield ()
         while self._stored() is stored:
-            changes = reader.changes(position)
+            changes = reader.read_changes(position, _MAX_EVENTS)
             if changes.anew:
                 return
             position = changes.position
             latest = {event.key: event for event in changes.events}
-            gone = tuple(key for key, event in latest.items() if isinstance(event, Removed))
+            removed = [key for key, event in latest.items() if isinstance(event, Removed)]
+            gone = tuple(key for key, block in zip(removed, pool.find(removed), strict=True) if block is None)
+            is_behind = position != reader.position or (isinstance(reader, Tiers) and reader.has_disk_changes)
             for first in range(0, len(gone), _MAX_KEYS):
                 yield gone[first : first + _MAX_KEYS]
-            await asyncio.sleep(_POLL_SECONDS)
+            await asyncio.sleep(0 if is_behind else _POLL_SECONDS)

@@ -104,7 +104,7 @@ class DiskBlocks:
         self._has_arena = has_arena
         self._floors = floors
         num_dirty = int(store.layout.blocks * _MAX_DIRTY_FRACTION) if write is DiskWrite.BACK else 0
-        self._backlog = Backlog(num_dirty)
+        self._backlog = Backlog(num_dirty, lambda key: block.parent if (block := store.peek(key)) else None)
         store.ask(lambda pool, _: pool.spare_for_copies(num_dirty))
         self._buffers = SlotBuffers(store.layout, files.slot_bytes, count_batch_slots(files.slot_bytes), store.stored_layout)
         self._restores: dict[OwnerId, Restore] = {}

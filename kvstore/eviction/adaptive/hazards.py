@@ -21,8 +21,10 @@ Ints = NDArray[np.intp]
 _EDGES = np.concatenate(([0.0], 2.0 ** np.arange(-4, 16.5, 0.5)))
 _INNER_EDGES = _EDGES[1:-1]
 _INNER_EDGE_LIST = _INNER_EDGES.tolist()
+BIN_AGES: list[float] = _EDGES[:-1].tolist()
 _NUM_BINS = len(_EDGES) - 1
 _MIN_REFIT_INTERVAL, _MAX_REFIT_INTERVAL = 16, 1024  # in releases
+_GOLDEN_RATIO = 0.6180339887498949  # Its multiples sample evenly, whatever pattern the releases have.
 # Without data, every bin has this chance of reuse. Older bins are wider, so the policy starts as LRU.
 _PRIOR_HAZARD = 0.05
 # A group of classes corrects its hazards in three steps: at all ages, within two doublings of each age, and in each bin. A step
@@ -36,12 +38,16 @@ class ReuseModel:
 
     Within a kind, each other feature multiplies the hazard by a factor, so a class learns from all that share any feature with
     it. The model is fitted to the latest ``window`` releases, and so follows a workload that changes.
+
+    Attributes:
+        values: The hits per second by class and by bin of BIN_AGES. :meth:`refit` updates it in place.
     """
 
     def __init__(self, shape: tuple[int, ...], window: int = 1 << 15) -> None:
         self._window = window
         self._shape = shape
         self._num_releases = self._num_reuses = self._next_fit = 0
+        self._phase = 0.0
         # Two rings, indexed by the number of a release and of a reuse.
         self._classes = np.zeros(self._window, np.intp)
         self._times = np.zeros(self._window)
@@ -51,7 +57,7 @@ class ReuseModel:
         self._fractions = np.zeros(2 * self._window)
         # Most classes never occur, and are left out of the fit.
         self._seen: set[int] = set()
-        self._values = np.zeros((math.prod(shape), _NUM_BINS))
+        self.values = np.zeros((math.prod(shape), _NUM_BINS))
 
     def add_release(self, class_: int, now: float) -> int:
         """Record that blocks of a class were released, and return the number of that release."""
@@ -63,6 +69,13 @@ class ReuseModel:
             self._next_fit = 0
         return number
 
+    def sample_release(self, class_: int, now: float, num_cached: int) -> int:
+        """Like :meth:`add_release`, but skip enough releases, with the result -1, that the window spans twice ``num_cached``."""
+        self._phase = (self._phase + _GOLDEN_RATIO) % 1
+        if 2 * num_cached * self._phase > self._window and class_ in self._seen:
+            return -1
+        return self.add_release(class_, now)
+
     def add_reuse(self, release: int, fraction: float, age: float | None) -> None:
         """Record that a fraction of a release's blocks was used again. With ``age`` None, only stop waiting for that."""
         if release < self._num_releases - self._window:
@@ -73,14 +86,18 @@ class ReuseModel:
             self._reused[slot], self._bins[slot], self._fractions[slot] = release, bisect(_INNER_EDGE_LIST, age), fraction
             self._num_reuses += 1
 
-    def estimate_values(self, classes: Ints, times: Floats, now: float) -> Floats:
-        """Return the expected hits per second of keeping a block of each class that was released at each time."""
+    def refit(self, now: float) -> None:
+        """Update ``values`` if enough has happened since the last fit."""
         if self._seen and self._num_releases >= self._next_fit:
             self._next_fit = self._num_releases + min(max(self._num_releases // 16, _MIN_REFIT_INTERVAL), _MAX_REFIT_INTERVAL)
             seen = np.array(sorted(self._seen), np.intp)
-            self._values[seen] = _compute_values(self._fit_hazards(seen, now))
+            self.values[seen] = _compute_values(self._fit_hazards(seen, now))
+
+    def estimate_values(self, classes: Ints, times: Floats, now: float) -> Floats:
+        """Return the expected hits per second of keeping a block of each class that was released at each time."""
+        self.refit(now)
         fractions, whole = np.modf(np.interp(now - times, _EDGES[:-1], _BINS))
-        cells, flat = classes * _NUM_BINS + whole.astype(np.intp), self._values.ravel()
+        cells, flat = classes * _NUM_BINS + whole.astype(np.intp), self.values.ravel()
         values: Floats = flat[cells] * (1 - fractions) + flat[cells + (fractions > 0)] * fractions
         return values
 
@@ -91,9 +108,9 @@ class ReuseModel:
         """
         waiting = np.flatnonzero(self._unused > 0)
         if len(waiting) <= room:
-            return np.zeros(len(self._values))
+            return np.zeros(len(self.values))
         seen = np.array(sorted(self._seen), np.intp)
-        rows = seen[:-1].searchsorted(np.arange(len(self._values)))
+        rows = seen[:-1].searchsorted(np.arange(len(self.values)))
         # A block is gone once its value has been too low, even if that rises again later.
         lowest = np.minimum.accumulate(_compute_values(self._fit_hazards(seen, now)), axis=1)
         values = lowest[rows[self._classes[waiting]], _find_bins(now - self._times[waiting])]
@@ -106,7 +123,7 @@ class ReuseModel:
         ``classes`` ascend, and include all that have a release.
         """
         reuses, releases = slice(self._num_reuses), slice(self._num_releases)
-        row_of = np.zeros(len(self._values), np.intp)
+        row_of = np.zeros(len(self.values), np.intp)
         row_of[classes] = np.arange(len(classes))
         rows = row_of[self._classes[releases]]
         fractions = self._fractions[reuses] * (self._reused[reuses] >= self._num_releases - self._window)

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-import math
 from bisect import bisect
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
-from itertools import groupby, repeat
+from itertools import groupby
+from typing import NamedTuple
 
 from kvferry.common.protocol.tail_keys import is_tail
 from kvferry.keys import BlockKey
+from kvferry.kvstore.eviction.adaptive.guard import LruGuard
 from kvferry.kvstore.eviction.adaptive.hazards import ReuseModel
+from kvferry.kvstore.eviction.adaptive.visits import MAX_TURNS, Visit, VisitLog, VisitTable
 from kvferry.kvstore.holds import Block
 
 __all__ = ["SHAPE", "History", "Visit"]
@@ -39,130 +41,198 @@ SHAPE = (len(_Kind), len(_TURN_EDGES) + 1, len(_PAUSE_EDGES) + 1, len(_LENGTH_ED
 # A restore releases its blocks just before its request acquires them. That is one use, not two.
 _MIN_PAUSE_SECONDS = 0.025
 _MAX_AVERAGED_PAUSES = 8
-# The table has two generations of this many keys, or of twice the pool. A key takes about 100 bytes.
-_MIN_KEYS = 1 << 16
+# The history has the keys of two pools and this many more, at 8 bytes each in the native core.
+_MIN_KEYS = 1 << 17
+_MIN_VISITS = 1 << 16
+_BLOCKS_PER_VISIT = 8
+# A pool counts as one of values for at least this many visits after the latest sign of one.
+_MIN_VALUE_VISITS = 4096
+# Without being told, it takes this many signs, each within the given number of visits of the one before.
+_MIN_SIGNS = 4
+_MAX_SIGN_GAP = 64
 
 
-@dataclass(slots=True, eq=False)
-class Visit:
-    """One use of consecutive blocks that have the same past.
+class Group(NamedTuple):
+    """Consecutive released blocks whose latest visit has the number ``visit``. The fields from ``key`` on describe the first.
 
-    Attributes:
-        release: Its number in the model.
-        num_turns: How many uses led up to this one. New blocks take it from the prefix that they extend.
-        pause: The moving geometric mean of the seconds between those uses.
-        prompt_end: The position after the last block that was released together with these.
-        acquired_at: The last time at which any of the blocks was acquired again.
-        last_key: The key of its last block, or None once some of its keys belong to a later visit.
+    ``acquired_at`` is 0 unless the block has been cached since it was stored.
     """
 
-    class_: int = 0
-    release: int = 0
-    released_at: float = 0.0
-    num_blocks: int = 0
-    num_turns: int = 0
-    pause: float = 0.0
-    prompt_end: int = 0
-    last_key: BlockKey | None = None
-    acquired_at: float = -math.inf
+    starts_chain: bool
+    visit: int
+    num_blocks: int
+    key: BlockKey
+    place: int
+    stored_at: float
+    acquired_at: float
 
 
 @dataclass(slots=True)
 class _Part:
     """A slice of a chain. ``length`` counts only the new blocks, if it has any."""
 
-    first: int
-    end: int
+    num_blocks: int
     kind: _Kind
     num_turns: int
     pause: float
     length: int
-    whole: Visit | None = None  # It starts with all keys of this visit, which is updated in place to save rewriting them.
+    is_tail: bool
 
 
 class History:
-    """Classifies the releases of a pool of ``num_blocks`` blocks, and reports them and their reuses to ``model``."""
+    """Classifies the releases of a pool of ``num_blocks`` blocks, and reports them and their reuses to ``model`` and ``guard``.
+
+    A *value* is a chain that is useless unless it is whole. Only its first key, the head, stays the same when it is stored again,
+    and a lookup that misses asks only for that. So the head stands for the whole value, which is never split into parts.
+
+    Attributes:
+        find_visits: Returns the number of each key's latest visit, or 0. A policy that uses the core's table replaces it.
+    """
 
     def __init__(self, num_blocks: int) -> None:
         self.model = ReuseModel(SHAPE)
-        self._max_keys = max(_MIN_KEYS, 2 * num_blocks)
-        self._recent: dict[BlockKey, Visit] = {}
-        self._earlier: dict[BlockKey, Visit] = {}
+        self.guard = LruGuard(num_blocks)
+        self.max_keys = _MIN_KEYS + 2 * num_blocks
+        self._table = VisitTable(self.max_keys)
+        self.find_visits: Callable[[Sequence[BlockKey]], list[int]] = self._table.find_visits
+        self._visits = VisitLog(max(_MIN_VISITS, num_blocks // _BLOCKS_PER_VISIT))
+        self._values_until = 0
+        self._latest_sign = 0
+        self._num_signs = 0
+
+    @property
+    def has_values(self) -> bool:
+        return self._visits.latest < self._values_until
+
+    @property
+    def should_follow_lru(self) -> bool:
+        """Whether LRU has done better, or keeps blocks for longer than the history can tell."""
+        return self.guard.is_behind or self.guard.count_visits() > self._visits.capacity
+
+    def expect_values(self) -> None:
+        self._values_until = self._visits.latest + max(_MIN_VALUE_VISITS, 2 * self.guard.count_visits())
 
     def record(self, chain: Sequence[Block], keys: Sequence[BlockKey], now: float, skew: float) -> Iterator[tuple[Visit, slice]]:
-        """Record the release of a chain, which lists parents first, and yield a visit for each part that has the same past.
+        """Like :meth:`classify`, for a chain of Python blocks. Yield each visit with its slice of the chain."""
+        groups = []
+        first = 0
+        for number, num_keys in _count_repeats(self.find_visits(keys)):
+            block = chain[first]
+            groups.append(Group(not first, number, num_keys, keys[first], block.place, block.stored_at, block.acquired_at))
+            first += num_keys
+        first = 0
+        for visit in self.classify(groups, now, skew):
+            part = slice(first, first + visit.num_blocks)
+            self._table.put(keys[part], visit.number)
+            yield visit, part
+            first = part.stop
 
-        ``now`` is ``skew`` seconds ahead of the clock that the blocks' own times come from.
+    def classify(self, chain: Sequence[Group], now: float, skew: float) -> list[Visit]:
+        """Record the release of a chain, which lists parents first, and return a visit for each part that has the same past.
+
+        ``now`` is ``skew`` seconds ahead of the clock that ``stored_at`` comes from.
         """
-        if len(self._recent) > self._max_keys:
-            self._recent, self._earlier = {}, self._recent
-        for part in self._split(chain, keys, skew):
-            class_ = _classify(_Kind.TAIL if is_tail(keys[part.first]) else part.kind, part.num_turns, part.pause, part.length)
-            release, num_turns = self.model.add_release(class_, now), 0 if part.kind == _Kind.BRANCH else part.num_turns
-            visit = part.whole or Visit()
-            self._recent.update(zip(keys[part.first + visit.num_blocks : part.end], repeat(visit)))
-            visit.class_, visit.release, visit.released_at, visit.acquired_at = class_, release, now, -math.inf
-            visit.num_turns, visit.pause, visit.prompt_end = num_turns, part.pause, chain[-1].place + 1
-            visit.num_blocks, visit.last_key = part.end - part.first, keys[part.end - 1]
-            yield visit, slice(part.first, part.end)
+        prompt_end = chain[-1].place + chain[-1].num_blocks
+        visits = []
+        for part in self._split(chain, skew):
+            class_ = _classify(_Kind.TAIL if part.is_tail else part.kind, part.num_turns, part.pause, part.length)
+            release = self.model.sample_release(class_, now, self.guard.count_visits())
+            num_turns = 0 if part.kind == _Kind.BRANCH else part.num_turns
+            visit = Visit(class_, release, now, part.num_blocks, num_turns, part.pause, prompt_end)
+            self._visits.append(visit)
+            self.guard.add_visit(visit.number, part.num_blocks)
+            visits.append(visit)
+        return visits
+
+    def count_miss(self, keys: Sequence[BlockKey], num_found: int, now: float) -> None:
+        """Count the reuse of evicted blocks. Otherwise a class that is evicted early would seem never to be wanted."""
+        for number, num_keys in _count_repeats(self.find_visits(keys[num_found:])):
+            if (past := self._visits.get(number)) is None:
+                continue
+            num_missed = past.num_blocks if len(keys) == 1 and self._is_value(past) else num_keys
+            if num_missed > past.num_missed:
+                self._report(past, num_missed - past.num_missed, now - past.released_at, is_hit=False)
+                past.num_missed = num_missed
+                self._visits.update(past)
 
     def find_class(self, key: BlockKey) -> int:
         """Return the class of a key's latest release, or 0 if that has been forgotten."""
-        visit = self._recent.get(key) or self._earlier.get(key)
+        visit = self._visits.get(self.find_visits((key,))[0])
         return visit.class_ if visit else 0
 
-    def _split(self, chain: Sequence[Block], keys: Sequence[BlockKey], skew: float) -> list[_Part]:
+    def _split(self, chain: Sequence[Group], skew: float) -> list[_Part]:
         """Divide a chain where its past changes, and count the reuses. A session's next turn joins its earlier ones."""
         parts: list[_Part] = []
-        end, before = 0, None
-        for past, num_keys, is_whole in self._group(keys):
-            first, end = end, end + num_keys
-            if past is not None:
-                num_turns, pause = self._count_reuse(
-                    past, 0.0 if chain[first].hits else chain[first].stored_at + skew, end - first
-                )
-                whole, past.last_key = past if is_whole else None, None
-                if before is not None and (before.released_at, before.num_turns) == (past.released_at, past.num_turns):
-                    first, whole = parts[-1].first, parts.pop().whole
-                parts.append(_Part(first, end, _Kind.REUSED, num_turns, pause, end - first, whole))
-            elif before is not None and before.prompt_end - (place := chain[first].place) <= (place + 2) // 4:
-                parts[-1].end, parts[-1].kind, parts[-1].length = end, _Kind.EXTENDED, end - first
+        before = None
+        for group in chain:
+            past = self._visits.get(group.visit)
+            size = group.num_blocks
+            if past is None and before is not None and before.prompt_end - group.place <= (group.place + 2) // 4:
+                parts[-1].num_blocks += size
+                parts[-1].kind = _Kind.EXTENDED
+                parts[-1].length = size
+            elif past is None:
+                num_turns = parts[-1].num_turns if parts else 0
+                pause = parts[-1].pause if parts else 0.0
+                parts.append(_Part(size, _Kind.BRANCH, num_turns, pause, size, is_tail(group.key)))
             else:
-                num_turns, pause = (parts[-1].num_turns, parts[-1].pause) if parts else (0, 0.0)
-                parts.append(_Part(first, end, _Kind.BRANCH, num_turns, pause, end - first))
+                is_hit = group.acquired_at >= past.released_at
+                is_head = size == 1 and not group.place and not is_hit and self._is_value(past)
+                num_turns, pause = self._count_reuse(past, group, past.num_blocks if is_head else size, skew, is_hit=is_hit)
+                if is_head:
+                    size = sum(each.num_blocks for each in chain)
+                    return [_Part(size, _Kind.REUSED, num_turns, pause, size, is_tail=False)]
+                if before is not None and (before.released_at, before.num_turns) == (past.released_at, past.num_turns):
+                    size += parts.pop().num_blocks
+                elif group.place == 1 and parts and self.has_values and past.num_blocks > size:
+                    size += parts.pop().num_blocks  # The head of a value was read on its own first.
+                parts.append(_Part(size, _Kind.REUSED, num_turns, pause, size, is_tail(group.key)))
             before = past
-        if before is None and (last := parts[-1]).end - last.first > 1:
-            last.end -= 1
-            parts.append(
-                _Part(end - 1, end, _Kind.LAST, last.num_turns if last.kind == _Kind.EXTENDED else 0, last.pause, last.length)
-            )
+        last = parts[-1]
+        if before is None and last.num_blocks > 1 and not last.is_tail and not self.has_values:
+            last.num_blocks -= 1
+            num_turns = last.num_turns if last.kind == _Kind.EXTENDED else 0
+            parts.append(_Part(1, _Kind.LAST, num_turns, last.pause, last.length, is_tail=False))
         return parts
 
-    def _group(self, keys: Sequence[BlockKey]) -> Iterator[tuple[Visit | None, int, bool]]:
-        """Yield the last visit of consecutive keys, their number, and whether they are known to be all of that visit's.
+    def _is_value(self, past: Visit) -> bool:
+        """Return whether a visit of which only the first key has returned is a value. Several in a row show that there are."""
+        if past.prompt_end > 1 and past.num_blocks >= past.prompt_end - 1:
+            self._num_signs = self._num_signs + 1 if self._visits.latest - self._latest_sign <= _MAX_SIGN_GAP else 1
+            self._latest_sign = self._visits.latest
+            if self._num_signs >= _MIN_SIGNS:
+                self.expect_values()
+        return self.has_values
 
-        A key identifies its prefix, so the two ends of a visit suffice to recognize it.
-        """
-        first = 0
-        while first < len(keys) and (past := self._recent.get(keys[first])):
-            if (end := first + past.num_blocks) > len(keys) or keys[end - 1] != past.last_key:
-                break
-            yield past, end - first, True
-            first = end
-        pasts = list(map(self._recent.get, keys[first:]))
-        if self._earlier and not all(pasts):
-            pasts = [past or self._earlier.get(key) for past, key in zip(pasts, keys[first:], strict=True)]
-        yield from ((past, len(list(group)), False) for past, group in groupby(pasts))
-
-    def _count_reuse(self, past: Visit, stored_at: float, num_blocks: int) -> tuple[int, float]:
-        """Report a reuse to the model, and return the blocks' new number of turns and pause."""
-        pause = max(past.acquired_at, stored_at) - past.released_at
-        is_new_use = pause >= _MIN_PAUSE_SECONDS
-        self.model.add_reuse(past.release, num_blocks / past.num_blocks, pause if is_new_use else None)
-        if not is_new_use:
+    def _count_reuse(self, past: Visit, group: Group, num_blocks: int, skew: float, *, is_hit: bool) -> tuple[int, float]:
+        """Count a reuse unless its lookup has done so, and return the blocks' new number of turns and pause."""
+        pause = (group.acquired_at if is_hit else group.stored_at + skew) - past.released_at
+        num_uncounted = num_blocks if is_hit else num_blocks - past.num_missed
+        if num_uncounted > 0:
+            self._report(past, num_uncounted, pause, is_hit=is_hit)
+        self.guard.supersede(past.number, num_blocks)
+        if pause < _MIN_PAUSE_SECONDS:
             return past.num_turns, past.pause
         weight = 1 / min(past.num_turns + 1, _MAX_AVERAGED_PAUSES)
-        return past.num_turns + 1, pause**weight * past.pause ** (1 - weight)
+        return min(past.num_turns + 1, MAX_TURNS), pause**weight * past.pause ** (1 - weight)
+
+    def _report(self, past: Visit, num_blocks: int, pause: float, *, is_hit: bool) -> None:
+        is_new_use = pause >= _MIN_PAUSE_SECONDS or not is_hit
+        if past.release >= 0:
+            self.model.add_reuse(past.release, min(1.0, num_blocks / past.num_blocks), pause if is_new_use else None)
+        if is_new_use:
+            self.guard.count_reuse(past.number, num_blocks, is_hit=is_hit)
+
+
+def _count_repeats(numbers: Iterable[int]) -> list[tuple[int, int]]:
+    """Return each visit of a chain with its number of keys. Unknown keys before a known one were forgotten, and join it."""
+    repeats: list[tuple[int, int]] = []
+    for number, run in groupby(numbers):
+        num_keys = len(list(run))
+        while repeats and repeats[-1][0] in (0, number):
+            num_keys += repeats.pop()[1]
+        repeats.append((number, num_keys))
+    return repeats
 
 
 def _classify(kind: _Kind, num_turns: int, pause: float, num_blocks: int) -> int:

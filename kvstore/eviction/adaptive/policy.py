@@ -2,124 +2,144 @@
 
 from __future__ import annotations
 
-from collections import Counter, deque
+import math
+from collections import deque
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
-from itertools import compress, count, pairwise, repeat
-from operator import attrgetter, ne
+from functools import cached_property
+from itertools import compress, count, pairwise, starmap
+from operator import ne
 from typing import cast
 
 import numpy as np
 from numpy.typing import NDArray
 
 from kvferry.keys import BlockKey
-from kvferry.kvstore.eviction.adaptive.history import SHAPE, History, Visit
+from kvferry.kvstore.eviction.adaptive.hazards import BIN_AGES
+from kvferry.kvstore.eviction.adaptive.history import SHAPE, Group, History
+from kvferry.kvstore.eviction.adaptive.runs import Runs
 from kvferry.kvstore.eviction.policy import Policy
 from kvferry.kvstore.holds import Block
+from kvferry.kvstore.native_pool import Ranking, Table
 
 __all__ = ["Adaptive"]
 
-_get_key, _get_parent = attrgetter("key"), attrgetter("parent")
 # The policy's clock advances by at least this much per release, so that it can learn from a trace with coarse timestamps.
 _MIN_TICK_SECONDS = 0.01
-_MIN_RANKED = 64
 _SPARED_VALUE = 1e3  # more hits per second than the model ever promises
-_TIE_BREAK = 1e-13  # relative value that a run gains for each release before it
-
-
-@dataclass(slots=True, eq=False)
-class _Run:
-    """Cached blocks of one visit, parents first. ``anchors`` are the keys of their parents outside the run.
-
-    Once a request has acquired them all, ``acquired`` lists them, for as long as none has joined another run. The next turn of a
-    conversation can then continue the run without updating each block.
-    """
-
-    visit: Visit
-    blocks: list[Block]
-    anchors: Sequence[BlockKey | None]
-    row: int
-    acquired: Sequence[Block] = ()
 
 
 class Adaptive(Policy):
-    """The adaptive policy for a pool of ``blocks`` blocks.
-
-    One call of :meth:`evict` ranks all runs, in NumPy. A larger pool has more runs, but also frees more spare blocks per call.
-    """
+    """The adaptive policy for a pool of ``blocks`` blocks. Either the native core or :class:`Runs` ranks them."""
 
     class_shape = SHAPE
 
     def __init__(self, blocks: int) -> None:
+        self._size = blocks
         self._history = History(blocks)
-        self._run_of: dict[Block, _Run] = {}  # the latest run, also of blocks that are no longer cached
-        self._num_blocks = 0
-        self._num_anchored: Counter[BlockKey | None] = Counter()  # the runs below each key
-        self._runs: list[_Run] = []
-        # One row per run.
-        self._classes = np.zeros(blocks, np.intp)
-        self._times = np.zeros(blocks)
-        self._releases = np.zeros(blocks, np.intp)
+        self._ranking: Ranking | None = None
         self._now = 0.0
-        self._num_spared = self._num_evicted = 0
+        self._num_spared = 0
+        self._num_evicted = 0
         self._evictions: deque[tuple[int, float]] = deque()  # the total before each recent eviction, and its time
         self._spared_since = 0.0
+
+    def __len__(self) -> int:
+        return self._table.num_evictable if self._table else len(self._runs)
 
     def spare_latest(self, num_blocks: int) -> None:
         self._num_spared = max(self._num_spared, num_blocks)
 
     def pass_time(self, now: float) -> None:
-        self._now = max(self._now, now)
+        if now > self._now:
+            self._set_time(now)
+
+    def count_miss(self, keys: Sequence[BlockKey], num_found: int) -> None:
+        self._history.count_miss(keys, num_found, self._now)
+
+    def expect_values(self) -> None:
+        self._history.expect_values()
+
+    def find_class(self, key: BlockKey) -> int:
+        return self._history.find_class(key)
+
+    def estimate_values(self, classes: NDArray[np.intp], times: NDArray[np.float64]) -> NDArray[np.float64]:
+        if self._history.should_follow_lru:
+            return 1 / (1 + self._now - times)
+        values = self._history.model.estimate_values(classes, times, self._now)
+        ahead = times - self._spared_since
+        return np.where(ahead > 0, _SPARED_VALUE + ahead, values) if self._num_spared else values
+
+    # With the native core.
+
+    def delegate(self, table: Table) -> None:
+        super().delegate(table)
+        self._ranking = table.use_adaptive(self._history.max_keys, BIN_AGES, self._history.model.values)
+        self._history.find_visits = self._ranking.find_visits
+
+    def follow_release(self, now: float) -> None:
+        ranking = self._ranking
+        if not (self._table and ranking and (groups := self._table.group_unclassified(ranking))):
+            return
+        self._begin_release(now, self._table.num_evictable)
+        chains: list[list[Group]] = []
+        for group in starmap(Group, groups):
+            if group.starts_chain:
+                chains.append([])
+            chains[-1].append(group)
+        for chain in chains:
+            for visit in self._history.classify(chain, self._now, self._now - now):
+                ranking.classify(visit.num_blocks, visit.number, visit.class_)
+
+    def prepare_eviction(self, count: int) -> None:
+        self._follow_evictions(count)
+        if (ranking := self._ranking) is None:
+            return
+        ranking.spared_since = self._spared_since if self._num_spared else math.inf
+        ranking.finishes_runs = self._history.has_values
+        ranking.follows_lru = self._history.should_follow_lru
+        if not ranking.follows_lru:
+            self._history.model.refit(self._now)
+
+    # Without it.
+
+    @cached_property
+    def _runs(self) -> Runs:
+        return Runs(self._size)
 
     def add(self, blocks: Iterable[Block], now: float) -> None:
         if not (listed := list(blocks)[::-1]):
             return
-        self._now = max(self._now + _MIN_TICK_SECONDS, now)
-        self._num_blocks += len(listed)
+        self._begin_release(now, len(self._runs) + len(listed))
         keys = cast("list[BlockKey]", [block.key for block in listed])
         parents = [block.parent for block in listed[1:]]
         breaks = () if parents == keys[:-1] else compress(count(1), map(ne, parents, keys))
         for first, end in pairwise((0, *breaks, len(listed))):
             chain = listed[first:end]
             for visit, part in self._history.record(chain, keys[first:end], self._now, self._now - now):
-                self._add_run(visit, chain[part])
+                self._runs.add(visit, chain[part])
 
     def remove(self, blocks: Iterable[Block]) -> None:
         listed = list(blocks)
-        self._num_blocks -= len(listed)
-        first = 0
-        while first < len(listed) and (num_removed := self._remove_leading(listed, first)):
-            first += num_removed
-        removed = set(listed[first:])
-        for run in dict.fromkeys(map(self._run_of.__getitem__, listed[first:])):
-            self._shrink_run(run, [block for block in run.blocks if block not in removed])
+        for block in listed:
+            block.acquired_at = self._now
+        self._runs.remove(listed)
 
     def evict(self, count: int) -> list[Block]:
-        self._follow_evictions(count)
-        evicted: list[Block] = []
-        for num_ranked in (count + _MIN_RANKED, len(self._runs)):
-            self._evict_in_order(self._rank(num_ranked), count, evicted)
-            if len(evicted) == count:
-                return evicted
-        # The remaining runs wait for each other, which takes keys that form a cycle.
-        while self._runs and len(evicted) < count:
-            evicted += self._take(self._runs[-1], min(count - len(evicted), len(self._runs[-1].blocks)))
-        return evicted
-
-    def __len__(self) -> int:
-        return self._num_blocks
-
-    def find_class(self, key: BlockKey) -> int:
-        return self._history.find_class(key)
+        self.prepare_eviction(count)
+        return self._runs.evict(count, self.estimate_values, finishes_runs=self._history.has_values)
 
     def describe(self, blocks: Sequence[Block]) -> tuple[Sequence[int], Sequence[float]]:
-        visits = [self._run_of[block].visit for block in blocks]
+        visits = list(map(self._runs.get_visit, blocks))
         return [visit.class_ for visit in visits], [visit.released_at for visit in visits]
 
-    def estimate_values(self, classes: NDArray[np.intp], times: NDArray[np.float64]) -> NDArray[np.float64]:
-        values = self._history.model.estimate_values(classes, times, self._now)
-        ahead = times - self._spared_since
-        return np.where(ahead > 0, _SPARED_VALUE + ahead, values) if self._num_spared else values
+    def _set_time(self, now: float) -> None:
+        self._now = now
+        if self._ranking:
+            self._ranking.now = now
+
+    def _begin_release(self, now: float, num_cached: int) -> None:
+        self._set_time(max(self._now + _MIN_TICK_SECONDS, now))
+        self._history.guard.num_cached = num_cached
 
     def _follow_evictions(self, count: int) -> None:
         """Stop sparing the blocks that have outlasted enough others, and then count an eviction that begins."""
@@ -127,92 +147,3 @@ class Adaptive(Policy):
             self._spared_since = self._evictions.popleft()[1]
         self._evictions.append((self._num_evicted, self._now))
         self._num_evicted += count
-
-    def _rank(self, max_runs: int) -> list[_Run]:
-        """Return the least valuable runs in the order of eviction. Among equal ones, the oldest comes first."""
-        rows = slice(len(self._runs))
-        values = self.estimate_values(self._classes[rows], self._times[rows])
-        values *= 1 + _TIE_BREAK * (self._releases[rows] - self._releases[0])
-        chosen = values.argpartition(max_runs)[:max_runs] if max_runs < len(values) else np.arange(len(values))
-        return list(map(self._runs.__getitem__, chosen[values[chosen].argsort()].tolist()))
-
-    def _evict_in_order(self, ranked: Iterable[_Run], max_blocks: int, evicted: list[Block]) -> None:
-        """Extend ``evicted`` to ``max_blocks``. A run that has children waits, and follows right after the last of them."""
-        waiting: dict[BlockKey | None, _Run] = {}
-        for next_run in ranked:
-            due = [next_run]
-            while due and len(evicted) < max_blocks:
-                run = due.pop()
-                last = run.blocks[: -1 - (max_blocks - len(evicted)) : -1]
-                has_children = map(self._num_anchored.__contains__, map(_get_key, last))
-                evicted += self._take(run, next(compress(count(), has_children), len(last)))
-                if run.blocks:
-                    waiting[run.blocks[-1].key] = run
-                else:
-                    due += [waiting.pop(key) for key in run.anchors if key in waiting and key not in self._num_anchored]
-            if len(evicted) == max_blocks:
-                return
-
-    def _take(self, run: _Run, num_blocks: int) -> list[Block]:
-        """Remove and return the last blocks of a run, children first."""
-        taken = run.blocks[: -1 - num_blocks : -1]
-        del run.blocks[len(run.blocks) - num_blocks :]
-        self._num_blocks -= len(taken)
-        if not run.blocks:
-            self._drop_run(run)
-        return taken
-
-    def _remove_leading(self, blocks: list[Block], first: int) -> int:
-        """Remove ``blocks`` from ``first`` on as far as they are a whole run, or most of its start. Return their number."""
-        run = self._run_of[blocks[first]]
-        leading = blocks[first : first + len(run.blocks)]
-        if 2 * len(leading) < len(run.blocks) or leading != run.blocks[: len(leading)]:
-            return 0
-        rest = self._runs[run.row] = _Run(run.visit, [], run.anchors, run.row)
-        self._shrink_run(rest, run.blocks[len(leading) :])
-        self._run_of.update(zip(rest.blocks, repeat(rest)))
-        run.blocks = []
-        run.acquired = leading
-        return len(leading)
-
-    def _shrink_run(self, run: _Run, remaining: list[Block]) -> None:
-        run.visit.acquired_at = self._now
-        run.blocks = remaining
-        if remaining:
-            self._release_anchors(run)
-            run.anchors = list(set(map(_get_parent, remaining)).difference(map(_get_key, remaining)))
-            self._num_anchored.update(run.anchors)
-        else:
-            self._drop_run(run)
-
-    def _add_run(self, visit: Visit, blocks: list[Block]) -> None:
-        row = len(self._runs)
-        run = self._run_of.get(blocks[0])
-        if run is not None and run.acquired and run.acquired == blocks[: len(run.acquired)]:
-            new = blocks[len(run.acquired) :]
-            run.visit = visit
-            run.blocks = blocks
-            run.anchors = (blocks[0].parent,)
-            run.row = row
-            run.acquired = ()
-        else:
-            new = blocks
-            run = _Run(visit, blocks, (blocks[0].parent,), row)
-        for earlier in filter(None, set(map(self._run_of.get, new))):
-            earlier.acquired = ()
-        self._runs.append(run)
-        self._classes[row], self._times[row], self._releases[row] = visit.class_, visit.released_at, visit.release
-        self._run_of.update(zip(new, repeat(run)))
-        self._num_anchored[blocks[0].parent] += 1
-
-    def _drop_run(self, run: _Run) -> None:
-        self._release_anchors(run)
-        if (last := self._runs.pop()) is not run:
-            row = last.row = run.row
-            self._runs[row], visit = last, last.visit
-            self._classes[row], self._times[row], self._releases[row] = visit.class_, visit.released_at, visit.release
-
-    def _release_anchors(self, run: _Run) -> None:
-        for key in run.anchors:
-            if num_others := self._num_anchored.pop(key) - 1:
-                self._num_anchored[key] = num_others

@@ -15,7 +15,6 @@ from vllm.v1.worker.gpu import kv_connector
 
 from kvferry.kvstore.daemon.handoff import callers, peers
 from kvferry.kvstore.daemon.pools import base
-from kvferry.kvstore.pool import prefixes
 from kvferry.proto.codec import rpc
 from kvferry.proto.codec.framed import FramedChannel
 from kvferry.transfer import prompt_keys
@@ -141,7 +140,6 @@ def replace_edges(world):
         (connector.KvferryConnector, "open_device", lambda self, _: self._vllm_config.simulated_engine.device),
         # Prompts are short here, so the parts that later turns reuse are too.
         (prompt_keys, "_MAX_CHUNK_BLOCKS", (1, 2, 3)[world.plan.seed % 3]),
-        (prefixes, "_SEGMENT_BLOCKS", (1, 2, 3, 4, 64)[world.plan.seed % 5]),
         (store_scheduler, "_MIN_LONG_TOKENS", 64),
         (metadata, "_CHUNK_BYTES", 64),
         (chains, "_CHUNK_KEYS", 4),

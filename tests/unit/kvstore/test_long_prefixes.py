@@ -1,4 +1,4 @@
-"""The shortcuts for long prefixes change neither what a pool finds nor what it evicts."""
+"""The pure-Python table's shortcuts for long prefixes change neither what a pool finds nor what it evicts."""
 
 from random import Random
 from unittest import mock
@@ -8,11 +8,16 @@ import pytest
 from kvferry.errors import OutOfBlocksError, ProtocolError
 from kvferry.keys import Fingerprint, block_keys
 from kvferry.kvstore.eviction import policy_of
-from kvferry.kvstore.eviction.adaptive import Adaptive
+from kvferry.kvstore.eviction.adaptive.runs import Runs
 from kvferry.kvstore.pool import BlockPool, prefixes
 from kvferry.types import Eviction, Pin
 
 NUM_BLOCKS = 90
+
+
+@pytest.fixture(autouse=True)
+def without_the_core(monkeypatch):
+    monkeypatch.setattr("kvferry.kvstore.native_pool.IS_AVAILABLE", False)
 
 
 def make_keys(tokens):
@@ -61,12 +66,12 @@ def replay(seed, eviction, *, takes_over_leases):
     return trace
 
 
-@pytest.mark.parametrize("eviction", [*Eviction, Eviction.ADAPTIVE])
+@pytest.mark.parametrize("eviction", [Eviction.S3FIFO, Eviction.ADAPTIVE])
 def test_shortcuts_change_nothing(eviction, run_seed, request):
     seed = f"{run_seed} {request.node.name}"
     with mock.patch.object(prefixes, "_SEGMENT_BLOCKS", 3):
         fast = replay(seed, eviction, takes_over_leases=True)
-    with mock.patch.object(prefixes, "_SEGMENT_BLOCKS", 1000), mock.patch.object(Adaptive, "_remove_leading", return_value=0):
+    with mock.patch.object(prefixes, "_SEGMENT_BLOCKS", 1000), mock.patch.object(Runs, "_remove_leading", return_value=0):
         assert replay(seed, eviction, takes_over_leases=False) == fast
     assert sum(acquired.cached_blocks for acquired, *_ in fast if acquired) > 300
 

@@ -503,7 +503,7 @@ class PoolMachine(RuleBasedStateMachine):
 
     def found(self, text: str) -> BlockId | None:
         """Where the block that ends ``text`` is stored."""
-        block = self.pool._cache._stored.get(BlockKey(text.encode()))
+        block = self.pool.stored().get(BlockKey(text.encode()))
         return None if block is None else block.id
 
     @rule(name=NAMES, text=TEXTS, deadline=st.none() | st.floats(0.1, 5), namespace=st.sampled_from([NO_NAMESPACE, ACME]))
@@ -711,9 +711,9 @@ class PoolMachine(RuleBasedStateMachine):
                 continue
             assert event.key not in self.listed
             if changes.anew:
-                assert event.parent in {None, *self.listed} or event.parent not in self.pool._cache._stored, "parents come first"
+                assert event.parent in {None, *self.listed} or event.parent not in self.pool.stored(), "parents come first"
             self.listed.add(event.key)
-        assert self.listed == set(self.pool._cache._stored)
+        assert self.listed == set(self.pool.stored())
         self.position = changes.position
 
 

@@ -107,7 +107,10 @@ def test_no_block_outlives_its_parent(eviction, steps):
             )
         pool.check_invariants()
         assert all(key[:-1] in pool.stored() for key in pool.stored() if len(key) > 1)
-        assert sum(block.namespace == "a" and block in pool._cache.retained for block in pool.slots) <= 7
+        assert (
+            sum(block.namespace == "a" and block.retained_until > 0 and not (block.holders or block.pin) for block in pool.slots)
+            <= 7
+        )
 
 
 def test_disk_retains_the_latest_deadlines_that_fit():

@@ -1,0 +1,85 @@
+"""Compares the policy's hits with those that LRU would have had, and says when to evict like LRU. Pure.
+
+The model can be wrong for long: traffic changes, or depends on something that no class shows. LRU would hit a block if fewer
+distinct blocks were released after it than the pool can cache. Those are counted per *epoch* of consecutive visits.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect
+
+_EPOCHS_PER_POOL = 64
+# The debt is LRU's hits minus the policy's. These are in pool sizes: LRU takes over above the first, and past gains excuse
+# at most the second.
+_MAX_DEBT = 0.5
+_MAX_CREDIT = 1.0
+# The model may lose these fractions of LRU's hits and of the released blocks. That pays for trying it again.
+_FORGIVEN_PER_HIT = 0.02
+_FORGIVEN_PER_BLOCK = 0.005
+
+
+class LruGuard:
+    """Follows a pool of ``num_blocks`` blocks. Visits are numbered consecutively.
+
+    Attributes:
+        num_cached: How many blocks the pool currently leaves to the policy.
+    """
+
+    def __init__(self, num_blocks: int) -> None:
+        self.num_cached = num_blocks
+        self._size = num_blocks
+        self._epoch_blocks = max(1, num_blocks // _EPOCHS_PER_POOL)
+        self._starts = [0]  # the first visit of each epoch
+        self._counts = [0]  # the blocks whose latest visit is in each epoch
+        self._end = 1
+        self._debt = 0.0
+
+    @property
+    def is_behind(self) -> bool:
+        return self._debt > _MAX_DEBT * self._size
+
+    def count_visits(self) -> int:
+        """Return the number of visits since that of the oldest block that LRU would have."""
+        return self._end - self._starts[0]
+
+    def add_visit(self, visit: int, num_blocks: int) -> None:
+        if self._counts[-1] >= self._epoch_blocks:
+            self._begin_epoch(visit)
+        self._counts[-1] += num_blocks
+        self._end = visit + 1
+        self._debt -= _FORGIVEN_PER_BLOCK * num_blocks
+
+    def supersede(self, visit: int, num_blocks: int) -> None:
+        """Record that blocks of a visit are about to get a later one."""
+        if (epoch := bisect(self._starts, visit) - 1) >= 0:
+            self._counts[epoch] = max(0, self._counts[epoch] - num_blocks)
+
+    def count_reuse(self, visit: int, num_blocks: int, *, is_hit: bool) -> None:
+        """Record that a request wanted blocks of a visit."""
+        num_lru_hits = min(num_blocks, max(0, self.num_cached - self._count_later(visit)))
+        self._debt = max(self._debt, -_MAX_CREDIT * self._size)
+        self._debt += (1 - _FORGIVEN_PER_HIT) * num_lru_hits - is_hit * num_blocks
+
+    def _count_later(self, visit: int) -> float:
+        """Estimate the number of distinct blocks that were released after a visit."""
+        later = bisect(self._starts, visit)
+        if not later:
+            return self._size
+        end = self._starts[later] if later < len(self._starts) else self._end
+        fraction = (end - visit - 1) / (end - self._starts[later - 1])
+        return sum(self._counts[later:]) + fraction * self._counts[later - 1]
+
+    def _begin_epoch(self, visit: int) -> None:
+        starts = self._starts
+        counts = self._counts
+        while len(counts) > 1 and (not counts[0] or sum(counts) - counts[0] >= self._size):
+            del starts[0]
+            del counts[0]
+        if len(counts) > 4 * _EPOCHS_PER_POOL:  # Reuse has drained most of them.
+            for epoch in reversed(range(1, len(counts))):
+                if counts[epoch - 1] + counts[epoch] <= self._epoch_blocks:
+                    num_merged = counts.pop(epoch)
+                    counts[epoch - 1] += num_merged
+                    del starts[epoch]
+        starts.append(visit)
+        counts.append(0)

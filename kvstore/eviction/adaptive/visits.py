@@ -1,0 +1,93 @@
+"""The records of recent visits, packed so that they cost the garbage collector nothing. Pure."""
+
+from __future__ import annotations
+
+import math
+import struct
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from itertools import repeat
+from operator import attrgetter
+
+import numpy as np
+
+from kvferry.keys import BlockKey
+
+
+@dataclass(slots=True, eq=False)
+class Visit:
+    """One use of consecutive blocks that have the same past.
+
+    Attributes:
+        release: Its number in the model, or -1 if the model does not follow it.
+        num_turns: How many uses led up to this one. New blocks take it from the prefix that they extend.
+        pause: The moving geometric mean of the seconds between those uses.
+        prompt_end: The position after the last block that was released together with these.
+        last_key: Unused, as is ``acquired_at``. Both are released interface.
+        number: Visits are counted from 1.
+        num_missed: How many of its blocks a lookup has missed. Their reuse has been counted.
+    """
+
+    class_: int = 0
+    release: int = 0
+    released_at: float = 0.0
+    num_blocks: int = 0
+    num_turns: int = 0
+    pause: float = 0.0
+    prompt_end: int = 0
+    last_key: BlockKey | None = None
+    acquired_at: float = -math.inf
+    number: int = 0
+    num_missed: int = 0
+
+
+_RECORD = struct.Struct("<HqdIBfII")
+_get_fields = attrgetter("class_", "release", "released_at", "num_blocks", "num_turns", "pause", "prompt_end", "num_missed")
+MAX_TURNS = 255
+
+
+class VisitLog:
+    """A ring of the latest ``capacity`` visits."""
+
+    def __init__(self, capacity: int) -> None:
+        self.capacity = capacity
+        self.latest = 0
+        self._records = np.empty(capacity * _RECORD.size, np.uint8).data
+
+    def append(self, visit: Visit) -> None:
+        """Give a visit the next number, and store it."""
+        self.latest += 1
+        visit.number = self.latest
+        self.update(visit)
+
+    def update(self, visit: Visit) -> None:
+        _RECORD.pack_into(self._records, visit.number % self.capacity * _RECORD.size, *_get_fields(visit))
+
+    def get(self, number: int) -> Visit | None:
+        """Return a copy of a visit, or None if the number is 0 or too old."""
+        if number <= 0 or not 0 <= self.latest - number < self.capacity:
+            return None
+        *fields, num_missed = _RECORD.unpack_from(self._records, number % self.capacity * _RECORD.size)
+        visit = Visit(*fields)
+        visit.number = number
+        visit.num_missed = num_missed
+        return visit
+
+
+class VisitTable:
+    """The number of each recent key's latest visit, in two generations. The native core has its own table."""
+
+    def __init__(self, max_keys: int) -> None:
+        self._max_recent = max_keys // 2
+        self._recent: dict[BlockKey, int] = {}
+        self._earlier: dict[BlockKey, int] = {}
+
+    def find_visits(self, keys: Sequence[BlockKey]) -> list[int]:
+        """Return 0 for an unknown key."""
+        return [self._recent.get(key) or self._earlier.get(key, 0) for key in keys]
+
+    def put(self, keys: Iterable[BlockKey], number: int) -> None:
+        if len(self._recent) > self._max_recent:
+            self._earlier = self._recent
+            self._recent = {}
+        self._recent.update(zip(keys, repeat(number)))

@@ -1,0 +1,9 @@
+"""The native core's classes for per-block state, which the stub describes. They are pure, and None without the core."""
+
+from kvferry.transfer import native
+
+IS_AVAILABLE = native.block_state is not None
+KeyMap = getattr(native.block_state, "KeyMap", None)
+Match = getattr(native.block_state, "Match", None)
+Ranking = getattr(native.block_state, "Ranking", None)
+Table = getattr(native.block_state, "Table", None)

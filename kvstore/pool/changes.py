@@ -1,0 +1,41 @@
+"""Reads a pool's changes, and lists its blocks for a reader that is new or has fallen behind the journal. Pure."""
+
+from __future__ import annotations
+
+from itertools import starmap
+
+from kvferry.kvstore.pool.journal import Changes, Stored
+from kvferry.kvstore.pool.table import BlockTable
+
+# During a listing, a position is negative and holds both the journal position and the next block ID, in its low bits.
+_ID_BITS = 32
+_MAX_SCANNED_BATCHES = 64  # per call, where the pool is empty
+
+
+def take_snapshot(table: BlockTable) -> Changes:
+    """Return all stored blocks, parents before children."""
+    tree = table.tree
+    links = tree.list_links(tree.stored) if tree.stored else ()
+    return Changes(tree.journal.position, tuple(starmap(Stored, links)), anew=True)
+
+
+def read_changes(table: BlockTable, position: int, max_events: int) -> Changes:
+    """See :meth:`BlockPool.read_changes`."""
+    next_block = len(table.slots)
+    if position < -1:
+        position, next_block = divmod(~position, 1 << _ID_BITS)
+    changes = table.tree.journal.since(position, max_events)
+    if changes is None:
+        if len(table.tree.stored) <= max_events and len(table.slots) <= _MAX_SCANNED_BATCHES * max_events:
+            return take_snapshot(table)
+        changes = Changes(table.tree.journal.position, (), anew=True)
+        next_block = 0 if table.tree.stored else len(table.slots)
+    events = list(changes.events)
+    # Blocks are listed only behind the latest event, so that no older event can contradict the listing.
+    for _ in range(_MAX_SCANNED_BATCHES):
+        if next_block >= len(table.slots) or len(events) >= max_events:
+            break
+        events += [Stored(key, table.tree.stored[key].parent) for key in table.list_keys(next_block, max_events)]
+        next_block += max_events
+    position = changes.position if next_block >= len(table.slots) else ~(changes.position << _ID_BITS | next_block)
+    return Changes(position, tuple(events), changes.anew)

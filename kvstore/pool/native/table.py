@@ -1,0 +1,261 @@
+"""Drives the core's table of blocks, and keeps what exists only per prefix: pinned ends and tails."""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Callable, Collection, Container, Iterable, Mapping, Sequence
+from itertools import chain, islice
+
+from kvferry.keys import BlockKey, Namespace, get_tenant
+from kvferry.kvstore.eviction import Policy
+from kvferry.kvstore.hold_steps import HoldState
+from kvferry.kvstore.holds import Block, Hold, check_hold, holds_true
+from kvferry.kvstore.native_pool import Match, Table
+from kvferry.kvstore.pool import chains
+from kvferry.kvstore.pool.cache import MAX_PREFIXES, require_room_for_pins
+from kvferry.kvstore.pool.journal import Removal, count_max_events
+from kvferry.kvstore.pool.native.views import PINS, REMOVALS, STATES, QuotasView, Slots, TreeView
+from kvferry.kvstore.pool.prediction import HitPredictor
+from kvferry.kvstore.pool.quotas import Quotas
+from kvferry.kvstore.pool.retention import MAX_RETAINED_FRACTION
+from kvferry.kvstore.pool.table import BlockTable
+from kvferry.node import BlockRange
+from kvferry.types import BlockId, OwnerId, Pin, PoolCounts
+
+# give_way() chooses among this many prefixes, plus two for each block that it needs.
+_MIN_EXAMINED_LEAVES = 4096
+
+
+class NativeTable(BlockTable):
+    """A table for a built-in ``policy``. ``holds`` is the pool's live mapping, which names the writers of blocks."""
+
+    def __init__(self, num_blocks: int, policy: Policy, holds: Mapping[OwnerId, Hold]) -> None:
+        self.predictor = HitPredictor(num_blocks, policy)
+        self._core = Table(num_blocks, count_max_events(num_blocks), self.predictor.max_hash)
+        self._policy = policy
+        policy.delegate(self._core)
+        self.slots: Slots = Slots(self._core, holds)
+        self.tree = TreeView(self.slots)
+        self.pinned = set()
+        self._pinned_tails: dict[BlockKey, tuple[BlockKey, ...]] = {}  # by the last key of their prefix
+        # The latest lookup, and the journal position at which it is valid.
+        self._matched_keys: tuple[BlockKey, ...] = ()
+        self._matched_at = 0
+        self._match = self._core.match(())
+        self._matched_blocks: list[BlockId] | None = None
+
+    def counts(self) -> PoolCounts:
+        core = self._core
+        return PoolCounts(*core.count_states(), cached=core.num_free - core.num_empty)
+
+    def count_available(self) -> int:
+        return self._core.num_free - self._core.num_kept
+
+    def count_kept(self) -> int:
+        return self._core.num_kept
+
+    def count_protected(self) -> int:
+        return self._core.num_protected
+
+    def count_retained(self) -> int:
+        return self._core.num_retained
+
+    def count_idle(self, step: int, now: float, seconds: float) -> int:
+        return self._core.count_idle(step, now, seconds)
+
+    def count_prefix(self, keys: tuple[BlockKey, ...]) -> int:
+        return len(self._find_match(keys))
+
+    def find_prefix(self, keys: tuple[BlockKey, ...]) -> Sequence[BlockId] | None:
+        match = self._find_match(keys)
+        if self._matched_blocks is None and self._core.is_distinct(match):
+            self._matched_blocks = match.list_blocks()
+        return self._matched_blocks
+
+    def select_sampled(self, keys: tuple[BlockKey, ...]) -> list[BlockKey]:
+        return self._core.select_sampled(self._find_match(keys), keys)
+
+    def find(self, keys: Sequence[BlockKey]) -> tuple[BlockId | None, ...]:
+        return tuple(self._core.find_each(keys))
+
+    def list_keys(self, start: int, count: int, tenant: Namespace | None = None) -> list[BlockKey]:
+        return self._core.list_keys(start, count, tenant)
+
+    def list_ranges(self, blocks: Sequence[BlockId]) -> tuple[BlockRange, ...]:
+        return tuple(BlockRange(first, count, STATES[state]) for first, count, state in self._core.list_ranges(blocks))
+
+    def list_prompts(self, known: Container[BlockKey]) -> tuple[tuple[BlockKey, ...], ...]:
+        core = self._core
+        max_ends = 4 * MAX_PREFIXES
+        while True:
+            ends = core.get_keys(core.find_newest_ends(max_ends))
+            prefixes = (core.find_ancestors((key,), only_whole=True) for key in ends if key not in known)
+            found = list(islice(filter(None, prefixes), MAX_PREFIXES))
+            if len(found) == MAX_PREFIXES or len(ends) < max_ends:
+                return tuple(tuple(core.get_keys(blocks)) for blocks in found)
+            max_ends *= 4
+
+    def share(self, blocks: Sequence[BlockId], num_held: int, namespace: Namespace, *, counts: bool) -> None:
+        self._core.share(blocks, num_held, counts, namespace, get_tenant(namespace))
+
+    def allocate(self, owner: OwnerId, hold: Hold, count: int, num_spare: int) -> list[BlockId]:
+        core = self._core
+        if (num_missing := count - core.num_empty) > 0:
+            self._policy.prepare_eviction(num_missing + num_spare)
+            core.make_room(num_missing, num_spare)
+            self._follow_removals()
+        return core.allocate(count, hold.blocks[-1] if hold.blocks else -1, hold.namespace, get_tenant(hold.namespace))
+
+    def are_empty(self, blocks: Sequence[BlockId]) -> bool:
+        return self._core.num_empty == self._core.size or self._core.are_empty(blocks)  # A transfer pool usually has no holds.
+
+    def claim(self, owner: OwnerId, blocks: Sequence[BlockId]) -> None:
+        self._core.claim(blocks)
+
+    def store(
+        self,
+        blocks: Sequence[BlockId],
+        keys: Sequence[BlockKey],
+        parents: list[BlockKey | None],
+        places: Sequence[int],
+        now: float,
+    ) -> None:
+        self._core.store(blocks, list(keys), parents, places, self.tree.anchors, now)
+
+    def add_quarantined(self, blocks: Sequence[BlockId], change: int) -> None:
+        self._core.add_quarantined(blocks, change)
+
+    def release(self, hold: Hold, now: float) -> None:
+        retained_until = now + hold.retention_seconds if hold.retention_seconds else 0.0
+        self._core.release(hold, self.tree.anchors, retained_until, now)
+        self._follow_releases(now)
+        self._end_retention(now)
+
+    def pass_time(self, now: float) -> None:
+        self._end_retention(now)
+        if self._core.next_expiry() <= now:
+            self._core.expire(now)
+            self._follow_removals()
+
+    def next_expiry(self) -> float | None:
+        expiry = self._core.next_expiry()
+        return None if expiry == math.inf else expiry
+
+    def set_quotas(self, quotas: Quotas) -> None:
+        self._core.set_quotas(list(quotas.most))
+        self.quotas = QuotasView(self._core, quotas.most)
+
+    def enforce_quota(self, namespace: Namespace, more: int) -> None:
+        limits = self.quotas.most
+        if limits and self.quotas.count_excess(tenant := get_tenant(namespace), more):
+            self._core.enforce_quota(tenant, limits[tenant] - more)
+            self._follow_removals()
+
+    def pin(self, keys: Collection[BlockKey], pin: Pin, now: float) -> int:
+        core = self._core
+        wanted = dict.fromkeys(core.find_ancestors(keys, only_whole=True))
+        ends = [key for key in keys if core.find(key) in wanted]
+        tails = {key: self.tree.tails[key] for key in ends if key in self.tree.tails}
+        wanted |= dict.fromkeys(core.find_ancestors(chain.from_iterable(tails.values()), only_whole=False))
+        hard = PINS.index(Pin.HARD)
+        changed = [block for block in reversed(wanted) if core.get_pin(block) != hard]
+        if pin is Pin.HARD:
+            require_room_for_pins(len(changed), core.num_hard_pins, core.size)
+        core.watch(ends)
+        self.pinned.update(ends)
+        self._pinned_tails |= tails
+        self._set_pin(changed, pin, now)
+        return len(wanted)
+
+    def unpin(self, keys: Collection[BlockKey], now: float) -> int:
+        found = self._core.find_descendants(keys)
+        self._forget_pins(self._core.get_keys(found))
+        return self._set_pin(list(filter(self._core.get_pin, reversed(found))), None, now)
+
+    def unpin_prefix(self, last: BlockKey, now: float) -> int:
+        tail = self._pinned_tails.get(last, ())
+        self._forget_pins((last,))
+        needed = self.pinned.union(*self._pinned_tails.values())
+        return self._set_pin(self._core.find_unneeded_pins((*reversed(tail), last), needed), None, now)
+
+    def evict(self, keys: Collection[BlockKey], why: Removal) -> int:
+        num_evicted = self._core.evict_from(keys, REMOVALS.index(why))
+        self._follow_removals()
+        return num_evicted
+
+    def unlink(self, blocks: list[Block]) -> None:
+        self._remove(blocks, Removal.ASKED)
+
+    def give_way(self, count: int, may_go: Callable[[Block], bool]) -> bool:
+        leaves = map(self.slots.__getitem__, self._core.sample_oldest_leaves(_MIN_EXAMINED_LEAVES + 2 * count))
+        found = list(islice(chains.loose(self.tree.stored, self.tree.num_children, may_go, leaves), count))
+        if len(found) == count:
+            self._remove(found, Removal.NEEDED)
+        return len(found) == count
+
+    def check_invariants(self, holds: dict[OwnerId, Hold]) -> None:
+        try:
+            self._core.check_invariants()
+        except RuntimeError as error:
+            raise AssertionError(str(error)) from None
+        holders = Counter[BlockId]()
+        quarantined = Counter[BlockId]()
+        writers = Counter[BlockId]()
+        for owner, hold in holds.items():
+            check_hold(owner, hold)
+            holders.update(hold.blocks)
+            writers.update(hold.places.keys())
+            if hold.state is HoldState.QUARANTINE:
+                quarantined.update(hold.blocks)
+        expected = {block: (count, quarantined.get(block, 0), writers.get(block, 0)) for block, count in holders.items()}
+        holds_true(self._core.list_held() == expected, "each block's holders and writer must match the holds")
+        shared = {block for block, count in holders.items() if count > 1 and count > quarantined[block]}
+        shared.difference_update(*(hold.blocks for hold in holds.values() if hold.is_joint))
+        holds_true(all(self.slots[block].key is not None for block in shared), "only a joint write may share unsealed blocks")
+        stored = self.tree.stored
+        holds_true(all(key in stored and stored[key].pin for key in self.pinned), "each pinned prefix must end in a pinned block")
+        holds_true(all(keys[-1] in stored for keys in self.tree.tails.values()), "each tail must end in a stored block")
+
+    def _find_match(self, keys: tuple[BlockKey, ...]) -> Match:
+        if keys is not self._matched_keys or self._matched_at != self._core.position:
+            self._match = self._core.match(keys)
+            self._matched_keys = keys
+            self._matched_at = self._core.position
+            self._matched_blocks = None
+        return self._match
+
+    def _remove(self, blocks: Iterable[Block], why: Removal) -> None:
+        self._core.remove([block.id for block in blocks], REMOVALS.index(why))
+        self._follow_removals()
+
+    def _set_pin(self, blocks: Sequence[BlockId], pin: Pin | None, now: float) -> int:
+        self._core.set_pin(blocks, PINS.index(pin), now)
+        self._follow_releases(now)
+        self._end_retention(now)
+        return len(blocks)
+
+    def _forget_pins(self, keys: Iterable[BlockKey]) -> None:
+        for key in self.pinned.intersection(keys):
+            self.pinned.remove(key)
+            self._pinned_tails.pop(key, None)
+
+    def _end_retention(self, now: float) -> None:
+        if self._core.num_retained:
+            self._core.end_retention(now, int(self._core.size * MAX_RETAINED_FRACTION))
+            self._follow_releases(now)
+
+    def _follow_releases(self, now: float) -> None:
+        """Tell the policy and the predictor about the blocks that the core has just queued."""
+        self._policy.follow_release(now)
+        if protected := self._core.take_unsampled():
+            self.predictor.forget(protected)
+        if sampled := self._core.take_sampled():
+            self.predictor.add_sampled(sampled, self._core.num_protected)
+
+    def _follow_removals(self) -> None:
+        if unsampled := self._core.take_unsampled():
+            self.predictor.forget(unsampled)
+        if watched := self._core.take_removed():
+            self._forget_pins(watched)
+            self.tree.forget_tails(watched)

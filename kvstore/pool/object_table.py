@@ -1,0 +1,302 @@
+"""A pool's blocks as Python objects, for custom eviction policies and for installations without the native core."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Collection, Container, Iterable, Sequence
+
+from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace, get_tenant
+from kvferry.kvstore.eviction import Policy
+from kvferry.kvstore.holds import Block, Hold, check
+from kvferry.kvstore.pool.cache import Cache
+from kvferry.kvstore.pool.free_runs import FreeRuns
+from kvferry.kvstore.pool.journal import Removal
+from kvferry.kvstore.pool.quotas import Quotas
+from kvferry.kvstore.pool.table import BlockTable
+from kvferry.node import BlockRange, ranges_of
+from kvferry.types import BlockId, BlockState, OwnerId, Pin, PoolCounts
+
+
+class ObjectTable(BlockTable):
+    """A table that takes about 1 KB per block."""
+
+    def __init__(self, num_blocks: int, policy: Policy) -> None:
+        self.slots = [Block(BlockId(block)) for block in range(num_blocks)]
+        self._counts: Counter[BlockState] = Counter({BlockState.FREE: num_blocks})
+        self._empty = FreeRuns(num_blocks)
+        self._cache = Cache(num_blocks, policy)
+        self.predictor = self._cache.predictor
+        self.tree = self._cache.tree
+        self.pinned = self._cache.pinned
+
+    def counts(self) -> PoolCounts:
+        return PoolCounts(
+            free=self._counts[BlockState.FREE],
+            owned=self._counts[BlockState.OWNED],
+            leased=self._counts[BlockState.LEASED],
+            quarantined=self._counts[BlockState.QUARANTINED],
+            cached=len(self._cache),
+        )
+
+    def count_available(self) -> int:
+        return self._counts[BlockState.FREE] - self._cache.kept
+
+    def count_kept(self) -> int:
+        return self._cache.kept
+
+    def count_protected(self) -> int:
+        return self._cache.num_protected
+
+    def count_retained(self) -> int:
+        return len(self._cache.retained)
+
+    def count_idle(self, step: int, now: float, seconds: float) -> int:
+        blocks = self.tree.stored.values() if step == 1 else self.slots[::step]
+        return sum(block.is_idle(now, seconds, self.quotas.most) for block in blocks)
+
+    def count_prefix(self, keys: tuple[BlockKey, ...]) -> int:
+        return len(self._cache.find_prefix(keys).ids)
+
+    def find_prefix(self, keys: tuple[BlockKey, ...]) -> Sequence[BlockId] | None:
+        found = self._cache.find_prefix(keys)
+        return found.ids if found.is_distinct else None
+
+    def select_sampled(self, keys: tuple[BlockKey, ...]) -> list[BlockKey]:
+        return self.predictor.select_sampled(keys, self._cache.find_prefix(keys).blocks)
+
+    def find(self, keys: Sequence[BlockKey]) -> tuple[BlockId | None, ...]:
+        return tuple(None if entry is None else entry.id for entry in map(self._cache.get, keys))
+
+    def list_keys(self, start: int, count: int, tenant: Namespace | None = None) -> list[BlockKey]:
+        blocks = self.slots[start : start + count]
+        return [key for block in blocks if (key := block.key) and (tenant is None or tenant == get_tenant(block.namespace))]
+
+    def list_ranges(self, blocks: Sequence[BlockId]) -> tuple[BlockRange, ...]:
+        return ranges_of((block, self.slots[block].state) for block in blocks)
+
+    def list_prompts(self, known: Container[BlockKey]) -> tuple[tuple[BlockKey, ...], ...]:
+        return self._cache.prompts(known)
+
+    def share(self, blocks: Sequence[BlockId], num_held: int, namespace: Namespace, *, counts: bool) -> None:
+        entries = list(map(self.slots.__getitem__, blocks))
+        self._add_reader(entries[num_held:])
+        if counts:
+            self._cache.count_hits(entries)
+        if namespace:
+            self.quotas.claim(namespace, entries)
+
+    def allocate(self, owner: OwnerId, hold: Hold, count: int, num_spare: int) -> list[BlockId]:
+        if len(self._empty) < count:
+            self._empty.add(self._uncharge(self._cache.evict(count - len(self._empty), num_spare)))
+        taken = self._empty.take(count, hold.blocks[-1] if hold.blocks else None)
+        self._assign(owner, taken, hold.namespace)
+        return taken
+
+    def are_empty(self, blocks: Sequence[BlockId]) -> bool:
+        return len(self._empty) == len(self.slots) or self._empty.has(blocks)  # A transfer pool usually has no holds.
+
+    def claim(self, owner: OwnerId, blocks: Sequence[BlockId]) -> None:
+        self._empty.remove(blocks)
+        self._assign(owner, blocks, NO_NAMESPACE)
+
+    def store(
+        self,
+        blocks: Sequence[BlockId],
+        keys: Sequence[BlockKey],
+        parents: list[BlockKey | None],
+        places: Sequence[int],
+        now: float,
+    ) -> None:
+        entries = [self.slots[block] for block in blocks]
+        for entry in entries:
+            if entry.key is None:
+                entry.stored_at = now
+        self.tree.add(zip(entries, keys, parents, places, strict=True))
+
+    def add_quarantined(self, blocks: Sequence[BlockId], change: int) -> None:
+        for block in blocks:
+            self.slots[block].quarantined += change
+            self._update_state(self.slots[block])
+
+    def release(self, hold: Hold, now: float) -> None:
+        if not hold.shared and hold.keys.count(None) == len(hold.keys) and not (hold.is_unlinked or hold.is_joint):
+            self._free_unsealed(hold)
+        else:
+            self._return_to_cache(hold, now)
+
+    def pass_time(self, now: float) -> None:
+        if self._cache.retained:
+            self.quotas.let_go(self._cache.end_retention(now))
+        expiry = self._cache.next_expiry()
+        if expiry is not None and expiry <= now:
+            self._empty.add(self._uncharge(self._cache.expire(now)))
+
+    def next_expiry(self) -> float | None:
+        return self._cache.next_expiry()
+
+    def set_quotas(self, quotas: Quotas) -> None:
+        self.quotas = quotas
+
+    def enforce_quota(self, namespace: Namespace, more: int) -> None:
+        excess = self.quotas.excess(namespace, more)
+        if excess:
+            self._empty.add(self._uncharge(self._cache.give_up(excess)))
+        if self._cache.retained and (count := self.quotas.count_excess(tenant := get_tenant(namespace), more)):
+            self._empty.add(self._uncharge(self._cache.give_up_retained(count, tenant)))
+
+    def pin(self, keys: Collection[BlockKey], pin: Pin, now: float) -> int:
+        return self._cache.pin(keys, pin, now)
+
+    def unpin(self, keys: Collection[BlockKey], now: float) -> int:
+        return self._requeue(self._cache.unpin(keys, now), now)
+
+    def unpin_prefix(self, last: BlockKey, now: float) -> int:
+        return self._requeue(self._cache.unpin_prefix(last, now), now)
+
+    def evict(self, keys: Collection[BlockKey], why: Removal) -> int:
+        removed = self._cache.evict_from(keys, why)
+        self._empty.add(self._uncharge(removed))
+        return len(removed)
+
+    def unlink(self, blocks: list[Block]) -> None:
+        self._cache.unlink(blocks)
+
+    def give_way(self, count: int, may_go: Callable[[Block], bool]) -> bool:
+        removed = self._cache.give_way(count, may_go)
+        self._empty.add(self._uncharge(removed))
+        return len(removed) == count
+
+    def check_invariants(self, holds: dict[OwnerId, Hold]) -> None:
+        check(self.slots, holds, self._counts, list(self._empty))
+        self._empty.check_invariants()
+        self._cache.check_invariants(self.slots)
+        self.quotas.check_invariants(self.slots)
+
+    def _assign(self, owner: OwnerId, taken: Sequence[BlockId], namespace: Namespace) -> None:
+        """Make the owner the writer of empty blocks."""
+        owned = BlockState.OWNED
+        self.quotas.take(namespace, len(taken))
+        self._move_count(len(taken), BlockState.FREE, owned)
+        for entry in map(self.slots.__getitem__, taken):
+            entry.state = owned
+            entry.writer = owner
+            entry.holders = 1
+            entry.namespace = namespace
+
+    def _add_reader(self, entries: Sequence[Block]) -> None:
+        """Count a new holder of shared blocks, and exempt those that were cached from eviction."""
+        leased = BlockState.LEASED
+        cached = []
+        for entry in entries:
+            if not entry.holders:
+                entry.holders = 1
+                entry.state = leased
+                cached.append(entry)
+                continue
+            entry.holders += 1
+            if entry.state is not leased:
+                self._update_state(entry)
+        self._cache.dequeue(cached)
+        self._move_count(len(cached), BlockState.FREE, leased)
+
+    def _remove_reader(self, blocks: Iterable[BlockId], now: float) -> list[Block]:
+        """Undo :meth:`_add_reader` for stored blocks and a holder outside quarantine. Return the blocks that have no other."""
+        entries = self.slots
+        free = BlockState.FREE
+        cached = []
+        for block in blocks:
+            entry = entries[block]
+            if entry.holders == 1:
+                entry.holders = 0
+                entry.state = free
+                entry.used_at = now
+                cached.append(entry)
+                continue
+            entry.holders -= 1
+            if entry.quarantined or entry.writer is not None:
+                self._update_state(entry)
+        self._move_count(len(cached), BlockState.LEASED, free)
+        return cached
+
+    def _free_unsealed(self, hold: Hold) -> None:
+        """Free a hold without keys. Such blocks cannot be shared, so they all have the same state."""
+        entries = self.slots
+        free = BlockState.FREE
+        if hold.blocks:
+            self._move_count(len(hold.blocks), entries[hold.blocks[0]].state, free)
+        for block in hold.blocks:
+            entry = entries[block]
+            entry.state = free
+            entry.writer = None
+            entry.holders = 0
+        self._empty.add(hold.blocks)
+        self.quotas.give_back(hold.namespace, len(hold.blocks))
+
+    def _return_to_cache(self, hold: Hold, now: float) -> None:
+        """Release blocks from the last one backwards, so that the cache receives children before parents."""
+        num_stored = 0 if hold.is_joint or hold.is_unlinked else hold.shared  # These leading blocks all have their keys.
+        entries = [self.slots[block] for block in hold.blocks[num_stored:]]
+        keys = hold.keys
+        free = BlockState.FREE
+        leased = BlockState.LEASED
+        owned = BlockState.OWNED
+        num_leased = num_owned = 0
+        empty: list[BlockId] = []
+        cached: dict[Block, None] = {}
+        placed = enumerate(entries, num_stored)
+        duplicates = {entry: place for place, entry in placed if entry.key is None and keys[place] is not None}
+        for entry, place in duplicates.items():
+            self._cache.store_copied(entry, hold, place)
+        for entry in entries[hold.shared - num_stored :]:
+            entry.writer = None
+        for entry in reversed(entries):
+            if duplicates and entry in duplicates:
+                self._cache.use_copied(entry, hold, duplicates[entry], cached)
+            entry.holders -= 1
+            if entry.holders:
+                self._update_state(entry)
+                continue
+            if entry.state is leased:
+                num_leased += 1
+            else:
+                num_owned += 1
+            entry.state = free
+            if entry.key is None:
+                empty.append(entry.id)
+            else:
+                entry.used_at = now
+                cached[entry] = None
+        self._move_count(num_leased, leased, free)
+        self._move_count(num_owned, owned, free)
+        released = [*cached, *self._remove_reader(reversed(hold.blocks[:num_stored]), now)]
+        if hold.retention_seconds:
+            stored = self._cache.stored
+            deadline = now + hold.retention_seconds
+            for entry in map(stored.__getitem__, filter(None, keys)):
+                entry.retained_until = max(entry.retained_until, deadline)
+        self._empty.add(empty)
+        self._cache.let_go(released, now)
+        self.quotas.give_back(hold.namespace, len(empty))
+        self._requeue(released, now)
+
+    def _requeue(self, blocks: Collection[Block], now: float) -> int:
+        """Account for blocks that were released or unpinned, children before parents, and return their number."""
+        self.quotas.let_go(blocks)
+        if self._cache.retained:
+            self.quotas.let_go(self._cache.end_retention(now, self.quotas.most))
+        return len(blocks)
+
+    def _uncharge(self, blocks: Sequence[Block]) -> list[BlockId]:
+        """Remove evicted blocks from their namespaces' usage and return their IDs."""
+        self.quotas.uncharge(blocks)
+        return [entry.id for entry in blocks]
+
+    def _update_state(self, entry: Block) -> None:
+        state = entry.judged()
+        if state is not entry.state:
+            self._move_count(1, entry.state, state)
+            entry.state = state
+
+    def _move_count(self, blocks: int, before: BlockState, after: BlockState) -> None:
+        self._counts[before] -= blocks
+        self._counts[after] += blocks

@@ -1,0 +1,156 @@
+"""Applies seeded operations to a pool, and yields all that its public interface shows after each."""
+
+from hashlib import blake2b
+from operator import attrgetter
+from random import Random
+
+from kvferry.common.protocol.tail_keys import mark_tail
+from kvferry.errors import KvferryError
+from kvferry.kvstore.eviction import policy_of
+from kvferry.kvstore.pool import BlockPool, idle, prompts
+from kvferry.types import Eviction, Pin
+
+NAMESPACES = ("", "a", "a~" + "0" * 32, "b")
+get_holders = attrgetter("state", "writer", "holders", "quarantined", "key")
+get_metadata = attrgetter("id", "parent", "pin", "uses", "hits", "place", "namespace", "stored_at", "used_at", "retained_until")
+
+
+def make_keys(namespace, tokens):
+    keys = []
+    key = namespace.encode()
+    for token in tokens:
+        key = blake2b(key + b"%d" % token, digest_size=16).digest()
+        keys.append(key)
+    return tuple(keys)
+
+
+class Operations:
+    def __init__(self, seed, eviction):
+        self.random = random = Random(seed)
+        size = random.choice((12, 40, 70, 300))
+        quotas = random.choice(({}, {"a": size // 3}))
+        self.pool = BlockPool(size, policy_of(eviction, size, ttl=40.0), quotas)
+        self.max_new = size // 8 + 1
+        self.now = 0.0
+        self.prompts = [(namespace, []) for namespace in NAMESPACES]
+        self.writers = {}
+        optional = [self.lease, self.pin, self.unpin, self.evict, self.retain, self.claim, self.quarantine, self.give_way]
+        optional += [self.extend, self.join, self.expire]
+        # Where a held block has a cached parent, the core keeps that parent and the Python objects do not.
+        if eviction is not Eviction.ADAPTIVE:
+            optional += [self.add_tail, self.overlap, self.overlap]
+        self.steps = [self.serve] * 4 + [self.release] * 2 + [step for step in optional if random.random() < 0.6]
+
+    def run(self, num_steps):
+        pool = self.pool
+        for number in range(num_steps):
+            self.now += self.random.expovariate(0.5)
+            position = pool.position
+            step = self.random.choice(self.steps)
+            pool.pass_time(self.now)
+            try:
+                result = step(f"owner-{number}")
+            except KvferryError as error:
+                result = str(error)
+            pool.check_invariants()
+            yield {"step": (number, step.__name__, result), "events": sorted(map(repr, pool.changes(position).events))}
+            if number % 8 == 0:
+                yield self.describe()
+
+    def describe(self):
+        pool = self.pool
+        return {
+            "counts": (pool.counts(), pool.available, pool.usable, pool.num_unprotected, pool.num_retained, len(pool.policy)),
+            "holders": list(map(get_holders, pool.slots)),
+            "stored": {key: get_metadata(block) for key, block in prompts.copied(pool).items()},
+            "holds": (pool.holdings(self.now), pool.next_deadline()),
+            "tree": (dict(pool.num_children), {leaf.id for leaf in pool.tree.leaves}, set(pool.tree.forks)),
+            "ends": (set(pool.pinned), dict(pool.tree.tails), set(pool.stored_prompts())),
+            "usage": (list(map(pool.quotas.blocks, NAMESPACES)), idle.about(pool, self.now)),
+            "snapshot": set(pool.changes(-1).events),
+            "prediction": pool.predictor.predict(),
+        }
+
+    def draw_prompt(self):
+        random = self.random
+        namespace, earlier = random.choice(self.prompts[:4] + self.prompts[-12:])
+        num_kept = random.choice((len(earlier), len(earlier), random.randint(0, len(earlier))))
+        tokens = earlier[:num_kept] + [random.randrange(3)] * random.randint(not num_kept, self.max_new)
+        self.prompts.append((namespace, tokens))
+        return namespace, make_keys(namespace, tokens)
+
+    def draw_key(self):
+        return self.random.choice(sorted(self.pool.stored()) or [bytes(16)])
+
+    def draw_owner(self):
+        return self.random.choice(sorted(self.pool.owners()) or ["nobody"])
+
+    def overlap(self, owner):
+        namespace, keys = self.draw_prompt()
+        self.pool.count_lookup(keys)
+        acquired = self.pool.acquire(owner, keys, len(keys), None, self.now, namespace, replaces=self.draw_owner())
+        self.writers[owner] = acquired.blocks, keys
+        return acquired
+
+    def serve(self, owner):
+        acquired = self.overlap(owner)
+        self.pool.seal(owner, *self.writers.pop(owner))
+        if self.random.random() < 0.8:
+            self.pool.release(owner)
+        return acquired
+
+    def release(self, _):
+        owner = self.draw_owner()
+        if self.pool.is_quarantined(owner):
+            self.pool.release_quarantine(owner)
+        elif owner in self.writers and self.random.random() < 0.8:
+            self.pool.seal(owner, *self.writers.pop(owner))
+        else:
+            self.pool.release(owner, wanted=self.random.random() < 0.2)
+
+    def lease(self, owner):
+        namespace, keys = self.draw_prompt()
+        repeated = keys[:1] if self.random.random() < 0.1 else ()
+        return self.pool.lease(owner, keys + repeated, self.now + 9, self.now, namespace, counts=self.random.random() < 0.5)
+
+    def add_tail(self, owner):
+        boundary = self.draw_key()
+        keys = tuple(map(mark_tail, make_keys(boundary.hex(), (0, 0))))
+        self.pool.seal(owner, self.pool.acquire(owner, keys, 2, None, self.now).blocks, keys, boundary)
+        self.pool.add_tail(boundary, keys)
+        self.pool.release(owner)
+
+    def pin(self, _):
+        return self.pool.pin([self.draw_key()], self.random.choice(list(Pin)))
+
+    def unpin(self, _):
+        key = self.random.choice([self.draw_key(), *sorted(self.pool.pinned)])
+        return self.pool.unpin_prefix(key) if self.random.random() < 0.7 else self.pool.unpin([key])
+
+    def evict(self, _):
+        keys = [self.draw_key(), self.draw_key()]
+        return self.pool.evict(keys), self.pool.unlink(keys, list(filter(self.pool.is_quarantined, self.pool.owners())))
+
+    def retain(self, _):
+        owner = self.draw_owner()
+        if not owner.endswith("/part"):  # ReservePart has no retention.
+            self.pool.retain(owner, self.random.uniform(1, 100))
+
+    def claim(self, owner):
+        self.pool.claim(owner, [self.random.randint(0, len(self.pool.slots))], self.now + 5, self.now)
+
+    def quarantine(self, _):
+        self.pool.quarantine(self.draw_owner())
+
+    def extend(self, _):
+        return self.pool.extend(self.draw_owner(), 2)
+
+    def join(self, owner):
+        self.pool.join(f"{owner}/part", self.draw_owner(), self.now)
+
+    def expire(self, _):
+        return self.pool.expire(self.now)
+
+    def give_way(self, _):
+        wanted = self.draw_prompt()[1]  # One prefix, because leaves that were released together have no defined order.
+        return self.pool.give_way(2, lambda block: block.key in wanted and not block.holders and not block.pin)

@@ -1,0 +1,86 @@
+"""The native core's pool and key map behave like their pure-Python counterparts."""
+
+from random import Random
+
+import pytest
+
+from kvferry.kvstore import native_pool
+from kvferry.kvstore.eviction.lru import Lru
+from kvferry.kvstore.pool import BlockPool
+from kvferry.kvstore.pool.journal import Stored
+from kvferry.kvstore.pool.key_map import KeyMap, create_key_map
+from kvferry.types import Eviction
+from tests.sim.pool.operations import Operations
+
+pytestmark = pytest.mark.skipif(not native_pool.IS_AVAILABLE, reason="the native core is not in use")
+
+
+@pytest.mark.parametrize("seeds", [range(3), pytest.param(range(3, 22), marks=pytest.mark.extended)])
+@pytest.mark.parametrize("eviction", Eviction)
+def test_both_tables_do_the_same(eviction, seeds, monkeypatch):
+    """GDSF can differ for other seeds: only in Python does a deleted key keep the priority of its children."""
+    for seed in seeds:
+        native = Operations(seed, eviction)
+        with monkeypatch.context() as patch:
+            patch.setattr(native_pool, "IS_AVAILABLE", False)
+            objects = Operations(seed, eviction)
+        for actual, expected in zip(native.run(120), objects.run(120), strict=True):
+            assert actual == expected, f"seed {seed}"
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_a_reader_in_batches_catches_up_with_a_changing_pool(seed, monkeypatch):
+    monkeypatch.setattr("kvferry.kvstore.pool.journal._MAX_EVENTS", 32)
+    monkeypatch.setattr(native_pool, "IS_AVAILABLE", seed > 0)
+    operations = Operations(seed, Eviction.LRU)
+    pool = operations.pool
+    position = -1
+    keys = set()
+    for step, _ in enumerate(operations.run(100)):
+        for _ in range(1 if step % 16 else 1000):
+            changes = pool.read_changes(position, 4)
+            assert len(changes.events) < 8
+            position = changes.position
+            if changes.anew:
+                keys.clear()
+            for event in changes.events:
+                (keys.add if isinstance(event, Stored) else keys.discard)(event.key)
+            if position == pool.position:
+                assert keys == set(pool.stored())
+                break
+        assert step % 16 or position == pool.position
+
+
+def test_a_subclass_of_a_built_in_policy_decides():
+    class Newest(Lru):
+        def evict(self, count):
+            return [self._added.popitem()[0] for _ in range(count)]
+
+    pool = BlockPool(2, Newest())
+    for key in (b"a", b"b", b"c"):
+        pool.seal("o", pool.acquire("o", (), 1, None, 0.0).blocks, [key])
+        pool.release("o")
+    assert set(pool.stored()) == {b"a", b"c"}
+
+
+def test_both_key_maps_do_the_same():
+    random = Random(0)
+    keys = [random.randbytes(random.choice((16, 16, 16, 3, 40))) for _ in range(3000)]
+    native = create_key_map(2)
+    plain = KeyMap()
+    for _ in range(3000):
+        key = random.choice(keys)
+        value = random.randbytes(random.choice((2, 2, 0, 9)))
+        first = random.randrange(len(keys))
+        calls = {
+            "put": (key, value),
+            "pop": (key,),
+            "get": (key,),
+            "append_all": (keys[first : first + 20] * 2, [value] * 25),
+            "list_oldest": (3,),
+            "list_newest": (3,),
+            "trim": (2100,),
+        }
+        name = random.choice(list(calls))
+        assert getattr(native, name)(*calls[name]) == getattr(plain, name)(*calls[name])
+    assert [(key, native.get(key)) for key in native] == [(key, plain.get(key)) for key in plain]
