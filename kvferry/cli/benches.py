@@ -16,6 +16,7 @@ from kvferry.bench.fleet.config import BenchFleetConfig
 from kvferry.bench.handoff.config import BenchHandoffConfig
 from kvferry.bench.index.config import BenchIndexConfig
 from kvferry.bench.objects.config import BenchObjectsConfig
+from kvferry.bench.pool.config import BenchPoolConfig
 from kvferry.bench.reuse.config import BenchReuseConfig
 from kvferry.bench.router.config import BenchRouterConfig
 from kvferry.bench.security.config import BenchSecurityConfig
@@ -72,6 +73,7 @@ _BENCHES = {
     "index": _Benchmark(
         "Sidecar CPU to store and hit a prompt, by tensor-parallel size.", BenchIndexConfig, ("--tp-sizes 1,2,8",)
     ),
+    "pool": _Benchmark("Stalls and heap of a sidecar with millions of blocks.", BenchPoolConfig, ("--blocks 262144",)),
     "store": _Benchmark(
         "Batch put and get through the Python client.", BenchStoreConfig, ("--against mooncake,mooncake-local,redis",)
     ),

@@ -1,0 +1,16 @@
+"""``kvferry bench pool`` with a real sidecar. The command fails unless each agent turn hits."""
+
+import json
+
+import pytest
+
+from kvferry.cli import main
+
+
+@pytest.mark.slow
+@pytest.mark.extended
+def test_a_small_pool_turns_over(capsys):
+    assert main(["bench", "pool", "--blocks=16384", "--json"]) == 0
+    result = json.loads(capsys.readouterr().out)
+    assert result["blocks"] == 16384
+    assert all(value > 0 for value in result.values())
