@@ -58,7 +58,7 @@ class Engine(vllm_world.Engine):
             return 400, {}, _yield(b"{}")
         earlier = msgspec.json.Decoder(Record).decode_lines(body[FIELD]) if action != Action.RECORD else ()
         assert all(record.is_visible for record in earlier)
-        assert headers[FEATURES_HEADER] == "silent"
+        assert headers[FEATURES_HEADER] in ("silent", "silent, move")
         stream = Stream(action, earlier)
         parts = self._prefill(stream, body) if action == Action.PREFILL else self._record(stream, trail_id, body)
         return 200, {ACTION_HEADER: action}, parts
