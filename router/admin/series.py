@@ -110,12 +110,12 @@ class TimeSeries:
         return [merged for _, merged in self._steps.values()]
 
     def _flush(self) -> None:
-        for index, bucket in self._added.items():
+        while self._added:
+            index, bucket = self._added.popitem()
             key = f"{index}/{self._router}"
             if earlier := self._buckets.get(key):
                 bucket.merge(earlier)
             self._buckets.put(key, bucket)
-        self._added.clear()
 
     def _get_bucket(self, time: float) -> _Bucket:
         index = int(time // _BUCKET_SECONDS)

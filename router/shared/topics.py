@@ -116,7 +116,10 @@ class Topic(Generic[T]):
         """Drop the entries that have expired, and those beyond the limit."""
         now = self._now()
         if now >= self._next_expiry:
-            self._entries = {key: entry for key, entry in self._entries.items() if entry.expires_at > now}
+            for key in [key for key, entry in self._entries.items() if entry.expires_at <= now]:
+                del self._entries[key]
+                if self.unsent:  # Sending it would drop an entry that another router has renewed.
+                    self.unsent.discard(key)
             self._next_expiry = min((entry.expires_at for entry in self._entries.values()), default=math.inf)
         if (num_excess := len(self._entries) - self._max_entries) > 0:
             for key in heapq.nsmallest(num_excess, self._entries, key=self._rank):
