@@ -32,7 +32,7 @@ UNKNOWN_WEIGHTS = "unknown"
 
 @dataclass
 class Tally:
-    """The blocks that a sweep has erased, by weights, and those that it has left, by weights and by whether they name a tenant."""
+    """A sweep's counts of blocks by weights. ``left`` also tells whether they name a tenant."""
 
     erased: Counter[str] = field(default_factory=Counter)
     left: Counter[tuple[str, bool]] = field(default_factory=Counter)

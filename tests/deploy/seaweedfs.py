@@ -40,11 +40,15 @@ def running(*, may_list=False):
             *(f"-{flag}={port}" for flag, port in ports.items()),
         ]
         endpoint = f"http://127.0.0.1:{ports['s3.port']}"
+        # A vacuum pauses for 10 s at each volume, so create only one at a time.
+        environment = {"PATH": os.environ["PATH"], "HOME": name, "WEED_MASTER_VOLUME_GROWTH_COPY_1": "1"}
         with (folder / "log").open("wb") as log:
-            server = subprocess.Popen(command, stdout=log, stderr=log, cwd=folder, env={"PATH": os.environ["PATH"], "HOME": name})
+            server = subprocess.Popen(command, stdout=log, stderr=log, cwd=folder, env=environment)
 
         def vacuum():
-            http.get(f"http://127.0.0.1:{ports['master.port']}/vol/vacuum?garbageThreshold=0.0001").raise_for_status()
+            http.get(
+                f"http://127.0.0.1:{ports['master.port']}/vol/vacuum?garbageThreshold=0.0001", timeout=600
+            ).raise_for_status()
             return folder
 
         try:

@@ -77,8 +77,8 @@ def test_an_erase_leaves_no_byte_of_one_tenant_and_every_hit_of_another(tmp_path
             }
 
         markers.check_erase_of_a_tenant(sidecars, erase, count_markers)
-        wait_until(lambda: not markers.count_in_files(vacuum(), "acme"))
-        assert markers.count_in_files(vacuum(), "globex")
+        volumes = wait_until(lambda: not markers.count_in_files(folder := vacuum(), "acme") and folder)
+        assert markers.count_in_files(volumes, "globex")
         status, output = erase("globex")
         assert status == 0
         assert "3 of 3 sidecars done" in output

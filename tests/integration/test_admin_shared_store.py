@@ -87,6 +87,19 @@ async def test_prompts_of_a_client_are_evicted_by_their_tokens(tmp_path):
         assert await count_cached(fleet) == {"c.store0": 1}
 
 
+async def test_erasing_a_model_covers_all_its_stages_and_names_the_engines(tmp_path):
+    async with store_fleet(tmp_path) as fleet:
+        await asyncio.gather(fleet.add("p", pp_size=2), fleet.add("d"))
+        for name in ("p", "d"):
+            await fleet.store(name, TEXT)
+        for fields in ({}, {"tenant": "a", "everything": True}, {"weights": [""]}, {"tenant": f"a~{'0' * 40}"}):
+            assert (await fleet.admin("EraseCache", **fields))["code"] == "INVALID_ARGUMENT"
+        operation = (await fleet.admin("EraseCache", model="m"))["operation"]
+        assert (operation["state"], operation["numBlocksDone"]) == ("succeeded", 9)
+        assert "engines of d, p keep their own prefix caches" in operation["notes"][-1]
+        assert not any((await count_cached(fleet)).values())
+
+
 async def test_each_pipeline_stage_keeps_its_own_pool(tmp_path, capsys):
     async with store_fleet(tmp_path) as fleet:
         await asyncio.gather(fleet.add("p", tp_size=2, pp_size=2), fleet.add("d", pp_size=2))

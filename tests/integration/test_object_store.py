@@ -62,7 +62,7 @@ async def found(worker: Worker) -> npt.NDArray[np.float32]:
     return content
 
 
-@pytest.fixture(params=["folder", "S3"])
+@pytest.fixture(params=["folder", pytest.param("S3", marks=(pytest.mark.slow, pytest.mark.extended))])
 def url(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
     """Of a store that is there."""
     if request.param == "folder":

@@ -181,7 +181,8 @@ def test_a_failed_drive_and_a_bucket_that_cannot_be_listed_are_named(erase, star
 
 
 @pytest.mark.parametrize("block_bytes", [4096, 8192], ids=["same format", "earlier format"])
-def test_remove_all_removes_the_bytes_of_its_values(start, count, open_mooncake, tmp_path, block_bytes):  # noqa: F811
+def test_remove_all_removes_the_bytes_of_its_values(start, count, open_mooncake, tmp_path, monkeypatch, block_bytes):  # noqa: F811
+    monkeypatch.setattr("kvferry.kvstore.daemon.erasing.memory._UNHURRIED_START_SECONDS", 0.0)
     values = {name: markers.make_marker(name).ljust(4096) * 9 for name in ("removed", "kept")}
     spec = make_value_spec(4096)
     released = tmp_path / "bucket" / folder_of(spec.layout, spec.fingerprint) / ("0" * 32)

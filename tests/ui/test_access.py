@@ -43,6 +43,7 @@ def test_actions_and_prompt_search_need_the_admin_key(browser, cluster):
         prefix = {"prefix": {"text": stored.prompt, "tenant": "secret-tenant"}}
         calls = dict.fromkeys(("LocatePrefix", "PinPrefix", "UnpinPrefix", "EvictPrefix"), prefix)
         calls |= {"MigratePrefix": {**prefix, "destination": stored.other}, "DrainInstance": {"instance": stored.holder}}
+        calls["EraseCache"] = {"everything": True}
         for method, body in calls.items():
             assert ui.page.evaluate(_POST, [f"/admin/api/{method}", body]) in (401, 403), method
         ui.search(stored.request_id)
@@ -61,6 +62,23 @@ def test_actions_and_prompt_search_need_the_admin_key(browser, cluster):
         ui.click("Sign out")
         expect(ui.page.get_by_role("button", name="Read-only")).to_be_visible()
         assert ui.page.evaluate("sessionStorage.length") == 0
+
+
+def test_erasing_a_tenant_needs_a_typed_confirmation(ui, cluster):
+    stored = {tenant: cluster.store("erasing", 4, kv_namespace=tenant) for tenant in ("leaving", "staying")}
+    ui.show("Holds and tenants")
+    ui.click("Erase")
+    ui.dialog.get_by_label("Tenant name").fill("leaving")
+    ui.click("Erase", ui.dialog)
+    confirmation = ui.dialog.get_by_label("to confirm")
+    expect(confirmation).to_be_focused()
+    confirmation.fill("erase")
+    ui.confirm("Erase")
+    ui.show("Actions")
+    expect(ui.row("Audit log", "erased tenant")).to_contain_text("3 of 3 sidecars done, 4 blocks (memory 4)")
+    ui.show("Placement")
+    ui.search(stored["staying"].prompt, "staying")
+    ui.expect_cells(stored["staying"].holder, 4)
 
 
 def test_another_origin_cannot_use_a_signed_in_browser(ui, cluster):

@@ -46,6 +46,7 @@ class DiskFloors:
         self._store = store
         self._eraser = eraser
         self._floors = node.order.floors
+        self._last_head: dict[BlockKey, BlockKey] = {}  # of the block that was checked last
 
     def __bool__(self) -> bool:
         return bool(self._floors)
@@ -63,7 +64,9 @@ class DiskFloors:
         return len(records)
 
     def is_dead_in_memory(self, key: BlockKey) -> bool:
-        return self._node.is_dead(key)
+        if self._node.is_dead(key):
+            return True
+        return self._store.fingerprint.model.startswith(VALUES_MODEL) and self._node.is_dead(self._find_head(key))
 
     def note_removal(self, record: Record) -> None:
         if not self.count_live((record,)):
@@ -77,6 +80,17 @@ class DiskFloors:
         keys = [each.key for each in records if each.tenant and (block := self._store.peek(each.key)) and not block.namespace]
         if keys and self._node.store_or_none is self._store:
             self._node.discard(keys)
+
+    def _find_head(self, key: BlockKey) -> BlockKey:
+        """Return the head of a value's block, which alone shows whether the value is dead."""
+        head = key
+        for _ in range(self._store.layout.blocks):
+            head = self._last_head.get(head, head)
+            if (block := self._store.peek(head)) is None or block.parent is None:
+                break
+            head = block.parent
+        self._last_head = {key: head}
+        return head
 
 
 class OpenSweep:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 
 from kvferry.common import logs
 from kvferry.common.backoff import double_delay
@@ -20,6 +20,7 @@ from kvferry.kvstore.order.messages import TierErasure
 
 log = logging.getLogger(__name__)
 
+_POLL_SECONDS = 0.05
 _MIN_RETRY_SECONDS = 1.0
 _MAX_RETRY_SECONDS = 30.0
 
@@ -108,3 +109,13 @@ class Eraser:
         self._num_erased = 0
         self._problem = ""
         self._wakeup.set()
+
+
+async def wait_for_tier(order: Order, tier: str, floors: Iterable[Floor]) -> None:
+    """Wait until a tier of every pool has applied ``floors`` or reports a problem, or until later floors replace them."""
+    for floor in floors:
+        while order.floors.get(floor.scope) == floor:
+            reports = (report(floor) for report in order.reporters)
+            if all(each.is_done or each.problem for each in reports if each.tier == tier):
+                break
+            await asyncio.sleep(_POLL_SECONDS)

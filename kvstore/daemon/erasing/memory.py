@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from functools import partial
 
-from kvferry.kvstore.daemon.erasing.eraser import Eraser
+from kvferry.kvstore.daemon.erasing.eraser import Eraser, wait_for_tier
 from kvferry.kvstore.daemon.pools.cache import CachePool
 from kvferry.kvstore.daemon.pools.store import Store
-from kvferry.kvstore.daemon.tiers.slots import SlotBuffer, count_batch_slots
+from kvferry.kvstore.daemon.tiers.slots import BATCH_BYTES, SlotBuffer, count_batch_slots
 from kvferry.kvstore.disk.dead_records import Cutoffs
 from kvferry.kvstore.order.floors import Floor
 from kvferry.kvstore.pool import BlockPool
@@ -17,7 +17,10 @@ from kvferry.kvstore.value_heads import VALUES_MODEL
 from kvferry.types import BlockId
 
 _ARENA_REGION = 0
-_PAUSE_SECONDS = 0.001  # after each batch, which leaves the event loop at least half of its time
+_PAUSE_SECONDS = 0.001  # for each BATCH_BYTES, which leaves the event loop about half of its time
+# No one waits for the memory after remove_all, and the puts that follow it overwrite many of the blocks anyway.
+_UNHURRIED_START_SECONDS = 5.0
+_UNHURRIED_PAUSE_SECONDS = 0.025
 _POLL_SECONDS = 0.1
 _PATIENCE_SECONDS = 30.0
 
@@ -31,56 +34,65 @@ class FreeMemory:
     def __init__(self, node: CachePool) -> None:
         self._node = node
         self._waiting_since: float | None = None
+        self._erases: set[Floor] = set()  # the operator's floors when the sweep began
+        self._checked_version = 0
         self.run = Eraser("free memory", node.order, self._sweep, self._describe_obstacle).run
 
     async def _sweep(self, cutoffs: Cutoffs) -> None:
         node = self._node
+        self._erases = self._list_erases()
+        is_awaited = not all(floor.scope.marker for floor in cutoffs)
         while (store := node.store_or_none) is not None and not node.is_engine_managed:
-            if all(floor.scope.marker for floor in cutoffs) and not store.fingerprint.model.startswith(VALUES_MODEL):
-                return
+            if not is_awaited:
+                if not store.fingerprint.model.startswith(VALUES_MODEL):
+                    return
+                await asyncio.sleep(_UNHURRIED_START_SECONDS)
             self._waiting_since = node.clock.now()
-            await self._wait_for_evictions("memory", cutoffs)
+            await wait_for_tier(node.order, "memory", cutoffs)
             self._waiting_since = None
-            await self._wait_for_evictions("disk", cutoffs)  # It evicts the blocks whose tenant only it knows.
-            await self._zero_pool(store)
+            await wait_for_tier(node.order, "disk", cutoffs)  # It evicts the blocks whose tenant only it knows.
+            await self._zero_pool(store, is_awaited=is_awaited)
             if store is node.store_or_none:
                 return
 
-    async def _wait_for_evictions(self, tier: str, floors: Iterable[Floor]) -> None:
-        order = self._node.order
-        for floor in floors:
-            while order.floors.get(floor.scope) == floor:
-                reports = (report(floor) for report in order.reporters)
-                if all(each.is_done or each.problem for each in reports if each.tier == tier):
-                    break
-                await asyncio.sleep(_POLL_SECONDS)
-
-    async def _zero_pool(self, store: Store) -> None:
+    async def _zero_pool(self, store: Store, *, is_awaited: bool) -> None:
         if store is not self._node.store_or_none:
             return
         self._node.last_generation.regions.memory(_ARENA_REGION)[store.layout.pool_bytes :] = 0
-        unsealed = await self._zero_free(store, range(store.layout.blocks))
+        unsealed = await self._zero_free(store, range(store.layout.blocks), is_awaited=is_awaited)
         version = self._node.order.floors.version
         self._waiting_since = self._node.clock.now()
-        while unsealed and version == self._node.order.floors.version:  # A later floor's sweep visits them again.
+        # The sweep for a later floor visits them again.
+        while unsealed and not (self._has_later_erase() if is_awaited else version != self._node.order.floors.version):
             await asyncio.sleep(_POLL_SECONDS)
-            unsealed = await self._zero_free(store, unsealed)
+            unsealed = await self._zero_free(store, unsealed, is_awaited=is_awaited)
         self._waiting_since = None
 
-    async def _zero_free(self, store: Store, blocks: Sequence[int]) -> list[BlockId]:
+    async def _zero_free(self, store: Store, blocks: Sequence[int], *, is_awaited: bool) -> list[BlockId]:
         """Zero those of ``blocks`` that are free, and return those that a writer holds and may not have overwritten."""
         step = count_batch_slots(store.layout.block_bytes)
         zeros = SlotBuffer(store.layout, store.layout.block_bytes, step)
         unsealed: list[BlockId] = []
+        pause = _PAUSE_SECONDS if is_awaited else _UNHURRIED_PAUSE_SECONDS
         for first in range(0, len(blocks), step):
-            if store is not self._node.store_or_none:
+            if store is not self._node.store_or_none or (not is_awaited and self._has_later_erase()):
                 return []
             free, held = store.ask(partial(_split_uncached, blocks[first : first + step]))
             unsealed += held
             if free:
                 zeros.empty(self._node.last_generation.regions.memory(_ARENA_REGION), free)
-            await asyncio.sleep(_PAUSE_SECONDS if free else 0)
+            await asyncio.sleep(pause * len(free) * store.layout.block_bytes / BATCH_BYTES)
         return unsealed
+
+    def _list_erases(self) -> set[Floor]:
+        return {floor for floor in self._node.order.floors if not floor.scope.marker}
+
+    def _has_later_erase(self) -> bool:
+        version = self._node.order.floors.version
+        if version != self._checked_version and self._list_erases() != self._erases:
+            return True
+        self._checked_version = version
+        return False
 
     def _describe_obstacle(self) -> str:
         if self._waiting_since is None or self._node.clock.now() - self._waiting_since < _PATIENCE_SECONDS:

@@ -25,7 +25,7 @@ from kvferry.common.waiting import wait_for_event
 from kvferry.errors import KvferryError, PeerUnavailableError, Where
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
 from kvferry.kvstore.daemon.erasing.disk import DiskFloors, OpenSweep
-from kvferry.kvstore.daemon.erasing.eraser import Eraser
+from kvferry.kvstore.daemon.erasing.eraser import Eraser, wait_for_tier
 from kvferry.kvstore.daemon.pools.store import Store
 from kvferry.kvstore.daemon.threads import in_own_thread
 from kvferry.kvstore.daemon.tiers.disk_blocks import THREADS, DiskBlocks, IndexState
@@ -61,6 +61,7 @@ _POLL_SECONDS, _BUSY_POLL_SECONDS = 0.1, 0.01
 _MAX_THREADS = 16
 # A disk on which one batch takes this long is considered stalled.
 _STALL_SECONDS = 1.0
+_EVICTION_SECONDS = 2.0
 _CLOSE_SECONDS = 3.0
 _MIN_RETRY_SECONDS, _MAX_RETRY_SECONDS = 1.0, 60.0
 # Clients wait this long for a disk that is opening. After that they miss, as they do on a stalled one.
@@ -364,6 +365,10 @@ class DiskTier:
             drives = {directory: self._drives.by_directory[directory] for directory in directories}
             return sweep_formats(drives, (), cutoffs, is_whole=directories == self.directories)
 
+        # A removed value may have been written after its floor's stamp. Only its eviction from memory then frees its slots.
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_EVICTION_SECONDS):
+                await wait_for_tier(self._node.order, "memory", [floor for floor in cutoffs if floor.scope.marker])
         is_swept = False
         while not is_swept:
             async with self._opening:

@@ -117,6 +117,8 @@ def test_a_bad_sector_costs_its_own_block_alone(tmp_path: Path, monkeypatch: pyt
     files.close()
 
 
+@pytest.mark.slow
+@pytest.mark.extended  # The store simulation crashes writers after every step.
 def test_a_writer_that_is_killed_leaves_whole_blocks_or_none(tmp_path: Path) -> None:
     """Kill -9 at any moment: what the index names is what some write has written, and nothing in between."""
     code = f"""

@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import hypothesis.strategies as st
 import numpy as np
+import pytest
 from hypothesis import given
 from hypothesis.stateful import RuleBasedStateMachine, precondition, rule
 
@@ -82,7 +83,7 @@ class BacklogMachine(RuleBasedStateMachine):
         self.taken = ()
 
 
-TestBacklog = BacklogMachine.TestCase
+TestBacklog = pytest.mark.extended(pytest.mark.slow(BacklogMachine.TestCase))  # Only callers of earlier releases use the class.
 
 
 def a_run() -> tuple[bytes, list[BlockKey]]:
