@@ -148,8 +148,8 @@ class Sidecar:
             prober = Prober(config, node, self._data_port, self._fabric, self._links.list_ports)
             self._servers.push_async_callback(prober.close)
             routed = [(method, partial(self._dispatch, method.method)) for method, _ in await self._serve_pool(_PRIMARY, primary)]
-            routed.append((api.LIST_POOLS, partial(self._list_pools)))
-            services: list[rpc.Handlers] = [routed, self._connector.inbound_handlers(), self._links.build_handlers(prober)]
+            daemon: rpc.Handlers = [*routed, (api.LIST_POOLS, self._list_pools)]
+            services: list[rpc.Handlers] = [daemon, self._connector.inbound_handlers(), self._links.build_handlers(prober)]
             max_connections = open_files.count_control_connections()
             server = await rpc.new_server(services, node.refusals.at(Port.CONTROL), max_connections=max_connections)
             node.control = rpc.bind(server, config.listen, config.advertise, flag="--listen")

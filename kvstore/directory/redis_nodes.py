@@ -225,7 +225,7 @@ def parse_member(member: bytes) -> NodeAddress:
     return NodeAddress(NodeId(node), Incarnation(incarnation))
 
 
-def _get_sort_key(node: NodeInfo) -> tuple[str, str]:
+def _get_sort_key(node: NodeInfo) -> tuple[NodeId, Incarnation]:
     return node.address.node, node.address.incarnation
 
 

@@ -38,7 +38,7 @@ class NodeMetrics:
 
     def add(self, series: bytes, values: tuple[int, ...]) -> None:
         """Add the samples of a ``PoolList``. Malformed ones and unknown metrics are skipped, or Prometheus would drop all."""
-        templates = self._templates[series] = self._previous.pop(series, None) or tuple(_build_templates(series))
+        templates = self._templates[series] = self._previous.pop(series, ()) or tuple(_build_templates(series))
         for name, template, start, end in templates:
             if end <= len(values):
                 self._lines[name].append(template % values[start:end])

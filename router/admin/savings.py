@@ -28,6 +28,7 @@ _RETENTION_SECONDS = 30 * DAY
 _MAX_ROUTERS = 1024
 _MAX_REPORTERS = 1 << 14
 _MAX_NAMED = 3
+_READINGS_PER_STEP = 256
 _SOURCES = {
     "engine": "The engine's own prefix cache had them.",
     "memory": "The instance's store had them in host memory.",
@@ -71,7 +72,7 @@ class Savings:
     def update(self, members: Sequence[Member]) -> None:
         """Add what the instances have counted since the last call, and update the metrics."""
         self.read(members)
-        self.add_readings()
+        list(self.add_readings())
         self.export_predictions(members)
 
     def read(self, members: Sequence[Member]) -> None:
@@ -88,21 +89,24 @@ class Savings:
             for reporter, total, counts in _read_store_misses(member):
                 self._readings[reporter] = Reading(reporter, model, total, counts)
 
-    def add_readings(self) -> None:
-        """Add those counters and all routers' misses to the totals, and update the metrics."""
+    def add_readings(self) -> Iterator[None]:
+        """Add those counters and all routers' misses to the totals, and update the metrics. It yields between short steps."""
+        readings = [*self._readings.values(), *self._read_request_misses()]
+        self._readings.clear()
         ledger = self._get_ledger()
         progress = ledger.count_progress()
-        for reading in (*self._readings.values(), *self._read_request_misses()):
+        for number, reading in enumerate(readings, 1):
             ledger.add(reading, self._last_totals.pop(reading.reporter, 0))
             self._last_totals[reading.reporter] = reading.total
             if len(self._last_totals) > _MAX_REPORTERS:
                 del self._last_totals[next(iter(self._last_totals))]
+            if number % _READINGS_PER_STEP == 0:
+                yield
         for model, totals in ledger.models.items():
             if speeds := self._speeds.get(model):
                 totals.token_seconds = sum(speeds) / len(speeds)
             totals.price()
             self._export(model, totals)
-        self._readings.clear()
         self._speeds.clear()
         if ledger.count_progress() > progress:
             self._ledgers.put("", ledger, version=ledger.count_progress())

@@ -61,6 +61,7 @@ _POLLED_METHODS = (
     "ListTenants",
 )
 _MAX_CACHED_REPLIES = 64
+_MAX_INLINE_BYTES = 32 << 10
 _MEMBERS_PER_SLICE = 32
 _TRACK_SECONDS = 0.5
 _TRACK_SECONDS_PER_INSTANCE = 0.002
@@ -72,10 +73,15 @@ class Reply:
     """A response, whose JSON is encoded once however many pages are open."""
 
     message: Message
+    encoded: bytes = b""
 
     @cached_property
     def json(self) -> bytes:
-        return to_json(MessageToDict(self.message, always_print_fields_with_no_presence=True))
+        return self.encoded or _encode_json(self.message)
+
+
+def _encode_json(message: Message) -> bytes:
+    return to_json(MessageToDict(message, always_print_fields_with_no_presence=True))
 
 
 class AdminService:
@@ -160,7 +166,8 @@ class AdminService:
             self._savings.read(members[start : start + _MEMBERS_PER_SLICE])
             await asyncio.sleep(0)
         self._collect_misses()
-        self._savings.add_readings()
+        for _ in self._savings.add_readings():
+            await asyncio.sleep(0)
         await asyncio.sleep(0)
         self._savings.export_predictions(members)
         _request_totals(members)
@@ -210,6 +217,8 @@ class AdminService:
             conceal(response)
         if isinstance(response, pb.ExplainRequestResponse):  # Only now, or they would betray a concealed cause.
             response.miss_descriptions.update({each.cause: Cause(each.cause).description for each in response.request.misses})
+        if response.ByteSize() > _MAX_INLINE_BYTES:  # Its conversion is Python code, so requests can run beside the thread.
+            return Reply(response, await asyncio.to_thread(_encode_json, response))
         return Reply(response)
 
     async def _find_request(self, request_id: str) -> pb.RequestRecord | None:

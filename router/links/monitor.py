@@ -47,6 +47,8 @@ class LinkMonitor:
         async with asyncio.TaskGroup() as tasks:
             while True:
                 try:
+                    self.refresh_nodes()
+                    await asyncio.sleep(0)  # In a large fleet, both steps take milliseconds.
                     polls = self._tick()
                 except Exception:  # Monitoring must not end the router.
                     log.exception("internal error in link monitoring")
@@ -79,7 +81,6 @@ class LinkMonitor:
         return errors | {name: each.error for name, each in sidecars.items() if each.error}
 
     def _tick(self) -> list[tuple[PolledSidecar, ReportLinks]]:
-        self.refresh_nodes()
         health = self.tracker.health
         incidents = self.tracker.update(self.clock.now())
         if self.tracker.health != health:

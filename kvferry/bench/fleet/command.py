@@ -40,6 +40,7 @@ _ROWS = {
     "scrape_seconds": ("CPU time of a scrape of /metrics", "{:.3f} s", 1),
     "scrape_stall_seconds": ("  longest stall", "{:.0f} ms", 1e3),
     "stream_bodies": ("Memory of an open stream", "{:.2f} bodies", 1),
+    "finished_bodies": ("  of which in bounded histories, which outlast it", "{:.2f} bodies", 1),
     "redis_bytes_per_block": ("Redis's memory per stored block", "{:.0f} bytes", 1),
     "forget_alone_seconds": ("CPU time of Redis to forget 2,000 blocks", "{:.3f} s", 1),
     "forget_seconds": ("  among the other blocks", "{:.3f} s", 1),
@@ -117,15 +118,19 @@ class _Measurement:
         self.results["fleet_bytes"] = self.results["router_bytes"] - self._initial_bytes
 
     async def stream(self) -> None:
-        """Only the second half of the streams counts. The first takes up spare memory, and fills caches of bounded size."""
-        num_streams = self._config.open_streams
+        """The first streams do not count, because they take up spare memory and fill the cache of tokenized prompts."""
         async with AsyncExitStack() as stack:
-            sizes = []
-            for _ in range(2):
-                for _ in range(num_streams):
-                    await self._open_stream(stack)
-                sizes.append(self._deployment.read_router_bytes())
-        self.results["stream_bodies"] = (sizes[1] - sizes[0]) / num_streams / _BODY_BYTES
+            await self._measure_growth(stack)
+            self.results["finished_bodies"] = await self._measure_growth(None)
+            self.results["stream_bodies"] = await self._measure_growth(stack)
+
+    async def _measure_growth(self, stack: AsyncExitStack | None) -> float:
+        """Return the router's growth per stream, in bodies. Without a ``stack``, each stream is closed at once."""
+        before = self._deployment.read_router_bytes()
+        for _ in range(self._config.open_streams):
+            async with AsyncExitStack() as own:
+                await self._open_stream(stack or own)
+        return (self._deployment.read_router_bytes() - before) / self._config.open_streams / _BODY_BYTES
 
     async def _open_stream(self, stack: AsyncExitStack) -> None:
         messages = [{"role": role, "content": secrets.token_hex(_BODY_BYTES // 100)} for role in ("assistant", "user") * 25]
