@@ -69,7 +69,7 @@ def test_blocks_are_read_from_several_neighbours_at_once(monkeypatch: pytest.Mon
     monkeypatch.setattr(peer_reader, "plan_stripes", spied)
     shape = layout(2).sized(40 * layout(2).block_bytes)
     for seed in range(200):
-        if seed >= 12 and any(divided):
+        if sum(divided) >= 5:
             break
         places = [
             Place(f"{role.value}-{number}", role, shape, FINGERPRINTS[0], f"machine-{number}", PathPolicy.TCP)
