@@ -138,7 +138,8 @@ class PromptMemory:
 
     def add(self, namespace: Hashable, prompt: Prompt, variant: Variant, instance: str = "") -> Match:
         """Compare a prompt that goes to ``instance`` with the earlier ones, and remember it."""
-        found = self._index.add(prompt, digest(namespace) if namespace else 0, digest_small(variant), digest_small(instance))
+        tenant = 0 if namespace == "" else digest(namespace)
+        found = self._index.add(prompt, tenant, digest_small(variant), digest_small(instance))
         visit_id, num_parts, num_bytes, base_id, relation, change, system, reasoning = found
         visit = self._visits[visit_id] = Visit(variant, num_parts, num_bytes, instance)
         match = Match(visit, self._visits.get(base_id), *relation)

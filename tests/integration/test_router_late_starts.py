@@ -124,10 +124,9 @@ class Fleet:
 
     async def settle(self):
         """Let the reports arrive, as the time between two turns does."""
-        await asyncio.sleep(0.05)
-        for router, engine in itertools.product(self.routers, self.engines):
-            if engine.feed and not engine.blocks_feed:
-                await wait_for_blocks(router, engine, len(engine.blocks))
+        for router, engine in itertools.product(self.routers, self.engines) if MockFeed else ():
+            num_unseen = 0 if engine.feed and not engine.blocks_feed else len(SYSTEM) // SIZE
+            await wait_for_blocks(router, engine, len(engine.blocks) - num_unseen)
 
 
 async def wait_for_blocks(router, engine, number):
@@ -267,9 +266,9 @@ async def test_causes_do_not_depend_on_the_router_of_the_earlier_turn(fleet, tmp
     first = await add_router()
     second = await add_router()
     expected = await converse(0, [first] * 4)
+    assert await converse(1, [first, second, first, None]) == expected
     for (causes, _), cause in zip(expected, ("previous_output", "cache_reset", "message_changed"), strict=True):
         assert causes[cause]
-    assert await converse(1, [first, second, first, None]) == expected
 
 
 async def wait_for_response(router, response_id):

@@ -97,7 +97,7 @@ class SchedulerFeed:
     def _prepare_hashing(self) -> None:
         """A tree in Python, unlike the default one in Rust, compiles an extension for its first event, and crashes without it."""
         cache = self._scheduler.tree_cache
-        recorder = getattr(getattr(cache, "tree_core", cache), "kv_events", None)
+        recorder: Any = getattr(getattr(cache, "tree_core", cache), "kv_events", None)
         if type(recorder) is not KVCacheEventRecorder or not cache.supports_prefix_sharing():
             return
         try:
