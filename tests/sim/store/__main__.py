@@ -8,7 +8,6 @@ import os
 import re
 import sys
 import traceback
-from contextlib import nullcontext
 from dataclasses import replace
 
 if __name__ == "__main__" and os.environ.get("PYTHONHASHSEED") != "0":
@@ -20,7 +19,7 @@ from tests.sim.many import new_seeds
 from tests.sim.store.fleet.plan import draw_fleet_plan
 from tests.sim.store.fleet.world import FleetWorld
 from tests.sim.store.plan import draw_plan
-from tests.sim.store.planted import PLANTED, plant
+from tests.sim.store.planted import HOST_BUGS, PLANTED, plant
 from tests.sim.store.world import World
 
 _SEEDS_PER_PROCESS = 40
@@ -32,7 +31,7 @@ def main():
     parser.add_argument("--seeds", type=int, default=200, help="the number of seeds")
     parser.add_argument("--first", type=int, help="the first seed; by default a random one")
     parser.add_argument("--seed", type=int, nargs="+", help="replay these seeds and print their traces")
-    parser.add_argument("--plant", choices=PLANTED, help="plant this bug, and stop at the first seed that finds it")
+    parser.add_argument("--plant", choices=PLANTED, nargs="+", help="plant each bug in turn, and stop at the first seed that finds it")
     parser.add_argument(
         "--scenario", choices=_SCENARIOS, help="by default, every fourth seed is a host and the others are fleets"
     )
@@ -43,23 +42,26 @@ def main():
     gc.disable()
     # The children inherit what this imports and caches.
     warm_up = FleetWorld(replace(draw_fleet_plan(1), num_rounds=1)).run()
-    num_broken = 0
-    with plant(options.plant) if options.plant else nullcontext():
-        for first in range(0, len(seeds), _SEEDS_PER_PROCESS):
-            num_broken += _run_in_child(seeds[first : first + _SEEDS_PER_PROCESS], options, [warm_up])
-            if options.plant and num_broken:
-                return 1
+    batches = [seeds[first : first + _SEEDS_PER_PROCESS] for first in range(0, len(seeds), _SEEDS_PER_PROCESS)]
+    if options.plant:
+        num_found = 0
+        for bug in options.plant:
+            with plant(bug):
+                num_found += any(_run_in_child(batch, options, [warm_up], bug) for batch in batches)
+        print(f"{num_found} of {len(options.plant)} planted bugs were found")
+        return 1 if num_found else 0
+    num_broken = sum(_run_in_child(batch, options, [warm_up]) for batch in batches)
     print(f"{num_broken} of the seeds {seeds[0]} to {seeds[-1]} violate an invariant")
     return 1 if num_broken else 0
 
 
-def _run_in_child(seeds, options, worlds):
+def _run_in_child(seeds, options, worlds, bug=None):
     """Return the number of seeds that fail. A run leaves suspended tasks and threads behind, so ``worlds`` keeps it."""
     if child := os.fork():
         return abs(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
     num_broken = 0
     for seed in seeds:
-        kind, draw = _SCENARIOS[options.scenario or ("fleet" if seed % 4 else "host")]
+        kind, draw = _SCENARIOS[options.scenario or ("fleet" if seed % 4 and bug not in HOST_BUGS else "host")]
         world = kind(draw(seed), is_traced=options.seed is not None)
         worlds.append(world)
         try:
@@ -70,10 +72,10 @@ def _run_in_child(seeds, options, worlds):
             print(*world.trace, world.plan, *world.violations, sep="\n", flush=True)
         elif world.violations:
             print(f"seed {seed}: {world.violations[0]}", flush=True)
-        if not options.plant:
+        if bug is None:
             num_broken += bool(world.violations)
-        elif any(re.match(PLANTED[options.plant].symptom, each) for each in world.violations):
-            print(f"seed {seed} finds the planted bug", flush=True)
+        elif any(re.match(PLANTED[bug].symptom, each) for each in world.violations):
+            print(f"seed {seed} finds the planted bug {bug}", flush=True)
             os._exit(1)
     os._exit(num_broken)
 

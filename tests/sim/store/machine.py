@@ -11,6 +11,7 @@ import os
 import secrets
 import socket
 import struct
+import sys
 import time
 from concurrent import futures
 from contextlib import asynccontextmanager, contextmanager
@@ -127,6 +128,7 @@ class Machine:
         self.bucket = ObjectStore(loop, random)
         self.directory = RemoteDirectory(self.net)
         self.stores = []
+        self.pool_arenas = []  # with their processes
         self.root = root
         self._plan = plan
         self._loop = loop
@@ -154,6 +156,7 @@ class Machine:
 
     def _list_patches(self):
         loop, random, plan, threading = self._loop, self._random, self._plan, self._loop.make_threading()
+        native_pool = sys.modules.get("kvferry.kvstore.native_pool")
         unused = ("FabricMonitor", "Exporter", "LinkService", "DeviceSocket", "OfferSocket")
         return [
             *self.files.list_patches(),
@@ -199,6 +202,7 @@ class Machine:
             (operations, "FORK_GUARD", _Stub()),
             (stripes, "CHUNK_SLOTS", plan.index_chunk_slots),
             (prefixes, "_SEGMENT_BLOCKS", (1, 2, 3, 4, 64)[plan.seed % 5]),  # Chains are short here.
+            (native_pool, "IS_AVAILABLE", getattr(native_pool, "IS_AVAILABLE", False) and plan.seed % 7 > 1),  # Or the fallback.
             (slots, "BATCH_BYTES", plan.batch_blocks * BLOCK_BYTES),
             (store, "_MAX_INLINE_BYTES", 0 if "threads" in plan.features else 1 << 30),
             *((part, "run", _Stub.run) for part in (Announcer, Reporter, Replicator) if "peer" not in plan.features),
@@ -246,6 +250,7 @@ class Machine:
         fd, process = os.memfd_create("arena"), current()
         os.ftruncate(fd, nbytes)
         arena = arenas.Arena(fd, nbytes, arenas.ArenaKind.MEMFD)
+        self.pool_arenas.append((process, arena))
 
         def open_generation(node, layout, fingerprint, settled):
             port = DataPort(self._data, process, Identity(node.address, layout, fingerprint), np.asarray(arena.array))

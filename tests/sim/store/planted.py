@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pkgutil
 from collections.abc import Callable
+from dataclasses import replace
 from typing import NamedTuple
 from unittest import mock
 
@@ -124,3 +125,83 @@ def reads_are_not_released(*_):
 @_replaces("kvstore.daemon.tiers.disk_blocks.DiskBlocks._copy_out", "wrong bytes|not written")
 def writer_copies_the_next_block(copy_out, blocks, placed):
     return copy_out(blocks, [(block ^ 1, record) for block, record in placed])
+
+
+# The bugs above need the faults of the host scenario, and those below a fleet.
+HOST_BUGS = frozenset(PLANTED)
+
+
+@_replaces("kvstore.daemon.order.gate.Gate.record_deletes", "stale value")
+def delete_is_local(*_):
+    pass
+
+
+@_replaces("kvstore.daemon.order.exchange.parse_rows", r"stale value.*rule 2")
+def peers_ignore_changes(parse_rows, _):
+    return parse_rows(b"")
+
+
+@_replaces("kvstore.order.stamps.FleetClock.observe", "stale|needless miss")
+def stamps_follow_the_host_clock(*_):
+    pass
+
+
+@_replaces("kvstore.order.files.decode_records", r"stale value.*rule 1")
+def restart_forgets_changes(decode_records, _):
+    return decode_records(b"")
+
+
+@_replaces("kvstore.order.files.SavedState.decode", "stale|erased bytes|needless miss")
+def restart_forgets_floors(*_):
+    return None
+
+
+@_replaces("kvstore.daemon.order.exchange.Exchange.send_to", r"stale.*rule 3")
+async def sidecar_serves_before_it_catches_up(send_to, exchange, peers, *, wants_news=False, **named):
+    await send_to(exchange, () if wants_news else peers, **named)
+
+
+@_replaces("kvstore.order.floors.Floors.add", "needless miss")
+def erase_covers_every_tenant(add, floors, floor, *arguments):
+    add(floors, replace(floor, scope=replace(floor.scope, tenant=None)), *arguments)
+    return add(floors, floor, *arguments)
+
+
+@_replaces("kvstore.daemon.erasing.disk.OpenSweep._zero_free_slots", "erased bytes: a drive")
+async def erased_slots_keep_their_bytes(*_):
+    pass
+
+
+@_replaces("kvstore.daemon.erasing.unopened.UnopenedDisks._sweep", "erased bytes: a drive")
+async def erase_skips_closed_pools(*_):
+    pass
+
+
+@_replaces("kvstore.daemon.erasing.objects.BucketFloors._sweep", "erased bytes")
+async def erase_skips_the_bucket(*_):
+    pass
+
+
+@_replaces("kvstore.daemon.replication.peer_reader.name_copy", "needless miss")
+def pools_share_request_ids(_, kind, node, number):
+    return f"{kind}-{node.address.incarnation}-{number}"
+
+
+@_replaces("kvstore.directory.inventory.Inventory.confirm", "needless miss")
+def empty_directory_is_not_refilled(confirm, inventory, report, digest):
+    return confirm(inventory, report, digest) or not report.anew
+
+
+@_replaces("kvstore.daemon.replication.peer_reader.PeerReader._refresh_listing", "needless miss")
+async def peer_keeps_its_old_format(refresh, reader, replicas, now):
+    await refresh(reader, [each for each in replicas if each.address not in reader._listing], now)
+
+
+@_replaces("kvstore.daemon.replication.migration.successors", "needless miss")
+def drain_migrates_nothing(*_):
+    return []
+
+
+@_replaces("kvstore.daemon.replication.read_server.ReadServer._send_from_disk", "needless miss")
+async def peers_cannot_read_the_disk(*_):
+    return None

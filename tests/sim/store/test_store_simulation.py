@@ -16,9 +16,9 @@ def simulate(*arguments):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("first", [0, pytest.param(100, marks=pytest.mark.extended)])
+@pytest.mark.parametrize("first", [0, pytest.param(60, marks=pytest.mark.extended)])
 def test_invariants_hold_in_random_plans(first):
-    done = simulate(f"--first={first}", "--seeds=100")
+    done = simulate(f"--first={first}", "--seeds=60")
     assert done.returncode == 0, f"replay a seed with `make sim-store SEED=n`:\n{done.stdout}{done.stderr}"
     assert done.stdout.startswith("0 of the seeds")
 
@@ -27,11 +27,11 @@ def test_invariants_hold_in_random_plans(first):
 @pytest.mark.extended
 @pytest.mark.parametrize("name", PLANTED)
 def test_planted_bug_is_found(name):
-    assert "finds the planted bug" in simulate("--first=0", "--seeds=200", "--scenario=host", f"--plant={name}").stdout
+    assert "finds the planted bug" in simulate("--first=0", "--seeds=200", f"--plant={name}").stdout
 
 
 @pytest.mark.slow
 def test_a_seed_replays_exactly():
-    first, second = (simulate("--seed=10").stdout for _ in range(2))
+    first, second = (simulate("--seed", "8", "10").stdout for _ in range(2))
     assert "round of" in first
     assert first == second

@@ -1,4 +1,4 @@
-"""An operator's erase, and the check that the bytes below a floor leave the drives and the bucket."""
+"""An operator's erase, and the check that the bytes below a floor leave memory, the drives and the bucket."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from tests.sim.store.drives import list_formats, read_written
 from tests.sim.store.oracle import find_tags
 
 _CALL_SECONDS = 20.0
-_SCRUB_PAUSES = (1, 2, 4, 8, 15, 30, 0)  # in seconds
+_SCRUB_PAUSES = (1, 2, 4, 8, 22, 0)  # in seconds. The manual allows 10 s, and 30 s more for a sweep that a fault has stopped.
 
 
 async def erase(world, client, item):
@@ -60,6 +60,9 @@ def _find_erased(world):
         if not erased:
             continue
         contents = dict(world.machine.bucket.objects) if "objects" in host.settings.features else {}
+        for number, (process, arena) in enumerate(world.machine.pool_arenas):
+            if process is host.process:
+                contents[f"the arena {number} of {host.name}"] = arena.array
         for drive in host.drives:
             for folder in list_formats(drive):
                 contents[f"a drive of {host.name} ({folder.name})"] = read_written(folder / "blocks")
