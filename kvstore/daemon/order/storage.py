@@ -273,6 +273,9 @@ class Storage:
             return
         max_bytes = 2 * RECORD_BYTES * sum(each.capacity for each in order.logs)
         offset = copy.log_bytes if copy.log_bytes < max_bytes else 0
+        if not offset and order.deletes.horizon:  # The new file will lack the deletes that the horizon stands for.
+            copy.summary = None
+            await self._write_state(copy)
 
         def write() -> int:
             data = b""
