@@ -137,7 +137,7 @@ class PrefixFinder:
         root = tuple(filter(None, (adapter, salt)))
         turn = self._tokenizer.recall(body, path)
         if turn is not None and (estimate := self._estimate_turn(demand, root, turn)):
-            self._cluster.spawn(self._learn_turn(tokenizer, root, body, headers, path))
+            _ = self._cluster.spawn(self._learn_turn(tokenizer, root, body, headers, path))
             return estimate, None
         has_plugin = Feature.RENDER in tokenizer.features
         try:
