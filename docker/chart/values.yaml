@@ -21,7 +21,7 @@ router:
   envFrom: []
   volumeMounts: []
   resources:
-    requests: {cpu: 1} # the memory request defaults to --max-inflight-bytes plus 512Mi
+    requests: {cpu: 1} # the memory request defaults to 1.3 x --max-inflight-bytes, plus 512Mi for up to 200 instances
   service:
     type: ClusterIP
     port: 8000
@@ -149,7 +149,7 @@ nixl:
 redis:
   image: docker.io/library/redis:7.4-alpine
   resources:
-    requests: {cpu: 250m, memory: 256Mi}
+    requests: {cpu: 250m, memory: 256Mi} # enough for about 3 million stored blocks, at 60 bytes each
   pod: {}
   external:
     url: "" # replaces the bundled Redis

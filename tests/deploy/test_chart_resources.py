@@ -129,7 +129,14 @@ def test_engine_requests_yield_to_its_limits():
 def test_router_requests_memory_for_the_bodies_in_flight(router):
     container = get_container(render({"router": router}), "router", "router")
     bound = parse(RouterConfig, container["args"], prog="router").max_inflight_bytes
-    assert parse_size(container["resources"]["requests"]["memory"]) == bound + (512 << 20)
+    assert parse_size(container["resources"]["requests"]["memory"]) == pytest.approx(1.3 * bound + (512 << 20), abs=1 << 20)
+
+
+@pytest.mark.parametrize(("max_replicas", "expected"), [(100, "1844Mi"), (900, "2572Mi")])
+def test_router_requests_memory_for_the_largest_fleet(max_replicas, expected):
+    scaled = {"autoscaling": {"enabled": True, "maxReplicas": max_replicas, "query": "q"}}
+    objects = render({"prefill": {"replicas": 100}, "decode": scaled, "monitoring": {"prometheusUrl": "http://p"}})
+    assert get_container(objects, "router", "router")["resources"]["requests"]["memory"] == expected
 
 
 @pytest.mark.parametrize("kind", ["vllm", "sglang"])

@@ -124,20 +124,34 @@ Its engine will not start. Remove that limit, or spread the ranks with engine.no
 {{- end }}
 
 {{/*
-Prints the router's resources, and the args that keep the request bodies in flight within its memory limit. The argument is
-the router's values.
+Prints the bytes that a router needs apart from request bodies: 330 MiB, and 0.91 MiB for each instance. Instances count in steps
+of 200, so that scaling a pool seldom restarts the routers. The argument is all values.
+*/}}
+{{- define "kvferry.routerBaseMemory" -}}
+{{- $instances := 0 -}}
+{{- range list .prefill .decode -}}
+{{- $instances = and (.autoscaling).enabled (.autoscaling).maxReplicas | default .replicas | default 1 | add $instances -}}
+{{- end -}}
+{{- div (add $instances 199) 200 | mul 182 | add 330 | mul 1048576 -}}
+{{- end }}
+
+{{/*
+Prints the router's resources, and the args that keep the request bodies in flight within its memory limit. An open request
+takes up to 1.3 times its body. The argument is all values.
 */}}
 {{- define "kvferry.routerMemory" -}}
-{{- $given := .resources | default dict -}}
-{{- $bound := include "kvferry.option" (list . "--max-inflight-bytes") -}}
-{{- $memory := include "kvferry.sizeBytes" (list "--max-inflight-bytes" ($bound | default "1Gi")) | add 536870912 -}}
+{{- $given := .router.resources | default dict -}}
+{{- $base := include "kvferry.routerBaseMemory" . -}}
+{{- $bound := include "kvferry.option" (list .router "--max-inflight-bytes") -}}
+{{- $memory := include "kvferry.sizeBytes" (list "--max-inflight-bytes" ($bound | default "1Gi")) | mulf 1.3 | add $base -}}
 {{- $request := include "kvferry.quantity" $memory -}}
 {{- $args := list -}}
 {{- with ($given.limits).memory -}}
 {{- $limit := include "kvferry.quantityBytes" (list "router.resources.limits.memory" .) | int64 -}}
 {{- if lt $limit $memory -}}
 {{- $request = . -}}
-{{- if not $bound }}{{ $args = list (printf "--max-inflight-bytes=%d" (div $limit 2)) }}{{ end -}}
+{{- $room := divf (sub $limit $base) 1.3 | max (div $limit 4) -}}
+{{- if not $bound }}{{ $args = list (printf "--max-inflight-bytes=%d" $room) }}{{ end -}}
 {{- end -}}
 {{- end -}}
 {{- dict "args" $args "resources" (mergeOverwrite (dict "requests" (dict "memory" $request)) $given) | toJson -}}

@@ -2,7 +2,7 @@
 {{- define "kvferry.routerPod" -}}
 {{- $router := .Values.router }}
 {{- $scheme := include "kvferry.scheme" . }}
-{{- $memory := include "kvferry.routerMemory" $router | fromJson }}
+{{- $memory := include "kvferry.routerMemory" .Values | fromJson }}
 {{ include "kvferry.pod" (list . "router" $router.pod) }}
   containers:
     - name: router
