@@ -82,7 +82,7 @@ class LivenessMiddleware:
                 self._is_hung = True
             await asyncio.gather(ping, return_exceptions=True)  # The engine itself reports a crash.
             if self._is_hung:
-                log.warning("the engine is no longer hung")
+                log.warning("the hung scheduler has responded or exited")
                 self._is_hung = False
 
     async def _times_out(self, ping: asyncio.Future[object]) -> bool:

@@ -167,7 +167,7 @@ class ContainerWorker:
 
     def _start(self):
         with self._starting:
-            if self._pod.deleted.is_set():
+            if self._pod.deleted.is_set() or self._cluster.closed.is_set():
                 return False
             self._container = self._pod.sandbox.start(self._spec)
             return True

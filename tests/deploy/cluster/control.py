@@ -166,9 +166,9 @@ class Cluster:
 
     def _close(self):
         self.closed.set()
-        self._control_plane.close()
         for container in self.runtime.containers:
             container.kill()
+        self._control_plane.close()
         for thread in self._threads:
             thread.join(30)
 
