@@ -208,7 +208,9 @@ class BlockPool:
         state = self._get_initial_state(owner, deadline)
         if blocks < 1:
             raise ProtocolError(f"{owner} requested {blocks} blocks", why="an allocation needs at least one block")
-        prefix = self._find_prefix(owner, keys, now)[:blocks]
+        prefix = self._find_prefix(owner, keys, now)
+        if len(prefix) > blocks:
+            prefix = prefix[:blocks]
         new = blocks - len(prefix)
         if blocks > self.available:
             entries = map(self._table.slots.__getitem__, prefix)
@@ -276,6 +278,10 @@ class BlockPool:
     def count_prefix(self, keys: Sequence[BlockKey]) -> int:
         """Return the length of the longest stored prefix of ``keys``."""
         return self._table.count_prefix(tuple(keys))
+
+    def join_keys(self, keys: Sequence[BlockKey]) -> bytes:
+        """Concatenate keys of 16 bytes. For those of the latest lookup, that is one copy."""
+        return self._table.join_keys(tuple(keys))
 
     def find(self, keys: Sequence[BlockKey]) -> tuple[BlockId | None, ...]:
         """Return the block stored under each key, or None. The blocks are not held, so any later call may evict them."""
@@ -528,7 +534,8 @@ class BlockPool:
     def _count_leased(self, owner: OwnerId, blocks: Sequence[BlockId]) -> int:
         """Return the length of the owner's hold if that is a lease on the start of ``blocks``, and otherwise 0."""
         hold = self._holds.get(owner, _NO_HOLD)
-        return hold.shared if hold.state is HoldState.TIMED and hold.blocks == blocks[: hold.shared] else 0
+        leading = blocks if len(blocks) == hold.shared else blocks[: hold.shared]
+        return hold.shared if hold.state is HoldState.TIMED and hold.blocks == leading else 0
 
     def _require_free(self, owner: OwnerId, needed: int, total: int) -> None:
         free = self.available
@@ -581,15 +588,20 @@ class BlockPool:
         replaces: OwnerId | None = None,
     ) -> Hold:
         """Create a hold on a stored prefix. ``keys`` starts with those of its blocks."""
-        blocks = list(prefix)
+        hold = Hold(now, len(prefix), [], {}, [], state, namespace)
         num_leased = 0
-        if replaces is not None and (num_leased := self._count_leased(replaces, blocks)):
-            del self._holds[replaces]
+        if replaces is not None and (num_leased := self._count_leased(replaces, prefix)):
+            lease = self._holds.pop(replaces)
             self._deadlines.drop(replaces)
-        if blocks:
-            self._table.share(blocks, num_leased, namespace, counts=counts)
-            namespace = self._table.slots[blocks[0]].namespace
-        hold = self._holds[owner] = Hold(now, len(prefix), blocks, {}, list(keys[: len(prefix)]), state, namespace)
+            hold.blocks = lease.blocks
+            hold.keys = lease.keys
+        if prefix:
+            self._table.share(prefix, num_leased, namespace, counts=counts)
+            hold.namespace = self._table.slots[prefix[0]].namespace
+            hold.blocks += prefix[num_leased:] if num_leased else prefix
+            hold.keys += keys[num_leased:]
+            del hold.keys[len(prefix) :]
+        self._holds[owner] = hold
         if deadline is not None:
             self._deadlines.set(owner, deadline)
         return hold

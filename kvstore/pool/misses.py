@@ -61,7 +61,7 @@ class Misses:
             keys = compress(latest, map(is_, latest.values(), repeat(why)))
             self.note(keys, MissReason.EXPIRED if why is Removal.EXPIRED else MissReason.EVICTED, now, detail)
 
-    def explain(self, keys: Sequence[BlockKey], stored: Sequence[bool], now: float) -> tuple[LookupPart, ...]:
+    def explain(self, keys: Sequence[BlockKey], stored: Sequence[int], now: float) -> tuple[LookupPart, ...]:
         """Split a lookup into its cached prefix and ranges of missed blocks, each with its reason.
 
         ``stored`` has one flag per key. A stored block after a gap is unusable and inherits the reason of the gap.

@@ -60,6 +60,9 @@ class BlockTable(ABC):
     def find_prefix(self, keys: tuple[BlockKey, ...]) -> Sequence[BlockId] | None:
         """Return the blocks of the longest stored prefix, or None if ``keys`` has duplicates."""
 
+    def join_keys(self, keys: tuple[BlockKey, ...]) -> bytes:
+        return b"".join(keys)
+
     @abstractmethod
     def select_sampled(self, keys: tuple[BlockKey, ...]) -> list[BlockKey]:
         """Return the keys that the hit predictor follows."""

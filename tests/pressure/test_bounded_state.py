@@ -164,7 +164,7 @@ def test_retained_prefixes_expire_while_the_disk_is_unusable(start_sidecar, tmp_
 
 
 def test_the_eviction_history_forgets_old_keys(monkeypatch):
-    monkeypatch.setattr("kvferry.kvstore.eviction.adaptive.history._MIN_KEYS", 16)
+    monkeypatch.setattr("kvferry.kvstore.eviction.adaptive.history._MIN_KEYS", 12)
     monkeypatch.setattr("kvferry.kvstore.native_pool.IS_AVAILABLE", False)  # The core's table has a fixed size.
     pool = BlockPool(8, Adaptive(8))
     for number in range(200):

@@ -9,6 +9,7 @@ from hashlib import shake_128
 from itertools import count
 from pathlib import Path
 from random import Random
+from typing import Any, TypeVar
 
 import numpy as np
 
@@ -20,13 +21,17 @@ from kvferry.kvstore.directory import EmbeddedDirectory, InventoryDigest, Invent
 from kvferry.kvstore.directory.placements import NOTHING
 from kvferry.layout import CROSS_LAYER, DType, Layout
 from kvferry.node import WorkerInfo
-from kvferry.proto.codec import api
+from kvferry.proto.codec import api, rpc
+from kvferry.proto.codec.framed import FramedChannel
 from kvferry.types import NodeAddress, OwnerId, Role
 from kvferry.workers.session.attachment import Attachment, Session, request_pool
+
+R = TypeVar("R")
 
 LAYOUT = Layout(1, 2, 1, 2, DType.UINT8, 16, 1, CROSS_LAYER)
 MAX_PROMPT_BLOCKS = 6250  # 100,000 tokens
 _HASH_BYTES = 8
+_CALL_SECONDS = 60.0
 _RETURNING_FRACTION = 0.6
 _QUIET_SECONDS = 1.2  # A sidecar with changes reports every second.
 
@@ -49,7 +54,7 @@ class Engine(Session):
     """Makes the calls of the vLLM connector's scheduler."""
 
     _wants_framed = True
-    attachment: Attachment
+    _framed: FramedChannel | None = None
 
     async def open(self, socket_dir: Path) -> str:
         """Attach to the store, and return its gRPC target."""
@@ -62,7 +67,7 @@ class Engine(Session):
         return pool.control
 
     async def on_attached(self, attachment: Attachment) -> None:
-        self.attachment = attachment
+        self._framed = attachment.framed
 
     async def on_lost(self, error: PeerUnavailableError, /) -> None:
         """The next call fails, and ends the benchmark."""
@@ -72,12 +77,17 @@ class Engine(Session):
         keys = struct.unpack(f"{KEY_BYTES}s" * length, packed)
         hashes = struct.unpack_from(f"{_HASH_BYTES}s" * length, packed)
         request = Acquire(OwnerId(f"{conversation}-{length}/prefill"), keys, length, engine_hashes=hashes)
-        return request, await self.attachment.ask(api.ACQUIRE, request)
+        return request, await self._call(api.ACQUIRE, request)
 
     async def save(self, request: Acquire, acquired: Acquired) -> None:
         new = slice(acquired.cached_blocks, None)
-        await self.attachment.ask(api.SEAL, Seal(request.owner, acquired.blocks[new], request.keys[new]))
-        await self.attachment.ask(api.RELEASE, request.owner)
+        await self._call(api.SEAL, Seal(request.owner, acquired.blocks[new], request.keys[new]))
+        await self._call(api.RELEASE, request.owner)
+
+    async def _call(self, method: rpc.Rpc[Any, R], request: object) -> R:
+        if self._framed is None:
+            raise PeerUnavailableError("the sidecar has no framed socket")
+        return await self._framed.call(method, request, _CALL_SECONDS, "the sidecar")
 
 
 class CountingDirectory(EmbeddedDirectory):

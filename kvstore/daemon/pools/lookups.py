@@ -77,7 +77,7 @@ class Lookups:
         if self._store is None or not keys or is_probe(request):
             return
         num_found = self._store.count_prefix(keys)
-        is_stored = [True] * num_found + [block is not None for block in self._store.find(keys[num_found:])]
+        is_stored = b"\1" * num_found + bytes([block is not None for block in self._store.find(keys[num_found:])])
         for _ in range(_MAX_STEPS_PER_LOOKUP if num_found < len(keys) else 0):
             if self._apply_journal(self._store) < _EVENTS_PER_STEP:
                 break
@@ -85,7 +85,7 @@ class Lookups:
         parts = self.misses.explain(keys, is_stored, now)
         stage = Stage.DECODE if owner == decode_owner(request) else Stage.PREFILL
         self._recent.append((now, Lookup(request, stage, namespace, 0.0, parts, restored, seconds if restored else 0.0)))
-        self._keep_chain(request, b"".join(keys))
+        self._keep_chain(request, self._store.ask(lambda pool, _: pool.join_keys(keys)))
         use = self._touch(namespace)
         for part in parts:
             use.blocks[part.missed] += part.blocks

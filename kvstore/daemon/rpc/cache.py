@@ -182,7 +182,7 @@ class CacheServices:
         self.members.require(request.owner)
         self._retain(request)
         self._node.links.salt = request.key_salt
-        self._node.links.record(request.owner, request.keys, request.engine_hashes)
+        asyncio.get_running_loop().call_soon(self._node.links.record, request.owner, request.keys, request.engine_hashes)
         return acquired
 
     async def _extend(self, request: Extend, _: rpc.Call) -> tuple[BlockId, ...]:
@@ -190,9 +190,6 @@ class CacheServices:
         return self._node.generation.store.extend(request.owner, request.blocks)
 
     async def _seal(self, request: Seal, _: rpc.Call) -> Empty:
-        if set(map(len, request.keys)) - {KEY_BYTES}:  # One bad key would make the directory reject the inventory.
-            why = f"every block key must have {KEY_BYTES} bytes"
-            raise ProtocolError(f"{request.owner} cannot store blocks", where=Where(stage=Stage.ATTACH), why=why)
         is_value = await self._prepare_seal(request)
         self._store_blocks(request)
         if is_value:
@@ -359,6 +356,9 @@ class CacheServices:
 
         Seal right afterwards.
         """
+        if set(map(len, request.keys)) - {KEY_BYTES}:  # One bad key would make the directory reject the inventory.
+            why = f"every block key must have {KEY_BYTES} bytes"
+            raise ProtocolError(f"{request.owner} cannot store blocks", where=Where(stage=Stage.ATTACH), why=why)
         self.members.require(request.owner)
         generation = self._node.generation
         store, first = generation.store, request.blocks[:1]

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 from bisect import bisect
+from collections.abc import Iterator
 
 import numpy as np
 from numpy.typing import NDArray
@@ -24,6 +25,8 @@ _INNER_EDGE_LIST = _INNER_EDGES.tolist()
 BIN_AGES: list[float] = _EDGES[:-1].tolist()
 _NUM_BINS = len(_EDGES) - 1
 _MIN_REFIT_INTERVAL, _MAX_REFIT_INTERVAL = 16, 1024  # in releases
+# A fit of more classes than this takes over 5 ms, and is spread over several calls.
+_CLASSES_PER_STEP = 512
 _GOLDEN_RATIO = 0.6180339887498949  # Its multiples sample evenly, whatever pattern the releases have.
 # Without data, every bin has this chance of reuse. Older bins are wider, so the policy starts as LRU.
 _PRIOR_HAZARD = 0.05
@@ -48,6 +51,7 @@ class ReuseModel:
         self._shape = shape
         self._num_releases = self._num_reuses = self._next_fit = 0
         self._phase = 0.0
+        self._steps: Iterator[bool] = iter(())  # the rest of a fit
         # Two rings, indexed by the number of a release and of a reuse.
         self._classes = np.zeros(self._window, np.intp)
         self._times = np.zeros(self._window)
@@ -65,6 +69,8 @@ class ReuseModel:
         self._classes[slot], self._times[slot], self._unused[slot] = class_, now, 1.0
         self._num_releases += 1
         if class_ not in self._seen:
+            neighbor = min(self._seen, key=lambda other: abs(other - class_), default=class_)
+            self.values[class_] = self.values[neighbor]  # until a fit includes it
             self._seen.add(class_)
             self._next_fit = 0
         return number
@@ -87,11 +93,17 @@ class ReuseModel:
             self._num_reuses += 1
 
     def refit(self, now: float) -> None:
-        """Update ``values`` if enough has happened since the last fit."""
+        """Update ``values`` if enough has happened since the last fit, or continue to do so."""
+        if next(self._steps, False):
+            return
         if self._seen and self._num_releases >= self._next_fit:
             self._next_fit = self._num_releases + min(max(self._num_releases // 16, _MIN_REFIT_INTERVAL), _MAX_REFIT_INTERVAL)
             seen = np.array(sorted(self._seen), np.intp)
-            self.values[seen] = _compute_values(self._fit_hazards(seen, now))
+            if len(seen) <= _CLASSES_PER_STEP:
+                self.values[seen] = _compute_values(self._fit_hazards(seen, now))
+            else:
+                self._steps = self._fit_in_steps(seen, now)
+                next(self._steps)
 
     def estimate_values(self, classes: Ints, times: Floats, now: float) -> Floats:
         """Return the expected hits per second of keeping a block of each class that was released at each time."""
@@ -117,8 +129,20 @@ class ReuseModel:
         lifetimes: Floats = _EDGES[np.count_nonzero(lowest >= np.partition(values, -room - 1)[-room - 1], axis=1)]
         return lifetimes[rows]
 
+    def _fit_in_steps(self, classes: Ints, now: float) -> Iterator[bool]:
+        for estimate in self._refine_hazards(classes, now):
+            hazards = estimate
+            yield True
+        for first in range(0, len(classes), _CLASSES_PER_STEP):
+            rows = slice(first, first + _CLASSES_PER_STEP)
+            self.values[classes[rows]] = _compute_values(hazards[rows])
+            yield True
+
     def _fit_hazards(self, classes: Ints, now: float) -> Floats:
-        """Return, by class and bin, the chance that a block that has reached the bin is reused within it.
+        return list(self._refine_hazards(classes, now))[-1]
+
+    def _refine_hazards(self, classes: Ints, now: float) -> Iterator[Floats]:
+        """Yield ever better estimates, by class and bin, of the chance that a block that has reached the bin is reused within it.
 
         ``classes`` ascend, and include all that have a release.
         """
@@ -131,10 +155,11 @@ class ReuseModel:
         waiting = _count(len(classes), rows, _find_bins(now - self._times[releases]), self._unused[releases].clip(0))
         at_risk = np.cumsum((reused + waiting)[:, ::-1], axis=1)[:, ::-1] - waiting / 2
         hazards: Floats = np.full(reused.shape, _PRIOR_HAZARD)
+        yield hazards
         kinds, *features = np.unravel_index(classes, self._shape)
         for groups in (np.zeros_like(kinds), kinds, *(each * self._shape[0] + kinds for each in features)):
             hazards = (hazards * _fit_factors(groups, reused, at_risk * hazards)).clip(1e-9, 0.9)
-        return hazards
+            yield hazards
 
 
 def _count(num_rows: int, rows: Ints, bins: Ints, weights: Floats) -> Floats:

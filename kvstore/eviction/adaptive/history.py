@@ -41,7 +41,7 @@ SHAPE = (len(_Kind), len(_TURN_EDGES) + 1, len(_PAUSE_EDGES) + 1, len(_LENGTH_ED
 # A restore releases its blocks just before its request acquires them. That is one use, not two.
 _MIN_PAUSE_SECONDS = 0.025
 _MAX_AVERAGED_PAUSES = 8
-# The history has the keys of two pools and this many more, at 8 bytes each in the native core.
+# The history has the keys of 2.5 pools and this many more. One that is not cached takes 8 bytes in the native core.
 _MIN_KEYS = 1 << 17
 _MIN_VISITS = 1 << 16
 _BLOCKS_PER_VISIT = 8
@@ -92,7 +92,7 @@ class History:
     def __init__(self, num_blocks: int) -> None:
         self.model = ReuseModel(SHAPE)
         self.guard = LruGuard(num_blocks)
-        self.max_keys = _MIN_KEYS + 2 * num_blocks
+        self.max_keys = _MIN_KEYS + 5 * num_blocks // 2
         self._table = VisitTable(self.max_keys)
         self.find_visits: Callable[[Sequence[BlockKey]], list[int]] = self._table.find_visits
         self._visits = VisitLog(max(_MIN_VISITS, num_blocks // _BLOCKS_PER_VISIT))
@@ -207,9 +207,12 @@ class History:
     def _count_reuse(self, past: Visit, group: Group, num_blocks: int, skew: float, *, is_hit: bool) -> tuple[int, float]:
         """Count a reuse unless its lookup has done so, and return the blocks' new number of turns and pause."""
         pause = (group.acquired_at if is_hit else group.stored_at + skew) - past.released_at
-        num_uncounted = num_blocks if is_hit else num_blocks - past.num_missed
-        if num_uncounted > 0:
-            self._report(past, num_uncounted, pause, is_hit=is_hit)
+        num_counted = 0 if is_hit else min(num_blocks, past.num_missed)
+        if num_counted:
+            past.num_missed -= num_counted
+            self._visits.update(past)
+        if num_counted < num_blocks:
+            self._report(past, num_blocks - num_counted, pause, is_hit=is_hit)
         self.guard.supersede(past.number, num_blocks)
         if pause < _MIN_PAUSE_SECONDS:
             return past.num_turns, past.pause

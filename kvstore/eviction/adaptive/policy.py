@@ -73,7 +73,7 @@ class Adaptive(Policy):
 
     def delegate(self, table: Table) -> None:
         super().delegate(table)
-        self._ranking = table.use_adaptive(self._history.max_keys, BIN_AGES, self._history.model.values)
+        self._ranking = table.use_adaptive(self._history.max_keys - self._size, BIN_AGES, self._history.model.values)
         self._history.find_visits = self._ranking.find_visits
 
     def follow_release(self, now: float) -> None:

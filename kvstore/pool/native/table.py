@@ -73,6 +73,9 @@ class NativeTable(BlockTable):
             self._matched_blocks = match.list_blocks()
         return self._matched_blocks
 
+    def join_keys(self, keys: tuple[BlockKey, ...]) -> bytes:
+        return self._find_match(keys).join_keys()
+
     def select_sampled(self, keys: tuple[BlockKey, ...]) -> list[BlockKey]:
         return self._core.select_sampled(self._find_match(keys), keys)
 
@@ -97,7 +100,9 @@ class NativeTable(BlockTable):
             max_ends *= 4
 
     def share(self, blocks: Sequence[BlockId], num_held: int, namespace: Namespace, *, counts: bool) -> None:
-        self._core.share(blocks, num_held, counts, namespace, get_tenant(namespace))
+        self._core.share(
+            self._match if blocks is self._matched_blocks else blocks, num_held, counts, namespace, get_tenant(namespace)
+        )
 
     def allocate(self, owner: OwnerId, hold: Hold, count: int, num_spare: int) -> list[BlockId]:
         core = self._core

@@ -131,11 +131,7 @@ void bind_policies(nb::module_& m, nb::class_<Table>& table) {
         .def_rw("follows_lru", &Adaptive::follows_lru)
         .def_rw("finishes_runs", &Adaptive::finishes_runs)
         .def("classify", &Adaptive::classify)
-        .def("find_visits", [](Adaptive& policy, Object keys) {
-            Keys parsed = read_keys(keys);
-            for (const Key& key : parsed) policy.visits.prefetch(key);
-            return write_all(parsed, [&](const Key& key) { return nb::int_(policy.visits.find(key)); });
-        });
+        .def("find_visits", [](Adaptive& policy, Object keys) { return policy.find_visits(read_keys(keys)); });
     table.def("use_lru", [](Table& t, double ttl) { t.policy.reset(new Lru(t, ttl)); })
         .def("use_s3fifo", [](Table& t, size_t max_small, size_t max_ghosts) { t.policy.reset(new S3Fifo(t, max_small, max_ghosts)); })
         .def("use_gdsf", [](Table& t, double cost_per_position) { t.policy.reset(new Gdsf(t, cost_per_position)); })
@@ -200,6 +196,7 @@ void bind_fields(nb::class_<Table>& table) {
 void bind_lookups(nb::module_& m, nb::class_<Table>& table) {
     nb::class_<Match>(m, "Match")
         .def("__len__", [](Match& match) { return match.ids.size(); })
+        .def("join_keys", [](Match& match) { return nb::bytes(match.keys.data(), match.keys.size() * sizeof(Key)); })
         .def("list_blocks", [](Match& match) { return write_ids(match.ids); });
     table
         .def("match", [](Table& t, Object keys) {
@@ -341,7 +338,7 @@ void bind_holds(nb::class_<Table>& table) {
     table.def("store", store)
         .def("release", release)
         .def("share", [](Table& t, Object blocks, size_t num_held, bool counts, Name space, Name tenant) {
-            Ids ids = read_ids(t, blocks);
+            Ids ids = nb::isinstance<Match>(blocks) ? nb::cast<Match&>(blocks).ids : read_ids(t, blocks);
             t.share(ids, num_held, counts);
             if (!space.empty() && !ids.empty()) t.move_to(ids, t.namespaces.open(space, tenant));
         })

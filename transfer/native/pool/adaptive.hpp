@@ -22,7 +22,8 @@ public:
     };
 
     Adaptive(Blocks& blocks, size_t max_keys, std::vector<double> ages, const double* values, size_t num_classes)
-        : Policy(blocks), visits(max_keys), ages_(std::move(ages)), values_(values), num_classes_(num_classes) {}
+        : Policy(blocks), visits_(blocks.size + 1), removed_(max_keys),
+          ages_(std::move(ages)), values_(values), num_classes_(num_classes) {}
 
     // Until they are classified, the blocks keep the time at which they were acquired.
     void add(const Ids& ids, double) override {
@@ -36,14 +37,31 @@ public:
         if (id == cut_) cut_ = kNone;
     }
 
+    void forget(Id id) override {
+        removed_.prefetch(tree_.get_key(tree_.get_parent(id)));
+        if (visits_[id]) removed_.put(tree_.get_key(id), std::exchange(visits_[id], 0));
+    }
+
+    // Returns the number of each key's latest visit, or 0.
+    std::vector<uint64_t> find_visits(const Keys& keys) const {
+        for (const Key& key : keys) {
+            tree_.prefetch(key);
+            removed_.prefetch(key);
+        }
+        std::vector<uint64_t> visits;
+        for (const Key& key : keys) visits.push_back(find_visit(tree_.find(key), key));
+        return visits;
+    }
+
     // Groups the blocks of the latest add(), parents first.
     std::vector<Group> group_unclassified() const {
         std::vector<Group> groups;
+        for (Id id : unclassified_)
+            if (!visits_[id]) removed_.prefetch(tree_.get_key(id));
         Id previous = kNone;
         for (size_t index = unclassified_.size(); index--;) {
-            if (index >= kPrefetchDistance) visits.prefetch(tree_.get_key(unclassified_[index - kPrefetchDistance]));
             Id id = unclassified_[index];
-            uint64_t visit = visits.find(tree_.get_key(id));
+            uint64_t visit = find_visit(id, tree_.get_key(id));
             bool starts_chain = !previous || tree_.get_parent(id) != previous;
             if (!starts_chain && visit && !groups.back().visit) adopt_forgotten(groups, visit);
             if (starts_chain || visit != groups.back().visit) groups.push_back({id, visit, 0, starts_chain});
@@ -56,12 +74,13 @@ public:
     // Makes the next of those blocks a run.
     void classify(size_t num_blocks, uint64_t visit, uint16_t reuse_class) {
         check(num_blocks <= unclassified_.size() && reuse_class < num_classes_, "a run needs released blocks and a valid class");
+        removed_.latest = visit;
         while (num_blocks--) {
             Id id = unclassified_.back();
             unclassified_.pop_back();
             records_[id].queued_at = now;
             records_[id].reuse_class = reuse_class;
-            visits.put(tree_.get_key(id), visit);
+            visits_[id] = static_cast<uint32_t>(visit);
         }
     }
 
@@ -89,7 +108,6 @@ public:
         return id;
     }
 
-    VisitTable visits;
     double now = 0;
     double spared_since = INFINITY;  // Blocks that were released later go last.
     bool follows_lru = false;
@@ -99,7 +117,6 @@ private:
     using Rank = std::tuple<double, double, Id>;  // value, time, block
 
     static constexpr size_t kMinRanked = 4096;
-    static constexpr size_t kPrefetchDistance = 16;
 
     // Gives the last group, whose keys the table has dropped, the visit of the key that follows it.
     static void adopt_forgotten(std::vector<Group>& groups, uint64_t visit) {
@@ -110,6 +127,7 @@ private:
         groups.pop_back();
     }
 
+    uint64_t find_visit(Id id, const Key& key) const { return visits_[id] ? removed_.widen(visits_[id]) : removed_.find(key); }
     bool is_candidate(Id id) const { return records_[id].is_evictable && tree_.is_leaf(id); }
 
     Rank rank(Id id) const {
@@ -155,6 +173,8 @@ private:
         return child;
     }
 
+    Column<uint32_t> visits_;  // the low half of each block's latest visit, or 0 before its first
+    VisitTable removed_;
     std::vector<double> ages_;  // the start of each bin
     const double* values_;      // the model's table, by class and bin
     size_t num_classes_;

@@ -16,6 +16,8 @@ public:
     // `ids` lists children before parents.
     virtual void add(const Ids& ids, double now) = 0;
     virtual void remove(Id id) = 0;
+    // Called just before any block loses its key.
+    virtual void forget(Id) {}
     // An eviction calls pop() `count` times between these two, and removes each block from the tree before it pops the next.
     virtual void begin_eviction(size_t /*count*/) {}
     virtual void end_eviction() {}

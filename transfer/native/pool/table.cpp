@@ -283,6 +283,7 @@ void Table::erase(Id id, Change why) {
     journal.append({key, {}, why});
     if (record.is_watched) removed_watched.push_back(key);
     if (record.is_sampled && why != Change::kNeeded) unsampled.push_back(key);
+    policy->forget(id);
     tree.remove(id);
     --num_stored;
     record.is_stored = false;

@@ -1,4 +1,4 @@
-// Maps recent keys, also evicted ones, to the number of their latest visit (kvstore/eviction/adaptive/history.py).
+// Maps recently removed keys to the number of their latest visit (kvstore/eviction/adaptive/history.py).
 //
 // The table has a fixed size and stores 32 bits of each key's hash. A full bucket drops its oldest visit, and one lookup in 500
 // million finds the visit of another key. Either can only make an eviction less wise.
@@ -20,12 +20,13 @@ public:
         uint64_t hashed = hash(key, kSeed);
         const Bucket& bucket = get_bucket(hashed);
         size_t way = find_way(bucket, hashed);
-        return way < kWays ? latest_ - get_age(bucket, way) : 0;
+        return way < kWays ? widen(bucket.visits[way]) : 0;
     }
 
-    // `visit` must not decrease from call to call.
-    void put(const Key& key, uint64_t visit) {
-        latest_ = visit;
+    // Returns the visit that has this low half.
+    uint64_t widen(uint32_t visit) const { return latest - (static_cast<uint32_t>(latest) - visit); }
+
+    void put(const Key& key, uint32_t visit) {
         uint64_t hashed = hash(key, kSeed);
         Bucket& bucket = get_bucket(hashed);
         size_t way = find_way(bucket, hashed);
@@ -35,8 +36,10 @@ public:
                 if (get_age(bucket, other) > get_age(bucket, way)) way = other;
         }
         bucket.tags[way] = hashed >> 32;
-        bucket.visits[way] = static_cast<uint32_t>(visit);
+        bucket.visits[way] = visit;
     }
+
+    uint64_t latest = 0;  // the highest visit so far
 
 private:
     static constexpr size_t kWays = 8;
@@ -48,7 +51,7 @@ private:
     };
 
     Bucket& get_bucket(uint64_t hashed) const { return buckets_[reduce(hashed, num_buckets_)]; }
-    uint32_t get_age(const Bucket& bucket, size_t way) const { return static_cast<uint32_t>(latest_) - bucket.visits[way]; }
+    uint32_t get_age(const Bucket& bucket, size_t way) const { return static_cast<uint32_t>(latest) - bucket.visits[way]; }
 
     // Returns kWays if no tag matches. An early exit would be mispredicted for most keys.
     static size_t find_way(const Bucket& bucket, uint64_t hashed) {
@@ -59,7 +62,6 @@ private:
 
     size_t num_buckets_;
     Column<Bucket> buckets_;
-    uint64_t latest_ = 0;
 };
 
 }  // namespace kvferry::pool
