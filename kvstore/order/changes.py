@@ -140,4 +140,5 @@ def list_heads(rows: Rows) -> list[BlockKey]:
 def _keep_latest(rows: Rows) -> Rows:
     rows = rows[np.lexsort((rows[:, STAMP], rows[:, 1], rows[:, 0]))]
     is_last = np.append((rows[1:, :STAMP] != rows[:-1, :STAMP]).any(axis=1), True)
-    return rows[is_last]
+    latest: Rows = rows[is_last]
+    return latest
