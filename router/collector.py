@@ -14,8 +14,8 @@ import time
 _YOUNG_SECONDS = 1.0
 _MAX_GROWTH = 1.25
 # A few objects in a cycle can hold a large buffer, such as the cache of an instance that has left.
-_MAX_LASTING_GROWTH = 1.02
-_LASTING_SECONDS = 600.0
+_MAX_LASTING_GROWTH = 1.1
+_LASTING_SECONDS = 3600.0
 _NEVER = 2**31 - 1
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 
@@ -22,15 +23,31 @@ from kvferry.types import is_probe
 __all__ = ["describe_cluster", "describe_instances"]
 
 _MAX_LINKS = 256
+_MEMBERS_PER_SLICE = 16
 _MAX_WARNINGS = 100
 # The request IDs of transfers between stores.
 _COPY_PREFIXES = ("fetch-", "migration-", "pull-", "read-")
 
 
+async def describe_members(members: Sequence[Member]) -> list[pb.Instance]:
+    """Do the slow part of :func:`describe_instances`, which takes the result as ``described``, and let requests run meanwhile."""
+    described = []
+    for member in members:
+        described.append(describe_member(member))
+        if len(described) % _MEMBERS_PER_SLICE == 0:
+            await asyncio.sleep(0)
+    return described
+
+
 def describe_instances(
-    members: Sequence[Member], health: Mapping[str, Health], *, with_gone: bool, others: Work | None = None
+    members: Sequence[Member],
+    health: Mapping[str, Health],
+    *,
+    with_gone: bool,
+    described: Sequence[pb.Instance] = (),
+    others: Work | None = None,
 ) -> list[pb.Instance]:
-    instances = [describe_member(each) for each in members]
+    instances = list(described or map(describe_member, members))
     if with_gone:
         parts = {each.name for each in members if each.is_follower and not each.stores}  # They have nothing of their own to show.
         instances = [each for each in instances if each.name not in parts or each.state != "ready"]
@@ -52,10 +69,14 @@ def describe_instances(
 
 
 def describe_cluster(
-    cluster: Cluster, members: Sequence[Member], health: Mapping[str, Health], notices: Iterable[str]
+    cluster: Cluster,
+    members: Sequence[Member],
+    health: Mapping[str, Health],
+    notices: Iterable[str],
+    described: Sequence[pb.Instance] = (),
 ) -> pb.GetClusterResponse:
     """Return the links and warnings. ``notices`` are additional warnings about the whole cluster."""
-    registry, instances = cluster.registry, describe_instances(members, health, with_gone=True)
+    registry, instances = cluster.registry, describe_instances(members, health, with_gone=True, described=described)
     links = _describe_links(registry, members)
     problems = [
         (get_severity(each.state), each.name, describe_state(each.name, each.state, each.cause))

@@ -268,7 +268,8 @@ class AdminService:
             exposures, expiries = expiries, exposures
         features = list_feature_warnings(self._cluster.registry.records.values())
         notices = (*self._findings.list_warnings(), *features, *reloads, *expiries, *incidents)
-        response = overview.describe_cluster(self._cluster, members, self._health.instances, notices)
+        described = await overview.describe_members(members)
+        response = overview.describe_cluster(self._cluster, members, self._health.instances, notices, described)
         for message in (*exposures, *list_http_warnings(config)):
             response.warnings.add(severity="warning", message=message, is_security=True)
         response.num_requests_running = self._cluster.peers.count_requests()
@@ -279,7 +280,10 @@ class AdminService:
         self._track_health()
         members, response = await self.fleet.select(request.instance), pb.ListInstancesResponse()
         others = self._cluster.peers.sum_work()
-        instances = overview.describe_instances(members, self._health.instances, with_gone=not request.instance, others=others)
+        described = await overview.describe_members(members)
+        instances = overview.describe_instances(
+            members, self._health.instances, with_gone=not request.instance, described=described, others=others
+        )
         response.instances.extend(take_page(instances, request, response))
         return response
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from collections.abc import Mapping
 
@@ -32,12 +33,15 @@ async def get_block_map(fleet: Fleet, request: pb.GetBlockMapRequest) -> pb.GetB
     num_maps = sum(each.cache is not None for each in members) + sum(2 if each and each.disk else 1 for each in statuses)
     max_cells = max(1, min(request.max_cells or DEFAULT_CELLS, MAX_CELLS, _MAX_TOTAL_CELLS // max(num_maps, 1)))
     wanted = MapBlocks(request.tier, request.start, request.end, max_cells, with_keys=bool(request.instance))
+    drawing = asyncio.Lock()
 
     async def fetch(member: Member) -> tuple[TierMap, ...]:
         maps = await fleet.call(member.stores[0], api.MAP_BLOCKS, wanted) if member.stores else ()
         if member.cache is None or request.tier not in ("", "engine"):
             return maps
-        return member.cache.build_map(wanted, time.monotonic()), *maps
+        async with drawing:  # A map takes a millisecond or two, so requests run between any two.
+            await asyncio.sleep(0)
+            return member.cache.build_map(wanted, time.monotonic()), *maps
 
     found, failures = await fan_out(members, fetch)
     maps = [pb.BlockMap(instance=member.name, **get_fields(each)) for member, tiers in found.items() for each in tiers]

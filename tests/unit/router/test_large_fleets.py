@@ -14,8 +14,8 @@ def test_a_full_collection_needs_large_or_lasting_growth() -> None:
     full = FullCollections(1000, now=0)
     assert not any(full.is_due(1200 if now % 30 else 1000, now) for now in range(3601))
     assert full.is_due(1300, now=3601)
-    assert not full.is_due(1030, now=4000)
-    assert full.is_due(1030, now=4200)
+    assert not full.is_due(1150, now=7000)
+    assert full.is_due(1150, now=7200)
 
 
 async def test_python_starts_no_full_collection_meanwhile() -> None:

@@ -104,3 +104,12 @@ export function Fact({ label, children }: Parent & { label: string }) {
     </div>
   );
 }
+
+/** Like `Name`, but a long one loses its start, because the names of a Deployment's pods differ only at the end. */
+export function NodeName({ text }: { text: string }) {
+  return (
+    <span class="name" dir="rtl" title={text}>
+      <bdi dir="ltr">{text}</bdi>
+    </span>
+  );
+}

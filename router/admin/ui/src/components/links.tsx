@@ -1,11 +1,11 @@
 import { MISSING, shortenKey } from "../lib/format";
 import { linkTo } from "../lib/route";
-import { Name } from "./basics";
+import { NodeName } from "./basics";
 
 export function InstanceLink({ name }: { name: string }) {
   return name ? (
     <a href={linkTo("placement", { instance: name })}>
-      <Name text={name} />
+      <NodeName text={name} />
     </a>
   ) : (
     MISSING

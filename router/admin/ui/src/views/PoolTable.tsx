@@ -1,5 +1,5 @@
 import type { BlockCounts, PoolUsage } from "../api/schema";
-import { Badge, Name } from "../components/basics";
+import { Badge, NodeName } from "../components/basics";
 import { type Column, Table } from "../components/Table";
 import { formatCount, MISSING } from "../lib/format";
 
@@ -18,7 +18,7 @@ const COLUMNS: Column<PoolUsage>[] = [
     sortBy: (pool) => pool.node,
     render: ({ node, error }) => (
       <span title={error}>
-        <Name text={node} /> {error && <Badge tone="bad">unreachable</Badge>}
+        <NodeName text={node} /> {error && <Badge tone="bad">unreachable</Badge>}
       </span>
     ),
   },

@@ -29,7 +29,7 @@ export function Charts() {
         samples.every((each) => each.requestsPerSecond === 0) ? (
           <div class="panel">
             <Empty title={`No requests finished in the last ${windowLabel}`}>
-              Hit ratio, latency and throughput appear here once there is traffic. Requests that another router carries are not
+              Hit ratio, latency and throughput appear here once there is traffic. Requests that bypass kvferry's routers are not
               counted.
             </Empty>
           </div>

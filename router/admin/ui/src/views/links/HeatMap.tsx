@@ -1,5 +1,5 @@
 import type { RailLink } from "../../api/schema";
-import { Legend, Name } from "../../components/basics";
+import { Legend, NodeName } from "../../components/basics";
 import { compareNames } from "../../lib/collections";
 import { formatAge, formatDuration } from "../../lib/format";
 import { linkWith } from "../../lib/route";
@@ -45,7 +45,7 @@ function Heading({ name, scope }: { name: string; scope: "row" | "col" }) {
   return (
     <th scope={scope}>
       <a href={linkWith({ instance: name })}>
-        <Name text={name} />
+        <NodeName text={name} />
       </a>
     </th>
   );

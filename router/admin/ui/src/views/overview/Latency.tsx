@@ -76,7 +76,7 @@ export function Latency() {
           ) : (
             <div class="panel">
               <Empty title={`No streamed requests finished in the last ${windowLabel}`}>
-                TTFT and TPOT need a streamed response. Requests that another router carries are not counted.
+                TTFT and TPOT need a streamed response. Requests that bypass kvferry's routers are not counted.
               </Empty>
             </div>
           )}

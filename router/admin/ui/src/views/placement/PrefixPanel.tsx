@@ -1,7 +1,7 @@
 import { useOverview } from "../../api/overview";
 import { usePagedQuery } from "../../api/queries";
 import type { Prefix } from "../../api/schema";
-import { Badge, Empty, Name, Panel } from "../../components/basics";
+import { Badge, Empty, Name, NodeName, Panel } from "../../components/basics";
 import { ActiveFilter, Pager, Segmented, Toggle } from "../../components/controls";
 import { Loaded } from "../../components/status";
 import { type Column, Table } from "../../components/Table";
@@ -35,7 +35,7 @@ function Replicas({ prefix }: { prefix: Prefix }) {
     <span class="chips" title={names.join(", ")}>
       {names.slice(0, MAX_REPLICAS).map((name) => (
         <Badge key={name}>
-          <Name text={name} />
+          <NodeName text={name} />
         </Badge>
       ))}
       {names.length > MAX_REPLICAS && <Badge>+{names.length - MAX_REPLICAS}</Badge>}
