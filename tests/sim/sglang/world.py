@@ -170,7 +170,9 @@ class World(ExitStack):
             flight.may_fail |= bool(flight.resumption) and self._was_short  # A shortage of memory ends offers.
             if flight.report.difference == "room":
                 self.counts["no room"] += 1
-                flight.may_fail |= len(flights) > 2 or len(flight.request.prompt) > CROWDING_TOKENS
+                # Three crowding requests fit into every family's pool and batch. The margin covers partial pages.
+                num_tokens = sum(len(each.request.prompt) + each.request.num_tokens + 64 for each in flights)
+                flight.may_fail |= num_tokens > 3 * CROWDING_TOKENS
             if flight.tokens and 1 not in flight.reports and not (flight.resumption or self._holds_first_token):
                 found.append(f"the first token of {flight.name} waits for the second")
             request = flight.request
