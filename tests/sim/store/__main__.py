@@ -31,7 +31,9 @@ def main():
     parser.add_argument("--seeds", type=int, default=200, help="the number of seeds")
     parser.add_argument("--first", type=int, help="the first seed; by default a random one")
     parser.add_argument("--seed", type=int, nargs="+", help="replay these seeds and print their traces")
-    parser.add_argument("--plant", choices=PLANTED, nargs="+", help="plant each bug in turn, and stop at the first seed that finds it")
+    parser.add_argument(
+        "--plant", choices=PLANTED, nargs="+", help="plant each bug in turn, and stop at the first seed that finds it"
+    )
     parser.add_argument(
         "--scenario", choices=_SCENARIOS, help="by default, every fourth seed is a host and the others are fleets"
     )

@@ -161,10 +161,9 @@ async def sidecar_serves_before_it_catches_up(send_to, exchange, peers, *, wants
     await send_to(exchange, () if wants_news else peers, **named)
 
 
-@_replaces("kvstore.order.floors.Floors.add", "needless miss")
-def erase_covers_every_tenant(add, floors, floor, *arguments):
-    add(floors, replace(floor, scope=replace(floor.scope, tenant=None)), *arguments)
-    return add(floors, floor, *arguments)
+@_replaces("kvstore.daemon.order.service.OrderService.erase", "needless miss")
+def erase_covers_every_tenant(erase, service, request, call):
+    return erase(service, replace(request, scope=replace(request.scope, tenant=None)), call)
 
 
 @_replaces("kvstore.daemon.erasing.disk.OpenSweep._zero_free_slots", "erased bytes: a drive")
@@ -187,9 +186,9 @@ def pools_share_request_ids(_, kind, node, number):
     return f"{kind}-{node.address.incarnation}-{number}"
 
 
-@_replaces("kvstore.directory.inventory.Inventory.confirm", "needless miss")
-def empty_directory_is_not_refilled(confirm, inventory, report, digest):
-    return confirm(inventory, report, digest) or not report.anew
+@_replaces("kvstore.daemon.membership.announcer.Reporter._report", "needless miss")
+async def empty_directory_is_not_refilled(report, reporter, contents):
+    return 0.0 if contents.inventory.is_told else await report(reporter, contents)
 
 
 @_replaces("kvstore.daemon.replication.peer_reader.PeerReader._refresh_listing", "needless miss")

@@ -83,6 +83,8 @@ class Events:
             world.copies.lose_memory(host)
         await asyncio.sleep(0.01)
         await world.start([each for each in world.hosts if each.is_up])
+        if self._random.random() < 0.6:
+            await world.traffic.put_all()
 
     async def replace_host(self, host):
         """Stop a host. The one that takes its name has empty drives."""

@@ -7,9 +7,10 @@ from random import Random
 
 ROOMY_BLOCKS = 320  # A pool or drive of this size evicts nothing in most runs.
 TIGHT_BLOCKS = 36
+_CHAIN_POOLS = ("shared", "own")
 
 # Each is a method of ``Events``. No call may fail because of an operation, but any may during a fault.
-OPERATIONS = ("stop", "stop", "restart", "restart", "drain", "drain", "change_format", "replace_host")
+OPERATIONS = ("stop", "restart", "restart", "drain", "drain", "drain", "change_format", "change_format", "replace_host")
 CHAIN_OPERATIONS = ("expire_object", "pin", "pin")
 FAULTS = (
     "crash",
@@ -61,7 +62,7 @@ class FleetPlan:
 
     @property
     def has_chains(self):
-        return self.pool in ("shared", "own")
+        return self.pool in _CHAIN_POOLS
 
     def draw_settings(self, random, *, has_disk):
         is_tight = "tight_pools" in self.features and random.random() < 0.8
@@ -80,6 +81,7 @@ class FleetPlan:
 
 def draw_fleet_plan(seed):
     random = Random(f"fleet {seed}")
+    pool = random.choice(("values", "mooncake", *_CHAIN_POOLS, "values", "mooncake"))
     odds = {
         "objects": 0.75,
         "ranks": 0.75,
@@ -90,11 +92,11 @@ def draw_fleet_plan(seed):
         "late_host": 0.15,
         "queued_restores": 0.5,
         "threads": 0.3,
-        "erase": 0.4,
+        "erase": 0.75 if pool in _CHAIN_POOLS else 0.25,
+        "absence": 0.3,
     }
     features = {name for name, odd in odds.items() if random.random() < odd}
-    pool = random.choice(("values", "values", "mooncake", "mooncake", "shared", "own"))
-    operations = OPERATIONS + CHAIN_OPERATIONS if pool in ("shared", "own") else OPERATIONS
+    operations = OPERATIONS + CHAIN_OPERATIONS if pool in _CHAIN_POOLS else OPERATIONS
     return FleetPlan(
         seed=seed,
         pool=pool,

@@ -85,7 +85,10 @@ class FleetWorld(Run):
         await self.traffic.put_all()
         if random.random() < 0.85:
             await self._audit(share=random.choice((0.0, 0.5, 1.0)))
-        await self._strike(random.choice((0, 1, 1, 1, 2)))
+        if "absence" in self.plan.features:  # A holder misses the changes.
+            await self._events.strike("stop")
+        else:
+            await self._strike(random.choice((0, 1, 1, 1, 2)))
         if not any(each.is_up for each in self.hosts):
             await self.start([random.choice(self.hosts)])
         for change in random.sample(self.traffic.list_changes(), random.choice((1, 1, 2))):
@@ -95,23 +98,24 @@ class FleetWorld(Run):
             await self.traffic.repeat_failed()
         await self.traffic.read_all(share=random.choice((0.0, 0.6)))
         await self._strike(random.choice((0, 1, 1, 2)))
-        if self.is_calm and random.random() < 0.25:
-            await self._audit()
         await self._recover()
         await self._audit()
 
     async def _strike(self, num_events):
         for name in self.random.choices(self.plan.events, k=num_events):
             await self._events.strike(name)
+            if self.is_calm and self.random.random() < (0.6 if name == "drain" else 0.1):
+                await self._audit()
 
     async def _recover(self):
         """End all faults, bring back all hosts, and repeat the calls that failed. Some clients read at once."""
         self._events.end_faults()
         self.contract.end_faults()
-        if self.random.random() < 0.3:
+        if self.random.random() < (0.25 if self.is_calm else 0.8):
             await self._events.strike("empty_directory")
-        await self.start([each for each in self.hosts if not each.is_up])
-        await self.traffic.read_all(share=self.random.choice((0.0, 0.6)))
+        if absent := [each for each in self.hosts if not each.is_up]:
+            await self.start(absent)
+            await self.traffic.read_all(share=self.random.choice((0.0, 1.0, 1.0)))
         if not self.is_calm:
             await asyncio.sleep(_RECOVERY_SECONDS)
             self.is_calm = True
@@ -147,7 +151,7 @@ class FleetWorld(Run):
         for model in "mn" if "change_format" in self.plan.events else "m":
             for tenant, name in (("a", "x"), ("a", "y"), ("b", "x")):
                 is_chain = self.plan.has_chains and (tenant, name) != ("a", "x")
-                tags = self.calls.make_tags(self.random.choice((3, 8, 16))) if is_chain else []
+                tags = self.calls.make_tags(self.random.choice((3, 9, 16, 16))) if is_chain else []
                 self.items.append(Item(tenant, model, name, tags))
 
     def _start_sidecar(self, host):
