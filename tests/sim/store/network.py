@@ -58,10 +58,11 @@ class Network(ControlNet):
 
 
 class RemoteDirectory:
-    """A directory that fails over. ``unreachable_from`` names the hosts whose calls fail."""
+    """A directory that fails over. ``unreachable_from`` names the hosts whose calls fail. Each takes ``delay`` seconds."""
 
     def __init__(self, net):
         self.unreachable_from = set()
+        self.delay = 0.0
         self._net = net
         self.lose_data()
 
@@ -78,7 +79,7 @@ class RemoteDirectory:
         return partial(self._call, name) if inspect.iscoroutinefunction(attribute) else attribute
 
     async def _call(self, name, *arguments, **named):
-        await asyncio.sleep(self._net.latency())
+        await asyncio.sleep(self.delay + self._net.latency())
         if getattr(current(), "name", "") in self.unreachable_from:
             raise PeerUnavailableError("the directory is failing over")
         return await getattr(self._content, name)(*arguments, **named)

@@ -46,6 +46,8 @@ class Traffic:
     async def remove_all(self):
         """Remove a tenant's values, and perhaps store new ones at once, as an engine does after a weight update."""
         await self._call_once_each(self._calls.remove_all, self._pick_values()[:1])
+        if self._calls.failed:
+            await self.read_all()
         if self._random.random() < 0.4:
             await self._call_once_each(self._calls.put, self._pick_values())
 
@@ -82,7 +84,10 @@ class Traffic:
         others += [Item(target.tenant, target.model, f"absent{number}") for number in range(4)]
         reads = [(reader, self._calls.get, each) for each in (target, *others)]
         writer = self._random.choice((reader, clients[-1]))
+        directory = self._world.machine.directory
+        directory.delay = 0.03 if "queued_restores" in self._world.plan.features else 0.0  # Each miss holds up the queue.
         await self._world.run_calls([(writer, change_later, target), *reads], 0.001)
+        directory.delay = 0.0
 
     async def evict(self, host):
         """Push everything out of a host's small pools, with a value that fills them."""
