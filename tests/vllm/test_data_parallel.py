@@ -2,19 +2,23 @@
 
 import contextlib
 import json
+import os
 import re
+import signal
 from types import SimpleNamespace
 
 import httpx
 import pytest
 
+from tests.e2e.cluster_process import children
+from tests.fakes import cluster
 from tests.fakes.vllm import router_process
 from tests.integration.daemons import Daemon, eventually
 from tests.tiny_models import tiny_llama
 from tests.vllm.conftest import PYTHON
 from tests.vllm.feed_checks import check_late_router
 from tests.vllm.fleet import Server, expected_tokens, make_prompts
-from tests.vllm.servers import kvferry_of, ready, serving
+from tests.vllm.servers import get_pid, kvferry_of, ready, serving
 
 pytestmark = [
     pytest.mark.extended,
@@ -55,6 +59,11 @@ async def test_late_router_needs_neither_kv_events_nor_the_sidecar_setting(tmp_p
         await ready([url])
         http = await stack.enter_async_context(httpx.AsyncClient(base_url=url, timeout=120, trust_env=False))
         await check_late_router(http, url)
+
+        pid = get_pid(url)
+        async with http.stream("GET", "/v1/kvferry/cache/runs"):
+            os.kill(pid, signal.SIGTERM)
+            await cluster.eventually(lambda: pid not in children(os.getpid()), "vLLM has exited despite the open feed", 60)
 
 
 async def test_conversations_stay_on_their_ranks(tmp_path):
