@@ -20,7 +20,7 @@ def serve(index, keys, tenant=0):
         if not index.use(key):
             index.place(Stored(key, parent), 0, tenant)
     for key in reversed(keys):
-        index.release(key, len(keys) < 8)
+        index.release(key, int(len(keys) < 8))
     return num_hits
 
 

@@ -30,6 +30,7 @@ from kvferry.kvstore.disk import stripes
 from kvferry.kvstore.disk.files import Bytes, DiskFiles, DiskFolder
 from kvferry.kvstore.disk.index import Keep
 from kvferry.kvstore.disk.records import Record
+from kvferry.kvstore.value_heads import Version
 from kvferry.layout import DType, Layout
 from kvferry.node import DiskUse, WorkerInfo
 from kvferry.transfer.engine import Engine
@@ -611,7 +612,7 @@ async def test_blocks_but_not_values_hit_while_records_are_read(
 
     monkeypatch.setattr(stripes, "CHUNK_SLOTS", 4)
     monkeypatch.setattr(disk_tier, "_MAX_READ_KEYS_SECONDS", 0.0)
-    monkeypatch.setattr(disk_blocks, "is_head", lambda *_: is_value)
+    monkeypatch.setattr(disk_blocks, "read_version", lambda *_: Version(stamp=1, alias=None) if is_value else None)
     monkeypatch.setattr(DiskFiles, "read_rows", read_slowly)
     await world.restart()
     try:
