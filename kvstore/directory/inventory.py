@@ -12,7 +12,7 @@ from kvferry.types import NodeAddress
 
 __all__ = ["Inventory"]
 
-# A report of this size takes 1 ms in the embedded directory, and 5 ms across 16 scripts in Redis.
+# A report of this size takes 1 ms in the embedded directory, and 15 ms across 16 scripts in Redis.
 _MAX_KEYS = 1024
 
 

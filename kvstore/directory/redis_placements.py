@@ -27,7 +27,7 @@ __all__ = ["cleaning", "lookup", "read_lookup", "read_reporting", "reporting"]
 _PARTITIONS = 16
 _BUCKETS = 4096
 _SHARDS = 256
-# Removing this many blocks takes about 3 ms.
+# Removing this many blocks takes about 10 ms.
 _BLOCKS_PER_CLEANUP = 512
 # Redis serves no other client during a script. Cleaning this many buckets takes 1 ms at 16 blocks each.
 _BUCKETS_PER_CLEANUP = 128
@@ -48,13 +48,13 @@ redis.call('HDEL', KEYS[1], tag)
 if stores and not full then redis.call('HSET', KEYS[3], tag, '') end
 local blocks, xor = string.match(digest, '(%d+) (%d+)')
 local function list_key(key, shard)
-  local field = string.byte(key, 15) % 16
+  local field = string.char(97 + string.byte(key, 15) % 16)
   if redis.call('HSTRLEN', KEYS[4], field) >= 2032 then return redis.call('HSET', shard, key, '') end
   redis.call('HSET', KEYS[4], field, (redis.call('HGET', KEYS[4], field) or '') .. key)
 end
 local function unlist_key(key, shard)
   if redis.call('HDEL', shard, key) == 1 then return end
-  local field = string.byte(key, 15) % 16
+  local field = string.char(97 + string.byte(key, 15) % 16)
   local packed = redis.call('HGET', KEYS[4], field) or ''
   local at = 0
   repeat at = string.find(packed, key, at + 1, true) until not at or at % 16 == 1

@@ -35,8 +35,8 @@ def list_by_value(disk: DiskIndex, max_keys: int) -> Iterator[list[BlockKey]]:
         slots = table.list_used(start)
         slots = slots[~is_listed[slots]]
         for first in range(0, max(1, len(slots)), max_keys):
-            part = slots[first : first + max_keys]
-            yield list_keys(table.rows[np.setdiff1d(part, table.select_empty(part))])
+            still_used = [slot for slot in slots[first : first + max_keys].tolist() if table.is_used(slot)]
+            yield list_keys(table.rows[still_used])
 
 
 def _rank_leaves(disk: DiskIndex) -> Generator[list[BlockKey], None, list[int]]:

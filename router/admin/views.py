@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import asdict
+from functools import lru_cache
 from typing import Any
 
 import msgspec
@@ -25,6 +26,7 @@ from kvferry.types import PoolCounts, Role, is_probe, request_of
 __all__ = ["count_nodes", "is_whole", "readiness", "state"]
 
 _MAX_HANDOFFS = 40
+_redact_url = lru_cache(maxsize=4096)(redact)
 
 
 def readiness(members: Registry, directory_error: KvferryError | None, others: Work | None = None) -> dict[str, Any]:
@@ -97,7 +99,7 @@ def _get_worker(node: NodeInfo) -> WorkerInfo | None:
 
 
 def _get_instance_name(node: NodeInfo) -> str:
-    return redact(node.engine.url) if node.engine and node.engine.url else str(node.address)
+    return _redact_url(node.engine.url) if node.engine and node.engine.url else str(node.address)
 
 
 def _is_ready(registry: Registry, node: NodeInfo) -> bool:

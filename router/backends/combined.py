@@ -55,6 +55,7 @@ class CombinedBackend:
         self.endpoints = [replace(next(iter(each.values())), handle=partial(self._handle, each)) for each in routes.values()]
 
     def discover(self, nodes: Sequence[NodeInfo]) -> list[Instance]:
+        nodes = [each for each in nodes if each.worker or each.engine or "#" not in each.control]  # Most are further ranks.
         return self.reference.discover(nodes) + self.vllm.discover(nodes) + self.sglang.discover(nodes)
 
     async def probe(self, pair: Pair) -> HandoffReport | None:

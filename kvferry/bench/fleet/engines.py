@@ -70,7 +70,7 @@ class MockEngines:
                     feed.evict(turns[feed])
                 turns[feed] = self._draw_tokens(_TURN_TOKENS)
                 feed.store(turns[feed])
-            await asyncio.sleep(_TURN_SECONDS)
+                await asyncio.sleep(_TURN_SECONDS / len(self._feeds))
 
     def _draw_tokens(self, num_tokens: int) -> array[int]:
         return array("q", self._random.integers(VOCAB_SIZE, size=num_tokens).tobytes())

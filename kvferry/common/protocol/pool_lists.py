@@ -9,6 +9,7 @@ import msgspec
 
 from kvferry.keys import namespace_label
 from kvferry.node import NodeStatus
+from kvferry.types import Role
 
 Sample = tuple[str, tuple[str, ...], int]
 """A metric's name without prefix and suffix, its label values, and its value."""
@@ -48,6 +49,8 @@ def build_pool_list(request: ListPools, statuses: Iterable[NodeStatus]) -> PoolL
             pools.append(replace(status, holdings=(), handoffs=(), refusals=(), rails=()))
         elif "#" not in status.info.control:
             pools.append(NodeStatus(status.info, status.pool, (), (), engine_managed=True))
+    decoding = [each for each in pools if each.info.engine and each.info.engine.worker.role is Role.DECODE]
+    pools = decoding or pools  # The stores of a decode instance save no prefill.
     series = sorted(totals)
     return PoolList(tuple(pools), msgspec.json.encode(series), tuple(totals[each] for each in series))
 
