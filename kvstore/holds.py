@@ -6,6 +6,8 @@ from collections import Counter
 from collections.abc import Container, Sequence
 from dataclasses import dataclass
 from itertools import count
+from operator import attrgetter
+from typing import Any
 
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace, get_tenant
 from kvferry.kvstore.hold_steps import HoldState
@@ -52,6 +54,11 @@ class Block:
     retained_until: float = 0.0
     may_be_sampled: bool = True
     acquired_at: float = 0.0
+
+    @staticmethod
+    def read_column(blocks: Sequence[Block], field: str) -> list[Any]:
+        """Return one field of blocks of this class."""
+        return list(map(attrgetter(field), blocks))
 
     def judged(self) -> BlockState:
         """Return the state that the writer and the reference counts imply."""

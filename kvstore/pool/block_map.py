@@ -7,6 +7,7 @@ import re
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
+from functools import partial
 from itertools import repeat
 from typing import TypeVar
 
@@ -68,13 +69,19 @@ class Columns:
 
 def describe_blocks(blocks: Sequence[Block], now: float) -> Columns:
     """Describe blocks in host memory."""
-    pinned, cached = CellState.PINNED, CellState.CACHED
+    read = partial(blocks[0].read_column if blocks else Block.read_column, blocks)
+    keys = read("key")
+    states = read("state")
+    free = BlockState.FREE
+    pinned = CellState.PINNED
+    cached = CellState.CACHED
+    if_free = [pinned if pin else cached if key else 0 for pin, key in zip(read("pin"), keys, strict=True)]
     return Columns(
-        [_HELD_STATES.get(each.state) or (pinned if each.pin else cached if each.key else 0) for each in blocks],
-        [each.namespace for each in blocks],
-        [0.0 if each.holders else now - each.used_at for each in blocks],
-        [each.hits for each in blocks],
-        (each.key for each in blocks),
+        [cell if state is free else _HELD_STATES[state] for state, cell in zip(states, if_free, strict=True)],
+        read("namespace"),
+        [now - used_at if state is free else 0.0 for state, used_at in zip(states, read("used_at"), strict=True)],
+        read("hits"),
+        keys,
     )
 
 

@@ -71,7 +71,8 @@ class Misses:
         parts = [LookupPart(0, found)] if found else []
         first = found
         cause = None
-        for place in range(found, len(keys)):
+        has_causes = any(map(self._causes.__contains__, keys[found:]))
+        for place in range(found, len(keys)) if has_causes else ():
             latest = cause if stored[place] else self._causes.get(keys[place])
             if latest != cause and place > first:
                 parts.append(_make_part(first, place, cause, now))

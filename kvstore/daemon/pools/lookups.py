@@ -7,7 +7,8 @@ import re
 from collections import Counter, OrderedDict, deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
-from itertools import islice
+from itertools import islice, repeat
+from operator import is_not
 
 from kvferry.clock import Clock
 from kvferry.control import Acquire, Acquired
@@ -28,7 +29,7 @@ _MAX_NAMESPACES = 64
 _FOLLOW_SECONDS = 5.0
 _BUSY_FOLLOW_SECONDS = 0.05
 _EVENTS_PER_STEP = 4096  # about 2 ms
-_MAX_STEPS_PER_LOOKUP = 4
+_MAX_STEPS_PER_LOOKUP = 2
 _MAX_LOST_KEYS = 1 << 15
 # vLLM turns a request ID into [SAMPLE_][ENDPOINT-]ID[-PROMPT][-RANDOM], such as cmpl-ID-0-83222783.
 _VLLM_PREFIX = re.compile(r"(\d+_)?([a-z]+-)*")
@@ -77,7 +78,7 @@ class Lookups:
         if self._store is None or not keys or is_probe(request):
             return
         num_found = self._store.count_prefix(keys)
-        is_stored = b"\1" * num_found + bytes([block is not None for block in self._store.find(keys[num_found:])])
+        is_stored = b"\1" * num_found + bytes(map(is_not, self._store.find(keys[num_found:]), repeat(None)))
         for _ in range(_MAX_STEPS_PER_LOOKUP if num_found < len(keys) else 0):
             if self._apply_journal(self._store) < _EVENTS_PER_STEP:
                 break

@@ -44,9 +44,11 @@ class ReuseModel:
 
     Attributes:
         values: The hits per second by class and by bin of BIN_AGES. :meth:`refit` updates it in place.
+        is_gradual: Spread every fit over several calls of :meth:`refit`.
     """
 
     def __init__(self, shape: tuple[int, ...], window: int = 1 << 15) -> None:
+        self.is_gradual = False
         self._window = window
         self._shape = shape
         self._num_releases = self._num_reuses = self._next_fit = 0
@@ -70,7 +72,7 @@ class ReuseModel:
         self._num_releases += 1
         if class_ not in self._seen:
             neighbor = min(self._seen, key=lambda other: abs(other - class_), default=class_)
-            self.values[class_] = self.values[neighbor]  # until a fit includes it
+            self.values[int(class_)] = self.values[int(neighbor)]  # until a fit includes it
             self._seen.add(class_)
             self._next_fit = 0
         return number
@@ -99,7 +101,7 @@ class ReuseModel:
         if self._seen and self._num_releases >= self._next_fit:
             self._next_fit = self._num_releases + min(max(self._num_releases // 16, _MIN_REFIT_INTERVAL), _MAX_REFIT_INTERVAL)
             seen = np.array(sorted(self._seen), np.intp)
-            if len(seen) <= _CLASSES_PER_STEP:
+            if len(seen) <= _CLASSES_PER_STEP and not self.is_gradual:
                 self.values[seen] = _compute_values(self._fit_hazards(seen, now))
             else:
                 self._steps = self._fit_in_steps(seen, now)

@@ -45,6 +45,7 @@ _MAX_AVERAGED_PAUSES = 8
 _MIN_KEYS = 1 << 17
 _MIN_VISITS = 1 << 16
 _BLOCKS_PER_VISIT = 8
+_MIN_GRADUAL_BLOCKS = 1 << 17  # In such a pool, a fit that comes ten evictions later affects few of the blocks.
 # A pool counts as one of values for at least this many visits after the latest sign of one.
 _MIN_VALUE_VISITS = 4096
 # Without being told, it takes this many signs, each within the given number of visits of the one before.
@@ -91,6 +92,7 @@ class History:
 
     def __init__(self, num_blocks: int) -> None:
         self.model = ReuseModel(SHAPE)
+        self.model.is_gradual = num_blocks >= _MIN_GRADUAL_BLOCKS
         self.guard = LruGuard(num_blocks)
         self.max_keys = _MIN_KEYS + 5 * num_blocks // 2
         self._table = VisitTable(self.max_keys)

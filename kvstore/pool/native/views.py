@@ -56,6 +56,13 @@ class BlockView(Block):
         self.slots = slots
         self.id = block
 
+    @staticmethod
+    def read_column(blocks: Sequence[Block], field: str) -> list[Any]:
+        get = getattr(cast("BlockView", blocks[0]).slots.core, f"get_{field}")
+        values = [get(block.id) for block in blocks]
+        members: Sequence[object] = STATES if field == "state" else PINS if field == "pin" else ()
+        return [members[value] for value in values] if members else values
+
     def __eq__(self, other: object) -> bool:
         return isinstance(other, BlockView) and other.id == self.id and other.slots is self.slots
 

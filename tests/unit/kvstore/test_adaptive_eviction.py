@@ -21,6 +21,12 @@ from kvferry.types import Eviction
 NUM_BLOCKS = 400
 
 
+@pytest.fixture(autouse=True)
+def without_predictions(monkeypatch):
+    """They would take most of the time in pools this small, and have their own tests."""
+    monkeypatch.setattr("kvferry.kvstore.pool.prediction.HitPredictor.add_sampled", lambda *_: None)
+
+
 def make_keys(name, length):
     return tuple(BlockKey(f"{name}/{place}".encode().ljust(16)) for place in range(length))
 
@@ -75,6 +81,20 @@ def test_a_new_class_learns_from_those_that_share_a_feature():
         model.add_release(class_, 100.0)
     once, lasting = model.estimate_values(np.array([2, 3]), np.full(2, 100.0), 101.0)
     assert lasting > 5 * once
+
+
+def test_a_gradual_fit_ends_with_the_same_values():
+    at_once = ReuseModel((1, 2, 2))
+    gradual = ReuseModel((1, 2, 2))
+    gradual.is_gradual = True
+    for model in (at_once, gradual):
+        for now in range(50):
+            model.add_reuse(model.add_release(now % 4, now), 0.5, 1.0 + now % 4)
+        model.refit(60.0)
+    assert not np.array_equal(gradual.values, at_once.values)
+    for _ in range(10):
+        gradual.refit(60.0)
+    assert np.array_equal(gradual.values, at_once.values)
 
 
 def test_learns_from_a_trace_without_times():

@@ -23,8 +23,7 @@ def make_keys(seed, num_keys):
 
 def serve(pool, keys, now):
     pool.count_lookup(keys)
-    pool.lease("lease", keys, now + 1, now, counts=False)
-    acquired = pool.acquire("o", keys, len(keys), None, now, "tenant", replaces="lease")
+    acquired = pool.acquire("o", keys, len(keys), None, now, "tenant")
     pool.seal("o", acquired.blocks[acquired.cached_blocks :], keys[acquired.cached_blocks :])
     pool.holdings(now)
     pool.release("o")
