@@ -36,7 +36,7 @@ from kvferry.kvstore.disk.records import Record, tenant_of
 from kvferry.kvstore.disk.stripes import StripedFiles
 from kvferry.kvstore.disk.tiers import Tiers
 from kvferry.kvstore.order.stamps import MIN_STAMP
-from kvferry.kvstore.pool.journal import Removal, Stored
+from kvferry.kvstore.pool.journal import Changes, Removal, Stored
 from kvferry.kvstore.value_heads import read_version, write_stamp
 from kvferry.node import DiskUse
 from kvferry.transfer.regions import Bytes
@@ -53,6 +53,7 @@ _MAX_UNSYNCED_ROOTS = 4096
 _SLICE = 256
 THREADS = 8
 """Number of batches in flight for each directory. Some are copied and checksummed while the others wait for the disk."""
+_EVENTS_PER_STEP = 512
 
 
 class IndexState(IntEnum):
@@ -125,10 +126,10 @@ class DiskBlocks:
 
     def count_writes(self) -> int:
         """Return how many calls of :meth:`write` have work now. None has during a restore."""
-        self._apply_journal()
+        is_behind = self._apply_step()
         if self.state is not IndexState.OPEN or self._restores or not self._has_arena():
             return 0
-        return -(-(self._backlog.num_due + len(self._unverified)) // self._buffers.slots) or bool(self._updates)
+        return -(-(self._backlog.num_due + len(self._unverified)) // self._buffers.slots) or bool(self._updates) or is_behind
 
     def list_slots(self, key: BlockKey) -> list[int]:
         """Return the slots from which a block without a parent could be restored, now or after a crash."""
@@ -140,6 +141,7 @@ class DiskBlocks:
 
     async def write(self) -> int:
         """Write a group of batches of newly cached blocks, and return their number. If none is due, verify a batch instead."""
+        await self._catch_up()
         if len(self._unsynced) > _MAX_UNSYNCED_ROOTS:
             await self._sync()
         if self._unverified and not self._backlog.num_due:
@@ -395,8 +397,10 @@ class DiskBlocks:
         floors = self._floors
         if floors and floors.is_dead_in_memory(block.key):
             return None
-        stamp = 0 if floors is None else floors.stamp()
-        return self.index.place(block, 0, tenant_of(get_tenant(namespace)), stamp)
+        tenant = tenant_of(get_tenant(namespace))
+        if floors is not None and block.parent is None and (stamp := floors.find_put_stamp(block.key, tenant)):
+            return self.index.place(block, 0, tenant, stamp, is_backdated=True)
+        return self.index.place(block, 0, tenant, 0 if floors is None else floors.stamp())
 
     def _copy_out(self, placed: Sequence[tuple[BlockId, Record]]) -> list[int]:
         """Write the contents of blocks to their slots on this thread, and return the checksums of those that it wrote.
@@ -414,6 +418,7 @@ class DiskBlocks:
 
     async def _commit(self, records: Sequence[Record], checksums: Sequence[int]) -> int:
         """Write the records of the copied blocks that are still in the pool, unlock all slots, and return the former's number."""
+        await self._catch_up()
         self._apply_journal()
         written = [
             self.index.set_checksum(record, checksum)
@@ -428,13 +433,26 @@ class DiskBlocks:
         self._written += len(written)
         return len(written)
 
+    async def _catch_up(self) -> None:
+        """Apply the pool's changes so far in short steps, so that :meth:`_apply_journal` has little left."""
+        end = self.store.position
+        while self._apply_step() and self._backlog.position < end:  # noqa: ASYNC110 - it yields, and waits for nothing
+            await asyncio.sleep(0)
+
     def _apply_journal(self) -> None:
-        """Apply the pool's journal to the index. Insertions and capacity evictions count as uses."""
-        if self.state is not IndexState.OPEN:
-            return
-        changes = self.store.changes(self._backlog.position)
-        if not changes.events and not changes.anew:
-            return
+        """Bring the index up to date, before a decision that depends on it."""
+        while self._apply_step():
+            pass
+
+    def _apply_step(self) -> bool:
+        """Apply the pool's next changes, and return whether it has more."""
+        if self.state is not IndexState.OPEN or self._backlog.position == self.store.position:
+            return False
+        self._apply_changes(self.store.read_changes(self._backlog.position, _EVENTS_PER_STEP))
+        return self._backlog.position != self.store.position
+
+    def _apply_changes(self, changes: Changes) -> None:
+        """Update the index and the backlog. Insertions and capacity evictions count as uses."""
         evicted, expired = set[BlockKey](), set[BlockKey]()
         changed = set(self._unwritten if changes.anew else ())  # Their copies may hold another block's bytes.
         on_disk = set[BlockKey]()

@@ -159,8 +159,7 @@ class History:
 
     def find_class(self, key: BlockKey) -> int:
         """Return the class of a key's latest release, or 0 if that has been forgotten."""
-        visit = self._visits.get(self.find_visits((key,))[0])
-        return visit.class_ if visit else 0
+        return self._visits.get_class(self.find_visits((key,))[0])
 
     def _split(self, chain: Sequence[Group], skew: float) -> list[_Part]:
         """Divide a chain where its past changes, and count the reuses. A session's next turn joins its earlier ones."""

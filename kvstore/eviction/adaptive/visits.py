@@ -8,6 +8,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from itertools import repeat
 from operator import attrgetter
+from typing import Any
 
 import numpy as np
 
@@ -63,15 +64,25 @@ class VisitLog:
     def update(self, visit: Visit) -> None:
         _RECORD.pack_into(self._records, visit.number % self.capacity * _RECORD.size, *_get_fields(visit))
 
+    def get_class(self, number: int) -> int:
+        """Return only a visit's class, or 0. The disk tier asks for each evicted block."""
+        return int(self._read(number)[0]) if self._has(number) else 0
+
     def get(self, number: int) -> Visit | None:
         """Return a copy of a visit, or None if the number is 0 or too old."""
-        if number <= 0 or not 0 <= self.latest - number < self.capacity:
+        if not self._has(number):
             return None
-        *fields, num_missed = _RECORD.unpack_from(self._records, number % self.capacity * _RECORD.size)
+        *fields, num_missed = self._read(number)
         visit = Visit(*fields)
         visit.number = number
         visit.num_missed = num_missed
         return visit
+
+    def _has(self, number: int) -> bool:
+        return number > 0 and 0 <= self.latest - number < self.capacity
+
+    def _read(self, number: int) -> tuple[Any, ...]:
+        return _RECORD.unpack_from(self._records, number % self.capacity * _RECORD.size)
 
 
 class VisitTable:

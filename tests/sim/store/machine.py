@@ -203,6 +203,7 @@ class Machine:
             (stripes, "CHUNK_SLOTS", plan.index_chunk_slots),
             (prefixes, "_SEGMENT_BLOCKS", (1, 2, 3, 4, 64)[plan.seed % 5]),  # Chains are short here.
             (native_pool, "IS_AVAILABLE", getattr(native_pool, "IS_AVAILABLE", False) and plan.seed % 7 > 1),  # Or the fallback.
+            (disk_blocks, "_EVENTS_PER_STEP", (512, 512, 3)[plan.seed % 3]),
             (slots, "BATCH_BYTES", plan.batch_blocks * BLOCK_BYTES),
             (store, "_MAX_INLINE_BYTES", 0 if "threads" in plan.features else 1 << 30),
             *((part, "run", _Stub.run) for part in (Announcer, Reporter, Replicator) if "peer" not in plan.features),
