@@ -38,7 +38,7 @@ def test_rows_as_json() -> None:
 @pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not installed")
 def test_a_block_takes_less_than_64_bytes_in_redis() -> None:
     """Keys of 16 bytes, one node each. The 65,536 hashes that they are packed in weigh something too, so it takes many blocks."""
-    done = run("--blocks=300000", "--nodes=30", "--against=redis")
+    done = run("--blocks=500000", "--nodes=50", "--against=redis")
     assert done.returncode == 0, done.stderr
     (row,) = json.loads(done.stdout)["rows"]
     assert 16 < row["bytes_per_block"] < 64

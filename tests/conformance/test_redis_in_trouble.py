@@ -239,7 +239,7 @@ async def test_what_dead_nodes_had_is_forgotten_and_its_memory_given_back(
     alone = {event.key for event in cluster.nodes[0].pool.changes(-1).events}
 
     async def given_back() -> bool:
-        return cluster.rig.placements() <= len(alone) + 16 < full
+        return cluster.rig.placements() <= len(alone) + 3 * 16 < full  # A partition has three keys besides its buckets.
 
     await until(given_back)
     assert await cluster.knows()
