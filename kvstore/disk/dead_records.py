@@ -1,4 +1,4 @@
-"""Finds the records that lie below a floor. A record's ``turn`` is the stamp at which it was written. Pure."""
+"""Finds the records that lie below a floor. A record's ``turn`` is the stamp of its write, or of a head's put. Pure."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def select_removed_values(rows: Rows, slots: Slots, cutoffs: Cutoffs, *, is_whol
             is_kept = np.isin(rows[roots, KEY], np.fromiter(kept, np.uint64))
             limits[is_kept] = _look_up(kept, rows[roots[is_kept], KEY])
     limits[rows[roots, PARENT] != 0] = max(floors.values()) if is_whole else 0
-    is_removed: Mask = rows[slots, TURN] < limits
+    is_removed: Mask = np.minimum(rows[slots, TURN], rows[roots, TURN]) < limits
     return is_removed
 
 

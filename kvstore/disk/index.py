@@ -201,12 +201,14 @@ class DiskIndex:
         if (slot := self._find(key)) != NONE:
             self._victims.set_level(slot, level)
 
-    def place(self, block: Stored, checksum: int, tenant: int = NOBODY, stamp: int = 0) -> Record | None:
+    def place(
+        self, block: Stored, checksum: int, tenant: int = NOBODY, stamp: int = 0, *, is_backdated: bool = False
+    ) -> Record | None:
         """Allocate a slot for a new block, evicting another block if the disk is full or the tenant is at its quota.
 
         Returns None if the block is not new, if only its own ancestors could be evicted, or if the tenant is at its quota and
         the parent is not on disk. A prefix that is longer than the quota therefore keeps its first blocks. Raises SlotBusyError
-        if the slot that is needed is locked.
+        if the slot that is needed is locked. Unless ``is_backdated``, the record's stamp is raised above all earlier ones.
         """
         parent = None if block.parent == _NO_PARENT else block.parent  # A record cannot tell the two apart.
         before = NONE if parent is None else self._find(parent)
@@ -222,7 +224,7 @@ class DiskIndex:
         else:
             slot = self._free.pop()
         self._turn = max(self._turn + 1, stamp)
-        record = Record(slot, block.key, parent, checksum, self._turn, tenant)
+        record = Record(slot, block.key, parent, checksum, stamp if is_backdated else self._turn, tenant)
         self._add(record, before)
         return record
 

@@ -40,6 +40,7 @@ class SavedState:
         horizon: The stamp of the latest delete that the log has forgotten.
         floors: Each floor with its cutoff.
         peers: The name of each known sidecar, by control address.
+        boot_id: Names the boot of the host in which the monotonic clock read ``uptime`` seconds.
     """
 
     stamp: int
@@ -47,6 +48,8 @@ class SavedState:
     horizon: int
     floors: list[tuple[Floor, int]]
     peers: dict[str, str]
+    boot_id: str = ""
+    uptime: float = 0.0
 
     def encode(self) -> bytes:
         floors = []
@@ -54,7 +57,8 @@ class SavedState:
             scope = floor.scope
             floors.append([scope.tenant, scope.weights, scope.marker.hex(), floor.stamp, floor.kept.hex(), cutoff])
         clock = {"stamp": self.stamp, "wall_time": self.wall_time, "horizon": self.horizon}
-        text = json.dumps({**clock, "floors": floors, "peers": self.peers}).encode()
+        boot = {"boot_id": self.boot_id, "uptime": self.uptime}
+        text = json.dumps({**clock, **boot, "floors": floors, "peers": self.peers}).encode()
         line = b"%s %s\n" % (xxhash.xxh3_64_hexdigest(text).encode(), text)
         return line + b"\n" + line  # One flipped bit must not undo an erase.
 
@@ -70,7 +74,15 @@ class SavedState:
             for tenant, weights, marker, stamp, kept, cutoff in fields["floors"]:
                 scope = Scope(tenant, weights, bytes.fromhex(marker))
                 floors.append((Floor(scope, stamp, bytes.fromhex(kept)), cutoff))
-            return SavedState(fields["stamp"], fields["wall_time"], fields["horizon"], floors, fields["peers"])
+            return SavedState(
+                fields["stamp"],
+                fields["wall_time"],
+                fields["horizon"],
+                floors,
+                fields["peers"],
+                fields.get("boot_id", ""),
+                fields.get("uptime", 0.0),
+            )
         return None
 
 

@@ -15,6 +15,7 @@ from kvferry.clock import SystemClock
 from kvferry.control import Drain
 from kvferry.kvstore.daemon.tiers.restorer import Restorer
 from kvferry.kvstore.directory import EmbeddedDirectory
+from kvferry.kvstore.order.floors import Floor, Scope
 from kvferry.proto.codec import api, rpc
 from tests.client.conftest import run, wait_until
 from tests.client.test_values import BLOCK, SMALL, count_on_disk, make
@@ -123,6 +124,27 @@ def test_sidecar_that_was_away_does_not_bring_back_removed_values(join, open_moo
     assert (store.get("key"), reader.get("key")) == (b"", b"")
     assert store.put("key", NEW) == 0
     wait_until(lambda: reader.get("key") == NEW)
+
+
+def test_late_remove_all_erases_what_was_written_to_disk_since(start_sidecar, open_mooncake, tmp_path):
+    sidecar = start_sidecar(disk_dir=tmp_path / "disk", disk_bytes="4MiB", disk_write="back")
+    store = open_mooncake(sidecar)
+    store.put("removed", OLD)
+    floor = Floor(Scope(marker=store._client._scope[:4]), sidecar.node.order.clock.stamp())
+    store.put("later", NEW)
+    store.close()
+    sidecar.stop()
+    blocks = tmp_path / "disk" / "blocks"
+    assert OLD[-64:] in blocks.read_bytes()
+    sidecar.start()
+    store = open_mooncake(sidecar)
+
+    async def learn():
+        sidecar.node.order.learn(floor)
+
+    run(learn())
+    wait_until(lambda: not any(part in blocks.read_bytes() for part in (OLD[:64], OLD[-64:])))
+    assert (store.get("removed"), store.get("later")) == (b"", NEW)
 
 
 def test_remove_all_covers_peers_and_ranks_but_not_leases(join, open_mooncake):

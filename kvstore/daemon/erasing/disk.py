@@ -68,6 +68,16 @@ class DiskFloors:
             return True
         return self._store.fingerprint.model.startswith(VALUES_MODEL) and self._node.is_dead(self._find_head(key))
 
+    def find_put_stamp(self, key: BlockKey, tenant: int) -> int:
+        """Return the stamp for the record of a live value's head, or 0 for another block.
+
+        It is that of the put, so that a floor or change that arrives after the write still applies to the record.
+        """
+        version = self._node.gate.read_version(key) if self._node.store_or_none is self._store else None
+        if version is None or not version.stamp:
+            return 0
+        return max(version.stamp, self._floors.find_cutoff(self._store.weights, tenant, key))
+
     def note_removal(self, record: Record) -> None:
         if not self.count_live((record,)):
             self._eraser.count(self._store.weights, 1)

@@ -107,6 +107,7 @@ class Storage:
         self.started_at = time.monotonic()
         self._order = order
         self._disk_dir = disk_dir
+        self._boot_id = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
         self._local = _Copy(socket_dir, order.watch(), is_ours=True)
         self._copies: dict[Path, _Copy] = {}
         self._unstarted: asyncio.Queue[_Copy] = asyncio.Queue()
@@ -232,8 +233,7 @@ class Storage:
         order = self._order
         state, (rows, flags, slots) = await in_own_thread(partial(_read_directory, copy.directory))
         if state is not None:
-            elapsed = time.time_ns() - state.wall_time
-            order.clock.observe(state.stamp + (elapsed if elapsed >= 0 else 2 * _CLOCK_SECONDS * SECOND))
+            order.clock.observe(state.stamp + self._measure_age(state))
             order.deletes.horizon = max(order.deletes.horizon, state.horizon)
             self.peers.update(state.peers)
             for floor, cutoff in state.floors:
@@ -251,17 +251,25 @@ class Storage:
         copy.is_read = True
         self._progress.set()
 
+    def _measure_age(self, state: SavedState) -> int:
+        """Return the nanoseconds since a state was saved. The host's clock may have been set back since."""
+        if state.boot_id == self._boot_id and state.uptime <= time.monotonic():
+            return int((time.monotonic() - state.uptime) * SECOND)
+        elapsed = time.time_ns() - state.wall_time
+        return max(elapsed, 2 * _CLOCK_SECONDS * SECOND)  # The earlier run may have issued stamps for that long.
+
     async def _write_state(self, copy: _Copy) -> None:
         order = self._order
         stamp = order.clock.stamp()
         wall_time = time.time_ns()
+        uptime = time.monotonic()
         version = order.floors.version
         skew_seconds = round((stamp - wall_time) / SECOND)
         summary = (version, dict(self.peers), skew_seconds, stamp // (_CLOCK_SECONDS * SECOND))
-        if summary == copy.summary or (order.is_empty and not skew_seconds):
+        if summary == copy.summary or (order.is_empty and copy is self._local):
             return
         floors = [(floor, order.floors.get_cutoff(floor.scope)) for floor in order.floors]
-        state = SavedState(stamp, wall_time, order.deletes.horizon, floors, dict(self.peers))
+        state = SavedState(stamp, wall_time, order.deletes.horizon, floors, dict(self.peers), self._boot_id, uptime)
         await in_own_thread(lambda: files.replace_file(copy.directory / STATE_FILE, state.encode()))
         copy.summary = summary
         copy.floors_version = version
