@@ -132,12 +132,13 @@ class ReuseModel:
         return lifetimes[rows]
 
     def _fit_in_steps(self, classes: Ints, now: float) -> Iterator[bool]:
-        for estimate in self._refine_hazards(classes, now):
-            hazards = estimate
+        estimates = []
+        for hazards in self._refine_hazards(classes, now):
+            estimates.append(hazards)
             yield True
         for first in range(0, len(classes), _CLASSES_PER_STEP):
             rows = slice(first, first + _CLASSES_PER_STEP)
-            self.values[classes[rows]] = _compute_values(hazards[rows])
+            self.values[classes[rows]] = _compute_values(estimates[-1][rows])
             yield True
 
     def _fit_hazards(self, classes: Ints, now: float) -> Floats:

@@ -8,6 +8,8 @@ from kvferry.common.protocol.tail_keys import mark_tail
 from kvferry.errors import KvferryError
 from kvferry.kvstore.eviction import policy_of
 from kvferry.kvstore.pool import BlockPool, idle, prompts
+from kvferry.kvstore.pool.block_map import build_map, describe_blocks
+from kvferry.stored import MapBlocks
 from kvferry.types import Eviction, Pin
 
 NAMESPACES = ("", "a", "a~" + "0" * 32, "b")
@@ -67,6 +69,7 @@ class Operations:
             "tree": (dict(pool.num_children), {leaf.id for leaf in pool.tree.leaves}, set(pool.tree.forks)),
             "ends": (set(pool.pinned), dict(pool.tree.tails), set(pool.stored_prompts())),
             "usage": (list(map(pool.quotas.blocks, NAMESPACES)), idle.about(pool, self.now)),
+            "map": build_map("host", pool.slots, lambda blocks: describe_blocks(blocks, self.now), MapBlocks(with_keys=True)),
             "snapshot": set(pool.changes(-1).events),
             "prediction": pool.predictor.predict(),
         }
