@@ -13,6 +13,7 @@ from kvferry.types import Pin
 from tests.sim.store.fleet.plan import FAULTS
 
 _DRAIN_SECONDS = 8.0
+_NOTICE_SECONDS = 0.6
 _MAX_FAULT_SECONDS = 12.0  # for the faults that a call may wait out
 
 
@@ -154,6 +155,9 @@ class Events:
             drive.fault = self._random.choice(("fail", "fail", "read_only", "stall"))
             self._world.log(f"{drive.path} has the fault {drive.fault}")
             self._world.loop.call_later(_MAX_FAULT_SECONDS, self._repair, drive)
+            if self._random.random() < 0.6:  # The sidecar notices the fault before the next change.
+                await self._world.traffic.put_filler(host, 1)
+                await asyncio.sleep(_NOTICE_SECONDS)
 
     async def damage(self, host):
         host.is_disk_suspect = True

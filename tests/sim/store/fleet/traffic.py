@@ -91,9 +91,12 @@ class Traffic:
 
     async def evict(self, host):
         """Push everything out of a host's small pools, with a value that fills them."""
-        if host.settings.pool_blocks != TIGHT_BLOCKS:
-            return
-        fill = partial(self._calls.put, num_blocks=TIGHT_BLOCKS)
+        if host.settings.pool_blocks == TIGHT_BLOCKS:
+            await self.put_filler(host, TIGHT_BLOCKS)
+
+    async def put_filler(self, host, num_blocks):
+        """Put a value that nothing reads into each pool of a host."""
+        fill = partial(self._calls.put, num_blocks=num_blocks)
         by_place = {each.place: each for each in self._world.list_clients() if each.host is host}
         calls = [(client, fill, Item(client.tenant, place.model, f"filler{place}")) for place, client in by_place.items()]
         await self._world.run_calls(calls, 0.0)
@@ -138,7 +141,8 @@ class Traffic:
         return self._random.sample(values, min(2, len(values)))
 
     def _list_clients(self, item):
-        """Return the clients that may use ``item``, in random order."""
+        """Return the clients that may use ``item``, in random order, but those beside a faulty drive first."""
         clients = [each for each in self._world.list_clients() if each.owns(item)]
         self._random.shuffle(clients)
+        clients.sort(key=lambda each: not any(drive.fault for drive in each.host.drives))
         return clients
