@@ -107,6 +107,7 @@ class Reporter:
         self._num_joins = 0
         self._report_at = 0.0  # No report is sent earlier. The journals are read meanwhile, or they would overflow.
         self._check_at = 0.0
+        self._mismatch_at = float("-inf")
 
     async def run(self) -> None:
         """Report until cancelled."""
@@ -174,7 +175,9 @@ class Reporter:
         self._is_failing = False
         if not contents.inventory.confirm(report, digest):
             self._contents = None
-            if report.anew:  # The directory does not list this node yet.
+            is_repeat = now() - self._mismatch_at < CHECK_SECONDS
+            self._mismatch_at = now()
+            if report.anew or is_repeat:  # The directory does not list this node yet, which an empty report does not show.
                 return _REPORT_SECONDS
         if len(report.stored) + len(report.removed) < _MIN_PACED_KEYS:
             return 0.0

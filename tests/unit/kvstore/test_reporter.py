@@ -167,3 +167,15 @@ async def test_a_large_pool_fills_its_own_directory_only_for_another_pool(
     await directory.announce(node("b"), 60)
     await reporter._work()
     assert await directory.locate(ONE) == (Replica(NODE.address, 5),)
+
+
+async def test_an_unlisted_node_with_a_large_disk_does_not_resync_in_a_loop(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(asyncio.get_running_loop(), "time", lambda: 0.0)
+    disk = DiskIndex(40_000)  # Ranking it takes two steps, so the first report is empty.
+    disk.place(Stored(ONE[0], None), 0)
+    tiers = Tiers(BlockPool(8), disk)
+    directory = Watched()
+    reporter = Reporter(directory, NODE.address, lambda: tiers)
+    for _ in range(20):
+        await reporter._work()
+    assert len(directory.reports) == 4
