@@ -1,5 +1,6 @@
 """The prefix cache as earlier releases poll and serve it, for a vLLM that starts its own sidecar."""
 
+import asyncio
 import random
 from types import SimpleNamespace
 
@@ -7,6 +8,7 @@ import msgspec
 import pytest
 
 from kvferry.common.protocol.cache_changes import CacheChanges
+from kvferry.router.backends.proxy.prefixes.finder import PrefixFinder
 from kvferry.transfer.prefix_hashes import hash_blocks
 from kvferry.workers.vllm.cache_log import CacheLog
 from tests.fakes.cluster import eventually
@@ -106,3 +108,29 @@ async def test_a_new_router_routes_by_blocks_from_before_its_start_and_sees_evic
 
         monkeypatch.setattr("kvferry.router.backends.proxy.prefixes.recent_blocks._RECENT_SECONDS", 1e12)
         assert len(await route("new " * 64)) == 1, "the history counts until the engine has had time to report"
+
+
+async def test_long_turn_is_tokenized_although_its_request_has_ended(monkeypatch, caplog):
+    monkeypatch.setattr("kvferry.router.backends.proxy.prefixes.finder._TOKENIZE_SECONDS", 30)
+    has_ended = asyncio.Event()
+    learned = []
+    learn_turn = PrefixFinder._learn_turn
+
+    async def learn_late(*arguments):
+        await has_ended.wait()
+        await learn_turn(*arguments)
+        learned.append(True)
+
+    monkeypatch.setattr(PrefixFinder, "_learn_turn", learn_late)
+    prompt = "the quick fox ran " * 1600
+    logs = [CacheLog(64), CacheLog(64)]
+    logs[1].apply([store(prompt, index) for index in range(len(prompt) // SIZE)])
+    async with vllm_cluster([{"cache_log": each} for each in logs], [{"cache_log": CacheLog(64)}]) as router:
+        await router.until(lambda body: body["whole"])
+        cache = router.cluster.router.backend.vllm.monitors[router.prefill[1].url].cache
+        await eventually(lambda: len(cache) == len(prompt) // SIZE, "the router has read the cache")
+        await router.ask(prompt=prompt)
+        await router.ask(prompt=prompt + "and on " * 20)
+        has_ended.set()
+        await eventually(lambda: learned or "internal error" in caplog.text, "the turn has been tokenized")
+        assert learned

@@ -7,6 +7,7 @@ are rewritten, so an engine never sees a duplicate or another spelling of a fiel
 from __future__ import annotations
 
 import contextlib
+import copy
 import json
 from collections.abc import Callable, Mapping
 from typing import Any
@@ -67,6 +68,18 @@ def release(body: Mapping[str, Any], depth: int = _MAX_OPTIONS_DEPTH) -> None:
                 value.text.release()
         elif depth and type(value) is dict:
             release(value, depth - 1)
+
+
+def retain(body: Mapping[str, Any], depth: int = _MAX_OPTIONS_DEPTH) -> dict[str, Any]:
+    """Return a request that stays readable after :func:`release`, for work that may outlive it. The buffer is not copied."""
+    retained = dict(body)
+    for name, value in body.items():
+        if type(value) is Raw:
+            retained[name] = copy.copy(value)
+            retained[name].text = memoryview(value.text)
+        elif depth and type(value) is dict:
+            retained[name] = retain(value, depth - 1)
+    return retained
 
 
 class RawReader:

@@ -23,6 +23,7 @@ from kvferry.router.backends.proxy.prefixes.next_turns import NextTurn, estimate
 from kvferry.router.backends.proxy.prefixes.recent_blocks import RecentBlocks
 from kvferry.router.backends.proxy.prefixes.tokenizing import NotTokenizedError, Tokenizer
 from kvferry.router.fleet.cached_runs import remember_salt
+from kvferry.router.backends.proxy.raw import retain
 from kvferry.router.fleet.cluster import Cluster
 from kvferry.router.fleet.instances import VLLM
 from kvferry.router.request.tokens import Tokens, hash_keys
@@ -137,7 +138,7 @@ class PrefixFinder:
         root = tuple(filter(None, (adapter, salt)))
         turn = self._tokenizer.recall(body, path)
         if turn is not None and (estimate := self._estimate_turn(demand, root, turn)):
-            _ = self._cluster.spawn(self._learn_turn(tokenizer, root, body, headers, path))
+            _ = self._cluster.spawn(self._learn_turn(tokenizer, root, retain(body), headers, path))
             return estimate, None
         has_plugin = Feature.RENDER in tokenizer.features
         try:
