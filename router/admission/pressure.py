@@ -104,23 +104,30 @@ def _measure_pool(
 
 def _measure_own(record: Record, now: float) -> Load:
     backlog = record.backlog
-    seconds = backlog.busy_until - now
-    if not record.instance.role.decodes:
-        seconds -= backlog.get_foreign_seconds(now)
     num_own = record.load - record.num_mirrored
-    share = num_own / record.load if record.load else 1.0  # The backlog includes the mirrored requests.
-    return Load(num_own, share * max(0.0, seconds), round(share * backlog.num_decodes), share * backlog.decode_tokens)
+    own_share = num_own / record.load if record.load else 1.0
+    foreign_seconds = backlog.get_foreign_seconds(now)
+    seconds = backlog.busy_until - now - foreign_seconds - backlog.get_mirrored_seconds(now)
+    if record.instance.role.decodes:  # There, they are local prefills whose end no router sees.
+        seconds += own_share * foreign_seconds
+    num_decodes = backlog.num_decodes - backlog.num_mirrored_decodes
+    return Load(num_own, max(0.0, seconds), num_decodes, backlog.decode_tokens - backlog.mirrored_tokens)
 
 
 def _measure_total(record: Record, others: Load, scheduler: Scheduler, now: float) -> Load:
-    """Return an instance's whole load. Requests that it counts, but no router has reported, are taken to be of average size."""
+    """Return an instance's whole load, including the requests that it counts, but that no router has reported."""
     backlog = record.backlog
     load = _measure_own(record, now)
     load.add(others)
     num_unknown = max(0, backlog.num_foreign - max(0, others.num_requests - record.num_mirrored))
-    if record.instance.role.decodes:
+    if num_unknown and record.instance.role.decodes:
+        profile = scheduler.get_profile(record.instance)
+        if backlog.used_tokens:  # Recent prompts say little about their sizes, and differ between routers.
+            output_tokens = load.num_decodes * profile.output_tokens.value
+            load.decode_tokens = max(load.decode_tokens, backlog.used_tokens - output_tokens)
+        else:
+            load.decode_tokens += num_unknown * profile.prompt_tokens.value
         load.num_decodes += num_unknown
-        load.decode_tokens += num_unknown * scheduler.get_profile(record.instance).prompt_tokens.value
     elif num_unknown:
         load.prefill_seconds += backlog.get_foreign_seconds(now) * num_unknown / backlog.num_foreign
     return load
@@ -130,7 +137,7 @@ def _measure_decode(record: Record, load: Load, scheduler: Scheduler, controller
     """Return the used fraction of whichever is scarcest: request slots, KV capacity or the TPOT objective."""
     step = scheduler.get_profile(record.instance).step
     objective = controller.limits.tpot_objective
-    num_own = min(record.backlog.num_decodes, record.load - record.num_mirrored)
+    num_own = record.backlog.num_decodes - record.backlog.num_mirrored_decodes
     # The default number of slots belongs to the instance, whichever routers fill them. --max-requests limits only this router.
     num_used_slots = num_own if controller.limits.max_requests else load.num_decodes
     return max(

@@ -78,9 +78,7 @@ class Flight:
         """Add the request to its instances and links. The scheduler calls this."""
         prediction, plan = self.prediction, self.prediction.plan
         self._add_load(self.prefill, self.holds_prefill)
-        self._add_load(self.decode, 1)
-        self.decode.backlog.num_decodes += 1
-        self.decode.backlog.decode_tokens += self.num_tokens
+        self._add_decode(1)
         self.prefill.backlog.streams.add_stall(now + plan.queue, plan.compute, now)
         self._stream.start = now + (plan.seconds if self.prefill is self.decode else prediction.ttft)
         self.decode.backlog.streams[self._stream] = None
@@ -88,6 +86,8 @@ class Flight:
         if self.pair.is_aggregated and (self.demand.aggregated or not self.demand.streams):
             self.prefill.backlog.detach_prefill(plan.compute, now)
             self._is_queued = False
+        elif self.is_mirrored:
+            self.prefill.backlog.mirrored_prefill_seconds += plan.compute
         self._profile.num_requests += 1
         self._profile.prompt_tokens.add(self.num_tokens)
         self._profile.prefill_seconds.add(plan.compute)
@@ -176,9 +176,16 @@ class Flight:
         if output_tokens > 0 and not self.demand.aggregated:
             self._learn_decode(now, output_tokens)
         self.decode.backlog.streams.pop(self._stream, None)
-        self._add_load(self.decode, -1)
-        self.decode.backlog.num_decodes -= 1
-        self.decode.backlog.decode_tokens -= self.num_tokens
+        self._add_decode(-1)
+
+    def _add_decode(self, count: int) -> None:
+        self._add_load(self.decode, count)
+        backlog = self.decode.backlog
+        backlog.num_decodes += count
+        backlog.decode_tokens += count * self.num_tokens
+        if self.is_mirrored:
+            backlog.num_mirrored_decodes += count
+            backlog.mirrored_tokens += count * self.num_tokens
 
     def _add_load(self, record: Record, count: int) -> None:
         record.load += count
@@ -194,6 +201,8 @@ class Flight:
 
     def _dequeue(self, features: tuple[float, float, float] | None, now: float) -> None:
         self._is_queued = False
+        if self.is_mirrored:
+            self.prefill.backlog.mirrored_prefill_seconds -= self.prediction.plan.compute
         self.prefill.backlog.remove_prefill(self.prediction.plan.compute, now, is_complete=Progress.PREFILL_DONE in self.times)
         self.prefill.backlog.learn(self._profile.prefill, features, now)
         if self._fetch:

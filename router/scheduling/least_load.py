@@ -64,10 +64,13 @@ def _rank(records: Iterable[Record], hits: Mapping[str, float], weight: float) -
     """
     adjusted, by_load = [], defaultdict(list)
     for record in records:
+        num_requests = record.load
+        if record.backlog.num_foreign and record.instance.role.decodes:  # A count of prefills is outdated too soon.
+            num_requests += record.backlog.num_foreign
         if record.instance.name in hits:
             hit = hits[record.instance.name]
-            adjusted.append((record.load / record.num_ranks - weight * hit, -hit, record.last_chosen, record))
+            adjusted.append((num_requests / record.num_ranks - weight * hit, -hit, record.last_chosen, record))
         else:
-            by_load[record.load / record.num_ranks].append(record)
+            by_load[num_requests / record.num_ranks].append(record)
     plain = ((load, 0.0, each.last_chosen, each) for load in sorted(by_load) for each in sorted(by_load[load], key=_LAST_CHOSEN))
     yield from merge(sorted(adjusted, key=_RANK), plain, key=_RANK)

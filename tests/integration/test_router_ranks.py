@@ -95,6 +95,11 @@ async def test_decode_pressure_counts_the_requests_of_other_routers():
         assert f'kvferry_pool_pressure{{model="m",role="decode"}} {240 / 256}' in await router.cluster.metrics()
 
 
+async def test_decode_pressure_takes_the_size_of_unreported_requests_from_the_engine():
+    async with start(loads=[8], num_blocks=10_000, steps=500_000) as router:  # That is a KV usage of 0.5.
+        assert await router.counted('pool_pressure{model="m",role="decode"}') == pytest.approx(0.5, abs=0.01)
+
+
 async def test_turn_finds_its_rank_before_the_cache_feed_has_reported_the_previous_one(monkeypatch):
     monkeypatch.setattr("kvferry.router.backends.proxy.prefixes.finder._TOKENIZE_SECONDS", 30)
     monkeypatch.setattr("kvferry.router.backends.proxy.prefixes.recent_blocks._RECENT_SECONDS", 1e12)

@@ -187,6 +187,7 @@ class ProxyMonitor:
             rank.num_blocks = self.cache.num_blocks // len(self.cache.ranks)
         if record := cluster.registry.records.get(name):
             record.num_ranks = len(self.rank_loads)
+            record.backlog.used_tokens = self.cache.usage * capacity_tokens
         cluster.scheduler.report_engine_load(name, sum(num_requests), cluster.clock.now(), capacity_tokens)
 
     def _update(self, **changes: Any) -> None:

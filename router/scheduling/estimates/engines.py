@@ -65,6 +65,9 @@ class Backlog:
         capacity_tokens: The size of the engine's KV cache.
         total_prefill_seconds: The predicted time of all prefills that were ever sent there.
         streams: The responses of ``num_decodes``.
+        used_tokens: The KV tokens of all running requests when the engine's metrics were last read, or None before that.
+        num_mirrored_decodes: The other routers' part of ``num_decodes``, which has ``mirrored_tokens``.
+        mirrored_prefill_seconds: The predicted time of their flights in the prefill queue.
     """
 
     busy_until: float = -math.inf
@@ -85,6 +88,10 @@ class Backlog:
     _sample_size: int = 0
     _sample: tuple[float, float, float] | None = (0.0, 0.0, 0.0)  # The sum of its features.
     streams: Streams = field(default_factory=Streams)
+    used_tokens: float | None = None
+    num_mirrored_decodes: int = 0
+    mirrored_tokens: int = 0
+    mirrored_prefill_seconds: float = 0.0
 
     def get_slowdown(self, now: float) -> float:
         """Return its prefill time relative to the other instances of the model."""
@@ -126,6 +133,13 @@ class Backlog:
     def get_foreign_seconds(self, now: float) -> float:
         """Return what is left of the prefills whose end this router will not see."""
         return max(0.0, self._foreign_until - now)
+
+    def get_mirrored_seconds(self, now: float) -> float:
+        """Return what is left of the prefills that other routers have reported."""
+        if not self.num_prefills or self._queued_seconds <= 0:
+            return 0.0
+        seconds = max(0.0, self.busy_until - now - self.get_foreign_seconds(now))
+        return seconds * self.mirrored_prefill_seconds / self._queued_seconds
 
     def set_foreign_prefills(self, seconds: float, now: float) -> None:
         """Replace the prefill time that requests from elsewhere add to the queue."""

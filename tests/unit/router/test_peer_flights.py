@@ -6,6 +6,8 @@ from random import Random
 import msgspec
 import pytest
 
+from kvferry.router.admission.controller import Controller, Limits
+from kvferry.router.admission.pressure import measure_pressure, measure_work
 from kvferry.router.fleet.instances import VLLM
 from kvferry.router.scheduling.peers.messages import Batch
 from kvferry.router.scheduling.peers.mirror import Mirror
@@ -100,6 +102,42 @@ def test_flights_beyond_the_rate_limit_count_through_the_engines_reports():
     routers.receiver.report_engine_load(SPEC.decodes[0], 250, 1024)
     record = routers.receiver.registry.records[SPEC.decodes[0]]
     assert (record.load, record.backlog.num_foreign) == (100, 150)
+
+
+def read_pressure(scheduler, now, others=None):
+    return measure_pressure(scheduler, Controller(scheduler, Limits()), now, others)["simulated"]
+
+
+def test_pressure_is_one_routers_although_only_one_of_two_mirrors_the_other():
+    routers = Routers()
+    single = Scheduler(_register(SPEC))
+    for name in SPEC.decodes:
+        single.report_engine_load(name, 0, 0, 100_000)
+        routers.sender.report_engine_load(name, 0, 0, 100_000)
+    for scheduler, now, num_tokens in [(routers.receiver, 1024, 500)] * 12 + [(routers.sender, 0, 40_000)] * 4:
+        demand = Demand("simulated", engine=VLLM, prompt_tokens=num_tokens)
+        scheduler.place(demand, Failures(), now, Random(0))
+        single.place(demand, Failures(), 0, Random(0))
+    routers.deliver(0)
+    others = measure_work(routers.receiver.registry.records.values(), Controller(routers.receiver, Limits()), 1024)
+    assert read_pressure(routers.sender, 0, others) == pytest.approx(read_pressure(single, 0))
+
+
+def test_dropped_flights_count_until_their_engine_reports_again():
+    routers = Routers()
+    name = routers.place(0).pair.decode.name
+    routers.receiver.registry.records[name].backlog.used_tokens = 0
+    routers.deliver(0)
+    routers.mirror.expire(1030)
+    assert read_pressure(routers.receiver, 1030).decode > 0
+    routers.receiver.report_engine_load(name, 0, 1031)
+    assert read_pressure(routers.receiver, 1031).decode == 0
+
+
+def test_new_router_avoids_a_decode_instance_with_streams_from_before_its_start():
+    routers = Routers()
+    routers.sender.report_engine_load(SPEC.decodes[0], 10, 0)
+    assert {routers.place(0).pair.decode.name for _ in range(12)} == set(SPEC.decodes[1:])
 
 
 @pytest.mark.parametrize("kv_events", [True, False])
