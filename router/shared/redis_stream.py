@@ -10,8 +10,14 @@ _KEY = "{kvferry}:routers:flights"
 _MAX_ENTRIES = 10_000
 _MAX_AGE_SECONDS = 600
 # Only Redis 6.2 and later can trim by age.
+# When Redis is out of memory, new entries replace old ones. EXPIRE allows that, because only a script's first write is rejected.
 _APPEND = """
-local position = redis.call('XADD', KEYS[1], 'MAXLEN', '~', ARGV[1], '*', 'batch', ARGV[3])
+local position = redis.pcall('XADD', KEYS[1], 'MAXLEN', '~', ARGV[1], '*', 'batch', ARGV[3])
+if type(position) ~= 'string' then
+  redis.call('EXPIRE', KEYS[1], ARGV[2])
+  local length = math.max(64, redis.call('XLEN', KEYS[1]))
+  position = redis.call('XADD', KEYS[1], 'MAXLEN', length, '*', 'batch', ARGV[3])
+end
 local oldest = string.match(position, '%d+') - 1000 * ARGV[2]
 redis.pcall('XTRIM', KEYS[1], 'MINID', '~', string.format('%d', oldest))
 redis.call('EXPIRE', KEYS[1], ARGV[2])

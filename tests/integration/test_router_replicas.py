@@ -222,3 +222,20 @@ async def test_later_router_avoids_a_drained_instance_that_its_flags_name(replic
     await call(replicas.routers[-1], "LiftSuspensions")  # It returns once this router has shared its state.
     await replicas.start(**flags)
     await replicas.agree(read, ["d"])
+
+
+async def test_stream_replaces_its_oldest_entries_while_redis_is_full(tmp_path):
+    from kvferry.router.shared.redis_stream import RedisStream  # Earlier releases can run the other tests.
+
+    async with contextlib.AsyncExitStack() as stack:
+        server = RedisServer(tmp_path)
+        stack.callback(server.kill)
+        await eventually(server.socket.exists, "Redis listens")
+        async with redis.asyncio.from_url(server.url) as client:
+            await client.config_set("maxmemory", 1)
+        directory = RedisDirectory(f"{server.url}?socket_timeout=60")
+        stack.push_async_callback(directory.close)
+        stream = RedisStream(directory.link)
+        for number in range(70):
+            await stream.append(b"%d" % number)
+        assert [int(data) for _, data in await stream.read(b"0", 100, waits=False)] == list(range(6, 70))
