@@ -1,11 +1,11 @@
 """A real SGLang fails its health check once a scheduler is hung, as the chart configures it."""
 
-import contextlib
 import time
 
 import httpx
+import pytest
 
-from tests.sglang.servers import wait_until
+from tests.sglang.servers import ADMIN_KEY, wait_until
 
 
 def test_health_fails_after_a_deadlock_but_not_during_a_pause(servers):
@@ -16,6 +16,6 @@ def test_health_fails_after_a_deadlock_but_not_during_a_pause(servers):
     assert decode.get("/health").status_code == 200
     decode.post("/continue_generation").raise_for_status()
     # This deadlocks the pipeline stages while they have no batch, so SGLang's own watchdog does not notice.
-    with contextlib.suppress(httpx.ReadTimeout):
-        httpx.post(f"{decode.url}/flush_cache", timeout=2, trust_env=False)
+    with pytest.raises(httpx.ReadTimeout):
+        httpx.post(f"{decode.url}/flush_cache", headers={"authorization": f"Bearer {ADMIN_KEY}"}, timeout=2, trust_env=False)
     wait_until(lambda: "the engine is hung" in decode.get("/health").text, "/health fails", 60)
