@@ -22,8 +22,8 @@ from kvferry.router.backends.proxy.prefixes.adapter_digests import AdapterDigest
 from kvferry.router.backends.proxy.prefixes.next_turns import NextTurn, estimate_hits
 from kvferry.router.backends.proxy.prefixes.recent_blocks import RecentBlocks
 from kvferry.router.backends.proxy.prefixes.tokenizing import NotTokenizedError, Tokenizer
-from kvferry.router.fleet.cached_runs import remember_salt
 from kvferry.router.backends.proxy.raw import retain
+from kvferry.router.fleet.cached_runs import remember_salt
 from kvferry.router.fleet.cluster import Cluster
 from kvferry.router.fleet.instances import VLLM
 from kvferry.router.request.tokens import Tokens, hash_keys
