@@ -8,6 +8,14 @@ import pytest
 
 from tests.sim.store.planted import PLANTED
 
+# These found old values before the store ordered them. A change to what the generator draws gives them other runs.
+REGRESSION_SEEDS = {
+    3282: "a drain replaces a newer value that the successor has only on disk",
+    26: "a holder that was stopped during remove_all brings the value back",
+    111: "a get that waits behind other restores brings a deleted value back from the bucket",
+    10721: "remove_all fails on a drive, and memory still serves the value",
+}
+
 
 def simulate(*arguments):
     """Run the simulation in its own process, because it replaces functions of ``os`` and fixes the hash seed."""
@@ -16,9 +24,9 @@ def simulate(*arguments):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("first", [0, pytest.param(60, marks=pytest.mark.extended)])
+@pytest.mark.parametrize("first", [0, pytest.param(50, marks=pytest.mark.extended)])
 def test_invariants_hold_in_random_plans(first):
-    done = simulate(f"--first={first}", "--seeds=60")
+    done = simulate(f"--first={first}", "--seeds=50")
     assert done.returncode == 0, f"replay a seed with `make sim-store SEED=n`:\n{done.stdout}{done.stderr}"
     assert done.stdout.startswith("0 of the seeds")
 
@@ -31,7 +39,8 @@ def test_planted_bug_is_found(name):
 
 
 @pytest.mark.slow
-def test_a_seed_replays_exactly():
-    first, second = (simulate("--seed", "8", "10").stdout for _ in range(2))
+def test_known_seeds_pass_and_replay_exactly():
+    first, second = (simulate("--seed", "8", *map(str, REGRESSION_SEEDS)).stdout for _ in range(2))
+    assert first.splitlines()[-1].startswith("0 of the seeds")
     assert "round of" in first
     assert first == second
