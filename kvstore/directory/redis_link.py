@@ -99,6 +99,26 @@ class RedisLink:
                 self._check = asyncio.create_task(self._check_address())
         return await self._run(scripts, may_retry=True)
 
+    async def read_stream(self, key: str, after: bytes, count: int, *, waits: bool) -> list[tuple[bytes, dict[bytes, bytes]]]:
+        """Return a stream's next entries, and with ``waits``, wait briefly for one. Raises PeerUnavailableError.
+
+        A script cannot wait. After a failover, this relies on other calls to replace the client.
+        """
+        blocking = ("BLOCK", max(1, int(1000 * self._call_seconds / 4))) if waits else ()
+        try:
+            async with self._use_client() as client, self._limit_call():
+                options = {}
+                if self.is_cluster:
+                    await client.initialize()
+                    options["target_nodes"] = client.get_node_from_key(key)
+                streams = await client.execute_command("XREAD", "COUNT", count, *blocking, "STREAMS", key, after, **options)
+        except Exception as error:  # noqa: BLE001 - as in _run
+            why = type(error).__name__
+            raise PeerUnavailableError("the directory cannot be reached", where=Where(peer=self.peer), why=why) from None
+        if not streams:
+            return []
+        return list(streams[key.encode()][0] if isinstance(streams, dict) else streams[0][1])  # RESP3 returns a map.
+
     async def _run(self, scripts: Sequence[Script], *, may_retry: bool) -> list[Any]:
         async with self._use_client() as client:
             try:
@@ -163,19 +183,24 @@ class RedisLink:
                 self._files = files
 
     async def _run_once(self, client: Any, scripts: Sequence[Script]) -> list[Any]:
+        async with self._limit_call():
+            pipeline = client.pipeline(transaction=False)
+            for script in scripts:
+                pipeline.execute_command("EVAL", script.text, len(script.keys), *script.keys, *script.arguments)
+            results: list[Any] = await pipeline.execute()
+        return results
+
+    @contextlib.asynccontextmanager
+    async def _limit_call(self) -> AsyncIterator[None]:
         task = asyncio.current_task()
         num_cancellations = task.cancelling() if task is not None else 0
         try:
             async with asyncio.timeout(self._call_seconds), self._connection_limit:
-                pipeline = client.pipeline(transaction=False)
-                for script in scripts:
-                    pipeline.execute_command("EVAL", script.text, len(script.keys), *script.keys, *script.arguments)
-                results: list[Any] = await pipeline.execute()
+                yield
         finally:
             # redis-py swallows a cancellation that arrives while it checks whether a connection is alive.
             if task is not None and task.cancelling() > num_cancellations:
                 raise asyncio.CancelledError
-        return results
 
     async def close(self) -> None:
         """Close all connections."""
