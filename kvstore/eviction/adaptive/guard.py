@@ -16,6 +16,10 @@ _MAX_CREDIT = 1.0
 # The model may lose these fractions of LRU's hits and of the released blocks. That pays for trying it again.
 _FORGIVEN_PER_HIT = 0.02
 _FORGIVEN_PER_BLOCK = 0.005
+# If clients do not store again what they have missed, one wrong eviction costs every later hit, and LRU could not repair it by
+# taking over. So LRU applies until the first block is replaced, and while the missed blocks exceed twice the replaced ones by
+# this fraction of the pool.
+_MAX_UNREPLACED = 0.25
 
 
 class LruGuard:
@@ -33,10 +37,25 @@ class LruGuard:
         self._counts = [0]  # the blocks whose latest visit is in each epoch
         self._end = 1
         self._debt = 0.0
+        self._num_unreplaced = 0
+        self._has_replaced = False
 
     @property
     def is_behind(self) -> bool:
         return self._debt > _MAX_DEBT * self._size
+
+    @property
+    def are_evictions_final(self) -> bool:
+        return not self._has_replaced or self._num_unreplaced > _MAX_UNREPLACED * self._size
+
+    def count_missed(self, num_blocks: int) -> None:
+        """Record that a lookup wanted evicted blocks."""
+        self._num_unreplaced = min(self._num_unreplaced + num_blocks, self._size)
+
+    def count_replaced(self, num_blocks: int) -> None:
+        """Record that evicted blocks have been stored again."""
+        self._has_replaced = True
+        self._num_unreplaced = max(self._num_unreplaced - 2 * num_blocks, -self._size)
 
     def count_visits(self) -> int:
         """Return the number of visits since that of the oldest block that LRU would have."""

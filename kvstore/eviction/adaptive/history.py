@@ -108,8 +108,8 @@ class History:
 
     @property
     def should_follow_lru(self) -> bool:
-        """Whether LRU has done better, or keeps blocks for longer than the history can tell."""
-        return self.guard.is_behind or self.guard.count_visits() > self._visits.capacity
+        """Whether LRU has done better, is safer, or keeps blocks for longer than the history can tell."""
+        return self.guard.is_behind or self.guard.are_evictions_final or self.guard.count_visits() > self._visits.capacity
 
     def expect_values(self) -> None:
         self._values_until = self._visits.latest + max(_MIN_VALUE_VISITS, 2 * self.guard.count_visits())
@@ -154,6 +154,7 @@ class History:
             num_missed = past.num_blocks if len(keys) == 1 and self._is_value(past) else num_keys
             if num_missed > past.num_missed:
                 self._report(past, num_missed - past.num_missed, now - past.released_at, is_hit=False)
+                self.guard.count_missed(num_missed - past.num_missed)
                 past.num_missed = num_missed
                 self._visits.update(past)
 
@@ -209,6 +210,8 @@ class History:
         """Count a reuse unless its lookup has done so, and return the blocks' new number of turns and pause."""
         pause = (group.acquired_at if is_hit else group.stored_at + skew) - past.released_at
         num_counted = 0 if is_hit else min(num_blocks, past.num_missed)
+        if not is_hit:
+            self.guard.count_replaced(num_blocks)
         if num_counted:
             past.num_missed -= num_counted
             self._visits.update(past)

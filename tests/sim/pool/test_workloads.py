@@ -31,6 +31,10 @@ def test_drawn_workloads(seed):
     assert_near_lru(draw_workload(seed))
 
 
+def test_clients_that_never_store_a_miss_again_lose_little_when_traffic_changes():
+    assert_near_lru(Workload(48, ("once", "loop"), reach=1, num_chunks=2, chunk_blocks=2, stores_misses=False, gap_seconds=0.05))
+
+
 def test_lru_takes_over_from_a_model_that_is_always_wrong(monkeypatch):
     compute_values = hazards._compute_values
     monkeypatch.setattr(hazards, "_compute_values", lambda chances: 1 / compute_values(chances))
