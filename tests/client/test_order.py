@@ -126,6 +126,26 @@ def test_sidecar_that_was_away_does_not_bring_back_removed_values(join, open_moo
     wait_until(lambda: reader.get("key") == NEW)
 
 
+def test_sidecar_that_was_frozen_catches_up_before_it_serves(join, open_mooncake, monkeypatch):
+    here = join("a")
+    frozen = join("b")
+    store = open_mooncake(frozen)
+    store.put("key", OLD)
+    order = here.node.order
+    exchange = frozen.node.order.exchange
+    monkeypatch.setattr(order.exchange, "_has_news", lambda _: False)  # Its next retry is still far off.
+
+    async def miss_remove_all():
+        order.learn(Floor(Scope(marker=store._client._scope[:4]), frozen.node.order.clock.stamp()))
+        read_clock = exchange._now
+        exchange._now = lambda: read_clock() + 6.0
+
+    run(miss_remove_all())
+    assert store.get("key") == b""
+    assert store.put("key", NEW) == 0
+    assert store.get("key") == NEW
+
+
 def test_late_remove_all_erases_what_was_written_to_disk_since(start_sidecar, open_mooncake, tmp_path):
     sidecar = start_sidecar(disk_dir=tmp_path / "disk", disk_bytes="4MiB", disk_write="back")
     store = open_mooncake(sidecar)

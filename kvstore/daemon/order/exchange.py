@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 
 from kvferry.common.waiting import wait_for_event
 from kvferry.errors import DeadlineExceededError, KvferryError, OverloadedError, PeerUnavailableError, ProtocolError
+from kvferry.kvstore.daemon.membership.announcer import ANNOUNCE_SECONDS, TTL_SECONDS
 from kvferry.kvstore.daemon.order.state import Order
 from kvferry.kvstore.daemon.order.storage import Storage
 from kvferry.kvstore.directory import Directory
@@ -31,6 +32,9 @@ _RETRY_SECONDS = 1.0
 _LIST_SECONDS = 2.0
 _CATCH_UP_SECONDS = 10.0
 _FORGET_SECONDS = 600.0
+_TICK_SECONDS = 0.5
+# After a longer freeze, the sidecar's directory entry may have expired, and then remove_all does not wait for it.
+_MAX_FREEZE_SECONDS = TTL_SECONDS - ANNOUNCE_SECONDS
 # In a large fleet, each sidecar lists and calls its peers less often.
 _NODES_PER_SECOND = 25
 _CALLS_PER_SECOND = 100
@@ -97,6 +101,12 @@ class Exchange:
         self._uses_values = asyncio.Event()
         self._has_changes = asyncio.Event()
         self._num_nodes = 0
+        self._ticked_at = self._now()
+
+    @property
+    def was_frozen(self) -> bool:
+        """Whether the process has stood still for long enough to miss a remove_all, and has not caught up yet."""
+        return self._has_changes.is_set() and self._now() - self._ticked_at > _MAX_FREEZE_SECONDS
 
     async def run(self) -> None:
         """Catch up, and then send news until cancelled."""
@@ -185,16 +195,16 @@ class Exchange:
             self._choose_relays()
             has_more = await self._send_briefly(peer)
         order.clock.observe(update.clock)  # Only now, so that the peer could measure its lead over this sidecar's floors.
+        if update.floors:  # The sender may not be there to repeat them after a crash.
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(_CALL_SECONDS / 4):
+                    await self._storage.save()
         return OrderReceipt(self._address.incarnation, order.clock.stamp(), has_more)
 
     async def _catch_up(self) -> None:
         await self.refresh_peers()
         preceding = self._list_ring()[-2 * _NUM_RELAYS :]
-        await self.send_to(preceding, wants_news=True)
-        for _ in range(_NUM_START_RETRIES):
-            if all(peer.error for peer in preceding):  # A busy peer may be the only one that knows of an erase.
-                slow = [peer for peer in preceding if isinstance(peer.error, DeadlineExceededError | OverloadedError)]
-                await self.send_to([peer for peer in slow if peer.pools], wants_news=True)
+        await self._request_news(preceding)
         self._has_floors.set()
         finished_at = self._now()
         await self._uses_values.wait()
@@ -202,6 +212,22 @@ class Exchange:
         await self.refresh_peers()
         await self.send_to([peer for peer in self.peers.values() if peer not in just_failed], wants_news=True)
         self._has_changes.set()
+        await self._catch_up_after_freezes()
+
+    async def _catch_up_after_freezes(self) -> None:
+        while True:
+            self._ticked_at = self._now()
+            await asyncio.sleep(_TICK_SECONDS)
+            if self.was_frozen:
+                await self.refresh_peers()
+                await self._request_news(list(self.peers.values()))
+
+    async def _request_news(self, peers: list[Peer]) -> None:
+        await self.send_to(peers, wants_news=True)
+        for _ in range(_NUM_START_RETRIES):
+            if all(peer.error for peer in peers):  # A busy peer may be the only one that knows of an erase.
+                slow = [peer for peer in peers if isinstance(peer.error, DeadlineExceededError | OverloadedError)]
+                await self.send_to([peer for peer in slow if peer.pools], wants_news=True)
 
     async def _keep_listing(self) -> None:
         changed = self._order.watch()

@@ -52,7 +52,7 @@ from kvferry.kvstore.daemon.tiers.prefetcher import Prefetcher
 from kvferry.kvstore.daemon.tiers.restorer import RESTORE_SECONDS, Restorer, Source
 from kvferry.kvstore.daemon.tiers.shards.chains import Named
 from kvferry.kvstore.directory import Directory
-from kvferry.kvstore.value_heads import Header, ListedValues, ListValues, is_head, read_header
+from kvferry.kvstore.value_heads import VALUES_MODEL, Header, ListedValues, ListValues, is_head, read_header
 from kvferry.proto.codec import api, rpc
 from kvferry.proto.codec.channels import Channels
 from kvferry.types import BlockId, OwnerId, RequestId, Role, decode_owner, request_of
@@ -206,6 +206,9 @@ class CacheServices:
         store = node.generation.store
         if request.key_salt:
             node.note_salt(request.key_salt)
+        exchange = node.order.exchange
+        if exchange is not None and exchange.was_frozen and store.fingerprint.model.startswith(VALUES_MODEL):
+            raise OverloadedError("the sidecar is catching up with its peers", why="it was frozen", hint="Retry.")
         if keys and node.is_being_deleted(keys[0]):
             return ()
         if not node.gate.clear(keys, request.namespace):

@@ -97,6 +97,18 @@ async def test_news_reach_all_after_their_origin_has_died(fleet):
     assert has_all(await fleet.start("e2"))
 
 
+async def test_floor_that_a_peer_has_acknowledged_outlives_a_crash_of_both(fleet):
+    origin = await fleet.start("a")
+    await fleet.start("b")
+    floor = Floor(Scope(marker=b"mark"), origin.clock.stamp())
+    origin.learn(floor)
+    await origin.exchange.send_to(origin.exchange.peers.values())
+    await fleet.kill("b")
+    await fleet.kill("a")
+    restarted = await fleet.start("b")
+    assert list(restarted.floors) == [floor]
+
+
 async def test_forgotten_deletes_cast_doubt_on_a_returning_peer(fleet):
     order = await fleet.start("a")
     before = order.clock.stamp()
