@@ -103,6 +103,18 @@ def test_a_sidecar_without_peers_learns_from_the_bucket_and_the_tenant_can_retur
     assert count_hits(start("new"), salted) == NUM_BLOCKS
 
 
+def test_a_name_that_matches_nothing_is_pointed_out(erase, start, open_mooncake):  # noqa: F811
+    sidecar = start()
+    store = open_mooncake(sidecar, namespace="model", tenant="acme")
+    store.put("key", b"value")
+    status, output = erase([sidecar], "--tenant=acme")
+    assert status == 0
+    assert "KVFERRY_MOONCAKE_NAMESPACE" in output
+    _, output = erase([sidecar], "--tenant=model")
+    assert "Found no blocks" not in output
+    assert store.get("key") == b""
+
+
 def test_a_model_is_erased_by_name_and_its_earlier_weights_by_digest(erase, start, count, attach):
     sidecar = start()
     put_in_all_tiers(sidecar, count, "oldest")

@@ -187,6 +187,11 @@ def _add_notes(operation: pb.Operation, scopes: Sequence[Scope], members: Sequen
             unattributed[tier.tier] += tier.num_unattributed
             stored_weights.update(tier.stored_weights)
     operation.num_blocks_unattributed = unattributed.total()
+    if scopes[0].tenant and not operation.num_blocks_done:
+        operation.notes.append(
+            "Found no blocks of this tenant. If you expected some, check its name. For the Mooncake API, that is "
+            "KVFERRY_MOONCAKE_NAMESPACE, not tenant_id."
+        )
     if unattributed.total() and scopes[0].weights:
         operation.notes.append(f"Kept {_format_blocks(unattributed)} whose weights their files do not identify.")
     elif unattributed.total():
