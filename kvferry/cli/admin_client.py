@@ -178,12 +178,27 @@ async def connect_directly(
     """Yield a client that calls sidecars itself: the gRPC targets in ``named``, and all pools of ``daemons``."""
     channels, targets = Channels(SystemClock(), float("inf")), dict(named)
     plane = ControlPlane(fleet := Fleet(channels, lambda: targets, router.tokenize))
+
+    async def send(method: str, request: Message) -> Message:
+        if method == "EraseCache" and not daemons:
+            await _learn_of_unreached(fleet, router)
+        return await plane.call(method, request)
+
     try:
         targets.update(await _identify(fleet, daemons))
-        yield AdminClient(plane.call)
+        yield AdminClient(send)
     finally:
         await plane.close()
         await channels.close()
+
+
+async def _learn_of_unreached(fleet: Fleet, router: RouterApi) -> None:
+    """Give ``fleet`` the router's instances that have no control address, so that an erase reports them as unfinished."""
+    if not await router.serves_admin_api():
+        return
+    listing = await AdminClient(router.send).list_all(pb.ListInstancesRequest(), pb.ListInstancesResponse)
+    fleet.list_departed = lambda: [each.name for each in listing.instances if each.state == "gone"]
+    fleet.list_unannounced = lambda: [each.name for each in listing.instances if not each.pools]
 
 
 async def _identify(fleet: Fleet, daemons: Sequence[str]) -> dict[str, str]:

@@ -95,6 +95,7 @@ _METAVARS: dict[object, str] = {
     values.parse_duration: "DURATION",
     values.parse_host: "HOST",
     values.parse_name: "NAME",
+    values.parse_exact_name: "NAME",
     values.parse_number: "NUMBER",
     values.parse_port: "PORT",
     values.parse_target: "HOST:PORT",

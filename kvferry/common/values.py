@@ -196,6 +196,19 @@ def parse_dtype(text: str) -> str:
 
 def parse_name(text: str) -> str:
     """Parse a non-empty, case-sensitive name."""
+    return parse_exact_name(_strip_nonempty(text))
+
+
+def parse_exact_name(text: str) -> str:
+    """Parse a name whose surrounding spaces are significant, such as a tenant's."""
+    try:
+        text.encode()
+    except UnicodeEncodeError:
+        raise ValueError("the value must be valid UTF-8") from None
+    return text
+
+
+def _strip_nonempty(text: str) -> str:
     if not text.strip():
         raise ValueError("the value must not be empty")
     return text.strip()
@@ -206,7 +219,7 @@ def file_path(text: str) -> Path:
     if "://" in text:
         raise ValueError("expected a local path, not a URL")
     try:
-        return Path(parse_name(text)).expanduser()
+        return Path(_strip_nonempty(text)).expanduser()
     except RuntimeError:
         raise ValueError("the home directory that ~ refers to is unknown") from None
 

@@ -7,7 +7,7 @@ import re
 from dataclasses import dataclass
 
 from kvferry.common.options import option
-from kvferry.common.values import list_of, parse_name, parse_target, parse_url
+from kvferry.common.values import list_of, parse_exact_name, parse_name, parse_target, parse_url
 from kvferry.config.admin import AdminClientOptions
 
 __all__ = [
@@ -100,7 +100,7 @@ class PromptConfig(NodesConfig):
     )
     model: str = option("", "Model to look up. Required if several are served.", parse_name, variable="BLOCKS_MODEL", group=_TEXT)
     chat: bool = option(False, "Treat the text as the first user message and apply the chat template.", group=_TEXT)
-    namespace: str = option("", "Tenant namespace in which to look up the text.", parse_name, group=_TEXT)
+    namespace: str = option("", "Tenant namespace in which to look up the text.", parse_exact_name, group=_TEXT)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, repr=False)
@@ -137,7 +137,7 @@ class EvictConfig(PromptConfig):
 class EraseConfig(NodesConfig):
     """Erase stored KV from the memory and disks of all sidecars and from the object store, including pinned prefixes."""
 
-    tenant: str = option("", "Erase this tenant, with all its salts.", parse_name, variable="ERASE_TENANT", group=_SCOPE)
+    tenant: str = option("", "Erase this tenant, with all its salts.", parse_exact_name, variable="ERASE_TENANT", group=_SCOPE)
     no_tenant: bool = option(
         False, "Erase the default namespace and all blocks whose tenant is unknown.", variable="ERASE_NO_TENANT", group=_SCOPE
     )

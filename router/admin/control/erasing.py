@@ -15,10 +15,11 @@ from dataclasses import dataclass, field
 from kvferry.common.redact import redact
 from kvferry.common.values import format_count
 from kvferry.errors import InvalidRequestError, KvferryError, NotFoundError, PeerUnavailableError, ProtocolError
-from kvferry.keys import Namespace, get_tenant, namespace_label
+from kvferry.keys import Fingerprint, Namespace, get_tenant, namespace_label
 from kvferry.kvstore.disk.records import tenant_of
 from kvferry.kvstore.order.floors import Scope
 from kvferry.kvstore.order.messages import Erase, Erasure, TierErasure
+from kvferry.kvstore.value_heads import VALUES_MODEL
 from kvferry.proto import admin_pb2 as pb
 from kvferry.proto.codec import api, rpc
 from kvferry.router.admin.control.fleet import Fleet, Member, list_pools
@@ -32,6 +33,8 @@ _MAX_NAMED = 16
 _AWAY = "it is stopped or unreachable, and erases its copies when it rejoins"
 _RELEASED = "it runs an earlier release, and erases its copies once it is upgraded"
 _NO_SIDECAR = "the router does not know its sidecar"
+# Pools of values have a digest too, one for each block size. These cover the powers of two from 4 KiB to 1 GiB.
+_VALUE_DIGESTS = frozenset(Fingerprint(f"{VALUES_MODEL}{2**power}", "", "uint8").digest() for power in range(12, 31))
 
 
 @dataclass(eq=False)
@@ -155,6 +158,7 @@ async def _poll(fleet: Fleet, sidecar: _Sidecar, stamps: Mapping[Scope, int]) ->
 
 def _list_unreached(fleet: Fleet, members: Sequence[Member], sidecars: Sequence[_Sidecar]) -> list[_Sidecar]:
     problems = {member.name: _NO_SIDECAR for member in members}
+    problems |= dict.fromkeys(fleet.list_unannounced(), _NO_SIDECAR)
     problems |= dict.fromkeys(fleet.list_departed(), _AWAY)
     for sidecar in sidecars:
         for report in sidecar.reports.values():
@@ -200,10 +204,10 @@ def _add_notes(operation: pb.Operation, scopes: Sequence[Scope], members: Sequen
             "SGLang's HiCache. `kvferry blocks erase --no-tenant` erases them."
         )
     served = {pool.worker.fingerprint.digest() for _, pool in list_pools(members) if pool.worker}
-    if scopes[0].weights and (others := stored_weights - served - {scope.weights for scope in scopes}):
+    if scopes[0].weights and (others := stored_weights - served - _VALUE_DIGESTS - {scope.weights for scope in scopes}):
         operation.notes.append(
             f"Kept the blocks of weights that no instance serves: {_join_some(sorted(others))}. They may be earlier checkpoints "
-            "or formats of the same model. `kvferry blocks erase --weights` erases them."
+            "or formats of the same model, or the data of other models or clients. `kvferry blocks erase --weights` erases them."
         )
     engines = {member.name for member, pool in list_pools(members) if pool.status and pool.status.engine_managed}
     if engines := engines | {member.name for member in members if member.cache is not None}:

@@ -152,6 +152,8 @@ class Fleet:
         self.tokenize = tokenize
         self.list_departed: Callable[[], Iterable[str]] = tuple
         """Returns the instances that have recently left without a drain."""
+        self.list_unannounced: Callable[[], Iterable[str]] = tuple
+        """Returns the engines without a known sidecar, for a command that has no ``list_caches`` to make them members."""
         self.statuses: Memo[list[Pool]] = Memo(_MAX_POOLS)
         self._reader = StatusReader(channels)
         self._list_caches = list_caches

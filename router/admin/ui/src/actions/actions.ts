@@ -39,7 +39,7 @@ export function startAction(action: Action, form: FormData): Promise<{ operation
   }
   if (action.kind === "erase") {
     return call("EraseCache", {
-      tenant: read("tenant").trim(),
+      tenant: read("tenant"),
       model: read("model"),
       weights: read("weights")
         .split(/[\s,]+/)

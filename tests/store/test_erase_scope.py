@@ -1,0 +1,60 @@
+"""``kvferry blocks erase`` erases what it was given, and describes the rest correctly."""
+
+import pytest
+
+from kvferry.cli import blocks
+from kvferry.cli.admin_client import RouterApi
+from kvferry.errors import ConfigError
+from kvferry.proto import admin_pb2 as pb
+from tests.client.conftest import open_mooncake, wait_until  # noqa: F401
+from tests.store.markers import NUM_BLOCKS, count_hits, put
+from tests.store.test_erase import erase, start  # noqa: F401
+
+# ruff: noqa: F811
+
+
+def test_spaces_are_part_of_a_tenants_name(erase, start):
+    sidecar = start()
+    put(sidecar, "acme")
+    put(sidecar, "acme ")
+    erase([sidecar], "--tenant=acme ")
+    assert count_hits(sidecar, "acme ") == 0
+    assert count_hits(sidecar, "acme") == NUM_BLOCKS
+
+
+@pytest.mark.parametrize("flag", ["--tenant", "--model", "--weights"])
+def test_a_name_that_is_not_utf8_is_refused(erase, tmp_path, flag):
+    with pytest.raises(ConfigError, match="UTF-8"):
+        blocks.run(["erase", "--yes", f"--daemon=unix:{tmp_path}/unused.sock", flag, "caf\udce9"])
+
+
+def test_values_are_not_listed_as_an_earlier_checkpoint(erase, start, open_mooncake):
+    sidecar = start()
+    store = open_mooncake(sidecar)
+    store.put("key", b"value")
+    wait_until(lambda: sidecar.status("store0").disk.blocks)
+    store.close()
+    sidecar.stop()
+    sidecar.start()
+    assert "checkpoints" not in erase([sidecar], f"--weights={'f' * 16}")[1]
+
+
+def test_an_erase_without_a_key_names_the_instances_that_only_the_router_knows(erase, start, monkeypatch):
+    sidecar = start()
+
+    async def list_targets(_):
+        return {"store": sidecar.node.control}
+
+    async def send(_, method, request):
+        if method == "GetSession":
+            return pb.GetSessionResponse()
+        instances = [{"name": "store", "pools": [{}]}, {"name": "http://listed"}, {"name": "stopped", "state": "gone"}]
+        return pb.ListInstancesResponse(instances=instances)
+
+    monkeypatch.setattr(RouterApi, "list_targets", list_targets)
+    monkeypatch.setattr(RouterApi, "send", send)
+    status, output = erase([], "--everything")
+    assert status == 1
+    assert "1 of 3 sidecars done" in output
+    assert "http://listed: the router does not know its sidecar" in output
+    assert "stopped: it is stopped" in output
