@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import runpy
 import socket
 import sys
 import time
 
-from kvferry import cli
 from kvferry.router import main
 from kvferry.router.app import Router
 
@@ -50,4 +50,4 @@ class _ProbedRouter(Router):
 
 if __name__ == "__main__":
     main.Router = _ProbedRouter  # type: ignore[misc]
-    sys.exit(cli.main())
+    runpy.run_module("kvferry.cli", run_name="__main__")
