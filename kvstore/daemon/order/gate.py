@@ -41,19 +41,31 @@ class Gate:
         self._order = node.order
         self.origin = next(node.order.origins)
 
-    def stamp_put(self, head: BlockKey, block: BlockId) -> None:
-        """Make a head that a client has just sealed the latest version of its value."""
+    def stamp_put(self, head: BlockKey, block: BlockId) -> bool:
+        """Make a head that a client has just sealed the latest version of its value. Return whether to :meth:`save_put`."""
         order = self._order
         store = self._node.generation.store
         arena = self._get_arena()
         version = read_version(arena, store.layout, block)
         if version is None or version.stamp or store.find((head,)) != (block,):
-            return
+            return False
+        keys = (head,) if version.alias is None else (head, version.alias)
+        replaces = self._node.disk is not None and max(map(order.puts.find, keys)) > max(map(order.deletes.find, keys))
         stamp = order.clock.stamp()
         write_stamp(arena, store.layout, block, stamp)
-        order.record(order.puts, head, stamp, self.origin)
-        if version.alias is not None:
-            order.record(order.puts, version.alias, stamp, self.origin)
+        for key in keys:
+            order.record(order.puts, key, stamp, self.origin)
+        return replaces
+
+    async def save_put(self) -> None:
+        """Wait until a disk has a put's record, because another rank or a peer may have the version that it replaces.
+
+        A disk that has failed does not stop the put. The socket directory and the peers still get the record.
+        """
+        disk = self._node.disk
+        has_failed = disk is not None and disk.index() is None and disk.describe_failure()
+        if self._order.storage is not None and not has_failed:
+            await self._order.storage.save()
 
     def record_deletes(self, heads: Iterable[BlockKey]) -> None:
         """Declare all versions so far dead, except those of values with a hard pin, for which the caller waits."""

@@ -192,9 +192,10 @@ class CacheServices:
     async def _seal(self, request: Seal, _: rpc.Call) -> Empty:
         is_value = await self._prepare_seal(request)
         self._store_blocks(request)
-        if is_value:
-            self._node.gate.stamp_put(request.keys[0], request.blocks[0])
+        must_save = is_value and self._node.gate.stamp_put(request.keys[0], request.blocks[0])
         self._node.costs.computed(request.owner, len(request.blocks), self._node.clock.now())
+        if must_save:
+            await self._node.gate.save_put()
         return Empty()
 
     # Clients that copy finished blocks do not feed the cost model: a copy would look like a fast prefill and disable peer reads.
@@ -271,11 +272,12 @@ class CacheServices:
         if self._joint_writes.commit(request.owner):
             return Empty()
         self._node.generation.store.seal(request.owner, request.blocks, request.keys)
-        if is_value:
-            self._node.gate.stamp_put(request.keys[0], request.blocks[0])
+        must_save = is_value and self._node.gate.stamp_put(request.keys[0], request.blocks[0])
         self.forget(request.owner)
         # This runs after the response, while the client prepares its next call.
         asyncio.get_running_loop().call_soon(self._node.pushes.release, request.owner, self._node.generation)
+        if must_save:
+            await self._node.gate.save_put()
         return Empty()
 
     async def _prefetch(self, request: Prefetch, _: rpc.Call) -> Empty:

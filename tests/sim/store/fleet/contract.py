@@ -40,6 +40,7 @@ class Write:
     Attributes:
         kind: "put" (which replaces), "add" (which keeps what exists), "delete", "remove_all" or "erase".
         older: The writes that are certainly older.
+        known: Those of them that its sidecar had heard of, if that had working drives.
         reached: The pools that must have dropped what it replaces, by rule 2.
         is_doubtful: Its sidecar may not have heard of an erase yet, and may then drop this too.
     """
@@ -51,6 +52,7 @@ class Write:
     data: bytes | None = None
     ended_at: float = math.inf
     older: set[Write] = field(default_factory=set)
+    known: set[Write] = field(default_factory=set)
     reached: set = field(default_factory=set)
     is_doubtful: bool = False
 
@@ -78,7 +80,7 @@ class Contract:
 
     def begin(self, kind, host, items, contacts=()):
         """Return a new write to ``items``. ``contacts`` are the other hosts that it must reach before it returns."""
-        write = Write(kind, host, self._get_time())
+        write = Write(kind, host, self._get_time(), known=set(self._known[host]))
         for earlier in self._writes:
             is_in_contact = {host, earlier.host} <= self._in_contact and earlier.started_at >= self._settled_at
             doubt_seconds = _LATENCY_SECONDS + (0.0 if is_in_contact else self._max_skew_seconds)
@@ -145,10 +147,12 @@ class Contract:
             self._known[host].clear()
             self._binding[host].clear()
 
-    def lose_power(self, host):
-        """Release a host from its latest puts. A put syncs nothing unless it replaces a value that this sidecar has."""
-        since = self._get_time() - _SYNC_SECONDS
-        self._binding[host] -= {each for each in self._writes if each.kind == "put" and each.ended_at > since}
+    def lose_socket_dir(self, host, killed_at):
+        """Weaken the last puts of a sidecar that was killed. One that replaced no version that it knew of was not synced."""
+        for write in self._writes:
+            if write.kind == "put" and write.host == host and write.ended_at > killed_at - _SYNC_SECONDS:
+                write.older &= write.known
+                self._known[host].discard(write)
 
     def has_all_erases(self, item, host):
         return all(each in self._binding[host] for each in item.writes if each.kind == "erase")

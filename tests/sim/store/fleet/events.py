@@ -115,14 +115,13 @@ class Events:
     # Faults.
 
     async def crash(self, host):
-        self._interrupt(host, host.process, "a crash", host.process.kill)
+        self._interrupt(host, host.process, "a crash", host.crash)
 
     async def lose_power(self, host):
         def cut():
-            host.process.kill()
+            host.crash()
             self._machine.files.lose_power(host.drives)
             self._world.copies.lose_disk(host)
-            self._world.contract.lose_power(host.name)
             host.clear_socket_dir()
 
         self._machine.files.write_back()

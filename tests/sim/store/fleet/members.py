@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from dataclasses import replace
 from typing import NamedTuple
 
@@ -41,6 +42,7 @@ class FleetHost(Host):
         super().__init__(name, settings, world.loop, world.machine, world.violate)
         self.is_disturbed = False
         self.is_disk_suspect = False
+        self.killed_at = math.inf
         self._num_starts = 0
         if self.drives:
             names = [name, *(f"{name}/rank{rank}" for rank in range(1, _MAX_POOLS * settings.num_drives))]
@@ -53,8 +55,13 @@ class FleetHost(Host):
     def start_with(self, settings):
         self._plan = settings
         self._num_starts += 1
+        self.killed_at = math.inf
         self.start()
         self.process.skew_seconds = settings.skew_seconds
+
+    def crash(self):
+        self.killed_at = self._loop.time()
+        self.process.kill()
 
     def list_places(self):
         return sorted({each.place for each in self.clients}) if self.is_up else []

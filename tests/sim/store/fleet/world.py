@@ -164,6 +164,8 @@ class FleetWorld(Run):
             host.clear_socket_dir()
             while host.clients:
                 host.clients.pop().process.kill()
+        if not host.socket_dir.exists():
+            self.contract.lose_socket_dir(host.name, host.killed_at)
         if settings.drive_blocks < ROOMY_BLOCKS:
             self.copies.lose_disk(host)
         self.log(f"{host.name} starts with {settings}")
