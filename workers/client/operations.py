@@ -162,8 +162,9 @@ class BaseClient:
     def __del__(self) -> None:
         """Close in the background, because the garbage collector may run on the client's own thread."""
         if hasattr(self, "_at_exit") and self._closing is None:  # The constructor may have failed.
-            atexit.register(self._close_and_wait)
-            self._close().add_done_callback(lambda _: atexit.unregister(self._close_and_wait))
+            closing = self._close()
+            atexit.register(closing.result)
+            closing.add_done_callback(lambda done: atexit.unregister(done.result))
 
     @property
     def spec(self) -> KVSpec:
