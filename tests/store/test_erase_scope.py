@@ -5,6 +5,8 @@ import pytest
 from kvferry.cli import blocks
 from kvferry.cli.admin_client import RouterApi
 from kvferry.errors import ConfigError
+from kvferry.kvstore.daemon.erasing.eraser import Eraser
+from kvferry.kvstore.order.messages import TierErasure
 from kvferry.proto import admin_pb2 as pb
 from tests.client.conftest import open_mooncake, wait_until  # noqa: F401
 from tests.store.markers import NUM_BLOCKS, count_hits, put
@@ -58,3 +60,13 @@ def test_an_erase_without_a_key_names_the_instances_that_only_the_router_knows(e
     assert "1 of 3 sidecars done" in output
     assert "http://listed: the router does not know its sidecar" in output
     assert "stopped: it is stopped" in output
+    assert "The engines of http://listed keep their own prefix caches" in output
+
+
+def test_a_bucket_that_several_sidecars_sweep_is_counted_once(erase, start, monkeypatch):
+    def report(eraser, _):
+        return TierErasure(eraser._tier, is_done=True, num_unattributed=16 if eraser._tier in ("disk", "object store") else 0)
+
+    monkeypatch.setattr(Eraser, "report", report)
+    _, output = erase([start("a"), start("b")], "--tenant=acme")
+    assert "(disk 32, object store 16) without a tenant" in output

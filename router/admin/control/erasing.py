@@ -79,6 +79,7 @@ async def erase(fleet: Fleet, request: pb.EraseCacheRequest, operation: pb.Opera
         operation.error = f"not finished on {_join_some(unfinished)}"
     _show_progress(operation, f"{'partly erased' if unfinished else 'erased'} {what}", sidecars)
     _add_notes(operation, scopes, members, sidecars)
+    _note_engine_caches(operation, fleet, members)
 
 
 def _resolve(request: pb.EraseCacheRequest, members: Sequence[Member]) -> tuple[str, list[Scope]]:
@@ -182,13 +183,16 @@ def _show_progress(operation: pb.Operation, state: str, sidecars: Sequence[_Side
 
 
 def _add_notes(operation: pb.Operation, scopes: Sequence[Scope], members: Sequence[Member], sidecars: Sequence[_Sidecar]) -> None:
-    """Name what may hold the same data, but lies outside the scopes or outside the store."""
+    """Name what may hold the same data, but lies outside the scopes."""
     unattributed = Counter[str]()
     stored_weights = set[str]()
     for sidecar in sidecars:
         report = sidecar.reports.get(scopes[-1])  # Those for the other scopes count the same blocks.
         for tier in report.tiers if report else ():
-            unattributed[tier.tier] += tier.num_unattributed
+            if tier.tier == "object store":  # The sidecars share it, and each one that sweeps it counts all of it.
+                unattributed[tier.tier] = max(unattributed[tier.tier], tier.num_unattributed)
+            else:
+                unattributed[tier.tier] += tier.num_unattributed
             stored_weights.update(tier.stored_weights)
     operation.num_blocks_unattributed = unattributed.total()
     if scopes[0].tenant and not operation.num_blocks_done:
@@ -209,8 +213,13 @@ def _add_notes(operation: pb.Operation, scopes: Sequence[Scope], members: Sequen
             f"Kept the blocks of weights that no instance serves: {_join_some(sorted(others))}. They may be earlier checkpoints "
             "or formats of the same model, or the data of other models or clients. `kvferry blocks erase --weights` erases them."
         )
+
+
+def _note_engine_caches(operation: pb.Operation, fleet: Fleet, members: Sequence[Member]) -> None:
     engines = {member.name for member, pool in list_pools(members) if pool.status and pool.status.engine_managed}
-    if engines := engines | {member.name for member in members if member.cache is not None}:
+    engines |= {member.name for member in members if member.cache is not None}
+    engines |= set(fleet.list_unannounced()) - set(fleet.list_departed())
+    if engines:
         operation.notes.append(
             f"The engines of {_join_some(sorted(engines))} keep their own prefix caches and hand-off buffers. Restart them, with "
             "their sidecars, to clear those."
