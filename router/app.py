@@ -140,6 +140,7 @@ class Router:
         name = self.backend.resolve_model(request.match_info["name"])
         if card := next((card for card in body["data"] if card["id"] == name), None):
             return json_response(card)
+        self.cluster.require_listing(name)
         raise UnknownModelError(f"model: {name!r} does not exist", hint="See /v1/models.", field="model")
 
     async def _get_health(self, _: web.Request) -> web.Response:

@@ -98,6 +98,7 @@ class Cluster:
         self.shared.subscribers.append(lambda: self.suspensions.apply(clock.now()))
         self.stall_listeners: dict[object, Callable[[str, KvferryError], None]] = {}
         self._listing: tuple[NodeInfo, ...] = ()
+        self._listings: Listings | None = None  # It exists once polling has begun.
         self._listed_at = clock.now()
         self._changed = asyncio.Event()
         self._background: set[asyncio.Task[Any]] = set()
@@ -179,6 +180,16 @@ class Cluster:
                 raise self._explain_unavailable(demand, failures)
             await wait_for_event(self._changed, max(min(until, deadline) - now, 0.001))
         return flight
+
+    def require_listing(self, model: str) -> None:
+        """Raise NoWorkersError if an unknown model may have instances that the directory has not been able to list yet."""
+        if self._listings is not None and self._listings.is_partial(self.clock.now()):
+            raise NoWorkersError(
+                f"no instance of model {model[:200]!r} is known yet",
+                where=Where(stage=Stage.ADMISSION),
+                why="the directory was unavailable when the router started",
+                hint=_SEE_READY,
+            )
 
     def is_own_fault(self, error: KvferryError, started: float) -> bool:
         """Return whether a stall of the router explains the failure of a call that began at ``started``."""
@@ -275,7 +286,7 @@ class Cluster:
         return NoWorkersError(what, where=Where(stage=Stage.ADMISSION), why=why, hint=hint)
 
     async def _poll(self, backend: Backend, tasks: asyncio.TaskGroup) -> None:
-        listings = Listings()
+        listings = self._listings = Listings()
         while True:
             started = self.clock.now()
             try:

@@ -23,6 +23,11 @@ class Listings:
         self._was_unreachable = False
         self._awaited: dict[NodeAddress, NodeInfo] = {}
         self._awaited_until = -math.inf
+        self._partial_until = math.inf
+
+    def is_partial(self, now: float) -> bool:
+        """Return whether nodes may be missing because the directory has not been seen whole yet."""
+        return now < self._partial_until
 
     def note_outage(self) -> None:
         self._was_unreachable = True
@@ -32,6 +37,8 @@ class Listings:
 
         ``epoch`` changes when the directory loses its data, even if no call to it has failed.
         """
+        if self._partial_until == math.inf:
+            self._partial_until = now + _REFILL_SECONDS if self._was_unreachable else -math.inf
         if self._was_unreachable or epoch != self._epoch:
             self._awaited = {node.address: node for node in self._latest}
             self._awaited_until = now + _REFILL_SECONDS

@@ -13,13 +13,14 @@ import pytest
 from aiohttp import web
 
 from kvferry.clock import SystemClock
-from kvferry.errors import KvferryError
+from kvferry.errors import KvferryError, PeerUnavailableError
 from kvferry.keys import block_keys
 from kvferry.kvstore.directory import EmbeddedDirectory
 from kvferry.kvstore.directory.placements import InventoryReport
 from kvferry.node import EngineInfo
 from kvferry.proto import admin_pb2 as pb
 from kvferry.router.api.auth import KeyRole, Principal
+from kvferry.router.fleet.listings import Listings
 from kvferry.types import Role
 from tests.fakes import https
 from tests.fakes.cluster import eventually, serving
@@ -96,6 +97,31 @@ async def test_announced_instances_join_and_drain(fleet):
     await fleet.until(lambda body: body["whole"])
     assert await route(fleet, side="decode") == {"d1", "d2"}
     assert fleet.servers["p"].computed == 9
+
+
+async def test_router_that_starts_during_an_outage_does_not_deny_that_a_model_exists(monkeypatch):
+    async def fail():
+        raise PeerUnavailableError("Redis is down")
+
+    monkeypatch.setattr("kvferry.router.fleet.listings._REFILL_SECONDS", 0.0)
+    directory = EmbeddedDirectory(SystemClock())
+    directory.nodes = fail
+    async with vllm_cluster(listed_in=directory) as router:
+        await router.until(lambda body: all(each["state"] == "ready" for each in body["instances"]))
+        assert (await router.ask()).status_code == 200
+        assert (await router.ask(model="announced")).status_code == 503
+        assert (await router.http.get("/v1/models/announced")).status_code == 503
+        del directory.nodes
+        await router.until(lambda body: not body["directory_error"])
+        assert (await router.ask(model="announced")).status_code == 404
+
+
+def test_first_listing_after_an_outage_is_partial_until_sidecars_have_announced_themselves():
+    listings = Listings()
+    listings.note_outage()
+    listings.complete((), b"", 100.0)
+    assert listings.is_partial(105.0)
+    assert not listings.is_partial(111.0)
 
 
 async def test_ready_badge_and_log_name_the_models_that_cannot_be_disaggregated(fleet, caplog, monkeypatch):

@@ -170,6 +170,7 @@ class ProxyBackend(ABC, Generic[M]):
         """List models with a request's credentials: on key-protected instances, or everywhere if ``model`` is unknown.
 
         In the second case this waits for the result, so that an adapter can be used as soon as it is loaded.
+        Raises NoWorkersError if an outage of the directory may be why the model is unknown.
         """
         now, is_known = self.cluster.clock.now(), self.cluster.registry.serves(model, self.engine)
         key = {"authorization": headers["authorization"]} if "authorization" in headers else {}
@@ -178,6 +179,11 @@ class ProxyBackend(ABC, Generic[M]):
             self._refresh = self.cluster.spawn(self._list_each(key, only_protected=is_known))
         if not is_known and self._refresh is not None:
             await asyncio.shield(self._refresh)
+        if model and not is_known:
+            registry = self.cluster.registry
+            is_expected = registry.is_away(model) or registry.is_changing(model, self.engine, now)
+            if not is_expected and not registry.is_listed(model, self.engine, side=1):
+                self.cluster.require_listing(model)
 
     def request_report(self, prefill: M, name: RequestId, address: str) -> asyncio.Future[HandoffReport | None] | None:
         """Start fetching and counting a hand-off's report from the sidecar at ``address``, unless that recently failed."""
