@@ -24,6 +24,11 @@ _MAX_PATH_SECONDS = 3600
 
 def _parse_node(text: str) -> str:
     """Parse a node name, or the HOST:PORT of a daemon's control API."""
+    if text.lower().startswith(("http://", "https://")):
+        raise ValueError(
+            "expected a sidecar's name or HOST:PORT, not a URL. If the engine has no sidecar, remove it from the routers' "
+            "--prefill or --decode, and stop it once its requests have finished"
+        )
     return values.parse_target(text) if text.rstrip("/").rpartition(":")[2].isdecimal() and ":" in text else text
 
 

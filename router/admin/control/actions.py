@@ -114,6 +114,12 @@ async def drain(fleet: Fleet, request: pb.DrainInstanceRequest, operation: pb.Op
     seconds = request.timeout_seconds if request.HasField("timeout_seconds") else _DEFAULT_DRAIN_SECONDS
     if not 0 <= seconds < math.inf:
         raise InvalidRequestError("timeout_seconds: must be a finite number of at least 0", field="timeout_seconds")
+    if name not in targets and name.lower().startswith(("http://", "https://")):
+        hint = (
+            "Give the name of the engine's sidecar, which needs --directory. If it has none, remove the engine from the "
+            "routers' --prefill or --decode, and stop it once its requests have finished."
+        )
+        raise NotFoundError("only a sidecar can be drained, not an engine's URL", hint=hint, field="instance")
     if name not in targets and (name := await fleet.find_shared_store(name) or name) not in targets:
         raise NotFoundError(f"unknown node {name!r}", why=f"known nodes: {', '.join(targets) or 'none'}", field="instance")
     steps = rpc.stream(fleet.channels.to(targets[name]), api.DRAIN, Drain(seconds), seconds + _GRACE_SECONDS, name)

@@ -10,6 +10,10 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 import pytest
 
 from kvferry.cli import main
+from kvferry.errors import NotFoundError
+from kvferry.proto import admin_pb2 as pb
+from kvferry.router.admin.control import actions
+from kvferry.router.admin.control.fleet import Fleet
 
 
 class State(BaseHTTPRequestHandler):
@@ -63,3 +67,14 @@ def test_no_router_is_one_line(capsys: pytest.CaptureFixture[str]) -> None:
 def test_router_url_spellings_reach_the_router(router, spelling, capsys):
     assert main(["drain", "decode-0", "--router", spelling.format(router.removeprefix("http://"))]) == 2
     assert "knows gone" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("suffix", ["", "/v1"])
+def test_command_says_how_to_remove_an_engine_without_a_sidecar(router, suffix, capsys):
+    assert main(["drain", router + suffix, f"--router={router}"]) == 2
+    assert "--prefill or --decode" in capsys.readouterr().err
+
+
+async def test_api_says_how_to_remove_an_engine_without_a_sidecar():
+    with pytest.raises(NotFoundError, match="--prefill or --decode"):
+        await actions.drain(Fleet(None, dict, None), pb.DrainInstanceRequest(instance="http://engine:8000"), pb.Operation())
