@@ -45,7 +45,8 @@ def run(config: CompareConfig) -> int:
             row = {"scenario": scenario, "round": number, "rate": rates[scenario][-1], "policy": name}
             rows.append({**row, "reimplemented": name in REIMPLEMENTED, **asdict(rounds[-1])})
     if config.json:
-        print_json(requests=len(windows[0]), engine=base.engine, objectives=objectives, admission=config.admission, rows=rows)
+        inputs = {"requests": len(windows[0]), "engine": base.engine, "objectives": objectives, "admission": config.admission}
+        print_json(**inputs, num_routers=config.routers, rows=rows)
     else:
         print(f"{config.prefill}P{config.decode}D: mean ± standard deviation of {config.rounds} x {len(windows[0]):,} requests.")
         print_assumptions(config, base, objectives)

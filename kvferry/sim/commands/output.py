@@ -14,7 +14,7 @@ from rich import box
 from rich.table import Table
 
 from kvferry.common.terminal import create_console
-from kvferry.sim.config import SimOptions
+from kvferry.sim.config import OfflineOptions, SimOptions
 from kvferry.sim.model.spec import ClusterSpec
 from kvferry.sim.policies import REIMPLEMENTED
 from kvferry.sim.results import Objectives, Summary
@@ -54,6 +54,8 @@ def print_json(**fields: Any) -> None:
 
 
 def print_assumptions(options: SimOptions, spec: ClusterSpec, objectives: Objectives) -> None:
+    if isinstance(options, OfflineOptions) and options.routers > 1:
+        print(f"Routers: {options.routers}. Each request reaches one at random.")
     engine = spec.engine
     print(
         f"Instance: {4096 / engine.time_prefill(0, 4096):,.0f} prefill tokens/s, {1e3 * engine.step_seconds:.1f} ms per step, "

@@ -121,3 +121,10 @@ def test_search_matches_exhaustive_search(passes, guess):
 def test_report_names_the_presets_and_only_the_missing_measurements(steady, flags, note, capsys):
     main(f"sim {steady} --requests=5 --prefill=4 --decode=1 {flags}".split())
     assert f"llama-3-70b on 4 x h100.{note}\n" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("flags", ["--rate=1", "compare --scenarios=good --policies=joint"])
+@pytest.mark.parametrize("num_routers", [1, 3])
+def test_several_routers_are_named(flags, num_routers, capsys):
+    assert main(["sim", *flags.split(), "--requests=20", f"--routers={num_routers}"]) == 0
+    assert (f"Routers: {num_routers}." in capsys.readouterr().out) == (num_routers > 1)
