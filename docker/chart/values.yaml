@@ -111,7 +111,7 @@ sidecar:
   envFrom: []
   volumeMounts: []
   resources:
-    requests: {cpu: 1} # the memory request defaults to the arenas, ranks x (staging_bytes + storeBytes), plus 2Gi
+    requests: {cpu: 1} # the memory request defaults to the arenas, ranks x (staging_bytes + storeBytes), plus 2Gi or more
 
 # Settings of the engine pods.
 pod:

@@ -82,6 +82,8 @@ def test_routers_find_the_publishers_of_worker_pods():
         ({"dataParallelSize": 4, "connector": {"staging_bytes": "1.5 GiB"}}, {"storeBytes": 1 << 30}, "12Gi", "12Gi"),
         ({"tensorParallelSize": 2, "connector": {"staging_bytes": "256Mi"}}, {}, "3328Mi", "3328Mi"),
         ({"tensorParallelSize": 2}, {"args": ["--pool-bytes=8GiB"]}, "18Gi", "18Gi"),
+        ({"tensorParallelSize": 8}, {"storeBytes": "128Gi"}, "1069312Mi", "1069312Mi"),
+        ({"tensorParallelSize": 8}, {"storeBytes": "128Gi", "diskBytes": "1Ti", "hugePages": "auto"}, "16128Mi", "16128Mi"),
         ({}, {"storeBytes": "1GB"}, "5050Mi", "5050Mi"),
         ({"kind": "sglang", "tensorParallelSize": 4}, {"storeBytes": "8Gi"}, "38Gi", "6Gi"),
         ({}, {"resources": {"limits": {"memory": "3G"}}}, "3G", "3G"),

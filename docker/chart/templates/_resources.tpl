@@ -5,6 +5,7 @@ Prints what a pod's sidecar allocates, in bytes. It receives role, sidecar and s
   arenas     The staging pools and the store.
   minArenas  The same if the store is as small as it can turn out.
   disk       The disk tier with its indexes, or 0.
+  heap       The process with its state for each block in memory and on disk, and at least 2Gi.
   sum        How arenas adds up, for messages.
 */}}
 {{- define "kvferry.sidecarNeeds" -}}
@@ -29,22 +30,27 @@ Prints what a pod's sidecar allocates, in bytes. It receives role, sidecar and s
 {{- $staging = div (add $staging $hugePage -1) $hugePage | mul $hugePage -}}
 {{- $store = div (add $store $hugePage -1) $hugePage | mul $hugePage -}}
 {{- $pools := mul (div (add $surplus $hugePage -1) $hugePage) $hugePage | add (mul $server.ranks $staging) -}}
+{{- /* The model decides the size of a block, so this assumes that of a value's. A block in memory takes up to 256 bytes. */ -}}
+{{- $blockBytes := 65536 -}}
+{{- $heap := div (mul $server.storeRanks $store) $blockBytes | mul 256 | add 268435456 -}}
 {{- $disk := 0 -}}
 {{- if $sidecar.diskBytes -}}
 {{- $disk = include "kvferry.flag" (list $sidecar.args "--disk-bytes") | default $sidecar.diskBytes -}}
 {{- $disk = include "kvferry.sizeBytes" (list "sidecar.diskBytes" $disk) | mul $server.storeRanks -}}
+{{- $heap = div $disk $blockBytes | mul 92 | add $heap -}}
 {{- /* The margin is for the indexes and the file system. */ -}}
 {{- $disk = add $disk (div $disk 16) 1073741824 -}}
 {{- end -}}
 arenas: "{{ add $pools (mul $server.storeRanks $store) }}"
 minArenas: "{{ add $pools (mul $server.minStoreRanks $store) }}"
 disk: "{{ $disk }}"
+heap: "{{ max $heap 2147483648 }}"
 sum: {{ quote $sum }}
 {{- end }}
 
 {{/* Prints the memory that a sidecar should request, in bytes. It receives sidecar and needs. */}}
 {{- define "kvferry.sidecarMemory" -}}
-{{- add 2147483648 (.sidecar.hugePages | empty | ternary .needs.arenas 0) -}}
+{{- add .needs.heap (.sidecar.hugePages | empty | ternary .needs.arenas 0) -}}
 {{- end }}
 
 {{/* It receives root, role, sidecar and needs, and fails if a limit cannot hold the arenas. */}}
