@@ -17,9 +17,11 @@ from kvferry.kvstore.daemon.tiers.restorer import Restorer
 from kvferry.kvstore.directory import EmbeddedDirectory
 from kvferry.kvstore.order.floors import Floor, Scope
 from kvferry.proto.codec import api, rpc
-from tests.client.conftest import run, wait_until
+from kvferry.workers.session.holds import Hold
+from tests.client.conftest import SPEC, run, wait_until
 from tests.client.test_values import BLOCK, SMALL, count_on_disk, make
 from tests.fakes import s3
+from tests.store import markers
 
 OLD = make(2 * BLOCK, 1)
 NEW = make(2 * BLOCK, 2)
@@ -146,6 +148,32 @@ def test_sidecar_that_was_frozen_catches_up_before_it_serves(join, open_mooncake
     assert store.get("key") == NEW
 
 
+@pytest.mark.parametrize("whole_value", [True, False], ids=["current client", "earlier client"])
+def test_pool_with_a_spec_delays_only_its_values_after_a_freeze(join, connect, monkeypatch, whole_value):
+    sidecar = join("a")
+    with connect(SPEC, sidecar) as writer:
+        writer.put_value("key", b"value")
+    markers.put(sidecar, "acme")
+    lease = Hold.lease
+    exchange = sidecar.node.order.exchange
+    read_clock = exchange._now
+    has_news = asyncio.Event()
+
+    async def finish_catching_up():
+        has_news.set()
+
+    monkeypatch.setattr(exchange, "_request_news", lambda _: has_news.wait())
+    monkeypatch.setattr(exchange, "_now", lambda: read_clock() + 6.0)
+    assert markers.count_hits(sidecar, "acme") == markers.NUM_BLOCKS
+    client = connect(SPEC, sidecar)
+    client.delete_value("other")  # It attaches on first use.
+    monkeypatch.setattr(Hold, "lease", lambda hold, **_: lease(hold, whole_value=whole_value))
+    with pytest.raises(errors.DeadlineExceededError):
+        client.get_value("key", timeout=0.2)
+    run(finish_catching_up())
+    assert client.get_value("key") == b"value"
+
+
 def test_late_remove_all_erases_what_was_written_to_disk_since(start_sidecar, open_mooncake, tmp_path):
     sidecar = start_sidecar(disk_dir=tmp_path / "disk", disk_bytes="4MiB", disk_write="back")
     store = open_mooncake(sidecar)
@@ -253,3 +281,16 @@ def test_peers_that_change_their_block_size_read_the_latest_values(join, connect
         wait_until(lambda: reader.get_value("replaced") == NEW)
     with connect_both(BLOCK) as (writer, _):
         assert writer.get_values(keys) == [OLD, None, None]
+
+
+def test_tenant_that_has_only_put_values_is_listed_also_after_a_drain(join, connect):
+    def list_tenants(sidecar):
+        return [use.namespace for use in sidecar.status("store0").namespaces if use.blocks]
+
+    leaving = join("a")
+    staying = join("b")
+    connect(None, staying, namespace="other", **SMALL).get_value("key")
+    connect(None, leaving, namespace="acme", **SMALL).put_value("key", OLD)
+    assert list_tenants(leaving) == ["acme"]
+    drain(leaving)
+    assert list_tenants(staying) == ["acme"]

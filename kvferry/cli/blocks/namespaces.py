@@ -32,7 +32,7 @@ def run(config: NamespacesConfig) -> int:
             blocks = f"{each.num_blocks} of {each.quota_blocks}" if each.quota_blocks else str(each.num_blocks)
             counts = blocks, size(each.sent_bytes), str(each.num_hit_blocks), str(misses.total())
             table.add_row(each.tenant or "(none)", each.label, *counts, reasons)
-        new_console().print(table if tenants else "No cache lookups have been recorded.")
+        new_console().print(table if tenants else "No cache lookups or tenants' writes have been recorded.")
     return report_failures(config, response.failures)
 
 

@@ -104,6 +104,11 @@ class Lookups:
         if not is_probe(request):
             self._touch(namespace).sent_bytes += nbytes
 
+    def note_write(self, request: RequestId, namespace: Namespace) -> None:
+        """List a tenant that stores blocks, even if it never looks them up."""
+        if namespace and not is_probe(request):
+            self._touch(namespace)
+
     def of(self, request: str) -> tuple[Lookup, ...]:
         """Return the lookups of one attempt, or of all attempts of a request, oldest first."""
         now = self._clock.now()

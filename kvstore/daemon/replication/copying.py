@@ -70,6 +70,7 @@ def receiving(
     """Yield a ticket for the blocks of ``keys`` that this node lacks. Raises the errors of :meth:`CachePool.open_grant`."""
     store, tokens = node.generation.store, len(keys) * node.generation.store.layout.block_tokens
     grant = node.open_grant(OpenGrant(request, tokens, tuple(keys), seconds, namespace), counts=False)
+    node.lookups.note_write(request, namespace)
     try:
         yield Ticket(grant, node.address, node.endpoint, store.layout, store.fingerprint)
     finally:

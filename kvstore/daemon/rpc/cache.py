@@ -207,9 +207,7 @@ class CacheServices:
         store = node.generation.store
         if request.key_salt:
             node.note_salt(request.key_salt)
-        exchange = node.order.exchange
-        if exchange is not None and exchange.was_frozen and store.fingerprint.model.startswith(VALUES_MODEL):
-            raise OverloadedError("the sidecar is catching up with its peers", why="it was frozen", hint="Retry.")
+        self._delay_value_after_freeze(request)
         if keys and node.is_being_deleted(keys[0]):
             return ()
         if not node.gate.clear(keys, request.namespace):
@@ -232,6 +230,7 @@ class CacheServices:
             # An engine leases only tails, and recomputes them rather than wait.
             held = await self._restorer.acquire(wanted, hits_only=True, waits=request.after is None, named=named)
         self.members.require(request.owner)
+        self._delay_value_after_freeze(request, held.blocks)
         if held.blocks and checked != (node.order.version, store.position) and node.gate.is_dead(keys[0]):
             self._release(request.owner)
             return self._refuse_dead(keys[0])
@@ -253,6 +252,7 @@ class CacheServices:
         request = self._avoid_erased(request)
         reserved = self._node.generation.store.acquire(request.owner, request.keys, request.blocks, request.namespace)
         self._retain(request)
+        self._node.lookups.note_write(request_of(request.owner), request.namespace)
         return reserved
 
     async def _reserve_part(self, request: ReservePart, _: rpc.Call) -> Acquired:
@@ -265,6 +265,7 @@ class CacheServices:
         self.members.require(request.owner)
         self._node.links.salt = request.key_salt
         self._node.gate.clear(request.keys, request.namespace)
+        self._node.lookups.note_write(request_of(request.owner), request.namespace)
         return self._joint_writes.reserve(request)
 
     async def _commit(self, request: Seal, _: rpc.Call) -> Empty:
@@ -338,6 +339,21 @@ class CacheServices:
         """Return the request, without its keys if they would find erased blocks that are still in use."""
         node = self._node
         return request if not node.order.floors or node.gate.clear(request.keys, request.namespace) else replace(request, keys=())
+
+    def _delay_value_after_freeze(self, request: Lease, held: tuple[BlockId, ...] = ()) -> None:
+        """Release ``held`` and raise OverloadedError if a lease is for a value whose removal the sidecar may have missed.
+
+        KV is never delayed. Earlier clients do not set ``whole_value``, so only the first held block tells their values from KV.
+        """
+        exchange = self._node.order.exchange
+        if exchange is None or not exchange.was_frozen:
+            return
+        has_only_values = self._node.generation.store.fingerprint.model.startswith(VALUES_MODEL)
+        holds_head = bool(held) and self._read_header(held[0]) is not None
+        if has_only_values or request.whole_value or holds_head:
+            if held:
+                self._release(request.owner)
+            raise OverloadedError("the sidecar is catching up with its peers", why="it was frozen", hint="Retry.")
 
     def _refuse_dead(self, key: BlockKey) -> tuple[()]:
         """Miss a dead block. Raises OverloadedError instead if a peer may have a later version of its value."""
