@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pkgutil
 from collections.abc import Callable
+from contextlib import contextmanager, nullcontext
 from dataclasses import replace
 from typing import NamedTuple
 from unittest import mock
@@ -18,14 +19,21 @@ class Planted(NamedTuple):
 
 
 PLANTED = {}
+# The change log hides these bugs until it overflows, which no run is long enough for. It is therefore turned off with them.
+_HIDDEN_BY_THE_LOG = ("failed_drive_keeps_the_old_value", "readers_overtake_a_deletion")
 
 
+@contextmanager
 def plant(name):
-    """Return a context in which the product has this bug."""
+    """Give the product this bug within the context."""
     target, replacement, _ = PLANTED[name]
     owner, _, attribute = f"kvferry.{target}".rpartition(".")
     original = getattr(found := pkgutil.resolve_name(owner), attribute)
-    return mock.patch.object(found, attribute, lambda *arguments, **named: replacement(original, *arguments, **named))
+    with (
+        mock.patch.object(found, attribute, lambda *arguments, **named: replacement(original, *arguments, **named)),
+        mock.patch("kvferry.kvstore.daemon.order.state.Order.record") if name in _HIDDEN_BY_THE_LOG else nullcontext(),
+    ):
+        yield
 
 
 def _replaces(target, symptom):
