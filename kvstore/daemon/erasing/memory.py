@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Sequence
 from functools import partial
 
+from kvferry.errors import PeerUnavailableError
 from kvferry.kvstore.daemon.erasing.eraser import Eraser, wait_for_tier
 from kvferry.kvstore.daemon.pools.cache import CachePool
 from kvferry.kvstore.daemon.pools.store import Store
@@ -54,6 +55,8 @@ class FreeMemory:
             await self._zero_pool(store, is_awaited=is_awaited)
             if store is node.store_or_none:
                 return
+        if store is None and node.last_worker is not None and not node.is_engine_managed:  # The next format inherits the arena.
+            raise PeerUnavailableError("the pool is changing its format", why="it is zeroed once an engine has attached")
 
     async def _zero_pool(self, store: Store, *, is_awaited: bool) -> None:
         if store is not self._node.store_or_none:

@@ -8,13 +8,14 @@ import pytest
 
 from tests.sim.store.planted import PLANTED
 
-# These found old values. A change to what the generator draws gives them other runs.
+# These found old values or bytes. A change to what the generator draws gives them other runs.
 REGRESSION_SEEDS = {
     3282: "a drain replaces a newer value that the successor has only on disk",
     26: "a holder that was stopped during remove_all brings the value back",
     111: "a get that waits behind other restores brings a deleted value back from the bucket",
     10721: "remove_all fails on a drive, and memory still serves the value",
     23: "a pod is killed right after one rank has replaced the value of another",
+    21278: "an erase skips the free memory of a pool that is changing its format",
 }
 
 
