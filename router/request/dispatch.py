@@ -135,6 +135,10 @@ class Run(Generic[T]):
         return self.current_move.offer if self.current_move else None
 
     @property
+    def awaits_handoff(self) -> bool:
+        return self._machine.awaits_handoff
+
+    @property
     def may_move(self) -> bool:
         """Whether the request is decoding, on an instance that the router has chosen and at which it has arrived."""
         return self._machine.state is State.DECODING and not (self._only or self.current_move)

@@ -163,6 +163,11 @@ class Attempts:
         self._source: _Source | None = None
 
     @property
+    def awaits_handoff(self) -> bool:
+        """Whether the attempt's prefill is still running, and no output shows that its KV has arrived."""
+        return Part.PREFILL in self._running and not self._has_decoded
+
+    @property
     def is_mid_stream(self) -> bool:
         """Whether the client has a part of this attempt's output and is waiting for more."""
         return self._rules.streams and self._has_token and self.state is State.DECODING

@@ -82,7 +82,7 @@ class SglangRequest(ProxyRequest[SglangBackend]):
         if splits and self._backend.history is not None and not self._prefixes:
             self._hash_prompt(serialize_prompt({**self.call.body, **self.encoded}))
         hits = await self._estimate_hits()
-        if splits and not registry.serves(self._model, SGLANG) and not registry.is_away(self._model):
+        if splits and not (self.is_resumed or registry.serves(self._model, SGLANG) or registry.is_away(self._model)):
             known = {model for each in self._backend.monitors.values() for model in each.instance.models}
             if known.isdisjoint((self._model, ANY_MODEL)) and self._model != ANY_MODEL:
                 raise UnknownModelError(f"model: {self._model[:200]!r} does not exist", hint="See /v1/models.", field="model")

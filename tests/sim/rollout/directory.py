@@ -16,18 +16,15 @@ _ANNOUNCE_SECONDS = 2.0
 
 
 class Server:
-    """What Redis holds.
-
-    Attributes:
-        has_hidden_news: An instance has changed during an outage, or a router has started before all were listed again.
-    """
+    """What Redis holds."""
 
     def __init__(self, world):
         self.world = world
         self.rng = Random(f"directory {world.plan.seed}")
         self.epoch = b"0"
         self.is_down = False
-        self.has_hidden_news = False
+        self._has_hidden_news = False
+        self._seen = {}  # The nodes at each router's last listing.
         self.changes = []
         self.batches = []
         self.num_lost_batches = 0
@@ -38,23 +35,34 @@ class Server:
     def is_complete(self):
         return not self.is_down and self.world.now() >= max(self._missing_until.values(), default=0)
 
+    @property
+    def has_hidden_news(self):
+        """Whether an outage has kept a change from a router, or a router has started before all nodes were listed again."""
+        nodes = [each.node for each in self.world.instances]
+        is_behind = any(seen != nodes for connection, seen in self._seen.items() if not connection.is_cut)
+        return self._has_hidden_news or (self.is_down and is_behind)
+
+    def connect(self, connection):
+        self._seen[connection] = []
+        self._has_hidden_news |= not self.is_complete
+
     async def restart(self, seconds):
         world = self.world
         world.log(f"the directory loses its data, and is down for {seconds} s")
         world.totals["directory losses"] += 1
-        before = [each.node for each in world.instances]
         self.is_down = True
         await asyncio.sleep(seconds)
+        self._has_hidden_news = self.has_hidden_news
         self.is_down = False
         nodes = [each.node for each in world.instances]
-        self.has_hidden_news |= nodes != before
         self._missing_until = {node: world.now() + self.rng.uniform(0, _ANNOUNCE_SECONDS) for node in nodes}
         self.epoch += b"0"
         self.changes.clear()
         self.num_lost_batches = len(self.batches)
 
-    def list_nodes(self):
+    def list_nodes(self, connection):
         world = self.world
+        self._seen[connection] = [each.node for each in world.instances]
         announced = world.instances if world.plan.is_discovered else ()
         nodes = [each.node for each in announced if world.now() < each.died_at + _ENTRY_SECONDS]
         if self.is_complete:
@@ -70,12 +78,12 @@ class Connection(EmbeddedDirectory):
         self.epoch = b""
         self.is_cut = False
         self._server = server
-        server.has_hidden_news |= not server.is_complete
+        server.connect(self)
 
     async def nodes(self):
         self._check()
         self.epoch = self._server.epoch
-        return self._server.list_nodes()
+        return self._server.list_nodes(self)
 
     async def exchange(self, changes, after):
         self._check()

@@ -68,6 +68,7 @@ class Router:
             await asyncio.wait([each.task for each in histories])
         for task in self._tasks:
             task.cancel()
+        self._directory.is_cut = True
 
     def create_request(self, name, body):
         kind = VllmRequest if self._world.plan.engine == "vllm" else SglangRequest

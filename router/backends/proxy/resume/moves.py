@@ -229,6 +229,9 @@ class Mover:
         trail = attempt.trail
         if not attempt.run.may_move or trail.obstacle or (needs_output and not trail.read_last().num_output_tokens):
             return []
+        # After a failover, the trail has output before the instance has the KV. A move ends the prefill, so it could not stay.
+        if attempt.is_stream and attempt.run.awaits_handoff:
+            return []
         targets = self._rank_instances(attempt, _count_room(trail))
         if not targets or trail.count_finished() >= attempt.num_samples:
             return []
