@@ -17,7 +17,7 @@ from kvferry.control import Attached
 from kvferry.errors import ContextLengthError, InvalidRequestError, OverloadedError, PeerUnavailableError, ProtocolError
 from kvferry.keys import BlockKey
 from kvferry.kvstore.order.messages import RemovedValues, RemoveValues
-from kvferry.kvstore.value_heads import ALIAS_START, ListedValues, ListValues
+from kvferry.kvstore.value_heads import ALIAS_START, ListedValues, ListValues, read_version
 from kvferry.proto.codec import api, rpc
 from kvferry.workers.client.store import MAX_KEYS, StoreSession, confirm_read, count_max_keys, run_copy
 from kvferry.workers.client.stream import BlockStream
@@ -192,6 +192,9 @@ class Values:
                 await hold.commit(0)
                 return True
             await hold.seal()
+            version = read_version(attachment.arena.array, attachment.attached.layout, hold.blocks[0])
+            if version is not None and version.stamp:  # It has taken effect, even if another pool has replaced it since.
+                return True
             with self._store.hold(attachment, keys) as visible:
                 return await visible.lease() == hold.blocks
 

@@ -192,10 +192,9 @@ class CacheServices:
     async def _seal(self, request: Seal, _: rpc.Call) -> Empty:
         is_value = await self._prepare_seal(request)
         self._store_blocks(request)
-        must_save = is_value and self._node.gate.stamp_put(request.keys[0], request.blocks[0])
+        if is_value:  # A client seals a value only after a delete, which has been saved.
+            self._node.gate.stamp_put(request.keys[0], request.blocks[0])
         self._node.costs.computed(request.owner, len(request.blocks), self._node.clock.now())
-        if must_save:
-            await self._node.gate.save_put()
         return Empty()
 
     # Clients that copy finished blocks do not feed the cost model: a copy would look like a fast prefill and disable peer reads.

@@ -8,7 +8,7 @@ import pytest
 
 from tests.sim.store.planted import PLANTED
 
-# These found old values or bytes. A change to what the generator draws gives them other runs.
+# These found bugs. A change to what the generator draws gives them other runs.
 REGRESSION_SEEDS = {
     3282: "a drain replaces a newer value that the successor has only on disk",
     26: "a holder that was stopped during remove_all brings the value back",
@@ -16,6 +16,7 @@ REGRESSION_SEEDS = {
     10721: "remove_all fails on a drive, and memory still serves the value",
     23: "a pod is killed right after one rank has replaced the value of another",
     21278: "an erase skips the free memory of a pool that is changing its format",
+    21510: "two ranks that replace one value undo each other for ever",
 }
 
 
