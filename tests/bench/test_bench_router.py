@@ -37,6 +37,7 @@ async def test_decode_without_prefill_fails_the_benchmark():
             await RouterProcess("direct", 0, session).complete(next(generate_chats(0))[0])
 
 
+@pytest.mark.slow
 def test_small_run(capsys):
     flags = "--rounds=1 --chats=1 --streams=2 --output-tokens=3 --instances=6 --decisions=20 --long-tokens=5000 --json"
     assert main(["bench", "router", *flags.split()]) == 0

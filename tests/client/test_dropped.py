@@ -12,19 +12,21 @@ from tests.client.conftest import SPEC, wait_until
 
 
 def count_arena_mappings():
-    return Path("/proc/self/maps").read_text().count("kvferry-arena")
+    """Count the mappings that are still in use. The kernel may list one in several parts, of which the first has offset 0."""
+    gc.collect()
+    lines = Path("/proc/self/maps").read_text().splitlines()
+    return sum("kvferry-arena" in line and int(line.split()[2], 16) == 0 for line in lines)
 
 
 def test_dropped_mooncake_store_ends_its_session_and_leaves_its_values(open_mooncake):
     reader = open_mooncake()
-    gc.collect()
-    num_mappings = count_arena_mappings()
     store = MooncakeDistributedStore()
     assert store.setup() == 0
     assert store.put("key", b"value") == 0
     client = weakref.ref(store._client)
+    num_mappings = count_arena_mappings()
     del store
-    wait_until(lambda: client() is None and count_arena_mappings() <= num_mappings)
+    wait_until(lambda: count_arena_mappings() < num_mappings and client() is None)
     assert reader.get("key") == b"value"
 
 

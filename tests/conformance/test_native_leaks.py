@@ -58,6 +58,7 @@ def test_ended_links_need_no_garbage_collection_to_free_their_descriptors():
     endpoint.close()
 
 
+@pytest.mark.extended
 def test_ten_thousand_batches(make_pair: MakePair) -> None:
     pair = make_pair()
     pair.target.open(1)

@@ -627,7 +627,9 @@ async def test_a_pair_whose_handoffs_all_fail_is_degraded_until_it_is_retried(mo
         assert (await router.ask()).json()["text"] == ANSWER
         assert router.prefill[0].computed == 8
         router.decode[0].loses = False
-        router.cluster.router.cluster.clock.now = lambda: time.monotonic() + 31
+        cluster = router.cluster.router.cluster
+        cluster.clock.now = lambda: time.monotonic() + 31
+        cluster.suspensions._topic._now = cluster.clock.now
         await router.until(lambda body: body["whole"])
         await router.ask()
         assert router.decode[0].fetched == 1

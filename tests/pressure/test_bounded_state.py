@@ -84,12 +84,14 @@ def list_growing(before, after):
 async def test_a_router_keeps_nothing_beyond_its_histories(tmp_path, monkeypatch):
     for name, value in {
         "admin.requests._MAX_REQUESTS": 2,
+        "admin.requests._MAX_UNSHARED": 2,
+        "backends.proxy.prefixes.recent_blocks._RECENT_SECONDS": 1e-6,
         "admin.series._MAX_WINDOW_SECONDS": 5,
         "scheduling.estimates.fits._BATCH_SIZE": 1,
         "admin.latency._BIN_RATIO": 1e9,
         "scheduling.estimates.fits._NUM_KEPT": 2,
         "backends.proxy.backend.RoutingHistory": partial(RoutingHistory, 100),
-        "backends.proxy.miss_tracking.PromptMemory": partial(PromptMemory, 100),
+        "misses.history.PromptMemory": partial(PromptMemory, 100),
         "backends.proxy.prefixes.tokenizing.KnownPrompts": partial(KnownPrompts, 200_000),
         "backends.proxy.prefixes.known_prompts._MAX_SEEN_PROMPTS": 4,
         "backends.proxy.prefixes.finder._TOKENIZE_SECONDS": 30,

@@ -82,10 +82,10 @@ def test_invariants_hold_in_rare_races(scenario):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("shard", [0, *(pytest.param(shard, marks=pytest.mark.extended) for shard in range(1, 8))])
+@pytest.mark.parametrize("shard", [0, *(pytest.param(shard, marks=pytest.mark.extended) for shard in range(1, 16))])
 @pytest.mark.parametrize("scenario", ["random", "direct"])
 def test_invariants_hold_in_many_plans(scenario, shard, run_seed):
-    require_invariants(scenario, range(1000 + 400 * run_seed, 1400 + 400 * run_seed)[shard::8])
+    require_invariants(scenario, range(1000 + 400 * run_seed, 1400 + 400 * run_seed)[shard::16])
 
 
 @pytest.mark.slow

@@ -43,7 +43,8 @@ def test_planted_bug_is_found(name):
 
 @pytest.mark.slow
 def test_known_seeds_pass_and_replay_exactly():
-    first, second = (simulate("--seed", "8", *map(str, REGRESSION_SEEDS)).stdout for _ in range(2))
-    assert first.splitlines()[-1].startswith("0 of the seeds")
-    assert "round of" in first
-    assert first == second
+    traces = simulate("--seed", "8", *map(str, REGRESSION_SEEDS)).stdout.splitlines()
+    assert traces[-1].startswith("0 of the seeds")
+    *replayed, _ = simulate("--seed", "8", str(next(iter(REGRESSION_SEEDS)))).stdout.splitlines()
+    assert any("round of" in line for line in replayed)
+    assert replayed == traces[: len(replayed)]

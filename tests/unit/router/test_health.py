@@ -7,12 +7,15 @@ from kvferry.clock import ManualClock
 from kvferry.router.admin.health import HealthTracker
 from kvferry.router.fleet.instances import Instance
 from kvferry.router.fleet.registry import Registry
+from kvferry.router.shared.state import SharedState
 from kvferry.types import Role
 
 
 def test_an_instance_is_gone_until_another_sidecar_announces_its_url():
-    registry, events = Registry(), SimpleNamespace(add=lambda *_: None)
-    tracker = HealthTracker(SimpleNamespace(registry=registry, clock=ManualClock(), directory_error=None), events)
+    registry, events = Registry(), SimpleNamespace(add=lambda *_, **__: None, has_subject=lambda _: False)
+    clock = ManualClock()
+    cluster = SimpleNamespace(registry=registry, clock=clock, directory_error=None, shared=SharedState(clock))
+    tracker = HealthTracker(cluster, events)
 
     def announce(*names):
         nodes = [build_announcement(name, Role.DECODE, "http://host", "host:1") for name in names]

@@ -20,7 +20,7 @@ def test_sglang_is_imported_only_in_compat_and_only_by_checked_names():
         needs.MANAGED_SIDECAR,
         needs.ROUTED_EXPERTS,
     )
-    groups += needs.AUDIT, needs.STATES, needs.EXTRA_POOLS, needs.PIPELINE
+    groups += needs.AUDIT, needs.STATES, needs.EXTRA_POOLS, needs.PIPELINE, needs.CACHE_FEED, needs.ROOM
     checked = [need.name for group in groups for need in group]
     imports = [
         (path, node.module, alias.name)
