@@ -63,11 +63,13 @@ class Savings:
         self._speeds: dict[str, list[float]] = defaultdict(list)  # Likewise, by model.
         self._last_totals: dict[str, int] = {}  # By reporter.
         self._exported: dict[tuple[str, ...], float] = {}  # By metric and labels.
+        self._has_new_misses = False
 
     def add_miss(self, model: str, miss: Miss) -> None:
         """Count tokens that one of this router's requests had to compute."""
         add_totals(self._own_misses.setdefault(model, {}), {(REQUEST_MISS, str(miss.cause)): miss.num_tokens})
         self._misses.put(self._shared.router_id, self._own_misses)
+        self._has_new_misses = True
 
     def update(self, members: Sequence[Member]) -> None:
         """Add what the instances have counted since the last call, and update the metrics."""
@@ -93,6 +95,7 @@ class Savings:
         """Add those counters and all routers' misses to the totals, and update the metrics. It yields between short steps."""
         readings = [*self._readings.values(), *self._read_request_misses()]
         self._readings.clear()
+        self._has_new_misses = False
         ledger = self._get_ledger()
         progress = ledger.count_progress()
         for number, reading in enumerate(readings, 1):
@@ -118,6 +121,8 @@ class Savings:
             gauge.labels(f"{each.size_factor:g}").set(each.hit_ratio)
 
     def describe(self, members: Sequence[Member], *, is_admin: bool) -> pb.GetSavingsResponse:
+        if self._has_new_misses:
+            list(self.add_readings())
         predictions, store_bytes = _predict(members)
         totals = ModelTotals()
         for each in self._get_ledger().models.values():
