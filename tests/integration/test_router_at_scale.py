@@ -73,7 +73,9 @@ async def world() -> AsyncIterator[World]:
 
 
 def list_node_lines(text: str) -> list[str]:
-    return sorted(line for line in text.splitlines() if 'node="' in line and "_created{" not in line and "feature_off" not in line)
+    return sorted(
+        line for line in text.splitlines() if 'node="' in line and "_created{" not in line and "feature_off" not in line
+    )
 
 
 async def test_a_scrape_and_a_listing_call_each_sidecar_once(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
