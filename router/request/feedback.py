@@ -25,11 +25,13 @@ class Feedback:
 
     Attributes:
         num_outputs: Output tokens so far. Each event of a stream counts as one, until the engine reports its usage.
+        is_holding_output: The decode instance's output waits in the router, so that instance is not the cause of a pause.
     """
 
     def __init__(self, flight: Flight | None, now: Callable[[], float]) -> None:
         self.flight = flight
         self.num_outputs = 0
+        self.is_holding_output = False
         self._now = now
         self._has_token = False
 
@@ -43,7 +45,7 @@ class Feedback:
             return None
         if flight.holds_prefill and name == flight.pair.prefill.name:
             return steps.Part.PREFILL
-        return steps.Part.DECODE if name == flight.pair.decode.name else None
+        return steps.Part.DECODE if name == flight.pair.decode.name and not self.is_holding_output else None
 
     def note_event(self, event: steps.Event, output: object, cached_tokens: int | None, report: HandoffReport | None) -> None:
         if (flight := self.flight) is None:

@@ -366,7 +366,9 @@ class VllmAttempt(ProxyAttempt[Monitor]):
         if self._is_prefilling:
             has_final_usage = b'"usage"' in output and (last or ends_generation(self._call.path, output))
             if has_final_usage or has_cache_counts(output):
+                self._feedback.is_holding_output = True
                 await wait_for_event(self._prefilled, _USAGE_WAIT_SECONDS)
+                self._feedback.is_holding_output = False
                 self._is_prefilling = False
         elif not self._has_output:
             self._held = None  # Output that starts after prefill has finished shows that decode has dealt with the KV.

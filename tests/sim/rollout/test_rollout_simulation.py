@@ -34,6 +34,7 @@ def test_invariants_hold_in_random_plans(first):
         pytest.param(1464, id="a failover precedes the news of a weight update"),
         pytest.param(2941, id="an instance leaves while a failover waits for its KV"),
         pytest.param(5223, id="a silent event arrives during a move"),
+        pytest.param(7633, id="an instance exits while its last event waits for the prefill's usage"),
     ],
 )
 def test_invariants_hold_in_rare_plans(seed):
