@@ -76,7 +76,8 @@ def describe_cluster(
     described: Sequence[pb.Instance] = (),
 ) -> pb.GetClusterResponse:
     """Return the links and warnings. ``notices`` are additional warnings about the whole cluster."""
-    registry, instances = cluster.registry, describe_instances(members, health, with_gone=True, described=described)
+    registry = cluster.registry
+    instances = describe_instances(members, health, with_gone=True, described=described)
     links = _describe_links(registry, members)
     problems = [
         (get_severity(each.state), each.name, describe_state(each.name, each.state, each.cause))

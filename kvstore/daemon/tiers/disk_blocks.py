@@ -283,7 +283,7 @@ class DiskBlocks:
         return num_removed
 
     async def drop_erased(self, records: Sequence[Record]) -> None:
-        """Remove dead records. A block that has been stored again since is written anew."""
+        """Remove dead records. A block that has been stored again since is rewritten."""
         self._forget_erased(records)
         await self._update(lambda: None)
 

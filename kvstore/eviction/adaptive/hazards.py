@@ -111,7 +111,8 @@ class ReuseModel:
         """Return the expected hits per second of keeping a block of each class that was released at each time."""
         self.refit(now)
         fractions, whole = np.modf(np.interp(now - times, _EDGES[:-1], _BINS))
-        cells, flat = classes * _NUM_BINS + whole.astype(np.intp), self.values.ravel()
+        cells = classes * _NUM_BINS + whole.astype(np.intp)
+        flat = self.values.ravel()
         values: Floats = flat[cells] * (1 - fractions) + flat[cells + (fractions > 0)] * fractions
         return values
 

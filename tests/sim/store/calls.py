@@ -105,7 +105,8 @@ class Calls:
                 self._world.log(f"{method.method} of {chain}: {error}")
 
     async def _put_chain(self, tenant, chain):
-        memory, cache = tenant.host.memory, as_cache(fill_blocks(chain.tags))
+        memory = tenant.host.memory
+        cache = as_cache(fill_blocks(chain.tags))
         memory.begin(chain.tags, writes=True)
         putting = tenant.client.put_blocks([str(tag) for tag in chain.tags], cache, **self._draw_options())
         if await self._call(f"put {chain}", putting) is not None:

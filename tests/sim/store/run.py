@@ -127,14 +127,16 @@ class Run:
     @contextmanager
     def _capturing_logs(self):
         """Trace the product's log, in which a traceback is a violation."""
-        handler, logger = logging.Handler(), logging.getLogger("kvferry")
+        handler = logging.Handler()
+        logger = logging.getLogger("kvferry")
         handler.emit = lambda record: (
             self.violate(f"internal error: {record.getMessage()}", record.exc_info[1])
             if record.exc_info
             else self.log(record.getMessage())
         )
         before = logger.handlers, logger.propagate, logger.level
-        logger.handlers, logger.propagate = [handler], False
+        logger.handlers = [handler]
+        logger.propagate = False
         logger.setLevel(logging.INFO if self._is_traced else logging.ERROR)
         try:
             yield

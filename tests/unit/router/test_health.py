@@ -12,7 +12,8 @@ from kvferry.types import Role
 
 
 def test_an_instance_is_gone_until_another_sidecar_announces_its_url():
-    registry, events = Registry(), SimpleNamespace(add=lambda *_, **__: None, has_subject=lambda _: False)
+    registry = Registry()
+    events = SimpleNamespace(add=lambda *_, **__: None, has_subject=lambda _: False)
     clock = ManualClock()
     cluster = SimpleNamespace(registry=registry, clock=clock, directory_error=None, shared=SharedState(clock))
     tracker = HealthTracker(cluster, events)
