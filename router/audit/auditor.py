@@ -66,6 +66,7 @@ class Audit:
     Attributes:
         served: Its KV on the prefill instance, if it had one, and then on the instance that decoded.
         num_computed: The tokens that were computed for the audit.
+        earlier: The sketches of earlier requests, whose KV this one may have loaded from a store.
     """
 
     tenant: str
@@ -73,6 +74,7 @@ class Audit:
     verdict: Verdict = field(default_factory=lambda: Verdict(Outcome.UNTESTED))
     finding: Finding | None = None
     num_computed: int = 0
+    earlier: list[Sketch] = field(default_factory=list)
 
 
 class Auditor:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import base64
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import StrEnum
 from typing import Any
 
@@ -106,6 +106,12 @@ class Verdict:
     Attributes:
         first: The wrong page that is most likely to have caused the others.
         num_wrong: Number of wrong pages, with each head counted separately.
+        num_exact: Number of pages that were compared bit for bit with their source.
+        num_recomputed: Number of pages that were compared with a recomputation.
+        min_block_fault: The smallest relative error in all layers of one block that the recomputation would have shown.
+        min_page_fault: The same for one head of the noisiest layer.
+        min_scale_fault: The same for a factor on all keys or all values.
+        skipped: What was not compared.
     """
 
     outcome: Outcome
@@ -113,6 +119,41 @@ class Verdict:
     reason: str = ""
     first: WrongPage | None = None
     num_wrong: int = 0
+    num_exact: int = 0
+    num_recomputed: int = 0
+    min_block_fault: float = 0.0
+    min_page_fault: float = 0.0
+    min_scale_fault: float = 0.0
+    skipped: tuple[str, ...] = ()
+
+    def describe_coverage(self) -> str:
+        """Say what was compared, and how small a fault would have been seen."""
+        clauses = []
+        if self.num_exact:
+            clauses.append(f"{self.num_exact:,} pages compared bit for bit")
+        if self.num_recomputed:
+            limits = f"{self.min_block_fault:.1%} in a block, {self.min_page_fault:.0%} in one head"
+            clauses.append(f"{self.num_recomputed:,} pages recomputed (resolves {limits}, {self.min_scale_fault:.1%} in scale)")
+        if self.skipped:
+            clauses.append(f"not compared: {', '.join(self.skipped)}")
+        return "; ".join(clauses)
+
+
+def combine_verdicts(verdicts: Sequence[Verdict]) -> Verdict:
+    """Return the first verdict with the worst outcome, with the pages of all and the sensitivity of the least sensitive."""
+    if not verdicts:
+        return Verdict(Outcome.UNTESTED, reason="nothing was compared")
+    severities = (Outcome.RIGHT, Outcome.UNTESTED, Outcome.WRONG)
+    return replace(
+        max(verdicts, key=lambda each: severities.index(each.outcome)),
+        max_error=max(each.max_error for each in verdicts),
+        num_exact=sum(each.num_exact for each in verdicts),
+        num_recomputed=sum(each.num_recomputed for each in verdicts),
+        min_block_fault=max(each.min_block_fault for each in verdicts),
+        min_page_fault=max(each.min_page_fault for each in verdicts),
+        min_scale_fault=max(each.min_scale_fault for each in verdicts),
+        skipped=tuple(dict.fromkeys(what for each in verdicts for what in each.skipped)),
+    )
 
 
 def measure_max_error(sketch: Sequence[Part], reference: Sequence[Part]) -> float | None:
