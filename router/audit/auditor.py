@@ -66,7 +66,8 @@ class Audit:
     Attributes:
         served: Its KV on the prefill instance, if it had one, and then on the instance that decoded.
         num_computed: The tokens that were computed for the audit.
-        earlier: The sketches of earlier requests, whose KV this one may have loaded from a store.
+        earlier: The sketches of all requests that can have stored the KV which this one loaded, if those are known.
+        reference: The instance that recomputes the prompt if none of ``served`` can.
     """
 
     tenant: str
@@ -75,6 +76,7 @@ class Audit:
     finding: Finding | None = None
     num_computed: int = 0
     earlier: list[Sketch] = field(default_factory=list)
+    reference: Target | None = None
 
 
 class Auditor:
