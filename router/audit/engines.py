@@ -8,8 +8,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-from kvferry.common.protocol.audits import PARAM, Action, Order, Sketch
-from kvferry.errors import DeadlineExceededError, ProtocolError, Where
+from kvferry.common.protocol.audits import PARAM, Action, Order, Sketch, join_replies
+from kvferry.errors import DeadlineExceededError, KvferryError, ProtocolError, Where
 from kvferry.router.backends.proxy.bodies import parse, write
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
 from kvferry.router.backends.proxy.ranks import RANK_HEADER
@@ -21,6 +21,10 @@ from kvferry.router.fleet.lag import running_timeout
 __all__ = ["CALL_SECONDS", "Target", "build_body"]
 
 CALL_SECONDS = 120.0
+
+_MIN_POLL_SECONDS = 0.02
+_MAX_POLL_SECONDS = 1.0
+_FULL_REPLY_BYTES = 1 << 19  # After a shorter reply, the ranks have yet to produce the rest.
 
 # SGLang's health checks use this name. A decode instance then skips the hand-off, and connects to nothing.
 _NO_PREFILL_HOST = "2.2.2.2"
@@ -63,17 +67,35 @@ class Target:
         return order.id
 
     async def collect(self, id_: str) -> Sketch:
-        # vLLM's ranks may report a sketch one step late, so this request takes two.
-        response = await self._send(Order(Action.COLLECT, id_), (0,), "", 2)
+        """Take a sketch, and wait for it if the ranks are still reading the KV."""
         try:
-            return await asyncio.to_thread(self._read_sketch, response)
+            async with running_timeout(CALL_SECONDS):
+                replies = await self._fetch_replies(Order(Action.COLLECT, id_))
+            return await asyncio.to_thread(join_replies, replies)
+        except KvferryError:
+            raise
+        except TimeoutError:
+            raise DeadlineExceededError("an audit's request timed out", where=Where(peer=self.name)) from None
         except (ValueError, LookupError, TypeError):
             why = "the engine needs a current kvferry, and the router's KVFERRY_AUDIT_KEY or KVFERRY_ADMIN_KEY in its environment"
             raise ProtocolError(f"{self.name} ignored the audit", why=why) from None
 
-    def _read_sketch(self, response: bytes) -> Sketch:
+    async def _fetch_replies(self, order: Order) -> list[dict[str, Any]]:
+        replies = []
+        pause = _MIN_POLL_SECONDS
+        while True:
+            # vLLM's ranks may report a sketch one step late, so this request takes two.
+            response = await self._send(order, (0,), "", 2)
+            replies.append(await asyncio.to_thread(self._read_reply, response))
+            if not replies[-1].get("has_more"):
+                return replies
+            if len(response) < _FULL_REPLY_BYTES:
+                await asyncio.sleep(pause)
+                pause = min(2 * pause, _MAX_POLL_SECONDS)
+
+    def _read_reply(self, response: bytes) -> dict[str, Any]:
         body = parse(response)
-        return Sketch.decode(body["meta_info"][PARAM][0] if self.is_sglang else body["kv_transfer_params"][PARAM])
+        return dict(body["meta_info"][PARAM][0] if self.is_sglang else body["kv_transfer_params"][PARAM])
 
     async def _send(self, order: Order, tokens: Sequence[int], salt: str, max_tokens: int) -> bytes:
         client = self.monitor.client

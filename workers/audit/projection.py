@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import hashlib
-import random
 import zlib
 from array import array
 from collections.abc import Callable, Sequence
@@ -13,6 +12,7 @@ import numpy as np
 import torch
 
 from kvferry.common.protocol.sketches import NUM_PROJECTIONS, Floats
+from kvferry.workers.audit.device import upload
 
 __all__ = ["SCALED_LATENT_BYTES", "choose_blocks", "decode_scaled_latent", "derive_seed", "project", "project_blocks"]
 
@@ -28,13 +28,18 @@ def derive_seed(tokens: Sequence[int]) -> int:
     return zlib.crc32(array("q", tokens))
 
 
+@lru_cache(maxsize=16)
 def choose_blocks(positions: range, seed: int) -> tuple[int, ...]:
     """Return the blocks to sketch: all of a short prompt, and otherwise both ends and a sample of the rest."""
     if len(positions) <= _MAX_BLOCKS:
         return tuple(positions)
-    edge, draw = _NUM_EDGE_BLOCKS, random.Random(seed).random
-    middle = sorted(positions[edge:-edge], key=lambda _: draw())[: _MAX_BLOCKS - 2 * edge]
-    return (*positions[:edge], *sorted(middle), *positions[-edge:])
+    edge = _NUM_EDGE_BLOCKS
+    middle = positions[edge:-edge]
+    num_chosen = _MAX_BLOCKS - 2 * edge
+    # These are the numbers of `random.Random(seed)`, with which all releases choose the same blocks.
+    draws = np.random.RandomState([seed & 0xFFFFFFFF]).random_sample(len(middle))
+    chosen = np.sort(np.argpartition(draws, num_chosen)[:num_chosen]).tolist()
+    return (*positions[:edge], *(middle[index] for index in chosen), *positions[-edge:])
 
 
 def decode_scaled_latent(rows: torch.Tensor) -> torch.Tensor:
@@ -57,14 +62,16 @@ def project(pages: torch.Tensor) -> torch.Tensor:
     This is a count sketch: each element is added to one of the projections with a random sign. It preserves distances as well as
     a dense random matrix does, and needs no matrix product.
     """
-    pages = torch.nn.functional.pad(pages.float(), (0, -pages.shape[-1] % NUM_PROJECTIONS))
-    signed = pages * torch.from_numpy(_draw_signs(pages.shape[-1])).to(pages.device)
+    pages = pages.float()
+    if num_missing := -pages.shape[-1] % NUM_PROJECTIONS:
+        pages = torch.nn.functional.pad(pages, (0, num_missing))
+    signed = pages * _draw_signs(pages.shape[-1], pages.device)
     projections = torch.unflatten(signed, -1, (-1, NUM_PROJECTIONS)).sum(-2)
     return torch.cat((projections, torch.linalg.vector_norm(pages, dim=-1, keepdim=True)), -1)
 
 
 @lru_cache(maxsize=16)
-def _draw_signs(count: int) -> np.ndarray:
+def _draw_signs(count: int, device: torch.device) -> torch.Tensor:
     """Return signs that are the same on all hosts and in all versions."""
     bits = np.unpackbits(np.frombuffer(hashlib.shake_128(b"kvferry sketch").digest(count // 8), np.uint8))
-    return bits.astype(np.int8) * np.int8(2) - np.int8(1)
+    return upload(bits.astype(np.int8) * np.int8(2) - np.int8(1), device)

@@ -1,17 +1,22 @@
 """The messages of a KV audit, which travel in a router's requests to an engine's HTTP API and in its responses. Pure.
 
-The router adds an order to a request, and the engine sketches that prompt's KV and keeps the sketch. A second, tiny request
-collects it. The served request's response is therefore unchanged.
+The router adds an order to a request, and the engine sketches that prompt's KV and keeps the sketch. Further, tiny requests
+collect it. The served request's response is therefore unchanged.
+
+In version 1, one reply has the whole sketch. Version 2 adds digests, and sends the bulk as *records*: JSON texts that the ranks have
+encoded, of which each reply has a few. An engine answers in the order's version, or in version 1 if it knows no other.
 """
 
 from __future__ import annotations
 
 import hmac
-from collections.abc import Mapping
+import json
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from enum import StrEnum
 from typing import Any
 
+from kvferry.common.protocol.page_digests import Digests, decode_integers
 from kvferry.common.protocol.sketches import Part
 
 __all__ = ["KEY_VARIABLE", "PARAM", "Action", "Engine", "Order", "Sketch", "choose_key"]
@@ -20,6 +25,8 @@ PARAM = "kvferry_audit"
 """The key in vLLM's ``kv_transfer_params``, and in SGLang's ``custom_params`` and ``meta_info``."""
 
 KEY_VARIABLE = "KVFERRY_AUDIT_KEY"
+VERSION = 2
+HANDOFF = "hand-off"
 
 
 class Action(StrEnum):
@@ -34,7 +41,7 @@ class Action(StrEnum):
     EVICT = "evict"
     """Evict the prompt from vLLM's prefix cache, without computing it."""
     COLLECT = "collect"
-    """Return a sketch, and forget it."""
+    """Return the next share of a sketch, and forget that."""
 
     @property
     def is_sketched(self) -> bool:
@@ -51,17 +58,23 @@ class Order:
 
     action: Action
     id: str
+    version: int = 1
+
+    @property
+    def wants_digests(self) -> bool:
+        return self.version >= 2
 
     def encode(self, key: str) -> dict[str, Any]:
-        """Return a JSON object that is signed with the audit key."""
-        return {"action": self.action.value, "id": self.id, "signature": self._sign(key)}
+        """Return a JSON object that is signed with the audit key. Engines of version 1 must accept the signature."""
+        return {"action": self.action.value, "id": self.id, "version": self.version, "signature": self._sign(key)}
 
     @staticmethod
     def decode(fields: object, key: str) -> Order | None:
         """Return None unless ``fields`` is an order that is signed with ``key``. An empty key accepts nothing."""
         match fields:
             case {"action": str(action), "id": str(id_), "signature": str(signature)} if key and action in tuple(Action):
-                order = Order(Action(action), id_)
+                version = fields.get("version")
+                order = Order(Action(action), id_, version if type(version) is int else 1)
                 return order if hmac.compare_digest(ascii(signature), ascii(order._sign(key))) else None
             case _:
                 return None
@@ -100,11 +113,17 @@ class Sketch:
     """A prompt's KV on one instance, and how it got there.
 
     Attributes:
-        obstacle: Why there are no ``parts``, if there are none.
+        obstacle: Why there are neither ``parts`` nor ``digests``, if so.
         weights: Identifies the weights and the adapter that served the prompt.
         num_cached: Number of leading tokens that were in the engine's own cache.
         num_loaded: Number of tokens after those that came from ``source``, which is "hand-off" or "store".
         wait_seconds: Time from the request's arrival until the engine had that KV.
+        output_tokens: The first output token, and later ones if ``digests`` include the KV of those before them.
+        is_first_token_received: Whether the first output token came with the hand-off.
+        transfer_id: The same on both sides of a hand-off, if it is known.
+        is_repeated: Whether some of the KV was computed twice, so that a copy may be of the other computation.
+        num_draft_tokens: The tokens that a drafter proposes in each step.
+        skipped: The KV that ``parts`` leave out.
     """
 
     engine: Engine
@@ -116,6 +135,13 @@ class Sketch:
     source: str = ""
     wait_seconds: float = 0.0
     parts: tuple[Part, ...] = ()
+    digests: tuple[Digests, ...] = ()
+    output_tokens: tuple[int, ...] = ()
+    is_first_token_received: bool = False
+    transfer_id: str = ""
+    is_repeated: bool = False
+    num_draft_tokens: int = 0
+    skipped: tuple[str, ...] = ()
 
     def find_source(self, token: int) -> str:
         """Return where a token's KV came from. A computed token depends on the last KV that was reused."""
@@ -124,8 +150,14 @@ class Sketch:
         return "engine cache" if self.num_cached else "computation"
 
     def encode(self) -> dict[str, Any]:
-        fields = asdict(replace(self, tokens=(), parts=()))
-        return fields | {"tokens": list(self.tokens), "parts": [part.encode() for part in self.parts]}
+        fields = asdict(replace(self, tokens=(), parts=(), digests=(), output_tokens=()))
+        return fields | {
+            "tokens": list(self.tokens),
+            "parts": [part.encode() for part in self.parts],
+            "digests": [each.encode() for each in self.digests],
+            "output_tokens": list(self.output_tokens),
+            "skipped": list(self.skipped),
+        }
 
     @staticmethod
     def decode(fields: Mapping[str, Any]) -> Sketch:
@@ -143,4 +175,35 @@ class Sketch:
             str(fields["source"]),
             float(fields["wait_seconds"]),
             tuple(map(Part.decode, fields["parts"])),
+            tuple(map(Digests.decode, fields.get("digests", ()))),
+            tuple(map(int, fields.get("output_tokens", ()))),
+            bool(fields.get("is_first_token_received")),
+            str(fields.get("transfer_id", "")),
+            bool(fields.get("is_repeated")),
+            int(fields.get("num_draft_tokens", 0)),
+            tuple(map(str, fields.get("skipped", ()))),
         )
+
+
+def encode_record(result: Part | Digests) -> str:
+    return json.dumps({"part" if isinstance(result, Part) else "digests": result.encode()}, separators=(",", ":"))
+
+
+def join_replies(replies: Sequence[Mapping[str, Any]]) -> Sketch:
+    """Return the sketch in an engine's replies, of any version. Raises ValueError, KeyError or TypeError."""
+    sketch = Sketch.decode(replies[-1])
+    tokens = list(sketch.tokens)
+    parts = list(sketch.parts)
+    digests = list(sketch.digests)
+    for reply in replies:
+        for record in map(json.loads, reply.get("records", ())):
+            if "tokens" in record:
+                tokens += decode_integers(record["tokens"]).tolist()
+            elif "part" in record:
+                parts.append(Part.decode(record["part"]))
+            elif "digests" in record:
+                digests.append(Digests.decode(record["digests"]))
+    if sketch.obstacle:
+        return replace(sketch, tokens=tuple(tokens))
+    parts.sort(key=lambda part: part.rank)
+    return replace(sketch, tokens=tuple(tokens), parts=tuple(parts), digests=tuple(digests))

@@ -1,0 +1,49 @@
+"""Answers the requests that collect a sketch. Each reply has a bounded share of it, because a scheduler builds it within a step."""
+
+from __future__ import annotations
+
+import json
+from collections import deque
+from collections.abc import Sequence
+from typing import Any
+
+import numpy as np
+
+from kvferry.common.protocol.audits import Order, Sketch
+from kvferry.common.protocol.page_digests import encode_integers
+
+_REPLY_BYTES = 1 << 20
+_REPLY_TOKENS = 1 << 14
+
+
+def take_records(records: deque[str], order: Order, num_ranks: int = 1) -> list[str]:
+    """Remove the records for one reply, to which ``num_ranks`` such queues contribute."""
+    taken = []
+    num_left = _REPLY_BYTES // num_ranks
+    while records and (num_left > 0 or not order.wants_digests):
+        taken.append(records.popleft())
+        num_left -= len(taken[-1])
+    return taken
+
+
+class Reply:
+    """The replies for one sketch, whose prompt has ``tokens``."""
+
+    def __init__(self, tokens: Sequence[int] = ()) -> None:
+        self._tokens = tokens
+        self._num_sent = 0
+
+    def encode(self, order: Order, header: Sketch, records: Sequence[str], has_more: bool) -> dict[str, Any]:
+        """Return the next reply. ``header`` has no tokens, parts or digests. Only the last reply lacks the key ``has_more``."""
+        fields = header.encode()
+        if not order.wants_digests:
+            parts = [each["part"] for each in map(json.loads, records) if "part" in each]
+            return fields | {"tokens": list(self._tokens), "parts": parts}
+        tokens = self._tokens[self._num_sent : self._num_sent + _REPLY_TOKENS]
+        self._num_sent += len(tokens)
+        fields["records"] = list(records)
+        if tokens:
+            fields["records"].append(json.dumps({"tokens": encode_integers(np.array(tokens, np.int64))}))
+        if has_more or self._num_sent < len(self._tokens):
+            fields["has_more"] = True
+        return fields
