@@ -1,5 +1,6 @@
 """Runs ``kvferry verify`` and single audits against a router."""
 
+import hashlib
 import json
 import os
 import subprocess
@@ -9,8 +10,12 @@ from pathlib import Path
 
 import httpx
 
+from tests import healthy_fleets
+
 ADMIN_KEY = "an-admin-key-for-audits"
-CHECKS = ("hand-off", "speed", "memory", "disk", "peer", "object", "load")
+AUDIT_KEY = hashlib.sha256(ADMIN_KEY.encode()).hexdigest()  # A router with only that admin key uses it too.
+CONTINUATIONS = ("turn", "move", "failover")
+CHECKS = ("hand-off", "speed", "memory", "disk", "peer", "object", "load", *CONTINUATIONS)
 PLACE = ("instance", "rank", "layer", "block", "source")
 
 
@@ -31,13 +36,21 @@ def verify(url, *flags):
 
 
 def check_passes(url, checks, *flags):
-    """Require that exactly these checks run and pass, and that no block of theirs stays in a store. Return the report."""
+    """Require that these checks pass, that no others but CONTINUATIONS run, and that no block stays stored. Return the report."""
     status, rows, report = verify(url, *flags)
     slow = [row for row in rows.get("speed", ()) if row["outcome"] == "slow"]  # That depends on the machine's load.
     outcomes = {check: {"right" if row in slow else row["outcome"] for row in each} for check, each in rows.items()}
+    checks = {*checks, *rows.keys() & CONTINUATIONS}
     assert (outcomes, status) == ({check: {"right"} for check in checks}, int(bool(slow)))
     assert not [each for each in call(url, "ListPrefixes")["prefixes"] if each["tenant"].startswith("kvferry-verify")]
     return report
+
+
+def verify_fleet(url):
+    """With ``--verify-fleets``, require that the whole command exits with 0, and end the test."""
+    if healthy_fleets.IS_ON:
+        assert verify(url)[0] == 0
+        raise healthy_fleets.FleetVerifiedError
 
 
 def select(*checks):

@@ -6,12 +6,14 @@ import string
 
 import httpx
 
+from tests import healthy_fleets
 from tests.fakes.vllm import free_port, router_process
 from tests.integration.daemons import Daemon, eventually
 from tests.vllm.conftest import PYTHON
 from tests.vllm.engines import POOL_BYTES
 from tests.vllm.fleet import Server, expected_tokens, make_prompts
 from tests.vllm.servers import minimal_config, ready, serving
+from tests.vllm.verifying import verify_fleet
 
 LENGTHS = (2, 32, 33, 128, 129, 200, 300)
 AS_ON_GPU = {
@@ -53,7 +55,9 @@ class Deployment:
         """Start a vLLM with its sidecar, which announces it if ``name`` is a role, with or without a number."""
         port = free_port()
         role = name.rstrip(string.digits)
-        announced = (f"--role={role}", f"--engine-url={port}") if role in ("prefill", "decode") else ()
+        if healthy_fleets.IS_ON and name in ("first", "second"):  # The router must know their stores.
+            role = "both"
+        announced = (f"--role={role}", f"--engine-url={port}") if role in ("prefill", "decode", "both") else ()
         sidecar = Daemon(
             name, self.folder, self.target, "--verify=full", "--store-bytes=16MiB", *announced, pool_bytes=POOL_BYTES
         )
@@ -83,6 +87,7 @@ class Deployment:
     async def start_pair(self, model, prefill_flags, decode_flags, prefill_python=PYTHON):
         pair = await self.start("prefill", model, prefill_flags, prefill_python), await self.start("decode", model, decode_flags)
         await ready([instance.url for instance in pair])
+        await verify_fleet([pair[0].url], [pair[1].url], directory=self.target, has_stores=True)
         return pair
 
     async def start_router(self, decode, *flags):

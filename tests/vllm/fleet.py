@@ -21,6 +21,7 @@ from tests.integration.daemons import Daemon, directory_server, eventually
 from tests.tiny_models import VOCAB_SIZE, tiny_llama
 from tests.vllm.engines import POOL_BYTES
 from tests.vllm.servers import fetched, list_logs, minimal_config, ready, serving
+from tests.vllm.verifying import verify_fleet
 
 NUM_OUTPUT_TOKENS = 8
 _GREEDY = {"model": "tiny", "max_tokens": NUM_OUTPUT_TOKENS, "temperature": 0, "ignore_eos": True, "return_token_ids": True}
@@ -205,5 +206,6 @@ async def start_fleet(folder):
             )
             servers[name] = Server(http, log, sidecar)
         await ready(list(urls.values()))
+        await verify_fleet([urls["prefill"]], [urls["decode"]])
         router = await stack.enter_async_context(router_process([urls["prefill"]], [urls["decode"]]))
         yield Fleet(old, new, Server(router), **servers, directory=directory)

@@ -20,6 +20,7 @@ from tests.vllm.conftest import IS_OFFICIAL, PYTHON
 from tests.vllm.dispatch_checks import DISPATCH_FLAGS, check_concurrent_dispatch
 from tests.vllm.feed_checks import check_late_router
 from tests.vllm.servers import fetched, get_pid, managed_config, ready, serving
+from tests.vllm.verifying import verify_fleet
 
 pytestmark = [
     pytest.mark.timeout(900),
@@ -150,12 +151,14 @@ async def check_queries_and_aborts(instance, first, second):
 
 @pytest.mark.vllm_ci
 @pytest.mark.skipif(not IS_OFFICIAL, reason="needs vLLM's V2 model runner")
+@pytest.mark.healthy_fleet
 async def test_requests_move_with_their_kv_from_several_api_servers(start):
     num_tokens = 150
     source = await start("source", DATA_PARALLEL, *DISPATCH_FLAGS)
     target = await start("target", *DISPATCH_FLAGS)
     await wait_for_servers(source, 2)
     await ready([target.url])
+    await verify_fleet([source.url], [source.url, target.url])
     await check_late_router(source.http, source.url)
     await check_concurrent_dispatch(source, target)
     num_received = await fetched(target.url, "kvferry_received_prompts")

@@ -24,6 +24,7 @@ from tests.vllm.conftest import PYTHON
 from tests.vllm.engines import POOL_BYTES
 from tests.vllm.fleet import edited_copy, make_prompts
 from tests.vllm.servers import fetched, get_pid, minimal_config, ready, serving
+from tests.vllm.verifying import verify_fleet
 
 pytestmark = [
     pytest.mark.timeout(900),
@@ -55,6 +56,8 @@ async def fleet(tmp_path_factory):
             server = serving(model, folder / f"{name}.serve.log", minimal_config(sidecar), *flags, module="tests.vllm.respawning")
             urls.append(await stack.enter_async_context(server))
         await ready(urls)
+        (folder / "api-key").write_text("test-key")
+        await verify_fleet(urls[:1], urls[1:], f"--engine-api-key-file={folder}/api-key")
         no_reuse = httpx.Limits(max_keepalive_connections=0)
         async with httpx.AsyncClient(timeout=300, trust_env=False, headers=KEY, limits=no_reuse) as http:
             yield SimpleNamespace(prefill=tuple(urls[:1]), decode=tuple(urls[1:]), http=http, expected=None)
@@ -143,6 +146,7 @@ async def test_the_peer_completes_the_requests_of_an_engine_that_goes_away(fleet
     assert await count_received(survivor) == received + len(requests)
 
 
+@pytest.mark.healthy_fleet
 async def test_an_operators_abort_is_passed_on(fleet):
     async with start_router(fleet, decode=fleet.decode[1:]) as router:
         body = {**GREEDY, "prompt": QUESTION, "max_tokens": 900, "stream": True}

@@ -18,6 +18,7 @@ from tests.vllm.conftest import HAS_CHECKSUMS
 from tests.vllm.deployment import AS_ON_GPU, Deployment, hand_off, wait_for_handoffs
 from tests.vllm.fleet import Server, expected_tokens, make_prompts
 from tests.vllm.servers import ready
+from tests.vllm.verifying import verify_fleet
 
 pytestmark = [
     pytest.mark.slow,
@@ -42,6 +43,7 @@ async def fleet(tmp_path_factory):
         target = await deployment.start("decode1", model, FLAGS)
         leaving = await deployment.start("decode2", model, FLAGS)
         await ready([unchecked.url, source.url, target.url, leaving.url])
+        await verify_fleet([source.url], [target.url, leaving.url])
         yield SimpleNamespace(
             deployment=deployment, model=model, unchecked=unchecked, source=source, target=target, leaving=leaving
         )
@@ -56,6 +58,7 @@ async def hand_off_concurrently(source, target, prompt, name):
     return tokens
 
 
+@pytest.mark.healthy_fleet
 async def test_handoffs_are_used_once_the_router_dispatches_concurrently(fleet):
     prompts = make_prompts("router", 7, 70)
     async with router_process([fleet.source.url], [fleet.target.url]) as http:

@@ -41,6 +41,7 @@ def list_paths(instance):
         pytest.param(lambda folder: tiny_llama(folder, head_dim=32), "-pp 2", "", id="stages"),
     ],
 )
+@pytest.mark.healthy_fleet
 async def test_tokens_equal_those_of_transformers(deployment, tmp_path, make_model, prefill_flags, decode_flags):
     model = make_model(tmp_path)
     pair = await deployment.start_pair(model, prefill_flags, decode_flags)
@@ -48,6 +49,7 @@ async def test_tokens_equal_those_of_transformers(deployment, tmp_path, make_mod
     assert [list_paths(instance) for instance in pair] == [{"nixl"}] * 2
 
 
+@pytest.mark.healthy_fleet
 async def test_unequal_tensor_parallelism_survives_restarts_and_weight_updates(deployment, tmp_path):
     """``auto`` finds that host memory has no dma-buf, and goes on to NIXL."""
     old, new = (tiny_llama(tmp_path / str(seed), seed, head_dim=32) for seed in range(2))

@@ -20,6 +20,7 @@ from tests.tiny_models import VOCAB_SIZE, tiny_llama
 from tests.vllm.conftest import PYTHON
 from tests.vllm.engines import POOL_BYTES
 from tests.vllm.servers import fetched, get_pid, minimal_config, ready, serving
+from tests.vllm.verifying import verify_fleet
 
 pytestmark = [
     pytest.mark.timeout(1800),
@@ -52,6 +53,7 @@ async def fleet(tmp_path_factory):
             server = serving(model, folder / f"{name}.serve.log", minimal_config(sidecar), module="tests.vllm.respawning")
             urls.append(await stack.enter_async_context(server))
         await ready(urls)
+        await verify_fleet(urls[:1], urls[1:])
         yield SimpleNamespace(prefill=tuple(urls[:1]), decode=tuple(urls[1:]), undisturbed={})
 
 
@@ -93,6 +95,7 @@ async def test_decode_is_killed_at_a_random_point(fleet, run_seed, number):
 
 
 @pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGSTOP], ids=["crashes", "hangs"])
+@pytest.mark.healthy_fleet
 async def test_engine_core_fails_behind_a_live_api_server(fleet, number):
     def fault(pid):
         [core] = [each for each in children(pid) if "EngineCore" in str(command_line(each))]

@@ -75,6 +75,7 @@ async def fleet(tmp_path_factory):
 
 
 @pytest.mark.skipif(IS_OFFICIAL, reason="needs vLLM's V1 model runner")
+@pytest.mark.healthy_fleet
 async def test_v1_model_runner_speculates_from_the_token(tmp_path):
     async with start_fleet(tmp_path, NGRAM) as fleet, expecting_outcomes(fleet.decode, prefill=3):
         for prompt in ("abcd" * 8, QUESTION, QUESTION * 6):
@@ -82,6 +83,7 @@ async def test_v1_model_runner_speculates_from_the_token(tmp_path):
             assert summarize(TEXT, await fleet.split.read(*case)) == summarize(TEXT, await fleet.alone.read(*case))
 
 
+@pytest.mark.healthy_fleet
 async def test_any_router_gets_the_prefill_token(fleet):
     await check_first_tokens(fleet.prefill, fleet.decode)
 

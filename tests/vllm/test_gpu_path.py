@@ -17,6 +17,7 @@ from tests.vllm.deployment import AS_ON_GPU, Deployment, check_both_directions, 
 from tests.vllm.first_tokens import check_first_tokens
 from tests.vllm.fleet import expected_tokens, make_prompts
 from tests.vllm.servers import ready
+from tests.vllm.verifying import verify_fleet
 
 pytestmark = [
     pytest.mark.slow,
@@ -38,9 +39,11 @@ async def pair(tmp_path_factory):
         with patch.dict(os.environ, VLLM_KV_CACHE_LAYOUT="HND"):
             decode = await deployment.start("decode", model, flags)
         await ready([str(instance.http.base_url).rstrip("/") for instance in (prefill, decode)])
+        await verify_fleet([prefill.url], [decode.url], directory=deployment.target, has_stores=True)
         yield deployment, model, prefill, decode
 
 
+@pytest.mark.healthy_fleet
 async def test_tokens_are_equal_across_tensor_parallel_sizes(pair):
     await check_both_directions(*pair)
     assert ("Using BLHNC KV cache layout" in pair[-2].log.read_text()) == IS_OFFICIAL

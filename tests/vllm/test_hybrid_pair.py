@@ -37,6 +37,7 @@ from tests.vllm.test_failover import GREEDY, PROMPTS, TEXT
 from tests.vllm.test_managed import start
 from tests.vllm.test_resume import AGENT_FLAGS, CASES
 from tests.vllm.test_stored_models import hits
+from tests.vllm.verifying import verify_fleet
 
 pytestmark = [
     pytest.mark.slow,
@@ -59,6 +60,7 @@ async def pair(tmp_path_factory):
             prefill = await start(deployment, "prefill", model, read_handoff_recipe(role="kv_producer", **options), *FLAGS)
             decode = await start(deployment, "decode", model, read_handoff_recipe(role="kv_consumer", **options), *FLAGS)
             await ready([prefill.url, decode.url])
+            await verify_fleet([prefill.url], [decode.url], directory=deployment.target, has_stores=True)
             router = await deployment.start_router(decode, "--stall-timeout=300")  # An interpreted step can exceed 20 s.
         yield SimpleNamespace(model=model, prefill=prefill, decode=decode, router=router)
 
@@ -86,6 +88,7 @@ async def test_selected_metrics_are_few_and_have_all_that_the_router_reads(pair)
 
 
 @pytest.mark.vllm_ci
+@pytest.mark.healthy_fleet
 async def test_prompts_are_handed_off_and_stored(pair):
     prompts = [make_prompts(length, 1, length)[0] for length in (65, 140)]
     expected = [expected_tokens(pair.model, [prompt])[0] for prompt in prompts]

@@ -18,6 +18,7 @@ from tests.vllm.conftest import PYTHON
 from tests.vllm.engines import POOL_BYTES
 from tests.vllm.fleet import _FLAGS, Server, expected_tokens, make_prompts
 from tests.vllm.servers import minimal_config, ready, serving
+from tests.vllm.verifying import verify_fleet
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), pytest.mark.skipif(not PYTHON, reason="needs vLLM: run make test-vllm")]
 
@@ -47,6 +48,7 @@ async def fleet(tmp_path, monkeypatch):
             http = httpx.AsyncClient(base_url=url, timeout=120, trust_env=False, headers={"connection": "close"})
             servers[url] = Server(await stack.enter_async_context(http), log, sidecar)
         await ready(list(servers))
+        await verify_fleet(list(servers)[:1], list(servers)[1:])
         for server in servers.values():
             await server.stream_weights(new)
             await server.generate(make_prompts("warm-up", 1))
@@ -58,6 +60,7 @@ async def fleet(tmp_path, monkeypatch):
         yield new, cluster, *servers.values()
 
 
+@pytest.mark.healthy_fleet
 async def test_pair_local_prefill_fetch_and_recompute(fleet):
     checkpoint, cluster, prefill, decode = fleet
     router, scheduler = Server(cluster.http), cluster.router.cluster.scheduler

@@ -69,6 +69,7 @@ async def split(prefill, decode, prompts, **fields):
     return outputs
 
 
+@pytest.mark.healthy_fleet
 async def test_first_token_comes_from_the_prefill_instance(fleet):
     await check_first_tokens(*fleet.pair)
 

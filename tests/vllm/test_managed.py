@@ -21,6 +21,7 @@ from tests.vllm.conftest import PYTHON
 from tests.vllm.deployment import Deployment, Instance
 from tests.vllm.fleet import expected_tokens, make_prompts
 from tests.vllm.servers import get_pid, managed_config, ready, serving
+from tests.vllm.verifying import verify_fleet
 
 pytestmark = [
     pytest.mark.extended,
@@ -64,6 +65,7 @@ def check_dashboard(url, names):
 
 
 @pytest.mark.parametrize("parallelism", ["--tensor-parallel-size=2", "--data-parallel-size=2"])
+@pytest.mark.healthy_fleet
 async def test_replicas_on_one_host_run_and_clean_up_their_own_sidecars(tmp_path, parallelism):
     model = tiny_llama(tmp_path / "tiny", head_dim=32)
     async with contextlib.AsyncExitStack() as stack:
@@ -72,6 +74,7 @@ async def test_replicas_on_one_host_run_and_clean_up_their_own_sidecars(tmp_path
         prefill = await start(deployment, "prefill", model, managed_config("kv_producer", **options) | same, parallelism)
         decode = await start(deployment, "decode", model, managed_config("kv_consumer", **options) | same)
         await ready([prefill.url, decode.url])
+        await verify_fleet([prefill.url], [decode.url], directory=deployment.target, has_stores=True)
         router = await deployment.start_router(decode)
         instances = (await router.post("/admin/api/ListInstances")).json()["instances"]
         assert {each["url"]: each["role"] for each in instances} == {prefill.url: "prefill", decode.url: "decode"}

@@ -36,6 +36,7 @@ async def deployment(tmp_path_factory):
         pytest.param(llama, "-tp 4", "", id="replicated-heads"),
     ],
 )
+@pytest.mark.healthy_fleet
 async def test_tokens_equal_those_of_transformers(deployment, tmp_path, make_model, prefill_flags, decode_flags):
     model = make_model(tmp_path)
     await check_both_directions(deployment, model, *await deployment.start_pair(model, prefill_flags, decode_flags))
@@ -49,12 +50,14 @@ async def test_tokens_equal_those_of_transformers(deployment, tmp_path, make_mod
         pytest.param(gemma, "-pp 2", "", id="stages-with-windows"),
     ],
 )
+@pytest.mark.healthy_fleet
 async def test_staging_on_the_emulated_device(deployment, tmp_path, make_model, prefill_flags, decode_flags):
     deployment.connector = AS_ON_GPU
     model = make_model(tmp_path)
     await check_both_directions(deployment, model, *await deployment.start_pair(model, prefill_flags, decode_flags))
 
 
+@pytest.mark.healthy_fleet
 async def test_recurrent_states_are_resharded(deployment, tmp_path):
     model, flags = tiny_hybrid(tmp_path), f"{MAMBA} --no-enable-prefix-caching --block-size=64"
     deployment.settings = {"reshard": True}
@@ -63,6 +66,7 @@ async def test_recurrent_states_are_resharded(deployment, tmp_path):
 
 @pytest.mark.skipif(OTHER_PYTHON in ("", PYTHON), reason="needs a second vLLM")
 @pytest.mark.parametrize("make_model", [llama, gemma], ids=["llama", "windows"])
+@pytest.mark.healthy_fleet
 async def test_two_vllm_releases_hand_off(deployment, tmp_path, make_model):
     model = make_model(tmp_path)
     prefill, decode = await deployment.start_pair(model, "", "", OTHER_PYTHON)
@@ -97,6 +101,7 @@ async def test_pooling_over_all_tokens_reads_no_stored_kv(deployment, tmp_path, 
     assert others == [first] * 2
 
 
+@pytest.mark.healthy_fleet
 async def test_pipeline_stages_and_tensor_parallel_ranks_on_two_nodes(deployment, tmp_path):
     model, nodes = llama(tmp_path), f"-tp 2 --nnodes=2 --master-addr=127.0.0.1 --master-port={free_port()}"
     await deployment.start("follower", model, f"{nodes} --node-rank=1 --headless")
@@ -109,6 +114,7 @@ async def test_pipeline_stages_and_tensor_parallel_ranks_on_two_nodes(deployment
         assert await prefill.generate(prompts) == expected_tokens(model, prompts)
 
 
+@pytest.mark.healthy_fleet
 async def test_every_pair_of_data_parallel_ranks_with_expert_parallelism(deployment, tmp_path):
     model = tiny_moe(tmp_path)
     flags = "-dp 2 --enable-expert-parallel"

@@ -15,10 +15,12 @@ from tests.vllm.conftest import PYTHON
 from tests.vllm.engines import POOL_BYTES
 from tests.vllm.fleet import Server, expected_tokens, make_prompts
 from tests.vllm.servers import kvferry_of, ready, serving
+from tests.vllm.verifying import verify_fleet
 
 pytestmark = [pytest.mark.timeout(900), pytest.mark.skipif(not PYTHON, reason="needs vLLM: run make test-vllm")]
 
 
+@pytest.mark.healthy_fleet
 async def test_secured_instances_hand_off_both_ways(tmp_path):
     """One engine has no certificate and relies on its sidecar. The other has its own listener."""
     model, socket, pki = tiny_llama(tmp_path / "model", head_dim=32), tmp_path / "directory.sock", Pki(tmp_path / "pki")
@@ -35,6 +37,7 @@ async def test_secured_instances_hand_off_both_ways(tmp_path):
             http = httpx.AsyncClient(base_url=urls[-1], timeout=120, trust_env=False, headers={"connection": "close"})
             servers.append(Server(await stack.enter_async_context(http), log, sidecar))
         await ready(urls)
+        await verify_fleet(urls, urls, f"--mtls-dir={pki / 'router'}")
         relayed, direct = servers
         first, *rest = prompts = make_prompts("mtls", 6)
         expected = expected_tokens(model, prompts)

@@ -21,6 +21,7 @@ from tests.tiny_models import tiny_llama
 from tests.vllm.conftest import PYTHON
 from tests.vllm.engines import POOL_BYTES
 from tests.vllm.servers import fetched, get_pid, kvferry_of, ready, serving
+from tests.vllm.verifying import verify_fleet
 
 pytestmark = [
     pytest.mark.slow,
@@ -131,6 +132,7 @@ async def fleet(tmp_path_factory):
             patch.setenv("VLLM_ENABLE_RESPONSES_API_STORE", "1")
             urls = {name: await stack.enter_async_context(start) for name, start in starts.items()}
         await ready(list(urls.values()))
+        await verify_fleet([urls["prefill"]], [urls["decode"]])
         http = await stack.enter_async_context(router_process([urls["prefill"]], [urls["decode"]], extra=["--allowed-origins=*"]))
         yield SimpleNamespace(**urls, router=str(http.base_url).rstrip("/"), http=http, folder=folder)
 
@@ -148,6 +150,7 @@ async def test_router_answers_as_a_plain_server(fleet, name):
         await asyncio.to_thread(CORPUS[name].compare, fleet.plain, fleet.router)
 
 
+@pytest.mark.healthy_fleet
 async def test_corpus_has_every_route_of_the_server(fleet):
     async with httpx.AsyncClient(trust_env=False) as http:
         paths = (await http.get(f"{fleet.plain}/openapi.json", timeout=120)).json()["paths"]

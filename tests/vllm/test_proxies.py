@@ -19,6 +19,7 @@ from tests.tiny_models import tiny_llama
 from tests.vllm.conftest import PYTHON
 from tests.vllm.deployment import Deployment, Instance
 from tests.vllm.servers import ready, serving
+from tests.vllm.verifying import verify_fleet
 
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(900), pytest.mark.asyncio(loop_scope="module")]
 
@@ -55,6 +56,7 @@ async def pair(tmp_path_factory):
             http = httpx.AsyncClient(base_url=url, timeout=120, trust_env=False, limits=httpx.Limits(max_keepalive_connections=0))
             instances.append(Instance(await stack.enter_async_context(http), log))
         await ready([instance.url for instance in instances])
+        await verify_fleet([instances[0].url], [instances[1].url], directory=deployment.target)
         await deployment.start_router(instances[1])  # It carries none of the tests' requests.
         yield instances
 
@@ -156,6 +158,7 @@ async def test_llm_d_hands_off_requests_with_other_token_limits(pair, request, p
 
 
 @pytest.mark.parametrize(("send", "path"), [(send_as_orchestrated, RESPONSES), (send_as_unorchestrated, CHAT)])
+@pytest.mark.healthy_fleet
 async def test_production_stack_requests_that_allow_no_handoff_are_recomputed(pair, request, send, path):
     await check(pair, send, path, make_request(path, request.node.name), received=0, lost=0)
 

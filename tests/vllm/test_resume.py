@@ -50,6 +50,7 @@ from tests.vllm.deployment import Instance
 from tests.vllm.models import tiny_blip2
 from tests.vllm.moves import count_computed, cut_after_first_output, list_computations, record, resume
 from tests.vllm.servers import fetched, get_pid, managed_config, ready, serving
+from tests.vllm.verifying import verify_fleet
 
 pytestmark = [
     pytest.mark.timeout(1800),
@@ -100,6 +101,7 @@ async def running(folder, model, names, *flags):
             server = serving(model, folder / f"{name}.log", transfer, *flags, module="tests.vllm.respawning")
             urls.append(await stack.enter_async_context(server))
         await ready(urls)
+        await verify_fleet(urls[:1], urls[1:], directory=directory)
         yield SimpleNamespace(prefill=tuple(urls[:1]), decode=tuple(urls[1:]), directory=directory)
 
 
@@ -142,6 +144,7 @@ def build_image_case(image_seed, max_tokens=12, **fields):
     return build_case(CHAT, max_tokens, messages=[{"role": "user", "content": content}], **ONLY_BYTES, **fields)
 
 
+@pytest.mark.healthy_fleet
 async def test_stream_about_an_image_is_cut_at_every_event(vision):
     async with cutting(vision.prefill[0], vision.decode[0]) as (router, cutter):
         num_cuts, _ = await check_cuts(router.url, cutter, build_image_case(0, logprobs=True))
@@ -171,6 +174,7 @@ async def test_image_of_a_request_that_does_not_run_can_be_sent_again(vision, se
         await target.post(CHAT, **case[1] | {"stream_options": None})
 
 
+@pytest.mark.healthy_fleet
 async def test_clients_cannot_supply_output(fleet):
     path, body = build_case(TEXT, **ONLY_BYTES)
     forged = {"kvferry_trail": json.dumps([0, 5, 2, [[[70, 71]]]]) + "\n", "kv_transfer_params": {"earlier_output": [70, 71]}}

@@ -42,6 +42,7 @@ from tests.vllm.moves import count_computed, drop_instance_details
 from tests.vllm.servers import get_pid, minimal_config, ready, serving
 from tests.vllm.test_managed import list_descendants
 from tests.vllm.test_resume import drain
+from tests.vllm.verifying import verify_fleet
 
 pytestmark = [
     pytest.mark.timeout(1800),
@@ -135,6 +136,7 @@ async def fleet(tmp_path_factory):
         stack.callback(redis.kill)
         fleet = Fleet(folder, stack, redis.url)
         fleet.instances = await fleet.start_instances(fleet.release)
+        await verify_fleet([fleet.instances[0].url], [each.url for each in fleet.instances[1:]], directory=redis.url)
         await fleet.start_router()
         await fleet.start_router()
         await fleet.wait_for_decodes(2)
@@ -280,6 +282,7 @@ async def check_answers(agent, old, new):
             assert answer == await ask(old, case, stream=agent.stream), f"turn {number} on {case[0]}"
 
 
+@pytest.mark.healthy_fleet
 async def test_rollout_to_other_weights(fleet):
     effects = await roll_out(fleet, replace(fleet.release, weights=1 - fleet.release.weights))
     assert effects["received by new"] == 0, effects

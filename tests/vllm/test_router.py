@@ -21,6 +21,7 @@ from tests.tiny_models import VOCAB_SIZE, tiny_llama
 from tests.vllm.conftest import OTHER_PYTHON, PYTHON
 from tests.vllm.engines import ENVIRONMENT, POOL_BYTES, START_SECONDS
 from tests.vllm.servers import fetched, kvferry_of, ready, serving
+from tests.vllm.verifying import verify_fleet
 
 pytestmark = [
     pytest.mark.slow,
@@ -98,6 +99,7 @@ async def test_tokens_are_those_of_a_single_server(connector: str, tmp_path: Pat
             assert await fetched(decode, "kvferry_lost_prompts") == 0
 
 
+@pytest.mark.healthy_fleet
 async def test_both_servers_compute_long_prompts(tmp_path: Path) -> None:
     """Once the router has seen that they take long, which needs a model that does."""
     draw = random.Random(2)
@@ -112,6 +114,7 @@ async def test_both_servers_compute_long_prompts(tmp_path: Path) -> None:
             for number, daemon in enumerate((daemons.source, daemons.target))
         ]
         await ready((prefill, decode))
+        await verify_fleet([prefill], [decode], "--split-prefill=idle")
         http = await stack.enter_async_context(router_process([prefill], [decode], extra=["--split-prefill=idle"]))
         answers = [await tokens_of(http, [prompt]) for prompt in prompts]
         assert "kvferry_undivided_requests_total{" not in (await http.get("/metrics")).text

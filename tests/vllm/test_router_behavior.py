@@ -24,6 +24,7 @@ from tests.vllm.conftest import PYTHON
 from tests.vllm.engines import POOL_BYTES
 from tests.vllm.fleet import Server, expected_tokens, make_adapter, make_prompts
 from tests.vllm.servers import kvferry_of, ready, serving
+from tests.vllm.verifying import verify_fleet
 
 pytestmark = [
     pytest.mark.timeout(900),
@@ -148,6 +149,7 @@ async def start_engines(folder):
     fleet.restart = restart
     try:
         await restart(*plans)
+        await verify_fleet([fleet.p1.url, fleet.p2.url], [fleet.d.url], directory=fleet.directory)
         yield fleet
     finally:
         await asyncio.gather(*(stack.aclose() for stack in stacks.values()))
@@ -197,6 +199,7 @@ async def test_stream_outlasts_the_default_timeout(fleet, router):
     assert sum(len(tokens_in(event)) for event in stream_events(response)) == 125
 
 
+@pytest.mark.healthy_fleet
 async def test_request_timeout_bounds_a_flowing_stream(fleet):
     async with start_router([fleet.p1], [fleet.d], "--request-timeout=5") as router, fleet.d.slowed(0.2):
         response = await router.post("/v1/completions", prompt="The fox", max_tokens=200, ignore_eos=True, stream=True)

@@ -15,6 +15,7 @@ from tests.tiny_models import VOCAB_SIZE, tiny_llama
 from tests.vllm.conftest import PYTHON
 from tests.vllm.engines import POOL_BYTES
 from tests.vllm.servers import fetched, kvferry_of, ready, serving
+from tests.vllm.verifying import verify_fleet
 
 pytestmark = [pytest.mark.timeout(900), pytest.mark.skipif(not PYTHON, reason="needs vLLM: run make test-vllm")]
 
@@ -56,6 +57,7 @@ async def start_pair(folder, configure):
             server = serving(model, folder / f"{role}.vllm.log", configure(daemons[-1], role), "--max-num-seqs=1")
             urls.append(await stack.enter_async_context(server))
         await ready(urls)
+        await verify_fleet(urls[:1], urls[1:])
         yield Pair(await stack.enter_async_context(httpx.AsyncClient(trust_env=False, timeout=300)), urls, daemons), directory
 
 
@@ -80,6 +82,7 @@ async def check_next_turn_hits_the_response(pair, directory):
     assert await fetched(pair.prefill) == 192 - 64  # vLLM's own cache has the first turn's two blocks.
 
 
+@pytest.mark.healthy_fleet
 async def test_stored_responses_and_lease_renewal(tmp_path):
     async with start_pair(tmp_path, lambda daemon, _: kvferry_of(daemon, keep_seconds=LEASE_SECONDS)) as (pair, directory):
         await check_next_turn_hits_the_response(pair, directory)
@@ -103,6 +106,7 @@ async def test_stored_responses_and_lease_renewal(tmp_path):
             await eventually(lambda daemon=daemon: all_free(daemon), "no block is held")
 
 
+@pytest.mark.healthy_fleet
 async def test_store_beside_nixl_in_either_order(tmp_path, monkeypatch):
     monkeypatch.setenv("UCX_NET_DEVICES", "lo")
     documented = re.search(r'(?s)```json\n(\{"kv_connector": "MultiConnector".*?)```', (ROOT / "docs/start/vllm.md").read_text())[

@@ -21,6 +21,7 @@ from tests.vllm.fleet import expected_tokens, make_adapter, make_prompts
 from tests.vllm.models import CACHING_MAMBA, MAMBA, tiny_blip2, tiny_chunked, tiny_hybrid
 from tests.vllm.servers import ready
 from tests.vllm.test_models import gemma, llama
+from tests.vllm.verifying import verify_fleet
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), pytest.mark.skipif(not PYTHON, reason="needs vLLM: run make test-vllm")]
 
@@ -44,6 +45,8 @@ async def start(deployment, model, **flags):
     await ready([instance.url for instance in instances])
     for instance in instances:
         await instance.sidecar.ready(deployment.directory)
+    urls = [instance.url for instance in instances]
+    await verify_fleet(urls, urls, directory=deployment.target, has_stores=True)
     return instances
 
 
@@ -78,6 +81,7 @@ async def hits(instance, num_tokens):
         pytest.param(llama, "", "-tp 2", 32, {}, id="tp1-to-tp2"),
     ],
 )
+@pytest.mark.healthy_fleet
 async def test_other_instances_hit_prompts_and_responses(
     deployment, tmp_path, make_model, flags, other_flags, block_tokens, connector
 ):
@@ -104,6 +108,7 @@ async def test_other_instances_hit_prompts_and_responses(
     await restarted.wait_until_free()
 
 
+@pytest.mark.healthy_fleet
 async def test_adapter_hits_until_its_files_change(deployment, tmp_path):
     model, prompts = llama(tmp_path / "model"), make_prompts("adapter", 2)
     first, second = await start(deployment, model, first="--enable-lora", second="--enable-lora")
@@ -134,6 +139,7 @@ async def test_adapter_hits_until_its_files_change(deployment, tmp_path):
         assert await restarted.generate(prompts, model="tuned") == changed != expected
 
 
+@pytest.mark.healthy_fleet
 async def test_image_hits_by_its_content(deployment, tmp_path):
     model, flags = tiny_blip2(tmp_path), "--chat-template-content-format=string"
     first, second = await start(deployment, model, first=flags, second=flags)
@@ -186,6 +192,7 @@ async def test_latents_of_two_ranks_are_stored_once(deployment, tmp_path):
     assert all(computed <= set(rank) for rank in await hash_blocks(restarted))
 
 
+@pytest.mark.healthy_fleet
 async def test_data_parallel_engines_share_one_pool(deployment, tmp_path):
     model, prompts = llama(tmp_path), make_prompts("engines", 2)
     [instance] = await start(deployment, model, first="-dp 2")

@@ -14,6 +14,7 @@ from tests.integration.daemons import eventually, processes
 from tests.tiny_models import tiny_llama
 from tests.vllm.conftest import PYTHON
 from tests.vllm.servers import kvferry_of, ready, serving
+from tests.vllm.verifying import verify_fleet
 
 pytestmark = [pytest.mark.timeout(900), pytest.mark.skipif(not PYTHON, reason="needs vLLM: run make test-vllm")]
 
@@ -28,6 +29,7 @@ CHAINS = {
 }
 
 
+@pytest.mark.healthy_fleet
 async def test_one_trace_covers_the_router_both_vllms_and_both_sidecars(tmp_path, monkeypatch):
     model, port = tiny_llama(tmp_path / "tiny", head_dim=32), free_port()
     async with contextlib.AsyncExitStack() as stack:
@@ -41,6 +43,7 @@ async def test_one_trace_covers_the_router_both_vllms_and_both_sidecars(tmp_path
         prefill = await enter(serve(tmp_path / "prefill.log", kvferry_of(pair.source), flag, within=as_prefill))
         decode = await enter(serve(tmp_path / "decode.log", kvferry_of(pair.target), flag, within=as_decode))
         await ready([prefill, decode])
+        await verify_fleet([prefill], [decode])
         flags = f"--port={port}", f"--prefill={prefill}", f"--decode={decode}"
         router = await asyncio.create_subprocess_exec(PYTHON, "-m", "kvferry.cli", "router", *flags)
         stack.push_async_callback(router.wait)
