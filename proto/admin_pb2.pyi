@@ -329,12 +329,26 @@ class AuditPromptRequest(_message.Message):
     TENANT_FIELD_NUMBER: _builtins.int
     SKIP_ENGINE_CACHE_FIELD_NUMBER: _builtins.int
     ABORT_AFTER_SECONDS_FIELD_NUMBER: _builtins.int
+    REPORT_COVERAGE_FIELD_NUMBER: _builtins.int
+    KEEP_SKETCH_FIELD_NUMBER: _builtins.int
+    WRITER_FIELD_NUMBER: _builtins.int
+    MAX_OUTPUT_TOKENS_FIELD_NUMBER: _builtins.int
+    INTERRUPTION_FIELD_NUMBER: _builtins.int
+    DESTINATION_FIELD_NUMBER: _builtins.int
     model: _builtins.str
     tenant: _builtins.str
     skip_engine_cache: _builtins.bool
     """Take nothing from the engines' own prefix caches, so that the store must provide a hit."""
     abort_after_seconds: _builtins.float
     """If set, abort the request after this time instead of auditing it."""
+    report_coverage: _builtins.bool
+    """Fill in the response's `coverage`. Over HTTP, a router of release 4d4d3033 refuses this field and the later ones."""
+    keep_sketch: _builtins.bool
+    """Serve the prompt on the one instance without auditing it. That instance keeps the sketch for a later call's `writer`."""
+    max_output_tokens: _builtins.int
+    """If set, a pair generates this many tokens, and the response lists them. An interrupted request ends sooner."""
+    interruption: _builtins.str
+    """"move" or "failover": after a few tokens, the pair's request continues on `destination`, whose KV is then audited."""
     @_builtins.property
     def instances(self) -> _containers.RepeatedCompositeFieldContainer[Global___AuditedInstance]:
         """A prefill and a decode instance, or one instance that serves the prompt alone. If empty, the router places the request."""
@@ -343,6 +357,12 @@ class AuditPromptRequest(_message.Message):
     def token_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """If empty, the response only describes the one instance."""
 
+    @_builtins.property
+    def writer(self) -> Global___KeptSketch:
+        """The request that has stored this prompt's KV. What is loaded must equal its KV exactly. It is valid once, on any router."""
+
+    @_builtins.property
+    def destination(self) -> Global___AuditedInstance: ...
     def __init__(
         self,
         *,
@@ -352,14 +372,43 @@ class AuditPromptRequest(_message.Message):
         tenant: _builtins.str = ...,
         skip_engine_cache: _builtins.bool = ...,
         abort_after_seconds: _builtins.float = ...,
+        report_coverage: _builtins.bool = ...,
+        keep_sketch: _builtins.bool = ...,
+        writer: Global___KeptSketch | None = ...,
+        max_output_tokens: _builtins.int = ...,
+        interruption: _builtins.str = ...,
+        destination: Global___AuditedInstance | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["destination", b"destination", "writer", b"writer"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["abort_after_seconds", b"abort_after_seconds", "instances", b"instances", "model", b"model", "skip_engine_cache", b"skip_engine_cache", "tenant", b"tenant", "token_ids", b"token_ids"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["abort_after_seconds", b"abort_after_seconds", "destination", b"destination", "instances", b"instances", "interruption", b"interruption", "keep_sketch", b"keep_sketch", "max_output_tokens", b"max_output_tokens", "model", b"model", "report_coverage", b"report_coverage", "skip_engine_cache", b"skip_engine_cache", "tenant", b"tenant", "token_ids", b"token_ids", "writer", b"writer"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___AuditPromptRequest: _TypeAlias = AuditPromptRequest  # noqa: Y015
+
+@_typing.final
+class KeptSketch(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    INSTANCE_FIELD_NUMBER: _builtins.int
+    ID_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    @_builtins.property
+    def instance(self) -> Global___AuditedInstance: ...
+    def __init__(
+        self,
+        *,
+        instance: Global___AuditedInstance | None = ...,
+        id: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["instance", b"instance"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "instance", b"instance"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___KeptSketch: _TypeAlias = KeptSketch  # noqa: Y015
 
 @_typing.final
 class AuditedInstance(_message.Message):
@@ -398,6 +447,9 @@ class AuditPromptResponse(_message.Message):
     ADDED_SECONDS_FIELD_NUMBER: _builtins.int
     SECONDS_FIELD_NUMBER: _builtins.int
     ENGINE_FIELD_NUMBER: _builtins.int
+    COVERAGE_FIELD_NUMBER: _builtins.int
+    KEPT_FIELD_NUMBER: _builtins.int
+    OUTPUT_TOKEN_IDS_FIELD_NUMBER: _builtins.int
     outcome: _builtins.str
     """"right", "wrong" or "untested"."""
     reason: _builtins.str
@@ -420,6 +472,12 @@ class AuditPromptResponse(_message.Message):
 
     @_builtins.property
     def engine(self) -> Global___EngineDescription: ...
+    @_builtins.property
+    def coverage(self) -> Global___AuditCoverage: ...
+    @_builtins.property
+    def kept(self) -> Global___KeptSketch: ...
+    @_builtins.property
+    def output_token_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]: ...
     def __init__(
         self,
         *,
@@ -434,14 +492,58 @@ class AuditPromptResponse(_message.Message):
         added_seconds: _builtins.float = ...,
         seconds: _builtins.float = ...,
         engine: Global___EngineDescription | None = ...,
+        coverage: Global___AuditCoverage | None = ...,
+        kept: Global___KeptSketch | None = ...,
+        output_token_ids: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["engine", b"engine", "finding", b"finding"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["coverage", b"coverage", "engine", b"engine", "finding", b"finding", "kept", b"kept"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["added_seconds", b"added_seconds", "bytes", b"bytes", "engine", b"engine", "finding", b"finding", "max_error", b"max_error", "origins", b"origins", "outcome", b"outcome", "path", b"path", "reason", b"reason", "seconds", b"seconds", "transfer_seconds", b"transfer_seconds"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["added_seconds", b"added_seconds", "bytes", b"bytes", "coverage", b"coverage", "engine", b"engine", "finding", b"finding", "kept", b"kept", "max_error", b"max_error", "origins", b"origins", "outcome", b"outcome", "output_token_ids", b"output_token_ids", "path", b"path", "reason", b"reason", "seconds", b"seconds", "transfer_seconds", b"transfer_seconds"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___AuditPromptResponse: _TypeAlias = AuditPromptResponse  # noqa: Y015
+
+@_typing.final
+class AuditCoverage(_message.Message):
+    """What an audit has compared, and how small a fault it could have seen."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NUM_EXACT_TOKENS_FIELD_NUMBER: _builtins.int
+    NUM_RECOMPUTED_PAGES_FIELD_NUMBER: _builtins.int
+    MIN_BLOCK_FAULT_FIELD_NUMBER: _builtins.int
+    MIN_PAGE_FAULT_FIELD_NUMBER: _builtins.int
+    MIN_SCALE_FAULT_FIELD_NUMBER: _builtins.int
+    NOT_COMPARED_FIELD_NUMBER: _builtins.int
+    num_exact_tokens: _builtins.int
+    """Tokens whose KV was compared with its source's digests, which differ after one flipped bit."""
+    num_recomputed_pages: _builtins.int
+    min_block_fault: _builtins.float
+    """The smallest relative errors that the recomputation would have shown: in all layers of a block, in one head of one layer,
+    and as a factor on all values.
+    """
+    min_page_fault: _builtins.float
+    min_scale_fault: _builtins.float
+    @_builtins.property
+    def not_compared(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]: ...
+    def __init__(
+        self,
+        *,
+        num_exact_tokens: _builtins.int = ...,
+        num_recomputed_pages: _builtins.int = ...,
+        min_block_fault: _builtins.float = ...,
+        min_page_fault: _builtins.float = ...,
+        min_scale_fault: _builtins.float = ...,
+        not_compared: _abc.Iterable[_builtins.str] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["min_block_fault", b"min_block_fault", "min_page_fault", b"min_page_fault", "min_scale_fault", b"min_scale_fault", "not_compared", b"not_compared", "num_exact_tokens", b"num_exact_tokens", "num_recomputed_pages", b"num_recomputed_pages"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___AuditCoverage: _TypeAlias = AuditCoverage  # noqa: Y015
 
 @_typing.final
 class AuditFinding(_message.Message):
@@ -550,6 +652,9 @@ class EngineDescription(_message.Message):
     PORT_BYTES_PER_SECOND_FIELD_NUMBER: _builtins.int
     DETAILS_FIELD_NUMBER: _builtins.int
     PARTNERS_FIELD_NUMBER: _builtins.int
+    RESUME_OBSTACLE_FIELD_NUMBER: _builtins.int
+    AUDITS_RESUMED_FIELD_NUMBER: _builtins.int
+    FEATURES_OFF_FIELD_NUMBER: _builtins.int
     block_tokens: _builtins.int
     """The fewest tokens that end on a block boundary in all layers."""
     chunk_tokens: _builtins.int
@@ -558,6 +663,10 @@ class EngineDescription(_message.Message):
     num_dp_ranks: _builtins.int
     port_bytes_per_second: _builtins.float
     """Of the fastest active RDMA port of its host, or 0."""
+    resume_obstacle: _builtins.str
+    """Why the router cannot move its requests or fail them over by their trails, if it cannot."""
+    audits_resumed: _builtins.bool
+    """Whether it sketches a request that it continues."""
     @_builtins.property
     def details(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Versions, hardware and settings."""
@@ -566,6 +675,8 @@ class EngineDescription(_message.Message):
     def partners(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The ready decode instances to which it can hand off."""
 
+    @_builtins.property
+    def features_off(self) -> _containers.RepeatedCompositeFieldContainer[Global___FeatureOff]: ...
     def __init__(
         self,
         *,
@@ -577,10 +688,13 @@ class EngineDescription(_message.Message):
         port_bytes_per_second: _builtins.float = ...,
         details: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         partners: _abc.Iterable[_builtins.str] | None = ...,
+        resume_obstacle: _builtins.str = ...,
+        audits_resumed: _builtins.bool = ...,
+        features_off: _abc.Iterable[Global___FeatureOff] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["block_tokens", b"block_tokens", "chunk_tokens", b"chunk_tokens", "details", b"details", "max_tokens", b"max_tokens", "num_dp_ranks", b"num_dp_ranks", "partners", b"partners", "port_bytes_per_second", b"port_bytes_per_second", "vocab_size", b"vocab_size"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["audits_resumed", b"audits_resumed", "block_tokens", b"block_tokens", "chunk_tokens", b"chunk_tokens", "details", b"details", "features_off", b"features_off", "max_tokens", b"max_tokens", "num_dp_ranks", b"num_dp_ranks", "partners", b"partners", "port_bytes_per_second", b"port_bytes_per_second", "resume_obstacle", b"resume_obstacle", "vocab_size", b"vocab_size"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -21,11 +21,14 @@ class Check(Enum):
     PEER = "peer"
     OBJECT = "object"
     LOAD = "load"
+    TURN = "turn"
+    MOVE = "move"
+    FAILOVER = "failover"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True, repr=False)
 class VerifyConfig(AdminClientOptions):
-    """Send prompts through every route of a running fleet, and compare their KV with a recomputation. Needs the admin key."""
+    """Compare the KV on every route of a running fleet with its source and a recomputation. Needs the admin key."""
 
     router: str = option("http://127.0.0.1:8000", "Router whose vLLM or SGLang instances to check.", values.parse_url)
     report: Path | None = option(
@@ -37,8 +40,8 @@ class VerifyConfig(AdminClientOptions):
     )
     skip: tuple[Check, ...] = option(
         (),
-        "Checks to leave out: hand-off, speed, load (concurrent requests with aborts), or store hits from memory, disk, peer "
-        "or object.",
+        "Checks to leave out: hand-off, speed, turn (a conversation's second), move, failover, load (concurrent requests with "
+        "aborts), or store hits from memory, disk, peer or object.",
         some_of(*Check),
         variable="VERIFY_SKIP",
         metavar="CHECK",

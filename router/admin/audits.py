@@ -14,46 +14,128 @@ from kvferry.common.protocol.sketches import Outcome
 from kvferry.common.redact import redact
 from kvferry.errors import InvalidRequestError, KvferryError, NotFoundError, NoWorkersError
 from kvferry.proto import admin_pb2 as pb
+from kvferry.proto.codec.coverage import encode_coverage
 from kvferry.router.api.tenants import Tenant
 from kvferry.router.audit.auditor import Audit, Auditor, Served
 from kvferry.router.audit.engines import CALL_SECONDS, Target, build_body
+from kvferry.router.audit.prompts import Rehearsal, build_pair, create_request, name_ranks
 from kvferry.router.backends.proxy.backend import ProxyBackend
-from kvferry.router.backends.proxy.request import Call, ProxyRequest
-from kvferry.router.backends.sglang.backend import SglangBackend
-from kvferry.router.backends.sglang.request import SglangRequest
-from kvferry.router.backends.vllm.backend import VllmBackend
-from kvferry.router.backends.vllm.request import VllmRequest
+from kvferry.router.backends.proxy.bodies import parse
 from kvferry.router.fleet.instances import Pair
 
 __all__ = ["audit_prompt"]
 
+_INTERRUPTIONS = {"move": Rehearsal.move, "failover": Rehearsal.fail_over}
+_NUM_OUTPUT_TOKENS = 2  # A request for one would need no decode instance.
+
 
 async def audit_prompt(auditor: Auditor, request: pb.AuditPromptRequest) -> pb.AuditPromptResponse:
     """Raises InvalidRequestError or NotFoundError. A failure of an instance makes the outcome "untested" instead."""
-    targets = [_find_target(auditor, each, request.model) for each in request.instances]
-    _validate(request, targets)
-    tenant, response = Tenant.parse((), request.tenant, None), pb.AuditPromptResponse(outcome=Outcome.UNTESTED)
-    audit, action = Audit(tenant.name), Action.RELOAD if request.skip_engine_cache else Action.SKETCH
+    call = _Call(auditor, request)
     try:
         auditor.require_key()
-        if not request.token_ids:
-            response.engine.CopyFrom(await _describe(auditor, targets[0]))
-            return response
-        if len(targets) == 1:
-            id_ = await targets[0].run(action, request.token_ids, tenant.vllm_salt)
-            audit.served = [Served(targets[0], await targets[0].collect(id_))]
-        else:
-            audit.served = await _dispatch(auditor, request, targets, action, tenant.vllm_salt, response)
+        await call.run()
     except KvferryError as error:
-        response.reason = redact(f"{error.what}: {error.why}".removesuffix(": "))
-        return response
-    if request.abort_after_seconds:
-        response.reason = "the request was aborted"
-        return response
-    # Stored KV can be wrong for the instance that loads it, and yet suit the decode instance, whose weights have written it.
-    await auditor.check(audit, judges_prefill=request.skip_engine_cache)
-    _fill_response(response, audit)
-    return response
+        call.response.reason = redact(f"{error.what}: {error.why}".removesuffix(": "))
+    return call.response
+
+
+class _Call:
+    """One call. It leaves no state in the router, because the caller's next call may reach another."""
+
+    def __init__(self, auditor: Auditor, request: pb.AuditPromptRequest) -> None:
+        self.response = pb.AuditPromptResponse(outcome=Outcome.UNTESTED)
+        if request.report_coverage:
+            self.response.coverage.SetInParent()
+        self._auditor = auditor
+        self._request = request
+        self._targets = [_find_target(auditor, each, request.model) for each in request.instances]
+        self._writer = _find_target(auditor, request.writer.instance, request.model) if request.HasField("writer") else None
+        self._destination = _find_target(auditor, request.destination, request.model) if request.HasField("destination") else None
+        _validate(request, self._targets)
+        _validate_interruption(request, self._targets, self._destination)
+        self._tenant = Tenant.parse((), request.tenant, None)
+        self._action = Action.RELOAD if request.skip_engine_cache else Action.SKETCH
+
+    async def run(self) -> None:
+        request = self._request
+        if not request.token_ids:
+            self.response.engine.CopyFrom(await _describe(self._auditor, self._targets[0]))
+        elif request.keep_sketch:
+            self.response.kept.CopyFrom(pb.KeptSketch(instance=request.instances[0], id=await self._serve_alone()))
+            self.response.reason = "the sketch was kept"
+        elif request.abort_after_seconds:
+            await self._serve_on_pair()
+            self.response.reason = "the request was aborted"
+        else:
+            await self._audit()
+
+    async def _audit(self) -> None:
+        request = self._request
+        audit = Audit(self._tenant.name)
+        if self._writer:
+            written = await self._writer.collect(request.writer.id)
+            if written.obstacle:
+                raise NotFoundError("the stored KV has no source to be compared with", why=written.obstacle)
+            audit.earlier.append(written)
+        if self._destination:
+            rehearsal = Rehearsal(self._auditor, self._targets, self._destination, self._build_body())
+            audit.served = await _INTERRUPTIONS[request.interruption](rehearsal)
+            audit.reference = self._targets[0] if self._destination.is_sglang else None
+        elif len(self._targets) == 1:
+            sketch = await self._targets[0].collect(await self._serve_alone())
+            audit.served = [Served(self._targets[0], sketch)]
+        else:
+            audit.served = await self._serve_on_pair()
+        # Stored KV can be wrong for the instance that loads it, and yet suit the decode instance, whose weights have written it.
+        await self._auditor.check(audit, judges_prefill=request.skip_engine_cache)
+        _fill_response(self.response, audit)
+        if request.report_coverage:
+            self.response.coverage.CopyFrom(encode_coverage(audit.verdict))
+
+    def _build_body(self) -> dict[str, Any]:
+        request = self._request
+        max_tokens = request.max_output_tokens or _NUM_OUTPUT_TOKENS
+        body = build_body(request.token_ids, request.model, self._tenant.vllm_salt, max_tokens)
+        if request.max_output_tokens:
+            body["return_token_ids"] = True
+        return body
+
+    async def _serve_alone(self) -> str:
+        return await self._targets[0].run(self._action, self._request.token_ids, self._tenant.vllm_salt)
+
+    async def _serve_on_pair(self) -> list[Served]:
+        """Run the prompt as a client's request would run, record its timing and output, and return its sketches."""
+        auditor = self._auditor
+        response = self.response
+        pair = build_pair(*self._targets) if self._targets else None
+        mark = auditor.create_mark(self._action, pair, name_ranks(*self._targets))
+        backend = auditor.find_backend(pair.prefill.name) if pair else _find_serving(auditor, self._request.model)
+        request = create_request(backend, self._build_body(), mark)
+        started = backend.cluster.clock.now()
+        max_seconds = self._request.abort_after_seconds or None
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(max_seconds), contextlib.aclosing(request.run.pieces()) as outputs:
+                body = b"".join([each async for each in outputs])
+            if self._request.max_output_tokens:
+                response.output_token_ids.extend(_read_output(body))
+        response.seconds = backend.cluster.clock.now() - started
+        served = await auditor.collect(request, mark)
+        if report := request.run.report:
+            response.path = report.path.value
+            response.bytes = report.bytes
+            response.transfer_seconds = report.transfer_seconds
+            response.added_seconds = report.tail_seconds
+        elif served:
+            response.added_seconds = served[-1].sketch.wait_seconds
+        return served
+
+
+def _read_output(body: bytes) -> list[int]:
+    try:
+        return [int(token) for token in parse(body)["choices"][0]["token_ids"]]
+    except (ValueError, LookupError, TypeError):
+        return []
 
 
 def _find_target(auditor: Auditor, wanted: pb.AuditedInstance, model: str) -> Target:
@@ -80,6 +162,25 @@ def _validate(request: pb.AuditPromptRequest, targets: list[Target]) -> None:
         raise InvalidRequestError("instances: an SGLang decode instance cannot serve a prompt alone", field="instances")
     if len(targets) == 2 and not _can_hand_off(Pair(*instances)):
         raise InvalidRequestError("instances: must be a prefill instance and a compatible decode instance", field="instances")
+    if request.keep_sketch and len(targets) != 1:
+        raise InvalidRequestError("keep_sketch: needs exactly one instance", field="keep_sketch")
+    if request.max_output_tokens and (len(targets) == 1 or request.max_output_tokens < _NUM_OUTPUT_TOKENS):
+        what = f"max_output_tokens: must be at least {_NUM_OUTPUT_TOKENS}, and needs a pair"
+        raise InvalidRequestError(what, field="max_output_tokens")
+
+
+def _validate_interruption(request: pb.AuditPromptRequest, targets: list[Target], destination: Target | None) -> None:
+    if not request.interruption and destination is None:
+        return
+    if request.interruption not in _INTERRUPTIONS:
+        raise InvalidRequestError('interruption: must be "move" or "failover"', field="interruption")
+    if destination is None or len(targets) != 2 or not request.max_output_tokens:
+        raise InvalidRequestError("interruption: needs a pair, a destination and max_output_tokens", field="interruption")
+    pair = build_pair(targets[0], destination)
+    if not (_can_hand_off(pair) or (pair.is_aggregated and pair.decode.role.decodes)):
+        raise InvalidRequestError("destination: must be a compatible decode instance", field="destination")
+    if request.interruption == "move" and destination.monitor is targets[1].monitor:
+        raise InvalidRequestError("destination: a move needs another decode instance", field="destination")
 
 
 def _can_hand_off(pair: Pair) -> bool:
@@ -89,47 +190,21 @@ def _can_hand_off(pair: Pair) -> bool:
 
 
 async def _describe(auditor: Auditor, target: Target) -> pb.EngineDescription:
-    engine, instance = (await target.collect(secrets.token_hex(16))).engine, target.monitor.instance
-    records = auditor.find_backend(instance.name).cluster.registry.records.values()
-    partners = [each.instance.label for each in records if each.is_ready and _can_hand_off(Pair(instance, each.instance))]
-    return pb.EngineDescription(**asdict(engine), num_dp_ranks=len(target.monitor.rank_loads), partners=partners)
-
-
-async def _dispatch(
-    auditor: Auditor,
-    wanted: pb.AuditPromptRequest,
-    targets: list[Target],
-    action: Action,
-    salt: str,
-    response: pb.AuditPromptResponse,
-) -> list[Served]:
-    """Run the prompt as a client's request would run, record its timing, and return its sketches."""
-    instances = [each.monitor.instance for each in targets]
-    ranks = {each.monitor.instance.name: each.rank for each in targets if each.rank is not None}
-    mark, model = auditor.create_mark(action, Pair(*instances) if targets else None, ranks), wanted.model
-    backend = auditor.find_backend(instances[0].name) if targets else _find_serving(auditor, model)
-    key = next(iter(backend.monitors.values())).client.key
-    headers, body = {"content-type": "application/json", **key.get_headers()}, build_body(wanted.token_ids, model, salt, 2)
-    call, now = Call("/v1/completions", headers, body, len(wanted.token_ids), audit=mark), backend.cluster.clock.now
-    request: ProxyRequest[Any]
-    if isinstance(backend, VllmBackend):
-        request = VllmRequest(secrets.token_hex(12), call, backend, now(), now() + CALL_SECONDS, CALL_SECONDS)
-    else:
-        assert isinstance(backend, SglangBackend)  # noqa: S101
-        request = SglangRequest(secrets.token_hex(12), call, backend, now(), now() + CALL_SECONDS, CALL_SECONDS)
-    started = now()
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(wanted.abort_after_seconds or None), contextlib.aclosing(request.run.pieces()) as outputs:
-            async for _ in outputs:
-                pass
-    response.seconds = now() - started
-    served = await auditor.collect(request, mark)
-    if report := request.run.report:
-        response.path, response.bytes = report.path.value, report.bytes
-        response.transfer_seconds, response.added_seconds = report.transfer_seconds, report.tail_seconds
-    elif served:
-        response.added_seconds = served[-1].sketch.wait_seconds
-    return served
+    engine = (await target.collect(secrets.token_hex(16))).engine
+    instance = target.monitor.instance
+    backend = auditor.find_backend(instance.name)
+    description = pb.EngineDescription(**asdict(engine), num_dp_ranks=len(target.monitor.rank_loads))
+    for record in backend.cluster.registry.records.values():
+        if record.is_ready and _can_hand_off(Pair(instance, record.instance)):
+            description.partners.append(record.instance.label)
+        for each in record.features_off if record.instance.name == instance.name else ():
+            description.features_off.add(feature=each.feature, reason=each.reason, expected=each.expected)
+    description.audits_resumed = instance.can_prove
+    if not backend.max_failovers:
+        description.resume_obstacle = "the router has --max-failovers 0"
+    elif not instance.can_resume:
+        description.resume_obstacle = f"{instance.label} records no trails"
+    return description
 
 
 def _find_serving(auditor: Auditor, model: str) -> ProxyBackend[Any]:

@@ -15,7 +15,7 @@ class Mark:
     """Makes a request's instances sketch its KV.
 
     Attributes:
-        id: The ID of the order, whose encoded form is ``fields``.
+        id: The ID of the order, whose encoded form is ``fields``. Both are empty if the mark only places the request.
         only: The pair that must serve the request.
         ranks: By instance name, the data-parallel ranks of that pair, or else of the last attempt as far as they are known.
     """

@@ -16,7 +16,7 @@ import msgspec
 from kvferry.common import tracing
 from kvferry.common.logs import shown
 from kvferry.common.protocol.trails import Offer
-from kvferry.errors import KvferryError, NoWorkersError, Reason, Stage, Where
+from kvferry.errors import KvferryError, NoWorkersError, PeerUnavailableError, Reason, Stage, Where
 from kvferry.handoff import HandoffReport
 from kvferry.router.admission.permit import Permit
 from kvferry.router.backends.base import Attempt, Ending, Request
@@ -67,6 +67,7 @@ class Run(Generic[T]):
         recall: Stops output that bypasses the run on another thread, and reports it. It precedes every decision.
         client_read_at: Returns when the client last made progress. That postpones the idle timeout while the client is behind.
         current_move: The move that has started, until its target has taken over or the request has stayed.
+        destination: The pair on which a rehearsed move or failover continues.
     """
 
     _attempt: Attempt  # Set together with `pair`.
@@ -113,6 +114,7 @@ class Run(Generic[T]):
         self._failures = RequestFailures(cluster)
         self._has_left_stalled = self._may_bypass = self._has_decoded = False
         self.current_move: Move | None = None
+        self.destination: Pair | None = None
         self._end: steps.End | None = None
 
     @property
@@ -140,8 +142,9 @@ class Run(Generic[T]):
 
     @property
     def may_move(self) -> bool:
-        """Whether the request is decoding, on an instance that the router has chosen and at which it has arrived."""
-        return self._machine.state is State.DECODING and not (self._only or self.current_move)
+        """Whether the request is decoding, on an instance at which it has arrived and which it may leave."""
+        is_free = self._only is None or (self.destination is not None and self.pair is not self.destination)
+        return self._machine.state is State.DECODING and is_free and not self.current_move
 
     @property
     def is_moving(self) -> bool:
@@ -253,6 +256,16 @@ class Run(Generic[T]):
         self.current_move = Move(self.pair, self._attempt, self.feedback, target, offer, seconds)
         self._handle(steps.Moved())
         return True
+
+    def rehearse(self, destination: Pair) -> None:
+        """Let a run with a fixed pair move or fail over once, to ``destination``. No metric counts that."""
+        self.destination = destination
+        self._failures.is_counted = False
+
+    def cut_stream(self) -> None:
+        """Act as if the connection to the decode instance had broken, if the stream is running."""
+        if self._machine.is_mid_stream:
+            self._handle(steps.Failed(Part.DECODE, PeerUnavailableError("an audit has cut the stream")))
 
     def take_over(self) -> None:
         """Complete the move, if there is one, because its target has produced a token. Output implies this."""
@@ -442,7 +455,11 @@ class Run(Generic[T]):
 
     async def _choose(self) -> Ending:
         pair = self._only
-        if self.current_move and self.current_move.target:
+        if self.destination:
+            if self.pair is self.destination:  # A refusal would otherwise be repeated until the deadline.
+                raise NoWorkersError(self._failures.describe_last())
+            pair = self.destination
+        elif self.current_move and self.current_move.target:
             flight = place_move(self._cluster, self._demand, self.current_move, self._failures.find_avoided().excluded)
             self.feedback = Feedback(flight, self._now)
             pair = flight.pair
@@ -557,9 +574,11 @@ class Run(Generic[T]):
                 self._cluster.evidence.report_timeout(flight.pair, self._demand, error.where.stage, since)
 
     def _prepare_retry(self, part: Part, error: KvferryError, *, resumes: bool) -> None:
-        failed = f"{self.id}-{self.attempts - 1}"  # The state machine already counts the next attempt.
-        log.warning("attempt failed: %s", shown(request=failed, part=part.value, pair=self.pair, error=error))
-        self._cluster.metrics.counter("request_retries").labels((error.where.stage or part.stage).value, error.reason.value).inc()
+        if self._failures.is_counted:
+            failed = f"{self.id}-{self.attempts - 1}"  # The state machine already counts the next attempt.
+            log.warning("attempt failed: %s", shown(request=failed, part=part.value, pair=self.pair, error=error))
+            stage = error.where.stage or part.stage
+            self._cluster.metrics.counter("request_retries").labels(stage.value, error.reason.value).inc()
         self._failures.note_retry(self.pair, error)
         self._end_attempt()
         self.report = None

@@ -43,9 +43,10 @@ class _Interruption:
 
 
 class RequestFailures:
-    """The failures of one request."""
+    """The failures of one request. ``is_counted`` is False if an audit causes them on purpose."""
 
     def __init__(self, cluster: Cluster) -> None:
+        self.is_counted = True
         self._interruption: _Interruption | None = None
         self._cluster = cluster
         self._failures = Failures()
@@ -131,6 +132,11 @@ class RequestFailures:
         if pair is not None:
             self._failures.pairs.add(pair.key)
 
+    def describe_last(self) -> str:
+        """Return why the previous attempt has failed."""
+        error = self._last_error
+        return f"{error.what}: {error.why}".removesuffix(": ") if error else ""
+
     def note_stay(self, error: KvferryError | None) -> None:
         """End a move that has left the request where it was. Only its refusals are remembered, for the next one."""
         self._note_refusal(error)
@@ -161,7 +167,8 @@ class RequestFailures:
             self.count_failover(outcome)
 
     def count_failover(self, outcome: str) -> None:
-        self._cluster.metrics.counter("stream_failovers").labels(outcome).inc()
+        if self.is_counted:
+            self._cluster.metrics.counter("stream_failovers").labels(outcome).inc()
 
     def explain_end(self, error: KvferryError, pair: Pair | None) -> KvferryError:
         """Return the client's error. One that ended a failover becomes a detail of the failure that interrupted the stream."""

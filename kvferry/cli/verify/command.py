@@ -8,15 +8,17 @@ import threading
 from collections import Counter
 from collections.abc import Sequence
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 
 from rich.text import Text
 
 from kvferry.cli.admin_client import AdminClient, RouterApi
 from kvferry.cli.blocks.tables import new_console
+from kvferry.cli.verify.jobs import Job, Progress
 from kvferry.cli.verify.report import build_report, render_html, render_json
-from kvferry.cli.verify.results import NOT_TESTED, RIGHT, Row
-from kvferry.cli.verify.routes import NUM_LOAD_PROMPTS, Job, plan_jobs
+from kvferry.cli.verify.results import NOT_TESTED, OFF, RIGHT, SKIPPED, Row, has_passed, list_features_off
+from kvferry.cli.verify.routes import NUM_LOAD_PROMPTS, plan_jobs
 from kvferry.cli.verify.session import Session
 from kvferry.common.terminal import styled
 from kvferry.common.values import format_count
@@ -27,7 +29,7 @@ from kvferry.proto import admin_pb2 as pb
 
 __all__ = ["run"]
 
-_STYLES = {RIGHT: "green", NOT_TESTED: "yellow"}
+_STYLES = {RIGHT: "green", NOT_TESTED: "yellow", OFF: "cyan", SKIPPED: "cyan"}
 _INSTANCES_PER_JOB = 4  # So that the checks add little to any instance's load.
 _MAX_JOBS = 16
 _PROGRESS_SECONDS = 15.0
@@ -46,13 +48,12 @@ def run(config: VerifyConfig) -> int:
     asyncio.run(verification.run())
     rows, session = verification.rows, verification.session
     counts = Counter(row.outcome for row in rows)
-    has_passed = set(counts) == {RIGHT}
     summary = ", ".join(f"{count} {outcome}" for outcome, count in counts.items()) or "nothing was checked"
-    new_console().print(styled(f"{'Passed' if has_passed else 'Not passed'}: {summary}.", "bold"))
+    new_console().print(styled(f"{'Passed' if has_passed(rows) else 'Not passed'}: {summary}.", "bold"))
     if config.report:
         render = render_json if config.report.suffix.lower() == ".json" else render_html
         _write(config.report, render(build_report(rows, session.instances, session.engines)))
-    return 0 if has_passed else EXIT_INTERRUPTED if session.is_interrupted else EXIT_FAILED
+    return 0 if has_passed(rows) else EXIT_INTERRUPTED if session.is_interrupted else EXIT_FAILED
 
 
 class _Verification:
@@ -62,17 +63,17 @@ class _Verification:
         self._client = client
         self._skipped = {each.value for each in skipped}
         self._console = new_console()
-        self._running: list[Job] = []
-        self._num_jobs = self._num_done = 0
 
     async def run(self) -> None:
         asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(_MAX_JOBS + NUM_LOAD_PROMPTS))  # One for each call.
         await self._find_engines()
         session = self.session
         jobs = [job for job in plan_jobs(session) if {job.check.value, *["speed"] * (job.check is Check.HANDOFF)} - self._skipped]
-        self._num_jobs, slots = len(jobs), asyncio.Semaphore(min(_MAX_JOBS, 1 + len(session.engines) // _INSTANCES_PER_JOB))
+        session.progress = Progress(jobs)
+        slots = asyncio.Semaphore(min(_MAX_JOBS, 1 + len(session.engines) // _INSTANCES_PER_JOB))
         routes, instances = format_count(len(jobs), "route"), format_count(len(session.engines), "instance")
-        self._console.print(styled(f"Checking {routes} of {instances} as {session.tenant}", "bold"))
+        prompts = format_count(session.progress.num_prompts, "prompt")
+        self._console.print(styled(f"Checking {routes} of {instances} with {prompts} as {session.tenant}", "bold"))
         for number in _STOP_SIGNALS if threading.current_thread() is threading.main_thread() else ():
             asyncio.get_running_loop().add_signal_handler(number, self._interrupt)
         if not any("host" in session.list_tiers(name) for name in session.engines):
@@ -84,14 +85,14 @@ class _Verification:
             progress.cancel()
             if why := await session.clean_up():
                 self._add(Row("clean-up", "all stores", NOT_TESTED, f"some blocks may be left: {why}"))
+        await session.refresh_features()
+        for row in list_features_off(session.instances.values()):
+            self._add(row)
 
     async def _show_progress(self) -> None:
         while True:
             await asyncio.sleep(_PROGRESS_SECONDS)
-            running = ", ".join(f"{job.check.value} {job.route}" for job in self._running)
-            prompts = format_count(self.session.num_answered, "prompt")
-            line = f"[{self._num_done}/{self._num_jobs}] {prompts} so far; running {running}"
-            self._console.print(styled(line, "dim"), soft_wrap=True)
+            self._console.print(styled(self.session.progress.describe(), "dim"), soft_wrap=True)
 
     def _interrupt(self) -> None:
         """Let the running prompts end, because they would store their blocks after the clean-up."""
@@ -103,7 +104,7 @@ class _Verification:
     async def _find_engines(self) -> None:
         if not (await self._client.call(pb.GetSessionRequest(), pb.GetSessionResponse)).is_admin:
             raise ConfigError("the router does not accept this key as an admin key", hint="Use the key that it was started with.")
-        await self.session.list_instances()
+        await self.session.calls.repeat(self.session.list_instances)
         instances = self.session.instances.values()
         if not any(each.engine in ("vllm", "sglang") for each in instances):
             hint = "The reference engine has no audit; `kvferry demo` checks its tokens."
@@ -132,19 +133,17 @@ class _Verification:
         if instance.state != "ready":
             return f"its state is {instance.state}: {instance.cause}".removesuffix(": ")
         try:
-            return await self.session.describe(instance.name)
+            return await self.session.calls.repeat(partial(self.session.describe, instance.name))
         except NotFoundError as error:
             return f"the router cannot audit it: {error.what}"
 
     async def _run_job(self, job: Job, slots: asyncio.Semaphore) -> None:
         async with slots:
-            self._running.append(job)
             try:
-                rows = await job.run()
+                with self.session.progress.track(job):
+                    rows = await self.session.calls.repeat(job.run)
             except KvferryError as error:
                 rows = [Row(job.check.value, job.route, NOT_TESTED, f"a call to the router failed: {error}")]
-            self._running.remove(job)
-        self._num_done += 1
         for row in rows:
             self._add(row)
 
@@ -152,7 +151,7 @@ class _Verification:
         if row.check not in self._skipped:
             self.rows.append(row)
             outcome = styled(f"{row.outcome:<10}", _STYLES.get(row.outcome, "bold red"))
-            progress = styled(f"[{self._num_done}/{self._num_jobs}] " if self._num_jobs else "", "dim")
+            progress = styled(self.session.progress.format_position(), "dim")
             line = Text.assemble(progress, outcome, styled(f" {row.check:<8} {row.route}: {row.detail}", ""))
             self._console.print(line, soft_wrap=True)
 

@@ -11,7 +11,7 @@ from dataclasses import asdict
 from typing import Any
 
 from kvferry import __version__
-from kvferry.cli.verify.results import NOT_TESTED, RIGHT, Row
+from kvferry.cli.verify.results import NOT_TESTED, NOTES, OFF, Row, has_passed
 from kvferry.proto import admin_pb2 as pb
 
 __all__ = ["build_report", "render_html", "render_json"]
@@ -38,11 +38,20 @@ def build_report(
     def rename(value: Any) -> Any:
         if isinstance(value, Mapping):
             return {key: each if key in ("check", "outcome") else rename(each) for key, each in value.items()}
+        if isinstance(value, list):
+            return [*map(rename, value)]
         is_text = isinstance(value, str) and names
         return re.sub(rf"(?<![\w.-])(?:{names})(?![\w-])", lambda found: aliases[found[0]], value) if is_text else value
 
     # The cause in an error may be any text from a library or an engine, so only the message before it is kept.
-    results = [asdict(row) | ({"detail": row.detail.partition(": ")[0]} if row.outcome == NOT_TESTED else {}) for row in rows]
+    results = []
+    notes = []
+    for row in rows:
+        detail = row.detail.partition(": ")[0] if row.outcome in (NOT_TESTED, OFF) else row.detail
+        if row.outcome in NOTES:
+            notes.append({"check": row.check, "route": row.route, "outcome": row.outcome, "detail": detail})
+        else:
+            results.append(asdict(row) | {"detail": detail})
     described = {
         aliases[name]: {
             "model": aliases.get(instance.model, ""),
@@ -52,8 +61,13 @@ def build_report(
         }
         for name, instance in instances.items()
     }
-    has_passed = bool(rows) and all(row.outcome == RIGHT for row in rows)
-    return {"kvferry": __version__, "passed": has_passed, "results": [*map(rename, results)], "instances": described}
+    return {
+        "kvferry": __version__,
+        "passed": has_passed(rows),
+        "results": rename(results),
+        "notes": rename(notes),
+        "instances": described,
+    }
 
 
 def render_json(report: Mapping[str, Any]) -> str:
@@ -64,7 +78,8 @@ def render_html(report: Mapping[str, Any]) -> str:
     title, instances = f"kvferry verify {'passed' if report['passed'] else 'did not pass'}", report["instances"]
     columns = ("check", "route", "outcome", "detail")
     fields = dict.fromkeys(name for each in instances.values() for name in each)
-    results = _render_table(columns, ([row[name] for name in columns] for row in report["results"]))
+    rows = [*report["results"], *report.get("notes", ())]
+    results = _render_table(columns, ([row[name] for name in columns] for row in rows))
     settings = _render_table(("", *instances), ([name, *(each.get(name, "") for each in instances.values())] for name in fields))
     return (
         f'<!doctype html>\n<html lang="en"><meta charset="utf-8"><title>{title}</title><style>{_STYLE}</style>\n'

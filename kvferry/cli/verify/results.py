@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from kvferry.common.protocol.links import format_rate
+from kvferry.common.protocol.sketches import Outcome, combine_verdicts
 from kvferry.common.values import format_count
 from kvferry.proto import admin_pb2 as pb
+from kvferry.proto.codec.coverage import decode_coverage, encode_coverage
 
 __all__ = [
     "MAX_PAIRS",
@@ -28,6 +30,10 @@ __all__ = [
 ]
 
 RIGHT, WRONG, SLOW, NOT_TESTED = "right", "wrong", "slow", "not tested"
+OFF = "off"
+SKIPPED = "skipped"
+NOTES = (OFF, SKIPPED)
+"""The outcomes of rows that neither pass nor fail: a feature that is off, and a route that the fleet does not have."""
 
 MAX_PAIRS = 16
 """A fleet with more pairs is sampled."""
@@ -52,7 +58,7 @@ class Endpoint(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """The result of one check on one route. ``finding`` has the fields of an AuditFinding."""
+    """One check on one route. ``finding`` has the fields of an AuditFinding, and ``coverage`` of an AuditCoverage."""
 
     check: str
     route: str
@@ -61,6 +67,21 @@ class Row:
     num_prompts: int = 0
     max_error: float = 0.0
     finding: Mapping[str, object] = field(default_factory=dict)
+    coverage: Mapping[str, object] = field(default_factory=dict)
+
+
+def has_passed(rows: Sequence[Row]) -> bool:
+    return {row.outcome for row in rows if row.outcome not in NOTES} == {RIGHT}
+
+
+def list_features_off(instances: Iterable[pb.Instance]) -> list[Row]:
+    """Return a row for each feature that is off, with all instances that have the same reason."""
+    names: dict[str, list[str]] = {}
+    for instance in instances:
+        for each in instance.features_off:
+            detail = f"{each.feature}{'' if each.expected else ' (unexpected)'}, because {each.reason}"
+            names.setdefault(detail, []).append(instance.name)
+    return [Row("feature", ", ".join(names[detail]), OFF, detail) for detail in sorted(names)]
 
 
 def choose_pairs(engines: Mapping[str, pb.EngineDescription]) -> list[tuple[Endpoint, Endpoint]]:
@@ -107,16 +128,30 @@ def was_loaded(answer: pb.AuditPromptResponse, name: str, source: str) -> bool:
 def judge_route(check: str, route: str, answers: Sequence[pb.AuditPromptResponse], missed: str = "") -> Row:
     """Combine the audits of a route's prompts. ``missed`` says why some KV did not take the route, if it did not."""
     max_error = max((each.max_error for each in answers), default=0.0)
+    verdict = combine_verdicts([decode_coverage(_read_coverage(each), Outcome(each.outcome)) for each in answers])
+    coverage = _list_fields(encode_coverage(verdict)) | {"not_compared": list(verdict.skipped)}
     if wrong := next((each for each in answers if each.outcome == "wrong"), None):
-        finding = {each.name: getattr(wrong.finding, each.name) for each in wrong.finding.DESCRIPTOR.fields}
-        return Row(check, route, WRONG, wrong.reason, len(answers), max_error, finding)
+        return Row(check, route, WRONG, wrong.reason, len(answers), max_error, _list_fields(wrong.finding), coverage)
     if why := next((each.reason for each in answers if each.outcome != "right"), missed):
         if "timed out" in why:
             why = f"{why.rstrip('.')}. If the engines are only slow, raise the router's --idle-timeout and --stall-timeout."
         return Row(check, route, NOT_TESTED, why, len(answers), max_error)
     paths = "".join(f", over {path}" for path in sorted({each.path for each in answers} - {""}))
     count = format_count(len(answers), "prompt")
-    return Row(check, route, RIGHT, f"{count}{paths}, largest error {max_error:.3f}", len(answers), max_error)
+    detail = f"{count}{paths}; {verdict.describe_coverage()}"
+    return Row(check, route, RIGHT, detail, len(answers), max_error, coverage=coverage)
+
+
+def _read_coverage(answer: pb.AuditPromptResponse) -> pb.AuditCoverage:
+    if answer.HasField("coverage") or answer.outcome == "untested":
+        return answer.coverage
+    # Release 4d4d3033 has one threshold for everything, and does not say which pages it has left out.
+    what = "copies with their sources (the router's earlier release sees only errors above 20%)"
+    return pb.AuditCoverage(min_block_fault=0.2, min_page_fault=0.2, min_scale_fault=0.2, not_compared=[what])
+
+
+def _list_fields(message: pb.AuditFinding | pb.AuditCoverage) -> dict[str, object]:
+    return {each.name: getattr(message, each.name) for each in message.DESCRIPTOR.fields}
 
 
 def judge_speed(route: str, answers: Sequence[pb.AuditPromptResponse], port_rate: float) -> Row:

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterator, Sequence
 from functools import partial
 
+from kvferry.cli.verify.continuations import plan_continuations
+from kvferry.cli.verify.jobs import Job
 from kvferry.cli.verify.results import (
     MAX_PAIRS,
     NOT_TESTED,
@@ -19,7 +20,7 @@ from kvferry.cli.verify.results import (
     judge_speed,
     was_loaded,
 )
-from kvferry.cli.verify.session import Session
+from kvferry.cli.verify.session import MAX_LOOKAHEAD_TOKENS, Session
 from kvferry.config.verify import Check
 from kvferry.kvstore.objects.runs import RUN_BLOCKS
 from kvferry.proto import admin_pb2 as pb
@@ -31,17 +32,11 @@ NUM_LOAD_PROMPTS = 9
 _MIN_SGLANG_HIT_TOKENS = 320  # HiCache does not fetch fewer than 256 by default.
 _OBJECT_TOKENS = 4096  # A sidecar reads objects only if that is faster than computing them.
 _DIRECTORY_SECONDS = 2.5  # Sidecars report new blocks to the directory every second.
+_NUM_ABORTS = NUM_LOAD_PROMPTS // 3
 _MAX_ABORT_SECONDS = 0.2
 _MAX_LOAD_TAIL_TOKENS = 64  # Engines on CPUs have large blocks, and compute slowly.
 _RECOMPUTED = "the KV did not arrive, so the prompt was recomputed; the decode instance's log names the cause"
 _NOT_READ = "the instance computed the prompt instead, as it does if that is faster; see kvferry blocks explain"
-
-
-@dataclass(frozen=True, slots=True)
-class Job:
-    check: Check
-    route: str
-    run: Callable[[], Awaitable[list[Row]]]
 
 
 def plan_jobs(session: Session) -> list[Job]:
@@ -50,11 +45,13 @@ def plan_jobs(session: Session) -> list[Job]:
     is_sampled = max(len(pairs), sum(len(each.partners) for each in session.engines.values())) > MAX_PAIRS
     for pair in pairs:
         route = f"{pair[0]} → {pair[1]}"
-        jobs.append(Job(Check.HANDOFF, route, partial(_check_pair, session, route, pair, is_sampled=is_sampled)))
+        lengths = choose_lengths([session.engines[each.name] for each in pair], is_sampled=is_sampled)
+        jobs.append(Job(Check.HANDOFF, route, partial(_check_pair, session, route, pair, lengths), len(lengths) + 1))
     jobs += _plan_store_jobs(session, dict(pairs))
+    jobs += plan_continuations(session, pairs)
     for model in dict.fromkeys(session.instances[decode.name].model for _, decode in pairs):
         serving = [pair for pair in pairs if session.instances[pair[1].name].model == model]
-        jobs.append(Job(Check.LOAD, model, partial(_check_load, session, model, serving)))
+        jobs.append(Job(Check.LOAD, model, partial(_check_load, session, model, serving), NUM_LOAD_PROMPTS + _NUM_ABORTS))
     return jobs
 
 
@@ -73,7 +70,8 @@ def _plan_store_jobs(session: Session, partners: dict[Endpoint, Endpoint]) -> It
                 reader = Endpoint(name, rank)
                 route = [reader, partners[reader]] if reader in partners else [reader]
                 label = f"{writer} → {reader}" if check is Check.PEER else str(reader)
-                yield Job(check, label, partial(_check_store, session, check, label, Endpoint(str(writer), rank), route))
+                run = partial(_check_store, session, check, label, Endpoint(str(writer), rank), route)
+                yield Job(check, label, run, num_prompts=2 * len(_list_tails(check)))
 
 
 def _can_seed(session: Session, name: str, model: str) -> bool:
@@ -81,10 +79,10 @@ def _can_seed(session: Session, name: str, model: str) -> bool:
     return instance.model == model and (instance.engine != "sglang" or instance.role != "decode")
 
 
-async def _check_pair(session: Session, route: str, pair: Sequence[Endpoint], *, is_sampled: bool) -> list[Row]:
+async def _check_pair(session: Session, route: str, pair: Sequence[Endpoint], lengths: Sequence[int]) -> list[Row]:
     engines, (prefill, decode) = [session.engines[each.name] for each in pair], pair
     model, block = session.instances[decode.name].model, max(each.block_tokens for each in engines)
-    prompts = [session.draw_tokens(prefill.name, length) for length in choose_lengths(engines, is_sampled=is_sampled)]
+    prompts = [session.draw_tokens(prefill.name, length) for length in lengths]
     # Both instances have the start of this one, so only its end is handed off. It ends in the middle of a block, because
     # vLLM's decode instance recomputes the last token, and thus hides a wrong block that has only that one.
     extended, limit = prompts[0] + session.draw_tokens(prefill.name, block + block // 2), find_max_length(engines)
@@ -97,6 +95,14 @@ async def _check_pair(session: Session, route: str, pair: Sequence[Endpoint], *,
     return [judge_route(Check.HANDOFF.value, route, answers, missed), judge_speed(route, arrived, port_rate)]
 
 
+def _list_tails(check: Check) -> tuple[int, ...]:
+    """Return how far behind the stored blocks each request ends. Only the first must be a hit.
+
+    If a connector shortens the second, the stored recurrent state is one token ahead and must not be used.
+    """
+    return (MAX_LOOKAHEAD_TOKENS, 1) if check is Check.MEMORY else (MAX_LOOKAHEAD_TOKENS,)
+
+
 async def _check_store(session: Session, check: Check, label: str, writer: Endpoint, route: Sequence[Endpoint]) -> list[Row]:
     """Store a prompt, leave it only where ``check`` says, and read it with a request that ends just behind a block.
 
@@ -106,18 +112,22 @@ async def _check_store(session: Session, check: Check, label: str, writer: Endpo
     instance, block = session.instances[reader], max(each.block_tokens for each in engines[:2])
     min_tokens = _MIN_SGLANG_HIT_TOKENS if instance.engine == "sglang" else 2 * block
     wanted = max(_OBJECT_TOKENS, RUN_BLOCKS * block) if check is Check.OBJECT else min_tokens
-    num_blocks = min(-(-wanted // block), find_max_length(engines) // block - 1)
+    stored_tail = max(MAX_LOOKAHEAD_TOKENS, block // 4)
+    num_blocks = min(-(-wanted // block), (find_max_length(engines) - stored_tail) // block)
     if num_blocks < (RUN_BLOCKS if check is Check.OBJECT else 1):
         return [Row(check.value, label, NOT_TESTED, "the model's context is too short for such a hit")]
-    stored = session.draw_tokens(reader, num_blocks * block + max(2, block // 4))
-    answers = [await session.audit(instance.model, [writer], stored)]
-    if answers[0].outcome == "right" and not (missed := await _isolate(session, check, writer.name, stored, num_blocks)):
-        answers.append(await session.audit(instance.model, route, stored[: num_blocks * block + 2], skips_cache=True))
-        missed = "" if was_loaded(answers[-1], reader, "store") else _NOT_READ
-        if check is Check.MEMORY:  # If this one is shortened, the stored recurrent state is one token ahead and must not be used.
-            answers.append(await session.audit(instance.model, route, stored[: num_blocks * block + 1], skips_cache=True))
-        return [judge_route(check.value, label, answers[1:], missed)]
-    return [judge_route(check.value, label, answers, missed if answers[0].outcome == "right" else "")]
+    answers: list[pb.AuditPromptResponse] = []
+    for tail in _list_tails(check):
+        stored = session.draw_tokens(reader, num_blocks * block + stored_tail)
+        written = await session.audit(instance.model, [writer], stored, keeps_sketch=True)
+        kept = written.kept if written.HasField("kept") else None
+        if kept is None and written.outcome != "right":
+            return [judge_route(check.value, label, [*answers, written])]
+        if missed := await _isolate(session, check, writer.name, stored, num_blocks):
+            return [judge_route(check.value, label, answers, missed)]
+        prompt = stored[: num_blocks * block + tail]
+        answers.append(await session.audit(instance.model, route, prompt, skips_cache=True, writer=kept))
+    return [judge_route(check.value, label, answers, "" if was_loaded(answers[0], reader, "store") else _NOT_READ)]
 
 
 async def _isolate(session: Session, check: Check, name: str, tokens: Sequence[int], num_blocks: int) -> str:

@@ -3,17 +3,23 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import random
 import secrets
 import time
 from collections.abc import Sequence
 
 from kvferry.cli.admin_client import AdminClient
+from kvferry.cli.verify.jobs import Progress
 from kvferry.cli.verify.results import Endpoint
+from kvferry.cli.verify.router_calls import RouterCalls
 from kvferry.errors import ConfigError, KvferryError, NotFoundError
 from kvferry.proto import admin_pb2 as pb
 
 __all__ = ["Session"]
+
+MAX_LOOKAHEAD_TOKENS = 8
+"""With EAGLE or MTP, a block's key also depends on a few of the tokens that follow it."""
 
 _WAIT_SECONDS = 15.0
 _POLL_SECONDS = 0.1
@@ -35,6 +41,8 @@ class Session:
         self.random = random.Random()
         self.is_interrupted = False
         self.num_answered = 0
+        self.progress = Progress()
+        self.calls = RouterCalls(client)
         self._client = client
         self._unresponsive: dict[str, str] = {}  # the reasons, by instance
         self._clean_up_error: ConfigError | None = None
@@ -46,10 +54,23 @@ class Session:
 
     async def describe(self, name: str) -> str:
         """Add an instance to :attr:`engines`, or return why it cannot be audited."""
-        answer = await self._client.call(pb.AuditPromptRequest(instances=[pb.AuditedInstance(name=name)]), pb.AuditPromptResponse)
+        answer = await self.calls.audit(pb.AuditPromptRequest(instances=[pb.AuditedInstance(name=name)]))
         if answer.HasField("engine"):
             self.engines[name] = answer.engine
+            self._add_features(name, answer.engine.features_off)  # A router of an earlier release lists none.
         return answer.reason
+
+    async def refresh_features(self) -> None:
+        """Add the features that are off by now. A router learns of them only after their instance has become ready."""
+        with contextlib.suppress(KvferryError):
+            listing = await self._client.list_all(pb.ListInstancesRequest(), pb.ListInstancesResponse)
+            for each in listing.instances:
+                if each.name in self.instances:
+                    self._add_features(each.name, each.features_off)
+
+    def _add_features(self, name: str, features: Sequence[pb.FeatureOff]) -> None:
+        known = self.instances[name].features_off
+        known.extend([each for each in features if each not in known])
 
     def list_tiers(self, name: str) -> set[str]:
         return {each.tier for each in self.instances[name].tiers}
@@ -60,24 +81,41 @@ class Session:
         return [self.random.randrange(size // 8, size // 2) for _ in range(count)]
 
     async def audit(
-        self, model: str, route: Sequence[Endpoint], tokens: Sequence[int], *, skips_cache: bool = False, abort_after: float = 0
+        self,
+        model: str,
+        route: Sequence[Endpoint],
+        tokens: Sequence[int],
+        *,
+        skips_cache: bool = False,
+        abort_after: float = 0,
+        keeps_sketch: bool = False,
+        writer: pb.KeptSketch | None = None,
+        max_output_tokens: int = 0,
+        interruption: tuple[str, Endpoint] | None = None,
     ) -> pb.AuditPromptResponse:
-        """Serve a prompt on ``route``, or wherever the router places it if that is empty."""
+        """Serve a prompt on ``route``, or wherever the router places it if that is empty. AuditPromptRequest has the options."""
         reasons = [self._unresponsive[each.name] for each in route if each.name in self._unresponsive]
         if self.is_interrupted or reasons:
             return pb.AuditPromptResponse(outcome="untested", reason=reasons[0] if reasons else "the run was interrupted")
         self._sent[model, tuple(tokens)] = None
         request = pb.AuditPromptRequest(
-            instances=[pb.AuditedInstance(name=each.name, dp_rank=each.dp_rank) for each in route],
+            instances=map(_encode_endpoint, route),
             token_ids=tokens,
             model=model,
             tenant=self.tenant,
             skip_engine_cache=skips_cache,
             abort_after_seconds=abort_after,
+            keep_sketch=keeps_sketch,
+            writer=writer,
+            max_output_tokens=max_output_tokens,
         )
-        answer = await self._client.call(request, pb.AuditPromptResponse)
+        if interruption:
+            request.interruption, destination = interruption
+            request.destination.CopyFrom(_encode_endpoint(destination))
+        answer = await self.calls.audit(request)
         self.num_answered += 1
-        if answer.outcome == "untested" and not (abort_after or self.is_interrupted):
+        self.progress.count_prompt()
+        if answer.outcome == "untested" and not (abort_after or answer.HasField("kept") or self.is_interrupted):
             await asyncio.gather(*(self._check_responsive(each.name) for each in route))
         return answer
 
@@ -103,7 +141,7 @@ class Session:
         deadline = time.monotonic() + (0 if self._clean_up_error else _WAIT_SECONDS)
         while True:
             try:
-                if not (why := (await self._client.call(request, pb.EvictPrefixResponse)).operation.error):
+                if not (why := (await self.calls.call(request, pb.EvictPrefixResponse)).operation.error):
                     return
             except NotFoundError:
                 return
@@ -137,10 +175,14 @@ class Session:
 
     async def _evict_vllm_prompts(self) -> None:
         """A store may have only the start of a prompt. Evicting a first block also evicts all that extend it."""
-        engines = [(self.instances[name], each.block_tokens) for name, each in self.engines.items()]
-        sizes = {(instance.model, size) for instance, size in engines if instance.engine == "vllm"}
-        for model, tokens in {(model, tokens[:size]) for model, tokens in self._sent for name, size in sizes if name == model}:
-            await self._remove(model, tokens)
+        lengths = set()
+        for name, engine in self.engines.items():
+            if self.instances[name].engine == "vllm":
+                lookahead = MAX_LOOKAHEAD_TOKENS if "num_speculative_tokens" in engine.details else 0
+                lengths.add((self.instances[name].model, engine.block_tokens + min(lookahead, engine.block_tokens - 1)))
+        for model, length in lengths:
+            for start in {tokens[:length] for name, tokens in self._sent if name == model}:
+                await self._remove(model, start)
 
     async def _evict_sglang_prompts(self) -> None:
         """SGLang stores a prompt in batches that do not refer to each other, so they are evicted from the last one on."""
@@ -166,10 +208,14 @@ class Session:
 
     async def _locate(self, model: str, tokens: Sequence[int], name: str = "") -> Sequence[pb.PrefixMatch]:
         request = pb.LocatePrefixRequest(prefix=self._query(model, tokens), instance=name)
-        return (await self._client.call(request, pb.LocatePrefixResponse)).matches
+        return (await self.calls.call(request, pb.LocatePrefixResponse)).matches
 
     def _query(self, model: str, tokens: Sequence[int]) -> pb.PrefixQuery:
         return pb.PrefixQuery(token_ids=tokens, model=model, tenant=self.tenant)
+
+
+def _encode_endpoint(endpoint: Endpoint) -> pb.AuditedInstance:
+    return pb.AuditedInstance(name=endpoint.name, dp_rank=endpoint.dp_rank)
 
 
 def _find_stored_end(match: pb.PrefixMatch) -> int:

@@ -213,7 +213,7 @@ class _Attempt(ProxyAttempt[Monitor]):
     def _build_bodies(self) -> tuple[Outgoing, Outgoing]:
         """Return the prefill and decode bodies. With an offer, the bootstrap server is needed only after a retraction."""
         common, fields = self._name_ranks()
-        if self._call.audit:
+        if self._call.audit and self._call.audit.fields:
             common = bodies.add_order(self._call.path, common, self._call.audit.fields, self._room)
         omits_id = not all(map(self._accepts_id, self._pair.key))
         if omits_id and self._accepts_id(self._decode):

@@ -182,7 +182,7 @@ class VllmAttempt(ProxyAttempt[Monitor]):
         own_id = f"move-{self._backend.cluster.ids.draw(12)}"  # The request still runs there under the client's.
         headers = {**headers, "x-request-id": own_id}
         own_fields = {"request_id": own_id} if "request_id" in self._body else {}
-        body = bodies.for_prefill({**self._body, **fields, **own_fields}, claim, skip_peer_fetch=True)
+        body = bodies.for_prefill({**self._body, **fields, **own_fields}, claim, skip_peer_fetch=True, **self._get_order())
         try:
             _, answer = await origin.client.fetch(self._call.path, headers, body)
         except KvferryError:
@@ -241,9 +241,12 @@ class VllmAttempt(ProxyAttempt[Monitor]):
         params: dict[str, Any] = {} if self._feedback.may_fetch else {"skip_peer_fetch": True}
         if self._call.retention_seconds is not None:
             params["retention_seconds"] = self._call.retention_seconds
-        if self._call.audit:
-            params[PARAM] = self._call.audit.fields
+        params |= self._get_order()
         return {**params, "prompt_token_ids": self._continuation.prompt} if self._continuation and is_chat else params
+
+    def _get_order(self) -> dict[str, Any]:
+        mark = self._call.audit
+        return {PARAM: mark.fields} if mark and mark.fields else {}
 
     def _find_route(self) -> Route:
         monitor = self._monitors[self._prefill]
@@ -315,6 +318,8 @@ class VllmAttempt(ProxyAttempt[Monitor]):
     def _note_handoff(self, report: asyncio.Future[HandoffReport | None] | None) -> None:
         is_confirmed = report is not None and not report.cancelled() and report.result() is not None
         self._is_delivered = is_confirmed
+        if self._run.destination:  # A rehearsal blames no pair.
+            return
         if is_confirmed or self._backend.cluster.running.count_lost(self._started) < _MAX_LOST_SECONDS:
             self._monitors[self._decode].handoffs.note_end(
                 self._source.client.name, is_confirmed=is_confirmed, model=self._request.model

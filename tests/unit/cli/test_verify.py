@@ -125,7 +125,11 @@ class FakeRouter:
 
     def verify(self, folder):
         """Return the exit status and the report's rows."""
-        flags = "--admin-key=an-admin-key-for-audits", "--skip=speed,memory,peer", f"--report={folder}/report.json"
+        flags = (
+            "--admin-key=an-admin-key-for-audits",
+            "--skip=speed,memory,peer",
+            f"--report={folder}/report.json",
+        )
         return main(["verify", *flags]), json.loads((folder / "report.json").read_text())["results"]
 
 
@@ -133,6 +137,7 @@ class FakeRouter:
 def router(monkeypatch):
     monkeypatch.setattr(RouterApi, "send", (router := FakeRouter()).send)
     monkeypatch.setattr(session_module, "_WAIT_SECONDS", 0)
+    monkeypatch.setattr("kvferry.cli.verify.router_calls._RETRY_PAUSES", (0, 0))
     return router
 
 
@@ -178,5 +183,4 @@ def test_progress_is_shown_while_a_route_runs(router, tmp_path, monkeypatch, cap
     monkeypatch.setattr("kvferry.cli.verify.command._PROGRESS_SECONDS", 0)
     assert router.verify(tmp_path)[0] == 0
     output = capsys.readouterr().out
-    assert "prompts so far; running hand-off" in output
-    assert " 1 prompts" not in output
+    assert f" 1 of {len(router.lengths)} prompts so far; running hand-off" in output

@@ -110,6 +110,16 @@ class Mover:
                 num_reserved = self._reserve(attempt, targets[0])
                 _ = self._cluster.spawn(self._move(attempt, targets[0], num_reserved))
 
+    async def move_one(self, run: Run[Any]) -> Move | None:
+        """Move a run to its ``destination``, although its instance stays. Return the ended move, or None if none could start."""
+        attempt = next((each for each in self._attempts if each.run is run), None)
+        if attempt is None or attempt.is_asking or run.destination is None:
+            return None
+        attempt.is_asking = True
+        target = run.destination.decode.name
+        attempt.tried[target] = _TRIES_PER_BACKOFF  # No client waits, so the target gets the longest time.
+        return await self._move(attempt, target, num_reserved=0)
+
     def _reserve(self, attempt: Movable, target: str) -> float:
         """Take room on the target until its next report, and return how much."""
         num_tokens = _count_room(attempt.trail)
@@ -124,7 +134,7 @@ class Mover:
         is_off = any(each.feature == OptionalFeature.MOVE_ADMISSION for each in record.features_off)
         return record.instance.can_prove and not is_off
 
-    async def _move(self, attempt: Movable, target: str, num_reserved: float) -> None:
+    async def _move(self, attempt: Movable, target: str, num_reserved: float) -> Move | None:
         """Try to move an attempt with its KV, and then without if only the hand-off has failed."""
         try:
             if not attempt.trail.prompt and self._has(attempt.name, Feature.PROOF):
@@ -147,6 +157,7 @@ class Mover:
                 self._attempts[attempt] = self._cluster.clock.now()
         finally:
             attempt.is_asking = False
+        return move
 
     async def _request_offer(self, attempt: Movable) -> Offer | None:
         if self._has(attempt.name, Feature.OFFERS):
@@ -245,6 +256,8 @@ class Mover:
 
         Staying is safe, so an instance that announces other weights is not worth the pause of a try.
         """
+        if destination := attempt.run.destination:
+            return [destination.decode.name] if destination.decode.name in self._cluster.registry.records else []
         if (origin := self._monitors.get(attempt.name)) is None or attempt.name not in self._leaving:
             return []
         now = self._cluster.clock.now()

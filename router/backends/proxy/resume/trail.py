@@ -113,6 +113,13 @@ class Trail:
         except msgspec.DecodeError:  # There is none yet.
             return Record()
 
+    def list_tokens(self) -> list[int]:
+        """Return the output so far of a request with one sequence."""
+        tokens = []
+        for output in self._read_outputs():
+            tokens += output.tokens
+        return tokens
+
     def count_finished(self) -> int:
         """Return the number of sequences that have their last token."""
         return sum(each.finish_reason is not None for each in self._read_outputs()) if self.read_last().has_finished else 0
