@@ -166,7 +166,7 @@ def test_sglang_turn_counts_only_if_kv_was_sent(sent_mb, flaw):
 def test_comparisons_pair_the_same_turns():
     def list_turns(ttft, tpot):
         return [
-            Turn("", [speed * ttft, *[100] * 8, 100 + speed * tpot], "", {}, Pause(0, {}), {}, {}, {}) for speed in range(1, 9)
+            Turn("", [speed * ttft, *[100] * 40, 100 + speed * tpot], "", {}, Pause(0, {}), {}, {}, {}) for speed in range(1, 9)
         ]
 
     turns = {Setup.SINGLE: list_turns(2, 4), Setup.KVFERRY: list_turns(3, 5), Setup.PEER: list_turns(6, 4)}

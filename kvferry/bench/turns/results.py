@@ -11,7 +11,8 @@ from kvferry.bench.turns.config import Api, DecodeCache, Setup
 from kvferry.bench.turns.counters import Counters
 from kvferry.bench.vllm.pairs import Estimate, estimate_median
 
-_UNSTEADY_TOKENS = 8  # These may queue up behind the first token, and then arrive together.
+# These may queue up behind the first token, and then arrive together. vLLM 0.32 delays up to 25 while it decodes a long prompt.
+_UNSTEADY_TOKENS = 40
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,7 +15,7 @@ from kvferry.bench.turns.results import Case, CaseResult, Turn, summarize_case
 from kvferry.bench.turns.workload import Script, Step
 
 _OUTPUT_TOKENS = 4
-_LONG_OUTPUT_TOKENS = 48
+_LONG_OUTPUT_TOKENS = 128
 _WARMUP_REQUESTS = 4  # The first requests open connections, and show the router what the engines support.
 # Another model's chat template may take more tokens than ChatML, above all for tools.
 _TEMPLATE_FACTOR = 1.05
