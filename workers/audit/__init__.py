@@ -1,5 +1,4 @@
-"""The engines' half of the KV audit, which vLLM and SGLang share: projecting pages, and keeping sketches for the router.
+"""The engines' half of the KV audit, which vLLM and SGLang share: digesting and projecting pages, and answering the router.
 
-:mod:`kvferry.common.protocol.audits` has the messages, and :mod:`kvferry.common.protocol.sketches` the comparison,
-which the router runs.
+:mod:`kvferry.common.protocol.audits` has the messages. The router runs the comparisons.
 """

@@ -1,7 +1,7 @@
 """Digests pages on the device that holds them. Instances compare the results, so the hash function must never change.
 
-A row's 32-bit words are multiplied by odd 64-bit constants and added. That sum is multiplied by constants for the row's number and
-its layer, and the upper half is the hash (multiply-shift hashing). Integer sums do not depend on their order, so all devices
+A row's 32-bit words are multiplied by odd 64-bit constants and added. That sum is multiplied by constants for the row's number
+and its layer, and the upper half is the hash (multiply-shift hashing). Integer sums do not depend on their order, so all devices
 agree. A change of any size goes unnoticed with a probability of about 2 ** -31.
 """
 
@@ -15,12 +15,11 @@ from functools import lru_cache
 import numpy as np
 import torch
 
-from kvferry.common.protocol.page_digests import Digests, Kind
+from kvferry.common.protocol.page_digests import MIN_SPAN_TOKENS, Digests, Kind
 from kvferry.workers.audit.device import Download, upload
 
 _SEGMENT_HASHES = 1 << 15  # Bounds the size of a record, and thus the time to encode it.
 _MAX_SPANS = 32
-_MIN_SPAN_TOKENS = 16
 _NUM_LAST_SPANS = 16
 
 
@@ -70,7 +69,7 @@ def list_segments(layer: Rows) -> Iterator[range]:
 
 def _choose_edges(layer: Rows, segment: range) -> tuple[int, ...]:
     """Spans are shorter near the end, where most copies begin and all end."""
-    min_rows = max(1, _MIN_SPAN_TOKENS // layer.row_tokens)
+    min_rows = max(1, MIN_SPAN_TOKENS // layer.row_tokens)
     spans = [*split_aligned(segment, max(min_rows, 2 * len(layer.rows) // _MAX_SPANS))]
     spans += split_aligned(layer.rows[-_NUM_LAST_SPANS * min_rows :], min_rows)
     starts = {span.start for span in spans}.union(layer.rows[-min_rows:])

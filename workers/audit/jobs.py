@@ -1,6 +1,6 @@
 """Spreads a rank's work for audits over the engine's steps.
 
-A long prompt has gigabytes of KV on each rank. Every step therefore launches only a few batches of kernels, and encodes only a few
+A long prompt has gigabytes of KV on each rank. Each step thus launches only a few batches of kernels, and encodes only a few
 results that have reached the host. Work is counted in units of roughly 0.1 ms instead of timed, so that all ranks keep pace.
 """
 
@@ -108,7 +108,10 @@ class Job:
 
     def fail(self, error: Exception) -> None:
         log.error("could not sketch a prompt's KV", exc_info=error)
-        self.obstacle = f"rank {self._rank} could not sketch the KV: {type(error).__name__}"
+        self.abort(f"rank {self._rank} could not sketch the KV: {type(error).__name__}")
+
+    def abort(self, obstacle: str) -> None:
+        self.obstacle = obstacle
         self._work.clear()
         self._results.clear()
         self.records.clear()
@@ -172,7 +175,7 @@ def _describe_parts(layer: Pages, rank: int, values: np.ndarray) -> list[Part]:
 
 
 def advance(jobs: Iterable[Job]) -> None:
-    """Do one step's work, in the order of ``jobs``. Call it on the stream that computes, so that it sees what that has written."""
+    """Do one step's work, in the order of ``jobs``. Call it on the stream that computes, so that it sees the step's KV."""
     units = STEP_UNITS
     for job in jobs:
         if units > 0 and not job.is_done:

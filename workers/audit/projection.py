@@ -25,7 +25,7 @@ _BATCH_ELEMENTS = 1 << 21  # An engine leaves little device memory free.
 
 def derive_seed(tokens: Sequence[int]) -> int:
     """Return the seed of :func:`choose_blocks`, which is the same for all computations of a prompt."""
-    return zlib.crc32(array("q", tokens))
+    return zlib.crc32(np.asarray(tokens if isinstance(tokens, array) else array("q", tokens), np.int64).data)
 
 
 @lru_cache(maxsize=16)

@@ -1,4 +1,4 @@
-"""Answers the requests that collect a sketch. Each reply has a bounded share of it, because a scheduler builds it within a step."""
+"""Answers the requests that collect a sketch. Each reply has a bounded share, because a scheduler builds it within a step."""
 
 from __future__ import annotations
 

@@ -3,8 +3,8 @@
 The router adds an order to a request, and the engine sketches that prompt's KV and keeps the sketch. Further, tiny requests
 collect it. The served request's response is therefore unchanged.
 
-In version 1, one reply has the whole sketch. Version 2 adds digests, and sends the bulk as *records*: JSON texts that the ranks have
-encoded, of which each reply has a few. An engine answers in the order's version, or in version 1 if it knows no other.
+In version 1, one reply has the whole sketch. Version 2 adds digests, and sends the bulk as *records*: JSON texts that the ranks
+have encoded, of which each reply has a few. An engine answers in the order's version, or in version 1 if it knows no other.
 """
 
 from __future__ import annotations
@@ -27,6 +27,7 @@ PARAM = "kvferry_audit"
 KEY_VARIABLE = "KVFERRY_AUDIT_KEY"
 VERSION = 2
 HANDOFF = "hand-off"
+STORE = "store"
 
 
 class Action(StrEnum):
@@ -116,13 +117,13 @@ class Sketch:
         obstacle: Why there are neither ``parts`` nor ``digests``, if so.
         weights: Identifies the weights and the adapter that served the prompt.
         num_cached: Number of leading tokens that were in the engine's own cache.
-        num_loaded: Number of tokens after those that came from ``source``, which is "hand-off" or "store".
+        num_loaded: Number of tokens after those that came from ``source``, such as "hand-off" or "store".
         wait_seconds: Time from the request's arrival until the engine had that KV.
         output_tokens: The first output token, and later ones if ``digests`` include the KV of those before them.
         is_first_token_received: Whether the first output token came with the hand-off.
         transfer_id: The same on both sides of a hand-off, if it is known.
         is_repeated: Whether some of the KV was computed twice, so that a copy may be of the other computation.
-        num_draft_tokens: The tokens that a drafter proposes in each step.
+        num_draft_tokens: On how many later tokens a drafter's KV may depend.
         skipped: The KV that ``parts`` leave out.
     """
 

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from kvferry.common.protocol.audits import HANDOFF, Sketch
+from kvferry.common.protocol.audits import HANDOFF, STORE, Sketch
 from kvferry.common.protocol.page_digests import Digests, Kind, Mask, Name, Replica, list_replicas
 from kvferry.common.protocol.sketches import NUM_PROJECTIONS, Outcome, Part, WrongPage
 
@@ -71,6 +71,8 @@ def compare_copy(copy: Sketch, sources: Sequence[Sketch], *, has_all_writers: bo
     """
     if not copy.num_loaded:
         return CopyVerdict(Outcome.UNTESTED, "the instance has loaded no KV")
+    if copy.source not in (HANDOFF, STORE):
+        return CopyVerdict(Outcome.UNTESTED, f"the KV came from {copy.source}", num_loaded=copy.num_loaded)
     is_handoff = copy.source == HANDOFF
     if is_handoff and copy.transfer_id:
         sources = [each for each in sources if each.transfer_id in ("", copy.transfer_id)]
@@ -192,7 +194,7 @@ class _Comparison:
         is_final = np.full(len(ends), not sketch.is_repeated)
         if self._is_handoff:
             return is_possible, is_possible, is_final
-        if sketch.source != HANDOFF:  # What it has read from the store may have the same damage.
+        if sketch.source == STORE:  # What it has read from the store may have the same damage.
             is_possible &= (starts < sketch.num_cached) | (ends > sketch.num_cached + sketch.num_loaded)
         # The last output token has no KV, and a drafter writes the rows before it again.
         num_computed = len(sketch.tokens) + max(0, len(sketch.output_tokens) - 1)

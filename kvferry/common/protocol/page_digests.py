@@ -15,6 +15,8 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+MIN_SPAN_TOKENS = 16
+
 Sums = NDArray[np.uint32]
 Mask = NDArray[np.bool_]
 Name = tuple[str, str]

@@ -3,39 +3,68 @@
 from __future__ import annotations
 
 from dataclasses import dataclass
+from enum import Enum, auto
 
-from kvferry.common.protocol.sketches import Part
 from kvferry.workers.vllm.store.messages import Adapter
 
 __all__ = ["RankSketch", "SketchTask"]
 
 
+class Purpose(Enum):
+    ARRIVAL = auto()
+    """Digest KV as it was loaded."""
+    DIGEST = auto()
+    SKETCH = auto()
+
+
 @dataclass(frozen=True, slots=True)
-class SketchTask:
-    """A prompt to sketch after the step that completes it.
+class Span:
+    """Consecutive tokens in one KV cache group. For a recurrent state or a ring, it is the last token that this includes.
 
     Attributes:
-        number: Tells this task from an earlier one for the same order, whose request was preempted.
-        tables: The request's blocks in each KV cache group.
-        has_drafts: Whether the step also computes draft tokens, so that a recurrent state is not that of the prompt.
+        blocks: The IDs of the blocks that hold them.
+        is_volatile: Whether the request goes on to overwrite them, so that the ranks must copy them within this step: before
+            its forward pass if they have just arrived, and otherwise after it. The scheduler holds all other blocks.
     """
 
-    id: str
+    purpose: Purpose
+    group: int
+    tokens: range
+    blocks: tuple[int, ...]
+    is_volatile: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class SketchTask:
+    """Some of a request's KV, which the ranks start to read in this step.
+
+    Attributes:
+        number: Identifies the task. A task without ``spans`` cancels the earlier one with its number.
+        seed: Chooses the blocks to sketch. Only the task of the step that completes the prompt has one.
+        is_urgent: Whether it must end within the step, because its router cannot wait for the sketch.
+    """
+
     number: int
-    num_tokens: int
-    seed: int
-    tables: tuple[tuple[int, ...], ...]
+    spans: tuple[Span, ...] = ()
+    seed: int | None = None
     adapter: Adapter | None = None
-    has_drafts: bool = False
+    is_urgent: bool = False
 
 
 @dataclass(frozen=True, slots=True)
 class RankSketch:
-    """One rank's result. ``weights`` identifies its weights and the adapter. ``obstacle`` says why it has no parts."""
+    """One rank's progress with a task.
 
-    id: str
+    Attributes:
+        weights: Identifies its weights and the adapter. Only the first report of a task with a seed has it.
+        skipped: The KV that it cannot sketch.
+        obstacle: Why the task has failed.
+    """
+
     number: int
     rank: int
+    records: tuple[str, ...]
+    is_done: bool
     weights: str = ""
-    parts: tuple[Part, ...] = ()
+    skipped: tuple[str, ...] = ()
     obstacle: str = ""

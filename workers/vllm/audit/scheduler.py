@@ -1,157 +1,324 @@
-"""The audit's part of the scheduler side."""
+"""The audit's part of the scheduler side: follows the requests that have an order, and answers those that collect a sketch."""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace
-from functools import cached_property
-from itertools import count
-from math import lcm
 from typing import Any
 
-from kvferry.common.protocol.audits import PARAM, Action, Engine, Order, Sketch
+from kvferry.common.protocol.audits import HANDOFF, PARAM, STORE, Action, Engine, Order, Sketch
 from kvferry.common.protocol.digest import hash_values
 from kvferry.workers.audit.availability import report_missing_key
 from kvferry.workers.audit.host import describe_host, find_port_rate
-from kvferry.workers.audit.keeper import NOT_KEPT, WEIGHTS_CHANGED, Keeper
-from kvferry.workers.audit.orders import read_order
+from kvferry.workers.audit.keeper import NOT_KEPT, Keeper
+from kvferry.workers.audit.orders import read_key, read_order
 from kvferry.workers.audit.projection import derive_seed
-from kvferry.workers.vllm.audit.messages import RankSketch, SketchTask
-from kvferry.workers.vllm.compat.audit import describe_settings, evict_prompt, has_token_prompt, lower_priority
-from kvferry.workers.vllm.compat.requests import get_adapter, truncate_prompt
+from kvferry.workers.audit.replies import Reply, take_records
+from kvferry.workers.vllm.audit.messages import RankSketch, SketchTask, Span
+from kvferry.workers.vllm.audit.spans import RequestBlocks, count_unit_tokens
+from kvferry.workers.vllm.audit.tasks import Results, Tasks
+from kvferry.workers.vllm.compat import audit as compat
+from kvferry.workers.vllm.compat.requests import (
+    copy_tokens,
+    disable_cascade_attention,
+    get_adapter,
+    get_first_sample_id,
+    truncate_prompt,
+)
+from kvferry.workers.vllm.compat.runtime import watch_prefix_cache_resets
 from kvferry.workers.vllm.compat.types import BlockPool, Request, Step, VllmConfig
 from kvferry.workers.vllm.groups import Groups
-from kvferry.workers.vllm.identity.weights import EngineWeights, WeightIdentity
+from kvferry.workers.vllm.identity.weights import EngineWeights
+from kvferry.workers.vllm.store.blocks import EngineBlocks
 
 __all__ = ["AuditScheduler"]
+
+_OTHER_CONNECTOR = "another connector"
+_UNREADABLE = "the audit cannot read any page of this prompt's KV"
 
 
 @dataclass(slots=True, eq=False)
 class _Audit:
-    """A request with an order.
+    """A request to sketch. The earlier output of a resumed stream, ``num_restored`` tokens, counts as part of its prompt.
 
     Attributes:
-        weights: The engine's weights when vLLM last looked the request up, before which it had no KV.
-        source: Where KV that vLLM loads for it comes from. Connectors clear the parameter that tells.
+        source: Where KV that vLLM loads for it comes from.
+        is_own_load: Whether this connector loads that.
+        has_waited: Whether a step has passed since its lookup. Otherwise a load runs within its first step.
         num_cached: The tokens that vLLM had when it last asked for more.
         num_reused: The tokens that it had when it then started to compute, or None before that.
-        task: The number of the task whose ``ranks`` count, or 0.
+        num_scheduled: The tokens up to the end of its latest step.
     """
 
     order: Order
     request: Request
-    weights: WeightIdentity
-    source: str
+    results: Results
+    transfer_id: str
+    is_handed_off: bool
+    num_restored: int
     arrived: float = field(default_factory=time.monotonic)
     wait_seconds: float = 0.0
+    source: str = STORE
+    is_own_load: bool = False
+    has_waited: bool = False
     num_cached: int = 0
     num_reused: int | None = None
-    task: int = 0
-    ranks: list[RankSketch] = field(default_factory=list)
-    obstacle: str = ""
+    num_scheduled: int = 0
+    is_first_token_received: bool = False
+    is_repeated: bool = False
+    reply: Reply | None = None
+
+    @property
+    def length(self) -> int:
+        return int(self.request.num_prompt_tokens) + self.num_restored
+
+    @property
+    def is_complete(self) -> bool:
+        """Whether the step that completes the prompt has been scheduled."""
+        return self.num_scheduled >= self.length
+
+    @property
+    def is_settled(self) -> bool:
+        """Whether the request has also produced a token, so that vLLM cannot take that step back."""
+        return self.is_complete and self.request.num_tokens > self.length
 
 
 class AuditScheduler:
-    """Follows the requests that have an order. For all others, each method returns after one test."""
+    """For a request without an order, and a step without an audit, each method returns after one test.
 
-    def __init__(self, engine: VllmConfig, groups: Groups, pool: BlockPool, weights: EngineWeights, num_ranks: int) -> None:
+    Args:
+        sibling_hands_off: Whether there is exactly one other connector, which performs the hand-offs.
+        replay_tokens: The last tokens of a hit that vLLM runs again to rebuild a window, without rewriting their other KV.
+    """
+
+    def __init__(
+        self,
+        engine: VllmConfig,
+        groups: Groups,
+        pool: BlockPool,
+        weights: EngineWeights,
+        num_ranks: int,
+        *,
+        sibling_hands_off: bool = False,
+        replay_tokens: int = 0,
+    ) -> None:
         self._engine = engine
         self._groups = groups
         self._pool = pool
         self._weights = weights
-        self._num_ranks = num_ranks
+        self._sibling_hands_off = sibling_hands_off
+        self._replay_tokens = replay_tokens
+        self._tasks = Tasks(pool, num_ranks)
         self._running: dict[str, _Audit] = {}  # by request ID
+        self._collecting: dict[str, Order] = {}  # by request ID
+        self._responses: list[_Audit] = []  # that have ended since the last step
         self._kept: Keeper[_Audit] = Keeper()
-        self._numbers = count(1)
+        self._description = self._describe_engine() if read_key() else None  # That takes too long for a step.
         report_missing_key()
+        watch_prefix_cache_resets(pool, self._reset_prefix_cache)
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether the engine must run further steps, even without requests."""
+        return self._tasks.is_busy or bool(self._responses)
 
     def add_request(self, request: Request) -> None:
         """Register a request before vLLM queues it."""
-        if (order := read_order(request.kv_transfer_params)) is None:
+        params = request.kv_transfer_params
+        if (order := read_order(params)) is None:
             return
         if order.action.is_background:
-            lower_priority(request)
+            compat.lower_priority(request)
         if order.action in (Action.RELOAD, Action.EVICT):
-            evict_prompt(self._pool, request, len(self._groups.members))
-        if order.action is Action.EVICT and has_token_prompt(request):
+            compat.evict_prompt(self._pool, request, len(self._groups.members))
+        if order.action is Action.EVICT and compat.has_token_prompt(request):
             truncate_prompt(request, 1)
-        source = "hand-off" if request.kv_transfer_params.get("do_remote_prefill") else "store"
-        self._running[request.request_id] = audit = _Audit(order, request, self._weights.identity, source)
-        if not has_token_prompt(request):
-            audit.obstacle = "the prompt has media or embeddings"
+        if order.action is Action.COLLECT:
+            self._collecting[request.request_id] = order
+        if not order.action.is_sketched or get_first_sample_id(request) in self._running:  # Only that sample is handed off.
+            return
+        is_handed_off = bool(params.get("do_remote_decode"))
+        transfer = params.get("transfer_id") or (request.request_id if is_handed_off else params.get("remote_request_id"))
+        results = Results(self._weights.identity)
+        audit = _Audit(order, request, results, hash_values(str(transfer)), is_handed_off, request.num_output_tokens)
+        if not compat.has_token_prompt(request):
+            results.obstacle = "the prompt has media or embeddings"
+        elif not all(group.is_transferred for group in self._groups.members):
+            results.obstacle = _UNREADABLE
+        if replaced := self._kept.get(order.id):
+            self._tasks.cancel(replaced.results, NOT_KEPT)
+        self._running[request.request_id] = audit
+        self._kept.put(order.id, audit)
 
     def note_lookup(self, request: Request, num_cached: int) -> None:
         """Record a request's hit in vLLM's prefix cache. vLLM looks it up again after a preemption or a failed load."""
+        if (audit := self._running.get(request.request_id)) is None or audit.is_settled:
+            return
+        self._restart(audit)
+        audit.results.identity = self._weights.identity
+        audit.num_cached = num_cached
+        audit.source = HANDOFF if request.kv_transfer_params.get("do_remote_prefill") else STORE  # A load clears this.
+        audit.is_own_load = False
+        audit.has_waited = False
+
+    def note_load(self, request: Request) -> None:
+        """Record that this connector, and not another, loads KV for a request."""
         if audit := self._running.get(request.request_id):
-            audit.weights, audit.num_cached, audit.num_reused = self._weights.identity, num_cached, None
+            audit.is_own_load = True
 
     def plan(self, step: Step) -> tuple[SketchTask, ...]:
-        """Return the prompts to sketch after a step."""
+        """Return the tasks that start or are cancelled in a step."""
         self._kept.expire()
-        if not self._running:
+        if not (self._running or self.is_busy):
             return ()
-        tasks = []
+        while self._responses:  # vLLM has cached their last recurrent states when it freed them.
+            self._digest_response(self._responses.pop(), [()] * len(self._groups.members))
         for req_id, audit in self._running.items():
-            request, num_tokens = audit.request, step.num_scheduled_tokens.get(req_id, 0)
-            start, length = request.num_computed_tokens, request.num_prompt_tokens
-            if not (num_tokens and audit.order.action.is_sketched) or audit.obstacle or request.num_output_tokens:
-                continue
-            if audit.num_reused is None or start < audit.num_reused:  # A load that fails in its step moves the request back.
-                audit.num_reused, audit.wait_seconds = start, time.monotonic() - audit.arrived
-            if start < length <= start + num_tokens:
-                audit.task, audit.ranks = next(self._numbers), []
-                tables = tuple(map(tuple, step.kv_connector_block_state.get_block_ids(req_id)))
-                seed, has_drafts = derive_seed(request.prompt_token_ids), start + num_tokens > length
-                tasks.append(SketchTask(audit.order.id, audit.task, length, seed, tables, get_adapter(request), has_drafts))
-                self._kept.put(audit.order.id, audit)
-        return tuple(tasks)
+            if req_id in step.num_scheduled_tokens and not (audit.is_settled or audit.results.obstacle):
+                self._follow(audit, step)
+            audit.has_waited = True
+        if self._tasks.is_busy:
+            disable_cascade_attention(step)
+        return self._tasks.take_unsent()
 
     def apply(self, sketches: Iterable[RankSketch]) -> None:
-        """Take in the ranks' sketches, after their reports of the weights."""
+        """Take in the ranks' progress, after their reports of the weights."""
         for sketch in sketches:
-            if (audit := self._kept.get(sketch.id)) is not None and audit.task == sketch.number:
-                audit.ranks.append(sketch)
-                if audit.weights.salt is None or audit.weights != self._weights.identity:
-                    audit.obstacle = WEIGHTS_CHANGED
+            self._tasks.apply(sketch, self._weights.identity)
 
-    def finish_request(self, request: Request) -> dict[str, Any] | None:
+    def finish_request(self, request: Request, tables: Sequence[Sequence[int]] = ()) -> dict[str, Any] | None:
         """Return the ``kv_transfer_params`` of a request that collects a sketch, and otherwise None."""
+        if order := self._collecting.pop(request.request_id, None):
+            return {PARAM: self._collect(order)}
         if (audit := self._running.pop(request.request_id, None)) is None:
             return None
-        if audit.order.action is Action.COLLECT:
-            return {PARAM: self._build_sketch(self._kept.take(audit.order.id)).encode()}
-        if audit.obstacle or self._kept.get(audit.order.id) is audit:  # The router collects it only now.
+        if not audit.is_settled:
+            self._tasks.cancel(audit.results, NOT_KEPT)
+        elif tables and audit.order.wants_digests and not request.num_preemptions:
+            self._digest_response(audit, tables)
+            if any(group.is_state for group in self._groups.members):
+                self._responses.append(audit)
+        if self._kept.get(audit.order.id) is audit:  # The router collects it only now.
             self._kept.put(audit.order.id, audit)
         return None
 
-    def _build_sketch(self, audit: _Audit | None) -> Sketch:
-        sketch = Sketch(self._description, NOT_KEPT)
-        if audit is None or audit.num_reused is None or len(audit.ranks) < self._num_ranks:
-            return replace(sketch, obstacle=(audit and audit.obstacle) or NOT_KEPT)
-        ranks, num_cached = sorted(audit.ranks, key=lambda each: each.rank), min(audit.num_cached, audit.num_reused)
-        obstacle = audit.obstacle or next((each.obstacle for each in ranks if each.obstacle), "")
-        parts = () if obstacle else tuple(part for each in ranks for part in each.parts)
-        return replace(
-            sketch,
-            obstacle="" if parts else obstacle or "the audit cannot read any page of this prompt's KV",
-            tokens=tuple(audit.request.prompt_token_ids),
-            weights=hash_values(*(each.weights for each in ranks)),
+    def _restart(self, audit: _Audit) -> None:
+        """Forget the computation that vLLM has taken back, if there is one."""
+        if audit.num_reused is None or audit.results.obstacle:
+            return
+        self._tasks.cancel(audit.results, NOT_KEPT)
+        if audit.reply is None:  # Otherwise the router has some of the old records.
+            audit.results = Results(audit.results.identity)
+        audit.num_reused = None
+        audit.num_scheduled = 0
+        audit.is_repeated = True
+
+    def _follow(self, audit: _Audit, step: Step) -> None:
+        request = audit.request
+        start = request.num_computed_tokens
+        if start < min(audit.num_scheduled, audit.length):  # A load that fails in its step moves the request back.
+            self._restart(audit)
+            audit.source = _OTHER_CONNECTOR if start > audit.num_cached else audit.source
+        if audit.is_complete:
+            return
+        audit.num_scheduled = start + step.num_scheduled_tokens[request.request_id]
+        tables = step.kv_connector_block_state.get_block_ids(request.request_id)
+        if audit.num_reused is None:
+            self._begin(audit, tables)
+        if request.num_tokens > audit.length and not audit.is_first_token_received:  # No step need end with the prompt now.
+            self._tasks.cancel(audit.results, "the request was preempted")
+        elif audit.is_complete:
+            blocks = self._view_blocks(audit, tables)
+            spans: list[Span] = list(blocks.list_sketched(audit.length, audit.num_scheduled))
+            if audit.order.wants_digests and not audit.order.action.is_background:
+                spans += blocks.list_prompt(audit.length, is_handed_off=audit.is_handed_off)
+            seed = derive_seed(copy_tokens(request, audit.length))
+            self._tasks.start(audit.results, spans, seed, get_adapter(request), is_urgent=not audit.order.wants_digests)
+
+    def _begin(self, audit: _Audit, tables: Sequence[Sequence[int]]) -> None:
+        """Record what a request has before its first step."""
+        request = audit.request
+        num_replayed = self._replay_tokens if compat.is_replaying(request) else 0
+        audit.num_reused = min(request.num_computed_tokens + num_replayed, audit.length)
+        audit.wait_seconds = time.monotonic() - audit.arrived
+        audit.is_first_token_received = audit.source == HANDOFF and request.num_tokens > audit.length
+        if audit.num_reused <= audit.num_cached:
+            return
+        if not (audit.is_own_load or (audit.source == HANDOFF and self._sibling_hands_off)):
+            audit.source = _OTHER_CONNECTOR
+        elif audit.order.wants_digests and audit.has_waited:
+            has_all_groups = audit.source == HANDOFF and not num_replayed
+            self._tasks.start(audit.results, list(self._view_blocks(audit, tables).list_arrived(has_all_groups=has_all_groups)))
+
+    def _digest_response(self, audit: _Audit, tables: Sequence[Sequence[int]]) -> None:
+        """Digest the output that the store may keep for a conversation's next turn."""
+        unit = count_unit_tokens(self._groups)
+        end = (audit.request.num_tokens - 1) // unit * unit
+        if end > audit.length:
+            self._tasks.start(audit.results, list(self._view_blocks(audit, tables).list_storable(audit.length, end)))
+
+    def _view_blocks(self, audit: _Audit, tables: Sequence[Sequence[int]]) -> RequestBlocks:
+        def find_cached(num_tokens: int, group: int) -> int:
+            block = EngineBlocks(self._pool).find_cached(audit.request.block_hashes, num_tokens, group)
+            return 0 if block is None else int(block.block_id)
+
+        return RequestBlocks(self._groups, tables, audit.num_reused or 0, compat.count_draft_tokens(self._engine), find_cached)
+
+    def _collect(self, order: Order) -> dict[str, Any]:
+        if self._description is None:
+            self._description = self._describe_engine()
+        if (audit := self._kept.get(order.id)) is None:
+            return Reply().encode(order, Sketch(self._description, NOT_KEPT), (), has_more=False)
+        results = audit.results
+        if not audit.is_complete or (results.pending and not order.wants_digests):
+            self._tasks.cancel(results, NOT_KEPT)
+        elif not (results.pending or results.has_records):
+            self._tasks.cancel(results, _UNREADABLE)
+        if audit.reply is None:
+            audit.reply = Reply(copy_tokens(audit.request, audit.length) if compat.has_token_prompt(audit.request) else ())
+        records = take_records(results.records, order)
+        header = self._describe_request(audit, self._description)
+        has_more = bool(results.pending or results.records or audit in self._responses)
+        if not has_more:
+            header = replace(header, output_tokens=tuple(audit.request.output_token_ids[audit.num_restored :]))
+        fields = audit.reply.encode(order, header, records, has_more)
+        if "has_more" not in fields:
+            self._kept.take(order.id)
+            self._tasks.cancel(results, NOT_KEPT)  # The request may still be running.
+        return fields
+
+    def _describe_request(self, audit: _Audit, engine: Engine) -> Sketch:
+        results = audit.results
+        num_reused = audit.num_reused or 0
+        num_cached = min(audit.num_cached, num_reused)
+        return Sketch(
+            engine,
+            results.obstacle,
+            weights=hash_values(*(weights for _, weights in sorted(results.weights.items()))),
             num_cached=num_cached,
-            num_loaded=audit.num_reused - num_cached,
+            num_loaded=num_reused - num_cached,
             source=audit.source,
             wait_seconds=audit.wait_seconds,
-            parts=parts,
+            is_first_token_received=audit.is_first_token_received,
+            transfer_id=audit.transfer_id,
+            is_repeated=audit.is_repeated or audit.request.num_preemptions > 0,
+            num_draft_tokens=self._groups.lookahead,
+            skipped=tuple(sorted(results.skipped)),
         )
 
-    @cached_property
-    def _description(self) -> Engine:
+    def _describe_engine(self) -> Engine:
         model = self._engine.model_config
         return Engine(
-            lcm(*(group.block_tokens for group in self._groups.members if not group.is_ring)),
+            count_unit_tokens(self._groups),
             self._engine.scheduler_config.max_num_batched_tokens,
             model.max_model_len,
             model.get_vocab_size(),
             find_port_rate(),
-            describe_host() | describe_settings(self._engine),
+            describe_host() | compat.describe_settings(self._engine),
         )
+
+    def _reset_prefix_cache(self, reset: Callable[[], bool]) -> bool:
+        """vLLM refuses a reset while any block is held."""
+        self._tasks.cancel_all("the prefix cache was reset during the audit")
+        return reset()

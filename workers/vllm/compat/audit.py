@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import re
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from math import prod
 from typing import Any
 
@@ -11,6 +12,7 @@ import torch
 
 from kvferry.workers.audit.projection import SCALED_LATENT_BYTES, decode_scaled_latent
 from kvferry.workers.vllm.compat.caches import get_state_alignment
+from kvferry.workers.vllm.compat.runtime import find_on_stack
 from kvferry.workers.vllm.compat.types import BlockPool, Request, VllmConfig
 
 __all__ = [
@@ -78,32 +80,75 @@ def find_decoder(engine: VllmConfig, spec: Any, cache: torch.Tensor) -> Callable
     return lambda rows: rows.view(dtype).float()
 
 
-def view_states(engine: VllmConfig, spec: Any, page: torch.Tensor) -> dict[int, torch.Tensor]:
-    """Return the recurrent states in a page that depend only on the tokens so far, by their numbers.
+def locate_states(spec: Any) -> list[range]:
+    """Return the bytes of each recurrent state in a page."""
+    places = []
+    offset = 0
+    for shape, dtype in zip(spec.shapes, spec.dtypes, strict=True):
+        nbytes = prod(shape) * dtype.itemsize
+        places.append(range(offset, offset + nbytes))
+        offset += nbytes + -nbytes % get_state_alignment(spec)
+    return places
 
-    ReplaySSM defers its updates, and with draft tokens the convolution's state has columns that a prefill does not write.
+
+def view_states(engine: VllmConfig, spec: Any, page: torch.Tensor) -> dict[int, torch.Tensor]:
+    """Return what depends only on the tokens so far of the recurrent states in a page, by their numbers.
+
+    ReplaySSM defers its updates. A convolution's state ends with a column for each draft token, which a prefill does not write.
     """
     if getattr(engine.cache_config, "use_replayssm", False):
         return {}
-    states, offset, data = {}, 0, page.flatten().view(torch.uint8)
-    for number, (shape, dtype) in enumerate(zip(spec.shapes, spec.dtypes, strict=True)):
-        nbytes = prod(shape) * dtype.itemsize
-        if dtype.is_floating_point and (len(shape) > 2 or not engine.speculative_config):
-            states[number] = data[offset : offset + nbytes].view(dtype)
-        offset += nbytes + -nbytes % get_state_alignment(spec)
+    data = page.flatten().view(torch.uint8)
+    num_drafts = count_draft_tokens(engine)
+    states = {}
+    for number, (shape, dtype, place) in enumerate(zip(spec.shapes, spec.dtypes, locate_states(spec), strict=True)):
+        if not dtype.is_floating_point:
+            continue
+        state = data[place.start : place.stop].view(dtype).view(shape)
+        if len(shape) == 2 and min(shape) > num_drafts:
+            state = state.narrow(shape.index(min(shape)), 0, min(shape) - num_drafts)
+        states[number] = state.flatten()
     return states
+
+
+def is_draft_layer(engine: VllmConfig, name: str) -> bool:
+    """Ask the model runner of the calling worker. If that does not tell, go by the names that vLLM gives a drafter's layers."""
+    if engine.speculative_config is None:
+        return False
+    runner = getattr(find_on_stack("WorkerBase"), "model_runner", None)
+    for drafter, member in (("speculator", "draft_attn_layer_names"), ("drafter", "_draft_attn_layer_names")):
+        if names := getattr(getattr(runner, drafter, None), member, None):
+            return name in names
+    number = re.search(r"layers\.([0-9]+)", name)
+    is_beyond_target = number is not None and int(number[1]) >= engine.model_config.get_total_num_hidden_layers()
+    return is_beyond_target or name.startswith(("draft", "mtp"))
+
+
+def is_replaying(request: Request) -> bool:
+    """Return whether vLLM has moved a request back from the end of its hit, to rebuild a window."""
+    return bool(getattr(request, "replay_start", 0))
 
 
 def is_packed_for_cpu(layer: Any) -> bool:
     return bool(layer.get_attn_backend().get_name() == "CPU_ATTN")
 
 
-def mask_cpu_page(layer: Any, block: torch.Tensor, tokens: range) -> torch.Tensor:
+def mask_cpu_page(layer: Any, block: torch.Tensor, tokens: Sequence[int]) -> torch.Tensor:
     """Return which elements of a page like ``block`` belong to ``tokens``. Only the CPU's kernel knows, so it writes ones."""
     page = torch.zeros(block.shape, dtype=block.dtype)
     ones = torch.ones(len(tokens), block.shape[1], block.shape[3] // 2, dtype=layer.dtype)
     layer.impl.do_kv_cache_update(layer, ones, ones, page, torch.tensor(tokens))
     return page[0].float() != 0
+
+
+def order_cpu_page(layer: Any, block: torch.Tensor) -> torch.Tensor:
+    """Return the indices that sort the elements of one head of a page like ``block`` by token."""
+    num_tokens = block.shape[2]
+    owners = torch.zeros(block[0, 0].numel(), dtype=torch.int64)
+    for bit in range((num_tokens - 1).bit_length()):
+        tokens = [token for token in range(num_tokens) if token >> bit & 1]
+        owners += mask_cpu_page(layer, block, tokens)[0].flatten() * (1 << bit)
+    return owners.argsort(stable=True)
 
 
 def describe_settings(engine: VllmConfig) -> dict[str, str]:

@@ -64,7 +64,7 @@ class CacheGroup:
         specs: vLLM's spec of each layer.
         num_held_back: Number of trailing prompt tokens that a prefill instance must not compute.
         is_dcp_sharded: Whether decode context parallelism divides the group's tokens among ranks.
-        is_replayed: Whether vLLM recomputes its window after a load that lacks it.
+        is_replayed: Whether vLLM recomputes its window, of ``replay_tokens``, after a load that lacks it.
         is_on_host: Whether its blocks are in a pool of their own in host memory.
     """
 
@@ -75,6 +75,7 @@ class CacheGroup:
     is_dcp_sharded: bool = False
     is_replayed: bool = False
     is_on_host: bool = False
+    replay_tokens: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -239,6 +240,7 @@ def _read_group(config: KVCacheConfig, group: Any) -> CacheGroup:
         is_dcp_sharded=traits.dcp_sharded and policy not in ("state", "ring"),
         is_replayed=traits.prefix_replay_tokens > 0,
         is_on_host=group.host_resident,
+        replay_tokens=traits.prefix_replay_tokens,
     )
 
 

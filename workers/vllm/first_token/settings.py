@@ -33,7 +33,8 @@ def find_obstacle(request: Request) -> Outcome | None:
         return Outcome.SEED
     if params.min_tokens:  # Routers remove it from a request for one token.
         return Outcome.MIN_TOKENS
-    if read_order(request.kv_transfer_params) is not None:  # An audit reads the KV in the step of the prompt's last token.
+    order = read_order(request.kv_transfer_params)
+    if order is not None and not order.wants_digests:  # Its router could not check the token.
         return Outcome.AUDIT
     return None
 

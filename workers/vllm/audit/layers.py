@@ -1,0 +1,270 @@
+"""Reads the pages of a rank's layers: as bytes in an order that no sharding or page layout affects, and as floats."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from functools import cached_property, partial
+from math import prod
+
+import numpy as np
+import torch
+
+from kvferry.workers.audit.device import upload
+from kvferry.workers.audit.digests import Rows
+from kvferry.workers.audit.jobs import Pages
+from kvferry.workers.audit.projection import choose_blocks
+from kvferry.workers.vllm.audit.messages import Purpose, Span
+from kvferry.workers.vllm.audit.spans import is_stored
+from kvferry.workers.vllm.cache.format import LayerCache
+from kvferry.workers.vllm.cache.rank import read_layers, read_shards
+from kvferry.workers.vllm.compat import audit as compat
+from kvferry.workers.vllm.compat.caches import CacheGroup, is_latent, read_cache_groups
+from kvferry.workers.vllm.compat.types import KVCacheConfig, VllmConfig
+from kvferry.workers.vllm.identity.fingerprint import has_plain_pages
+from kvferry.workers.vllm.packing.pieces import Part, find_held_shards
+from kvferry.workers.vllm.topology import Sharding, Topology
+
+
+class SpanPages:
+    """The pages of a span in some ``layers``, which share its indices on the device."""
+
+    def __init__(self, span: Span, layers: Sequence[Layer]) -> None:
+        self.span = span
+        self.layers = layers
+        self._copies: dict[Layer, torch.Tensor] = {}
+        self._samples: dict[range, torch.Tensor] = {}
+
+    def copy(self) -> None:
+        """Keep the pages as they are at this point of the stream."""
+        for layer in self.layers:
+            self._copies[layer] = layer.cache.index_select(0, self._ids)
+
+    def share_copy(self, other: SpanPages) -> None:
+        self._copies = other._copies
+
+    def read(self, layer: Layer, start: int = 0, stop: int = 1) -> torch.Tensor:
+        """Return the bytes ``[blocks, kernel blocks, heads, rows, content]`` of some of the span's blocks."""
+        pages = self._copies[layer][start:stop] if self.span.is_volatile else layer.cache.index_select(0, self._ids[start:stop])
+        return pages.view(torch.uint8)
+
+    def sample(self, positions: range, first: int, seed: int) -> torch.Tensor:
+        """Return the IDs of the blocks to sketch. The span's blocks start at the position ``first``."""
+        if positions not in self._samples:
+            self._samples[positions] = self._upload([self.span.blocks[each - first] for each in choose_blocks(positions, seed)])
+        return self._samples[positions]
+
+    @cached_property
+    def _ids(self) -> torch.Tensor:
+        return self._upload(self.span.blocks)
+
+    def _upload(self, ids: Sequence[int]) -> torch.Tensor:
+        return upload(np.array(ids, np.int64), self.layers[0].cache.device)
+
+
+class Layer:
+    """One layer's cache. This base class reads a ring, whose rows are not interpreted.
+
+    Attributes:
+        cache: ``[blocks, kernel blocks, heads, rows, content]``, in words if possible, which are faster to gather than bytes.
+        skipped: Names its KV if decoding needs that and it cannot be sketched.
+        is_append_only: Whether computing a token leaves the rows of all earlier ones alone.
+    """
+
+    def __init__(self, engine: VllmConfig, topology: Topology, group: CacheGroup, info: LayerCache, cache: torch.Tensor) -> None:
+        self.cache = torch.unflatten(cache, 0, (group.num_blocks, -1)).view(torch.uint8)
+        with suppress(RuntimeError):
+            self.cache = self.cache.view(torch.int32)
+        self.skipped = ""
+        self.is_append_only = False
+        self._name = info.name
+        self._engine = engine
+        self._topology = topology
+        self._blocks = group.blocks
+        self._spec = group.specs[info.name]
+        self._module = engine.compilation_config.static_forward_context[info.name]
+        self._shards = read_shards(engine, group, info, self._module)
+        self._is_draft = compat.is_draft_layer(engine, info.name)
+        self._page_bytes = info.page_bytes
+
+    def list_rows(self, pages: SpanPages) -> Iterator[Rows]:
+        yield self._describe_parts(pages, "rings", "ring", [Part(0, 1, self._page_bytes)])
+
+    def list_pages(self, pages: SpanPages, seed: int) -> Iterator[Pages]:
+        yield from ()
+
+    def _find_heads(self, num_total: int) -> range:
+        return find_held_shards(num_total, self._topology.tp_rank, self._topology.tp_size)
+
+    def _describe_parts(self, pages: SpanPages, group: str, tensor: str, parts: Sequence[Part]) -> Rows:
+        """Return one row, in which each head has its shard of all ``parts`` of a page."""
+        heads = self._find_heads(parts[0].num_shards)
+
+        def read(*_: int) -> torch.Tensor:
+            page = pages.read(self).flatten()
+            shards = [page.narrow(0, part.offset, len(heads) * part.shard_bytes).view(len(heads), -1) for part in parts]
+            return shards[0] if len(shards) == 1 else torch.cat(shards, 1)
+
+        head_bytes = sum(part.shard_bytes for part in parts)
+        rows = Rows(group, self._name, (tensor,), heads.start, len(heads), pages.span.tokens, head_bytes, read, is_state=True)
+        return replace(rows, is_arrival=pages.span.purpose is Purpose.ARRIVAL, is_stored=not self._blocks.is_ring)
+
+
+class StateLayer(Layer):
+    def __init__(self, engine: VllmConfig, topology: Topology, group: CacheGroup, info: LayerCache, cache: torch.Tensor) -> None:
+        super().__init__(engine, topology, group, info, cache)
+        page = torch.empty(info.page_bytes, dtype=torch.uint8, device="meta")
+        self._sizes = {number: state.numel() for number, state in compat.view_states(engine, self._spec, page).items()}
+        self.skipped = "" if self._sizes or self._is_draft else "recurrent states whose updates are deferred"
+        places = compat.locate_states(self._spec)
+        parts = self._shards.parts
+        if len(parts) == 1:  # Leave out the padding between the states.
+            parts = tuple(Part(place.start, parts[0].num_shards, len(place)) for place in places if place)
+        self._parts: dict[tuple[int, int], list[Part]] = {}  # by the number of their state, and their number of shards
+        for part in parts:
+            number = next(number for number, place in enumerate(places) if part.offset in place)
+            self._parts.setdefault((number, part.num_shards), []).append(part)
+
+    def list_rows(self, pages: SpanPages) -> Iterator[Rows]:
+        for (number, num_heads), parts in self._parts.items():
+            group = f"recurrent states of {num_heads} {'heads' if self._shards.is_known else 'ranks'}"
+            yield self._describe_parts(pages, group if num_heads > 1 else "recurrent states", f"state {number}", parts)
+
+    def list_pages(self, pages: SpanPages, seed: int) -> Iterator[Pages]:
+        def read(number: int, *_: int) -> torch.Tensor:
+            return compat.view_states(self._engine, self._spec, pages.read(self))[number].reshape(1, 1, 1, -1)
+
+        size = self._blocks.block_tokens
+        blocks = (pages.span.tokens.start // size,)
+        for number, count in () if self._is_draft else self._sizes.items():
+            yield Pages(self._name, (f"state {number}",), self._topology.rank, size, blocks, count, partial(read, number))
+
+
+class AttentionLayer(Layer):
+    """Its rows are tokens if it is known which bytes a token has, and otherwise kernel blocks, with any scales in them."""
+
+    def __init__(self, engine: VllmConfig, topology: Topology, group: CacheGroup, info: LayerCache, cache: torch.Tensor) -> None:
+        super().__init__(engine, topology, group, info, cache)
+        self._dtype = cache.dtype
+        self._shape = (info.num_kernel_blocks, *cache.shape[1:])
+        self._decode = compat.find_decoder(engine, self._spec, cache)
+        is_plain = has_plain_pages(self._module)
+        self._is_cpu = compat.is_packed_for_cpu(self._module)
+        self._tensors = ("pages",) if not is_plain else ("latent",) if is_latent(self._spec) else ("keys", "values")
+        size = group.blocks.block_tokens
+        self._has_tokens = is_plain and self._decode is not None and info.num_kernel_blocks * cache.shape[2] == size
+        self.is_append_only = self._has_tokens and engine.speculative_config is None
+        if self._decode is None and not self._is_draft:
+            self.skipped = "pages whose encoding is unknown"
+
+        self._dcp_size = topology.dcp_size if group.is_dcp_sharded else 1
+        sharding = Sharding(topology.tp_size, topology.pp_size, topology.pcp_size, self._dcp_size)
+        self._dcp_rank = sharding.locate(topology.rank).dcp_rank
+        self._block_tokens = size * self._dcp_size
+        self._row_tokens = 1 if self._has_tokens else size // info.num_kernel_blocks
+        self._group = "draft attention" if self._is_draft else "attention"
+        if reach := group.blocks.window or group.blocks.chunk:
+            self._group += f" over {reach} tokens"
+        self._interleave = engine.parallel_config.cp_kv_cache_interleave_size if self._dcp_size > 1 else size
+        if self._interleave % self._row_tokens:  # The ranks divide each row's tokens.
+            self._row_tokens = self._block_tokens
+            self._heads = range(topology.rank, topology.rank + 1)
+            self._group += f" on {topology.num_ranks} ranks"
+        elif self._shards.is_known:
+            self._heads = self._find_heads(self._shards.parts[0].num_shards)
+        elif self._has_tokens:
+            self._heads = self._find_heads(cache.shape[1] * topology.tp_size)
+        else:
+            self._heads = self._find_heads(topology.tp_size)
+            self._group += f" at TP size {topology.tp_size}"
+
+    def list_rows(self, pages: SpanPages) -> Iterator[Rows]:
+        tokens = pages.span.tokens
+        yield Rows(
+            self._group,
+            self._name,
+            self._tensors if self._has_tokens else ("pages",),
+            self._heads.start,
+            len(self._heads),
+            range(tokens.start // self._row_tokens, -(-tokens.stop // self._row_tokens)),
+            self._head_bytes,
+            partial(self._read_rows, pages),
+            self._row_tokens,
+            is_arrival=pages.span.purpose is Purpose.ARRIVAL,
+            shard=self._dcp_rank,
+            is_stored=is_stored(self._blocks),
+        )
+
+    def list_pages(self, pages: SpanPages, seed: int) -> Iterator[Pages]:
+        """A drafter's KV is left out. It depends on sampled tokens, and a wrong draft costs only speed."""
+        size = self._block_tokens
+        tokens = pages.span.tokens
+        if self._has_tokens and self._dcp_size == 1:
+            positions = range(tokens.start // size, -(-tokens.stop // size))
+        else:
+            positions = range(-(-tokens.start // size), tokens.stop // size)
+        decode = self._decode
+        if decode is None or self._is_draft or not positions:
+            return
+        chosen = choose_blocks(positions, seed)
+        ids = pages.sample(positions, tokens.start // size, seed)
+
+        def read(start: int, stop: int) -> torch.Tensor:
+            values = decode(self.cache.index_select(0, ids[start:stop]).view(torch.uint8)).transpose(1, 2).flatten(2, 3)
+            for index in {start, stop - 1}:
+                offset = chosen[index] * size
+                valid = range(max(0, tokens.start - offset), min(size, tokens.stop - offset))
+                if len(valid) < size:
+                    self._clear_other_tokens(values[index - start], valid)
+            if self._is_cpu:  # A head has all its keys, and then all its values.
+                return values.reshape(*values.shape[:2], len(self._tensors), -1)
+            return torch.unflatten(values, -1, (len(self._tensors), -1)).transpose(2, 3).flatten(3)
+
+        yield Pages(self._name, self._tensors, self._topology.rank * self._shape[1], size, chosen, prod(self._shape), read)
+
+    @cached_property
+    def _head_bytes(self) -> int:
+        return self._page_bytes // len(self._heads) // max(1, self._blocks.block_tokens // self._row_tokens)
+
+    @cached_property
+    def _cpu_order(self) -> torch.Tensor:
+        return compat.order_cpu_page(self._module, torch.empty((1, *self._shape[1:]), dtype=self._dtype))
+
+    def _read_rows(self, pages: SpanPages, start: int, stop: int) -> torch.Tensor:
+        per_block = self._block_tokens // self._row_tokens
+        first = pages.span.tokens.start // self._block_tokens
+        data = pages.read(self, start // per_block - first, -(-stop // per_block) - first)
+        if self._has_tokens and self._is_cpu:
+            elements = data.view(self._dtype if self._dtype.itemsize > 1 else torch.uint8).flatten(3)
+            data = elements[..., self._cpu_order].view(torch.uint8).view(data.shape)
+        if self._has_tokens:
+            data = data.transpose(2, 3)
+        rows = data.reshape(-1, len(self._heads), self._head_bytes)
+        if self._dcp_size > 1 and per_block > 1:
+            turns = torch.unflatten(rows, 0, (-1, self._interleave // self._row_tokens))
+            spread = rows.new_zeros((len(turns), self._dcp_size, *turns.shape[1:]))
+            spread[:, self._dcp_rank] = turns
+            rows = spread.flatten(0, 2)
+        return rows.narrow(0, start % per_block, stop - start)
+
+    def _clear_other_tokens(self, page: torch.Tensor, valid: range) -> None:
+        """Zero what other requests and later steps have left in the copy ``[heads, tokens, content]`` of a page."""
+        if self._is_cpu:
+            page.masked_fill_(~compat.mask_cpu_page(self._module, torch.empty(self._shape, dtype=self._dtype), valid), 0)
+        else:
+            page[:, : valid.start].zero_()
+            page[:, valid.stop :].zero_()
+
+
+def describe_layers(
+    engine: VllmConfig, config: KVCacheConfig, caches: Mapping[str, torch.Tensor], topology: Topology
+) -> list[list[Layer]]:
+    """Return the layers of each group that own a cache on this rank."""
+    groups = read_cache_groups(config)
+    layers: list[list[Layer]] = [[] for _ in groups]
+    for info in read_layers(config, caches, engine.compilation_config.static_forward_context):
+        group = groups[info.group]
+        kind = StateLayer if group.blocks.is_state else Layer if group.blocks.is_ring else AttentionLayer
+        layers[info.group].append(kind(engine, topology, group, info, caches[info.name]))
+    return layers

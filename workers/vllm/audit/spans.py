@@ -1,0 +1,126 @@
+"""Chooses the KV that an audit reads: what a request has loaded, and what it can hand off or store. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from itertools import groupby
+from math import gcd, lcm
+
+from kvferry.common.protocol.page_digests import MIN_SPAN_TOKENS
+from kvferry.workers.vllm.audit.messages import Purpose, Span
+from kvferry.workers.vllm.groups import Group, Groups
+
+_NULL_BLOCK = 0  # vLLM's placeholder for a block that a request does not need
+_NUM_TAIL_UNITS = 2  # The store keeps windows and states at the last two boundaries, which a lookahead may move back by one.
+
+
+def count_unit_tokens(groups: Groups) -> int:
+    """Return the fewest tokens that end on a block boundary in all groups."""
+    return lcm(*(group.block_tokens for group in groups.members if not group.is_ring))
+
+
+def is_stored(group: Group) -> bool:
+    return group.is_cached and not group.is_ring
+
+
+@dataclass(frozen=True, slots=True)
+class RequestBlocks:
+    """A request's blocks in one step.
+
+    Attributes:
+        num_reused: Number of leading tokens that it did not compute.
+        num_drafts: Number of last tokens whose KV a drafter may write again.
+        find_cached: Given a number of tokens and a group, returns the block in vLLM's prefix cache that ends there, or 0.
+    """
+
+    groups: Groups
+    tables: Sequence[Sequence[int]]
+    num_reused: int
+    num_drafts: int
+    find_cached: Callable[[int, int], int]
+
+    def list_arrived(self, *, has_all_groups: bool) -> Iterator[Span]:
+        """Yield the loaded KV that will have changed or gone when the prompt is complete."""
+        end = self.num_reused
+        for number, group in enumerate(self.groups.members):
+            if not (has_all_groups or is_stored(group)):
+                continue
+            if group.is_state or group.is_ring:
+                yield from self._locate_running(Purpose.ARRIVAL, number, end, end)
+                continue
+            first = _find_first_digested(group, end)
+            if not group.has_all_tokens:
+                yield from self._locate(Purpose.ARRIVAL, number, range(first, end))
+            yield from self._locate(Purpose.ARRIVAL, number, range(first, end)[-1 - self.num_drafts :], is_volatile=True)
+
+    def list_prompt(self, length: int, *, is_handed_off: bool) -> Iterator[Span]:
+        """Yield what to digest in the step that completes a prompt."""
+        yield from self.list_storable(0, length)
+        for number, group in enumerate(self.groups.members):
+            if group.is_state or (group.is_ring and is_handed_off):
+                yield from self._locate_running(Purpose.DIGEST, number, length, length)
+            elif is_handed_off and not is_stored(group):
+                yield from self._locate(Purpose.DIGEST, number, range(_find_first_digested(group, length), length))
+
+    def list_storable(self, start: int, end: int) -> Iterator[Span]:
+        """Yield the attention KV of these tokens, and the windows and saved states that the store keeps for their end."""
+        unit = count_unit_tokens(self.groups)
+        boundaries = range((end // unit - _NUM_TAIL_UNITS) * unit, end + 1, unit)
+        for number, group in enumerate(self.groups.members):
+            if group.is_state:
+                for boundary in boundaries:
+                    if boundary > max(start, self.num_reused) and (block := self.find_cached(boundary, number)):
+                        yield Span(Purpose.DIGEST, number, range(boundary - 1, boundary), (block,))
+            elif is_stored(group):
+                first = _find_first_digested(group, max(boundaries.start, self.num_reused))
+                yield from self._locate(Purpose.DIGEST, number, range(max(start, first), end))
+
+    def list_sketched(self, length: int, step_end: int) -> Iterator[Span]:
+        """Yield what any computation of a prompt has. That excludes rings, and the windows that vLLM rebuilds inexactly.
+
+        A step that ends behind the prompt has draft tokens. It leaves the state after each of its tokens in a block of its own,
+        beginning with the block of the running state.
+        """
+        for number, group in enumerate(self.groups.members):
+            if group.is_state:
+                yield from self._locate_running(Purpose.SKETCH, number, length, step_end)
+            elif is_stored(group):
+                yield from self._locate(Purpose.SKETCH, number, range(_find_first_needed(group, length), length))
+
+    def _locate_running(self, purpose: Purpose, number: int, num_tokens: int, step_end: int) -> Iterator[Span]:
+        group = self.groups.members[number]
+        position = 0 if group.is_ring else (step_end - 1) // group.block_tokens
+        blocks = tuple(self.tables[number][position : position + 1])
+        if any(blocks):
+            yield Span(purpose, number, range(num_tokens - 1, num_tokens), blocks, is_volatile=True)
+
+    def _locate(self, purpose: Purpose, number: int, tokens: range, *, is_volatile: bool = False) -> Iterator[Span]:
+        """Yield a span for each run of the tokens that still have blocks."""
+        if not tokens:
+            return
+        size = self.groups.members[number].block_tokens
+        position = tokens.start // size
+        blocks = list(self.tables[number][position : -(-tokens.stop // size)])
+        if purpose is Purpose.DIGEST and _NULL_BLOCK in blocks:  # Like the store, look for those that have left their window.
+            for index in range(max(0, -(-self.num_reused // size) - position), len(blocks)):
+                blocks[index] = blocks[index] or self.find_cached((position + index + 1) * size, number)
+        for is_present, run in groupby(blocks, bool) if _NULL_BLOCK in blocks else [(bool(blocks), iter(blocks))]:
+            ids = tuple(run)
+            if is_present:
+                present = range(max(tokens.start, position * size), min(tokens.stop, (position + len(ids)) * size))
+                yield Span(purpose, number, present, ids, is_volatile)
+            position += len(ids)
+
+
+def _find_first_digested(group: Group, num_tokens: int) -> int:
+    """Begin a window where a copy and its source both begin a span, so that a difference there shows its layer."""
+    first = _find_first_needed(group, num_tokens)
+    return first - first % gcd(group.block_tokens, MIN_SPAN_TOKENS)
+
+
+def _find_first_needed(group: Group, num_tokens: int) -> int:
+    """Return the first token to which the one after ``num_tokens`` tokens attends."""
+    if group.chunk:
+        return num_tokens - num_tokens % group.chunk
+    return max(0, num_tokens + 1 - group.window) if group.window else 0

@@ -1,0 +1,114 @@
+"""The scheduler's record of the ranks' tasks: it holds their blocks, and gathers their results. Pure."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from itertools import count
+
+from kvferry.workers.audit.keeper import WEIGHTS_CHANGED
+from kvferry.workers.vllm.audit.messages import RankSketch, SketchTask, Span
+from kvferry.workers.vllm.compat.types import BlockPool, KVCacheBlock
+from kvferry.workers.vllm.identity.weights import WeightIdentity
+from kvferry.workers.vllm.store.messages import Adapter
+
+
+@dataclass(slots=True, eq=False)
+class Results:
+    """What the ranks have reported of one computation of a request.
+
+    Attributes:
+        identity: The engine's weights when vLLM looked the request up, before which it had no KV.
+        weights: Each rank's weights and adapter when the prompt was complete.
+        pending: The numbers of the unfinished tasks.
+    """
+
+    identity: WeightIdentity
+    records: deque[str] = field(default_factory=deque)
+    has_records: bool = False
+    weights: dict[int, str] = field(default_factory=dict)
+    skipped: set[str] = field(default_factory=set)
+    obstacle: str = ""
+    pending: set[int] = field(default_factory=set)
+
+
+@dataclass(slots=True)
+class _Pending:
+    results: Results
+    blocks: list[KVCacheBlock]
+    num_ranks: int  # that have not finished it
+
+
+class Tasks:
+    """Ranks only read, and the results of a cancelled task are ignored. So its blocks are released without waiting for them."""
+
+    def __init__(self, pool: BlockPool, num_ranks: int) -> None:
+        self._pool = pool
+        self._num_ranks = num_ranks
+        self._numbers = count(1)
+        self._pending: dict[int, _Pending] = {}
+        self._unsent: list[SketchTask] = []
+
+    @property
+    def is_busy(self) -> bool:
+        return bool(self._pending or self._unsent)
+
+    def start(
+        self,
+        results: Results,
+        spans: Sequence[Span],
+        seed: int | None = None,
+        adapter: Adapter | None = None,
+        *,
+        is_urgent: bool = False,
+    ) -> None:
+        if not spans or results.obstacle:
+            return
+        blocks: list[KVCacheBlock] = []
+        for ids in dict.fromkeys(span.blocks for span in spans if not (span.is_volatile or is_urgent)):
+            blocks += map(self._pool.blocks.__getitem__, ids)
+        self._pool.touch(blocks)
+        number = next(self._numbers)
+        results.pending.add(number)
+        self._pending[number] = _Pending(results, blocks, self._num_ranks)
+        self._unsent.append(SketchTask(number, tuple(spans), seed, adapter, is_urgent))
+
+    def take_unsent(self) -> tuple[SketchTask, ...]:
+        tasks = tuple(self._unsent)
+        self._unsent.clear()
+        return tasks
+
+    def apply(self, report: RankSketch, identity: WeightIdentity) -> None:
+        """Take in a rank's progress, while the engine's weights have ``identity``."""
+        if (task := self._pending.get(report.number)) is None:
+            return
+        results = task.results
+        results.records += report.records
+        results.has_records |= bool(report.records)
+        results.skipped.update(report.skipped)
+        task.num_ranks -= report.is_done
+        if not task.num_ranks:
+            self._end(report.number)
+        if report.weights:
+            results.weights[report.rank] = report.weights
+            if identity.salt is None or identity != results.identity:
+                self.cancel(results, WEIGHTS_CHANGED)
+        if report.obstacle:
+            self.cancel(results, report.obstacle)
+
+    def cancel(self, results: Results, obstacle: str) -> None:
+        results.obstacle = results.obstacle or obstacle
+        results.records.clear()
+        for number in sorted(results.pending):
+            self._end(number)
+            self._unsent.append(SketchTask(number))
+
+    def cancel_all(self, obstacle: str) -> None:
+        for task in list(self._pending.values()):
+            self.cancel(task.results, obstacle)
+
+    def _end(self, number: int) -> None:
+        task = self._pending.pop(number)
+        task.results.pending.remove(number)
+        self._pool.free_blocks(reversed(task.blocks))  # A suffix is evicted before its prefix.
