@@ -72,7 +72,7 @@ class _Call:
 
     async def _audit(self) -> None:
         request = self._request
-        audit = Audit(self._tenant.name)
+        audit = Audit(self._tenant.name, wants_second_opinion=True)
         if self._writer:
             written = await self._writer.collect(request.writer.id)
             if written.obstacle:

@@ -1,23 +1,23 @@
-"""Audits a request that has been served: collects its sketches, recomputes its prompt, and confirms and locates a finding."""
+"""Audits a request that has been served: compares its copies of KV with their sources, and its KV with a recomputation."""
 
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import math
 import secrets
-import statistics
-from collections import defaultdict, deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from kvferry.common.protocol.audits import Action, Order, Sketch
-from kvferry.common.protocol.sketches import Outcome, Verdict, WrongPage, judge, measure_max_error
-from kvferry.errors import ConfigError, KvferryError, NotFoundError
-from kvferry.router.api.tenants import Tenant
+import numpy as np
+
+from kvferry.common.protocol.audits import HANDOFF, VERSION, Action, Order, Sketch
+from kvferry.common.protocol.copies import compare_copy
+from kvferry.common.protocol.sketches import Outcome, Part, Verdict, WrongPage, combine_verdicts
+from kvferry.errors import ConfigError, NotFoundError
 from kvferry.router.audit.engines import Target
 from kvferry.router.audit.marks import Mark
+from kvferry.router.audit.recompute import Recomputer
 from kvferry.router.backends.proxy.backend import ProxyBackend
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
 from kvferry.router.backends.proxy.request import ProxyRequest
@@ -25,7 +25,7 @@ from kvferry.router.fleet.instances import Pair
 
 __all__ = ["Audit", "Auditor", "Finding", "Served"]
 
-_NUM_NOISE_SAMPLES = 16
+_FIRST_TOKEN = "first token"  # noqa: S105
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,25 +38,35 @@ class Served:
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """The first wrong page, on the first instance that had wrong KV."""
+    """The first wrong page, on the first instance that had wrong KV. The page's error is 0 if digests have found it."""
 
     served: Served
     page: WrongPage
     num_wrong: int
+    detail: str = ""
 
     @property
     def source(self) -> str:
         page, sketch = self.page, self.served.sketch
+        if not page.error:  # Its block may start with cached tokens, but digests cover only loaded ones.
+            return sketch.source
         return sketch.find_source(len(sketch.tokens) if page.part.is_state else page.first_token)
 
     def __str__(self) -> str:
         page, part = self.page, self.page.part
-        what = "is zero" if page.is_zero else "is not finite" if page.error == math.inf else f"is off by {page.error:.0%}"
+        name = self.served.target.name
+        if part.tensor == _FIRST_TOKEN:
+            return f"{name}: {self.detail}; source: {self.source}"
         place = part.tensor if part.is_state else f"{part.tensor} of head {page.head}"
-        return (
-            f"{self.served.target.name}, rank {part.rank}, {part.layer}, block {page.block} ({place}) {what}; "
-            f"source: {self.source}; wrong pages: {self.num_wrong}"
-        )
+        what = f"{name}, rank {part.rank}, {part.layer}, block {page.block} ({place}) {self._describe_error()}"
+        return "; ".join(filter(None, (what, f"source: {self.source}", f"wrong pages: {self.num_wrong}", self.detail)))
+
+    def _describe_error(self) -> str:
+        if self.page.is_zero:
+            return "is zero"
+        if self.page.error == math.inf:
+            return "is not finite"
+        return f"is off by {self.page.error:.0%}" if self.page.error else "is damaged"
 
 
 @dataclass(slots=True)
@@ -68,6 +78,8 @@ class Audit:
         num_computed: The tokens that were computed for the audit.
         earlier: The sketches of all requests that can have stored the KV which this one loaded, if those are known.
         reference: The instance that recomputes the prompt if none of ``served`` can.
+        wants_second_opinion: Whether a second SGLang prefill instance recomputes it too. A difference does not show which of
+            the two is wrong, so the caller must not act on it.
     """
 
     tenant: str
@@ -77,15 +89,15 @@ class Audit:
     num_computed: int = 0
     earlier: list[Sketch] = field(default_factory=list)
     reference: Target | None = None
+    wants_second_opinion: bool = False
 
 
 class Auditor:
-    """Runs audits, and remembers each model's noise. ``get_key`` returns the key that signs the orders."""
+    """Runs audits, and keeps nothing between them. ``get_key`` returns the key that signs the orders."""
 
     def __init__(self, backends: Sequence[ProxyBackend[Any]], get_key: Callable[[], str]) -> None:
         self.backends = backends
         self._get_key = get_key
-        self._noise: dict[str, deque[float]] = defaultdict(lambda: deque(maxlen=_NUM_NOISE_SAMPLES))
 
     def require_key(self) -> None:
         """Raise ConfigError if the router cannot sign orders."""
@@ -128,54 +140,117 @@ class Auditor:
         return [*(each for each in prefill if isinstance(each, Served)), last]  # The prefill instance may run no kvferry.
 
     async def check(self, audit: Audit, *, judges_prefill: bool = False) -> None:
-        """Judge the KV that the request was decoded from. If that is wrong, or on request, judge the prefill instance's too."""
-        first, last = audit.served[0], audit.served[-1]
-        # SGLang's decode instances cannot compute a prompt.
-        audit.verdict = await self._compare(audit, last, first.target if last.target.is_sglang else last.target)
-        culprit = last
-        if first is not last and (audit.verdict.first or judges_prefill):
-            earlier = await self._compare(audit, first, first.target)
-            if earlier.first or audit.verdict.outcome is Outcome.RIGHT:
-                culprit, audit.verdict = first, earlier
-        if audit.verdict.first:
-            audit.finding = Finding(culprit, audit.verdict.first, audit.verdict.num_wrong)
+        """Set the audit's verdict, and its finding if there is a confirmed one.
 
-    async def _compare(self, audit: Audit, served: Served, reference: Target) -> Verdict:
-        """Compare with one recomputation, and if they differ, with a second, which also measures the noise."""
-        sketch, noise = served.sketch, self._noise[reference.model]
-        if sketch.obstacle:
-            return Verdict(Outcome.UNTESTED, reason=sketch.obstacle)
-        references, verdict = [], Verdict(Outcome.UNTESTED)
-        for is_second in (False, True):
-            try:
-                again = await self._recompute(audit, reference, sketch.tokens, is_split=is_second)
-            except KvferryError as error:
-                return Verdict(Outcome.UNTESTED, reason=f"the prompt could not be recomputed: {error.what}")
-            if again.obstacle or again.weights != sketch.weights:
-                return Verdict(Outcome.UNTESTED, reason=again.obstacle or "the weights have changed since the request")
-            if again.num_loaded and not is_second:  # It would be compared with a copy of itself.
-                return Verdict(Outcome.UNTESTED, reason="the recomputation loaded KV, so another cache ignores cache_salt")
-            references.append(again.parts)
-            if is_second and (measured := await asyncio.to_thread(measure_max_error, *references)) is not None:
-                if measured == math.inf:
-                    return Verdict(Outcome.UNTESTED, reason="a recomputation is not finite")
-                noise.append(measured)
-            # The median keeps one freak result from hiding later faults.
-            max_noise = max(noise[-1], statistics.median_low(noise)) if is_second and noise else 0.0
-            num_reused = sketch.num_cached + sketch.num_loaded
-            verdict = await asyncio.to_thread(judge, sketch.parts, references, max_noise, num_reused)
-            if verdict.outcome is not Outcome.WRONG:
-                break
-        return verdict
+        Copies are compared with their sources first. If none differs, the KV that the request was decoded from is compared with a
+        recomputation. If that is wrong, or on request, the prefill instance's KV is too.
+        """
+        copies = {}
+        for index, served in enumerate(audit.served):
+            if served.sketch.num_loaded:
+                senders = [each.sketch for each in audit.served[:index]]
+                sources = senders if served.sketch.source == HANDOFF else audit.earlier
+                copies[index] = await asyncio.to_thread(_judge_copy, served.sketch, sources)
+                _note_finding(audit, served, copies[index])
+        verdicts = list(copies.values())
+        if audit.finding is None:
+            last_copy = copies.get(len(audit.served) - 1)
+            is_exact = last_copy is not None and not last_copy.skipped
+            recomputer = Recomputer(audit.tenant)
+            verdicts += await self._check_source(audit, recomputer, judges_prefill=judges_prefill, is_exact=is_exact)
+            audit.num_computed += recomputer.num_computed
+        audit.verdict = combine_verdicts(verdicts)
 
-    async def _recompute(self, audit: Audit, target: Target, tokens: Sequence[int], *, is_split: bool) -> Sketch:
-        """Compute a prompt under a new salt, which no cache knows. With ``is_split``, its first half is computed separately."""
-        salt = Tenant(audit.tenant[:64], secrets.token_hex(16)).vllm_salt
-        audit.num_computed += len(tokens)
-        if is_split:
-            with contextlib.suppress(KvferryError):
-                await target.run(Action.PRIME, tokens[: len(tokens) // 2 + 1], salt)
-        return await target.collect(await target.run(Action.RECOMPUTE, tokens, salt))
+    async def _check_source(self, audit: Audit, recomputer: Recomputer, *, judges_prefill: bool, is_exact: bool) -> list[Verdict]:
+        """Return the recomputations' verdicts. ``is_exact`` says that all which the last instance loaded equals its source."""
+        first = audit.served[0]
+        last = audit.served[-1]
+        if is_exact and not last.sketch.parts:
+            return [Verdict(Outcome.RIGHT, skipped=("a recomputation (the number format is unknown)",))]
+        verdict = await self._compare(audit, recomputer, last)
+        verdicts = [verdict if is_exact else _require_complete(verdict)]
+        if first is not last and (verdict.first or judges_prefill):
+            earlier = await self._compare(audit, recomputer, first)
+            _note_finding(audit, first, earlier)
+            verdicts.insert(0, earlier)
+        _note_finding(audit, last, verdict)
+        if audit.wants_second_opinion and verdict.outcome is Outcome.RIGHT and last.target.is_sglang:
+            verdicts += await self._consult_peer(audit, recomputer)
+        return verdicts
+
+    async def _compare(self, audit: Audit, recomputer: Recomputer, served: Served) -> Verdict:
+        targets = self._list_computers(audit, served)
+        if not targets:
+            return Verdict(Outcome.UNTESTED, reason="no instance can recompute the prompt")
+        verdict = await recomputer.compare(served.sketch, targets[0], targets[1] if len(targets) > 1 else None)
+        return replace(verdict, skipped=served.sketch.skipped + verdict.skipped)
+
+    async def _consult_peer(self, audit: Audit, recomputer: Recomputer) -> list[Verdict]:
+        """An SGLang prefill instance has only been compared with itself. Return the verdict of another, if that objects."""
+        first = audit.served[0]
+        targets = self._list_computers(audit, first)
+        if len(targets) < 2:
+            return []
+        verdict = await recomputer.compare(first.sketch, targets[1], targets[0])
+        _note_finding(audit, first, verdict)
+        return [verdict] if verdict.first else []
+
+    def _list_computers(self, audit: Audit, served: Served) -> list[Target]:
+        """Return the instances that can compute a prompt, starting with those that have served it."""
+        named = [served.target, *(each.target for each in audit.served), audit.reference]
+        targets: dict[str, Target] = {}
+        for target in (*filter(None, named), *self._list_peers(served.target)):
+            instance = target.monitor.instance
+            if instance.role.prefills or not target.is_sglang:  # SGLang's decode instances cannot.
+                targets.setdefault(instance.name, target)
+        return list(targets.values())
+
+    def _list_peers(self, target: Target) -> list[Target]:
+        """Return the ready instances that could have computed the KV of ``target``, with the prefill instances first."""
+        ours = target.monitor.instance
+        try:
+            backend = self.find_backend(ours.name)
+        except NotFoundError:
+            return []
+        peers = []
+        for name, monitor in backend.monitors.items():
+            record = backend.cluster.registry.records.get(name)
+            theirs = monitor.instance
+            if (
+                record
+                and record.is_ready
+                and target.model in theirs.models
+                and not ours.kv_format.find_mismatch(theirs.kv_format)
+            ):
+                peers.append(replace(self.create_target(monitor, 0, target.model), credentials=target.credentials))
+        return sorted(peers, key=lambda each: not each.monitor.instance.role.prefills)
 
     def _encode(self, order: Order) -> dict[str, Any]:
-        return order.encode(self._get_key())
+        return replace(order, version=VERSION).encode(self._get_key())
+
+
+def _judge_copy(sketch: Sketch, sources: Sequence[Sketch]) -> Verdict:
+    """Compare digests. What they do not cover is ``skipped``, and left to the recomputation."""
+    copy = compare_copy(sketch, sources)
+    if copy.outcome is Outcome.WRONG:
+        first = copy.first or _locate_first_token(sketch)
+        return Verdict(Outcome.WRONG, reason=copy.reason, first=first, num_wrong=copy.num_wrong, num_exact=copy.num_tokens)
+    skipped = () if copy.outcome is Outcome.RIGHT else (f"the bits from the {sketch.source} ({copy.reason})",)
+    return Verdict(Outcome.RIGHT, num_exact=copy.num_tokens, skipped=skipped)
+
+
+def _locate_first_token(sketch: Sketch) -> WrongPage:
+    size = sketch.engine.block_tokens
+    part = Part("", _FIRST_TOKEN, 0, 0, size, (), np.zeros((0, 0, 0), np.float32))
+    return WrongPage(part, len(sketch.tokens) // size, 0, 0.0, is_zero=False)
+
+
+def _require_complete(verdict: Verdict) -> Verdict:
+    if verdict.outcome is Outcome.RIGHT and verdict.skipped:
+        return replace(verdict, outcome=Outcome.UNTESTED, reason=f"the audit could not compare {', '.join(verdict.skipped)}")
+    return verdict
+
+
+def _note_finding(audit: Audit, served: Served, verdict: Verdict) -> None:
+    if verdict.first and audit.finding is None:
+        audit.finding = Finding(served, verdict.first, verdict.num_wrong, verdict.reason)

@@ -106,7 +106,7 @@ class Verdict:
     Attributes:
         first: The wrong page that is most likely to have caused the others.
         num_wrong: Number of wrong pages, with each head counted separately.
-        num_exact: Number of pages that were compared bit for bit with their source.
+        num_exact: Number of tokens whose KV was compared bit for bit with their source.
         num_recomputed: Number of pages that were compared with a recomputation.
         min_block_fault: The smallest relative error in all layers of one block that the recomputation would have shown.
         min_page_fault: The same for one head of the noisiest layer.
@@ -130,7 +130,7 @@ class Verdict:
         """Say what was compared, and how small a fault would have been seen."""
         clauses = []
         if self.num_exact:
-            clauses.append(f"{self.num_exact:,} pages compared bit for bit")
+            clauses.append(f"{self.num_exact:,} tokens compared bit for bit")
         if self.num_recomputed:
             limits = f"{self.min_block_fault:.1%} in a block, {self.min_page_fault:.0%} in one head"
             clauses.append(f"{self.num_recomputed:,} pages recomputed (resolves {limits}, {self.min_scale_fault:.1%} in scale)")

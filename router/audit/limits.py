@@ -1,0 +1,95 @@
+"""The four tests that tell a fault from rounding. Pure.
+
+Rounding starts small, grows with depth, spreads to all later layers and hardly changes a norm. Each test looks for a difference
+that breaks one of those patterns. ``kvferry bench audit`` measures the effect of the constants.
+"""
+
+from __future__ import annotations
+
+import math
+from typing import NamedTuple
+
+import numpy as np
+from numpy.typing import NDArray
+
+from kvferry.common.protocol.sketches import NUM_PROJECTIONS, Floats
+from kvferry.router.audit.differences import Difference, Stack, pool_heads
+from kvferry.router.audit.noise import Noise
+
+_NUM_EARLY_LAYERS = 3
+
+# Multiples of the noise.
+_EARLY_FACTOR = 1.4
+_DEEP_FACTOR = 3.0
+_LAYER_FACTOR = 2.0
+_PAGE_FACTOR = 4.0
+_MEASURED_PAGE_FACTOR = 2.0
+_SCALE_FACTOR = 0.25
+
+_NUM_DEVIATIONS = 4.0
+_MIN_PAGE_LIMIT = 0.15
+_MAX_PAGE_LIMIT = 0.6  # A foreign page is off by about 1.
+_MIN_SCALE_LIMIT = 0.02
+
+
+class Result(NamedTuple):
+    """One test of a stack.
+
+    Attributes:
+        scores: ``[layers, blocks, heads]``: the evidence against each page, as a multiple of the limit.
+        limit: The relative error from which the test fails, where it is least sensitive.
+    """
+
+    scores: Floats
+    limit: float
+
+
+def find_early_layers(stack: Stack) -> NDArray[np.intp]:
+    """Return the first layers whose KV depends on earlier tokens. They have the least noise of those."""
+    later = np.flatnonzero(stack.depths > 0)
+    return later[:_NUM_EARLY_LAYERS] if len(later) else np.arange(1)
+
+
+def check_blocks(stack: Stack, difference: Difference, noise: Noise) -> Result:
+    """Find a block that is off in the early layers or in most layers, such as one that was computed after another prefix."""
+    ratios = pool_heads(difference.errors) / noise.blocks
+    early = find_early_layers(stack)
+    early_factor = _EARLY_FACTOR * _allow_for_sampling(stack, len(early))
+    deep_factor = _DEEP_FACTOR * _allow_for_sampling(stack, len(ratios))
+    scores = np.maximum(ratios[early].mean(axis=0) / early_factor, np.median(ratios, axis=0) / deep_factor)
+    own_scores = difference.errors / (min(early_factor, deep_factor) * noise.blocks[..., None])
+    limit = early_factor * noise.blocks[early].mean(axis=0).max()
+    return Result(np.minimum(scores[:, None], own_scores), float(limit))
+
+
+def check_layers(stack: Stack, difference: Difference, noise: Noise) -> Result:
+    """Find a layer that is off in most blocks, as with other weights or another adapter."""
+    limits = _LAYER_FACTOR * _allow_for_sampling(stack, len(stack.blocks)) * noise.blocks
+    scores = np.median(pool_heads(difference.errors) / limits, axis=1)
+    return Result(np.minimum(scores[:, None, None], difference.errors / limits[..., None]), float(limits.max()))
+
+
+def check_pages(stack: Stack, difference: Difference, noise: Noise) -> Result:
+    """Find a single page that is far off. If rounding had moved it, the block's next layer would be off too."""
+    pooled = pool_heads(difference.errors)
+    neighbors = np.concatenate((pooled[1:], pooled[-2:-1])) if len(pooled) > 1 else noise.blocks
+    limits = np.clip(_PAGE_FACTOR * np.maximum(noise.blocks, neighbors), _MIN_PAGE_LIMIT, _MAX_PAGE_LIMIT)
+    limits = np.maximum(limits[..., None], _MEASURED_PAGE_FACTOR * np.maximum(noise.pages, noise.blocks[..., None]))
+    scores = difference.errors / limits
+    is_erased = (stack.values[..., -1] == 0) & (difference.errors > _MIN_PAGE_LIMIT)
+    scores[is_erased] = np.inf
+    return Result(scores, float(limits.max()))
+
+
+def check_scale(stack: Stack, difference: Difference, noise: Noise) -> Result:
+    """Find a head whose norms are too large or too small in most layers of a block, as with a wrong quantization scale."""
+    limits = np.maximum(_SCALE_FACTOR * noise.blocks, _MIN_SCALE_LIMIT)
+    own_scores = difference.gains / limits[..., None]
+    scores = abs(np.median(own_scores, axis=0))
+    return Result(np.minimum(scores, abs(own_scores)), float(np.median(limits, axis=0).max()))
+
+
+def _allow_for_sampling(stack: Stack, num_pooled: int) -> float:
+    """Return by what factor the projections may overstate a distance that is pooled over this many layers or blocks."""
+    num_projections = NUM_PROJECTIONS * len(set(stack.heads)) * num_pooled
+    return 1 + _NUM_DEVIATIONS / math.sqrt(2 * num_projections)

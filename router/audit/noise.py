@@ -1,0 +1,61 @@
+"""Estimates how far healthy computations of a prompt are apart in each layer. Pure.
+
+The noise is measured on the audited prompt itself, so a router needs no history. Two recomputations can be equal bit for bit
+although the served prompt, which shared its batch with others, is not. The number formats therefore set a lower bound.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
+
+import numpy as np
+
+from kvferry.common.protocol.sketches import Floats
+from kvferry.router.audit.differences import Stack, measure_difference, pool_heads
+
+# The relative error that one layer adds. The layers' errors are independent, so they grow with the root of the depth.
+ROUNDING_16_BITS = 0.008
+ROUNDING_FP8_KV = 0.018
+ROUNDING_FP8 = 0.033
+
+_FIRST_LAYER_SHARE = 0.25  # The first layer's KV has passed only one product.
+_WIDE_TYPES = ("float16", "float32", "half", "float", "bf16")
+
+
+class Noise(NamedTuple):
+    """The relative errors to expect in a stack.
+
+    Attributes:
+        blocks: ``[layers, blocks]``. Some tokens are noisier than others, for example where two experts are almost tied.
+        pages: ``[layers, blocks, heads]``: the largest distance that was measured, or 0.
+    """
+
+    blocks: Floats
+    pages: Floats
+
+
+def choose_rounding(details: Mapping[str, str]) -> float:
+    """Return the error that a layer adds on an engine with these settings. Unknown formats count as FP8."""
+    if details.get("quantization") or not details.get("dtype", "").endswith(_WIDE_TYPES):
+        return ROUNDING_FP8
+    cache_dtype = details.get("cache_dtype") or details.get("kv_cache_dtype") or "auto"
+    return ROUNDING_16_BITS if cache_dtype.endswith(("auto", *_WIDE_TYPES)) else ROUNDING_FP8_KV
+
+
+def predict_noise(stack: Stack, rounding: float) -> Floats:
+    """Return the ``[layers, 1]`` errors that the number formats alone explain."""
+    predicted: Floats = rounding * np.sqrt(np.maximum(stack.depths, _FIRST_LAYER_SHARE), dtype=np.float32)
+    return predicted[:, None]
+
+
+def estimate_noise(stack: Stack, rounding: float, pairs: Sequence[tuple[Floats, Floats]]) -> Noise:
+    """Return the noise between ``pairs`` of recomputations, or the predicted noise where that is larger."""
+    pages = np.zeros(stack.values.shape[:3], np.float32)
+    blocks = np.zeros(stack.values.shape[:2], np.float32)
+    for pair in pairs:
+        errors = measure_difference(*pair).errors
+        pages = np.maximum(pages, errors)
+        blocks = np.maximum(blocks, pool_heads(errors))
+    layers = np.maximum(np.median(blocks, axis=1, keepdims=True), predict_noise(stack, rounding))
+    return Noise(np.maximum(blocks, layers), pages)
