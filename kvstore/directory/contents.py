@@ -15,8 +15,8 @@ from kvferry.kvstore.disk.reported import ReportedKeys
 from kvferry.kvstore.pool.journal import Changes
 from kvferry.types import BlockId, NodeAddress
 
-# A step takes about 3 ms for each of the two journals and the scan.
-_KEYS_PER_STEP = 1024
+# A step takes about 1.5 ms for each of the two journals and the scan.
+_KEYS_PER_STEP = 512
 
 
 class Pool(Protocol):
@@ -81,7 +81,7 @@ class Contents:
 
     def _may_list(self) -> bool:
         """The disk is listed only as fast as the directory takes its blocks, so that they do not pile up."""
-        return self._listing is not None and self.inventory.num_unreported < _KEYS_PER_STEP
+        return self._listing is not None and self.inventory.num_unreported < 2 * _KEYS_PER_STEP
 
     def _follow_disk(self, disk: DiskIndex) -> None:
         entries = disk.journal.read(self._disk_position)

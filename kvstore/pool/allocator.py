@@ -485,7 +485,7 @@ class BlockPool:
         """Return the key chains of the cached prefixes, most recently used first. O(prefixes + blocks held or returned).
 
         A chain is omitted if a longer one contains it or its last key is in ``known``. At most 256 are returned, because
-        thousands of conversations may repeat one long shared prefix.
+        thousands of conversations may repeat one long shared prefix. The native core returns fewer if they are long.
         """
         return self._table.list_prompts(known)
 

@@ -6,6 +6,7 @@ import asyncio
 import re
 from collections import Counter, OrderedDict, deque
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from itertools import islice, repeat
 from operator import is_not
@@ -28,8 +29,7 @@ _MAX_CHAIN_BYTES = 8 << 20
 _MAX_NAMESPACES = 64
 _FOLLOW_SECONDS = 5.0
 _BUSY_FOLLOW_SECONDS = 0.05
-_EVENTS_PER_STEP = 4096  # about 2 ms
-_MAX_STEPS_PER_LOOKUP = 2
+_EVENTS_PER_STEP = 2048  # about 2 ms
 _MAX_LOST_KEYS = 1 << 15
 # vLLM turns a request ID into [SAMPLE_][ENDPOINT-]ID[-PROMPT][-RANDOM], such as cmpl-ID-0-83222783.
 _VLLM_PREFIX = re.compile(r"(\d+_)?([a-z]+-)*")
@@ -53,6 +53,7 @@ class Lookups:
         self._clock = clock
         self._store: Store | None = None
         self._position = -1
+        self._is_behind = asyncio.Event()
         self._recent: deque[tuple[float, Lookup]] = deque(maxlen=_MAX_LOOKUPS)
         self._chains: deque[tuple[RequestId, bytes]] = deque()  # The concatenated keys of recent lookups.
         self._chain_bytes = 0
@@ -79,9 +80,8 @@ class Lookups:
             return
         num_found = self._store.count_prefix(keys)
         is_stored = b"\1" * num_found + bytes(map(is_not, self._store.find(keys[num_found:]), repeat(None)))
-        for _ in range(_MAX_STEPS_PER_LOOKUP if num_found < len(keys) else 0):
-            if self._apply_journal(self._store) < _EVENTS_PER_STEP:
-                break
+        if num_found < len(keys) and self._apply_journal(self._store) == _EVENTS_PER_STEP:
+            self._is_behind.set()
         now = self._clock.now()
         parts = self.misses.explain(keys, is_stored, now)
         stage = Stage.DECODE if owner == decode_owner(request) else Stage.PREFILL
@@ -133,8 +133,11 @@ class Lookups:
             num_events = self._apply_journal(self._store) if self._store is not None else 0
             if num_events == _EVENTS_PER_STEP:
                 await asyncio.sleep(0)
-            else:
-                await asyncio.sleep(_BUSY_FOLLOW_SECONDS if num_events else _FOLLOW_SECONDS)
+                continue
+            self._is_behind.clear()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_BUSY_FOLLOW_SECONDS if num_events else _FOLLOW_SECONDS):
+                    await self._is_behind.wait()
 
     def _keep_chain(self, request: RequestId, chain: bytes) -> None:
         self._chains.append((request, chain))

@@ -25,6 +25,7 @@ from kvferry.types import BlockId, OwnerId, Pin, PoolCounts
 
 # give_way() chooses among this many prefixes, plus two for each block that it needs.
 _MIN_EXAMINED_LEAVES = 4096
+_MAX_LISTED_BLOCKS = 1 << 15  # A listing of prompts ends with the one that reaches this, to keep the event loop responsive.
 
 
 class NativeTable(BlockTable):
@@ -94,9 +95,15 @@ class NativeTable(BlockTable):
         while True:
             ends = core.get_keys(core.find_newest_ends(max_ends))
             prefixes = (core.find_ancestors((key,), only_whole=True) for key in ends if key not in known)
-            found = list(islice(filter(None, prefixes), MAX_PREFIXES))
-            if len(found) == MAX_PREFIXES or len(ends) < max_ends:
-                return tuple(tuple(core.get_keys(blocks)) for blocks in found)
+            found = []
+            num_blocks = 0
+            for blocks in filter(None, prefixes):
+                found.append(tuple(core.get_keys(blocks)))
+                num_blocks += len(found[-1])
+                if len(found) == MAX_PREFIXES or num_blocks >= _MAX_LISTED_BLOCKS:
+                    return tuple(found)
+            if len(ends) < max_ends:
+                return tuple(found)
             max_ends *= 4
 
     def share(self, blocks: Sequence[BlockId], num_held: int, namespace: Namespace, *, counts: bool) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from dataclasses import replace
 from random import Random
 
@@ -101,3 +102,18 @@ def test_cache_salts_are_counted_under_their_name():
     [use] = world.lookups.uses()
     assert (use.namespace, use.missed, use.sent_bytes) == (ACME, (MissCount(MissReason.NEVER_STORED, 3),), 7)
     assert world.lookups.of("r2")[0].namespace == salted
+
+
+async def test_lookup_wakes_the_reader_of_a_long_journal() -> None:
+    world = World()
+    world.use(replace(LAYOUT, blocks=4096))
+    following = asyncio.create_task(world.lookups.run())
+    await asyncio.sleep(0)
+    keys = tuple(BlockKey(number.to_bytes(16)) for number in range(8192))
+    world.prefill("r1-1", keys[:4096])
+    world.prefill("r2-1", keys[4096:])
+    for _ in range(10):
+        await asyncio.sleep(0)
+    world.prefill("r3-1", keys[:1])
+    following.cancel()
+    assert [part.missed for part in world.parts("r3")] == [MissReason.EVICTED]

@@ -300,6 +300,19 @@ def test_stored_prompts_are_told_a_part_at_a_time_and_all_in_the_end() -> None:
     assert told == {BlockKey(chat.encode()) for chat in chats}
 
 
+def test_long_prompts_are_listed_a_few_at_a_time() -> None:
+    pool = BlockPool(6300)
+    shared = [BlockKey(number.to_bytes(16)) for number in range(6250)]
+    for number in range(10):
+        owner = OwnerId(str(number))
+        keys = [*shared, BlockKey(owner.encode() * 16)]
+        pool.seal(owner, pool.acquire(owner, keys, len(keys), None, 0).blocks, keys)
+        pool.release(owner)
+    first = pool.stored_prompts()
+    rest = pool.stored_prompts({prompt[-1] for prompt in first})
+    assert (len(first), len(rest)) == (6, 4)
+
+
 def store(pool: BlockPool, *prompts: str) -> None:
     """Each letter a block, free again; of the same age where they are told in one call, the last one the youngest."""
     for prompt in prompts:
