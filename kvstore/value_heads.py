@@ -38,7 +38,7 @@ HEAD_MAGIC = b"kvfval01"
 NONCE_BYTES = 16
 _HEADER = struct.Struct(f"<8sQ{NONCE_BYTES}s32x")  # The padding aligns the value to a cache line.
 HEADER_BYTES = _HEADER.size
-_VERSION = struct.Struct(f"<8s24xQ{KEY_BYTES}s8x")  # Earlier releases leave these fields zero, and ignore them.
+_VERSION = struct.Struct(f"<8s24xQ{KEY_BYTES}s?7x")  # Earlier releases leave these fields zero, and ignore them.
 _STAMP = struct.Struct("<Q")
 _STAMP_START = 32
 ALIAS_START = 40
@@ -78,10 +78,12 @@ class Version(NamedTuple):
     Attributes:
         stamp: When a sidecar stored the value, or 0 if that was an earlier release.
         alias: The key that the head would have with the default block size, if it has another. It orders puts across sizes.
+        is_immutable: No put makes the value stale, because the first put of its key wins or the key names its content.
     """
 
     stamp: int
     alias: BlockKey | None
+    is_immutable: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -119,8 +121,8 @@ def read_version(arena: npt.NDArray[np.uint8], layout: Layout, block: BlockId) -
     block_bytes = layout.block_bytes
     if block_bytes < HEADER_BYTES or layout.order != CROSS_LAYER:
         return None
-    magic, stamp, alias = _VERSION.unpack_from(arena.data, block * block_bytes)
-    return Version(stamp, None if alias == _NO_ALIAS else alias) if magic == HEAD_MAGIC else None
+    magic, stamp, alias, is_immutable = _VERSION.unpack_from(arena.data, block * block_bytes)
+    return Version(stamp, None if alias == _NO_ALIAS else alias, is_immutable) if magic == HEAD_MAGIC else None
 
 
 def write_stamp(arena: npt.NDArray[np.uint8], layout: Layout, block: BlockId, stamp: int) -> None:

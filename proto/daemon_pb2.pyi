@@ -171,6 +171,9 @@ class SyncOrderRequest(_message.Message):
     PUTS_FIELD_NUMBER: _builtins.int
     DELETES_FIELD_NUMBER: _builtins.int
     WANTS_NEWS_FIELD_NUMBER: _builtins.int
+    HORIZONS_FIELD_NUMBER: _builtins.int
+    SKIPPED_FIELD_NUMBER: _builtins.int
+    FLOOR_AGES_FIELD_NUMBER: _builtins.int
     control: _builtins.str
     """The sender's control address."""
     receiver: _builtins.str
@@ -185,6 +188,18 @@ class SyncOrderRequest(_message.Message):
     def sender(self) -> _types_pb2.NodeAddress: ...
     @_builtins.property
     def floors(self) -> _containers.RepeatedCompositeFieldContainer[Global___Floor]: ...
+    @_builtins.property
+    def horizons(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """For puts and for deletes, the highest stamp that any sidecar has forgotten of its own changes."""
+
+    @_builtins.property
+    def skipped(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """For each of the two, the highest stamp that the sender has forgotten before it could send it to the receiver, or 0."""
+
+    @_builtins.property
+    def floor_ages(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """For each floor, the nanoseconds that have certainly passed since it was issued."""
+
     def __init__(
         self,
         *,
@@ -196,10 +211,13 @@ class SyncOrderRequest(_message.Message):
         puts: _builtins.bytes = ...,
         deletes: _builtins.bytes = ...,
         wants_news: _builtins.bool = ...,
+        horizons: _abc.Iterable[_builtins.int] | None = ...,
+        skipped: _abc.Iterable[_builtins.int] | None = ...,
+        floor_ages: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["sender", b"sender"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "control", b"control", "deletes", b"deletes", "floors", b"floors", "puts", b"puts", "receiver", b"receiver", "sender", b"sender", "wants_news", b"wants_news"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "control", b"control", "deletes", b"deletes", "floor_ages", b"floor_ages", "floors", b"floors", "horizons", b"horizons", "puts", b"puts", "receiver", b"receiver", "sender", b"sender", "skipped", b"skipped", "wants_news", b"wants_news"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -27,6 +27,14 @@ _NUM_READERS = 4
 _Completion = tuple[int, bool, str, list[bool] | None]  # the batch, its success, its error and the result of each key
 
 
+class _ChunkClient(Client):
+    """Stores values whose keys name their content."""
+
+    def __init__(self, address: str, **options: Any) -> None:
+        super().__init__(None, address, **options)
+        self._values.are_immutable = True
+
+
 class KvferryAdapter:
     """The connector that LMCache creates from its ``adapter_params``. Thread-safe.
 
@@ -53,7 +61,7 @@ class KvferryAdapter:
             self._writer = stack.enter_context(ThreadPoolExecutor(1, "kvferry-lmcache-write"))
             self._readers = stack.enter_context(ThreadPoolExecutor(_NUM_READERS, "kvferry-lmcache-read"))
             self._client = stack.enter_context(
-                Client(None, address, **{"value_block_bytes": "256KiB", "timeout": 10.0, **options})
+                _ChunkClient(address, **{"value_block_bytes": "256KiB", "timeout": 10.0, **options})
             )
             wait_for_store(self._client, self._problems, retention_seconds)
             self._resources = stack.pop_all()

@@ -314,6 +314,8 @@ class Sidecar:
                 kind = partial(kind, order=self._order)
             if has_tiers:
                 hung = await find_hung(disk_dirs)
+                if name != _PRIMARY:
+                    await self._ordering.wait_until_loaded()
                 arena = memory.arena.array
                 opening = partial(open_tiers, config, arena, stack, disk_dirs=disk_dirs, hung=hung, floors=self._bucket)
                 kind = partial(kind, open_tiers=opening)

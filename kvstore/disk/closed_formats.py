@@ -15,10 +15,10 @@ import numpy as np
 
 from kvferry.keys import Fingerprint
 from kvferry.kvstore.disk.dead_records import Cutoffs, select_erased, select_removed_values
-from kvferry.kvstore.disk.files import measure_slot, write_all
+from kvferry.kvstore.disk.files import lock_for_sweep, measure_slot, write_all
 from kvferry.kvstore.disk.formats import list_formats, read_header, scan_index
-from kvferry.kvstore.disk.records import DESCRIPTION_BYTES, NO_RECORD, NOBODY, RECORD_BYTES, find_newer_format, is_header
-from kvferry.kvstore.disk.rows import ROW_WORDS, TENANT, Rows, Slots
+from kvferry.kvstore.disk.records import DESCRIPTION_BYTES, NOBODY, RECORD_BYTES, find_newer_format, is_header
+from kvferry.kvstore.disk.rows import ROW_WORDS, TENANT, TURN, Rows, Slots, compute_seals
 from kvferry.kvstore.disk.stripes import DirectoryError, Drive
 from kvferry.kvstore.disk.zeroing import count_zeroed_at_once, find_runs, zero_slots
 from kvferry.kvstore.value_heads import VALUES_MODEL
@@ -32,9 +32,9 @@ UNKNOWN_WEIGHTS = "unknown"
 
 @dataclass
 class Tally:
-    """A sweep's counts of blocks by weights. ``left`` also tells whether they name a tenant."""
+    """A sweep's counts of blocks by weights. ``erased`` also has their tenant, and ``left`` whether they name one."""
 
-    erased: Counter[str] = field(default_factory=Counter)
+    erased: Counter[tuple[str, int]] = field(default_factory=Counter)
     left: Counter[tuple[str, bool]] = field(default_factory=Counter)
 
     def count_left(self, weights: str, tenants: Rows) -> None:
@@ -80,6 +80,36 @@ def sweep_formats(drives: Mapping[Path, Drive], active: Container[Path], cutoffs
     return tally
 
 
+def redate_records(directory: Path, cutoffs: Cutoffs, stamp: int, swept_at: int) -> None:
+    """Give ``stamp`` to the records below ``cutoffs``, in a directory that had none at the file time ``swept_at``.
+
+    An earlier release has written them since, after a downgrade. It numbers its records instead of stamping them.
+    """
+    if (lock := lock_for_sweep(directory)) is None:
+        return
+    try:
+        for path in list_formats(directory):
+            header = read_header(path)
+            if is_header(header) and not find_newer_format(header) and (path / "index").stat().st_mtime_ns > swept_at:
+                _redate_format(path, json.loads(header)["fingerprint"], cutoffs, stamp)
+    finally:
+        os.close(lock)
+
+
+def _redate_format(path: Path, fields: Mapping[str, object], cutoffs: Cutoffs, stamp: int) -> None:
+    slots, rows = _read_records(path)
+    numbers = np.arange(len(rows))
+    is_below = select_erased(rows, numbers, cutoffs, _find_weights(fields))
+    if str(fields.get("model")).startswith(VALUES_MODEL):
+        is_below |= select_removed_values(rows, numbers, cutoffs, is_whole=True)
+    if not is_below.any():
+        return
+    rows = rows[is_below]
+    _, ranks = np.unique(rows[:, TURN], return_inverse=True)  # Of two records with one key, the later one must stay later.
+    rows[:, TURN] = stamp + ranks
+    _write_records(path, slots[is_below], np.column_stack((rows, compute_seals(rows))).tobytes())
+
+
 def _sweep_format(header: bytes, parts: Sequence[_Files], cutoffs: Cutoffs, tally: Tally, *, is_whole: bool) -> None:
     fields = json.loads(header)["fingerprint"]
     weights = _find_weights(fields)
@@ -94,7 +124,9 @@ def _sweep_format(header: bytes, parts: Sequence[_Files], cutoffs: Cutoffs, tall
     is_dead = select_erased(rows, numbers, cutoffs, weights)
     if has_values:
         is_dead |= select_removed_values(rows, numbers, cutoffs, is_whole=is_whole)
-    tally.erased[weights] += int(is_dead.sum())
+    tenants, counts = np.unique(rows[is_dead, TENANT], return_counts=True)
+    for tenant, num_blocks in zip(tenants.tolist(), counts.tolist(), strict=True):
+        tally.erased[weights, tenant] += num_blocks
     tally.count_left(weights, rows[~is_dead, TENANT])
     for files, slots in zip(parts, used, strict=True):
         is_dead_here, is_dead = np.split(is_dead, [len(slots)])
@@ -132,14 +164,21 @@ def _read_records(path: Path) -> tuple[Slots, Rows]:
 
 
 def _erase_records(path: Path, slots: Slots) -> None:
-    def erase(fd: int) -> None:
+    _write_records(path, slots, bytes(len(slots) * RECORD_BYTES))
+
+
+def _write_records(path: Path, slots: Slots, records: bytes) -> None:
+    def write(fd: int) -> None:
+        start = 0
         used_at = os.fstat(fd).st_mtime_ns
         for first, count in find_runs(slots):
-            write_all(fd, NO_RECORD * count, DESCRIPTION_BYTES + first * RECORD_BYTES)
+            end = start + count * RECORD_BYTES
+            write_all(fd, records[start:end], DESCRIPTION_BYTES + first * RECORD_BYTES)
+            start = end
         os.utime(fd, ns=(used_at, used_at))  # It decides which format gives up its space first.
         os.fdatasync(fd)
 
-    _change(path, "index", erase)
+    _change(path, "index", write)
 
 
 def _zero_others(files: _Files, live: Slots, slot_bytes: int) -> None:

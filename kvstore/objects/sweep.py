@@ -27,13 +27,15 @@ _CLOCK_MARGIN = 2 * SECOND  # Stores round modification times to seconds.
 
 
 class BucketSweep:
-    """Deletes the objects below the stamps of ``floors``, and passes the weights of each to ``on_erased``. Raises KvferryError.
+    """Deletes the objects below the stamps of ``floors``. Raises KvferryError.
+
+    It passes the weights of each to ``on_erased``, with its tenant if it had to read that.
 
     Attributes:
         left: The blocks that it has seen and kept, by weights and by whether they name a tenant.
     """
 
-    def __init__(self, bucket: Bucket, floors: Mapping[Scope, int], on_erased: Callable[[str], None]) -> None:
+    def __init__(self, bucket: Bucket, floors: Mapping[Scope, int], on_erased: Callable[[str, int | None], None]) -> None:
         self.left: Counter[tuple[str, bool]] = Counter()
         self._bucket = bucket
         self._floors = floors
@@ -88,13 +90,13 @@ class BucketSweep:
         elif (origin := await fetch_origin(self._bucket, found)) is None:
             return
         elif min(origin.stamp, written_by) < self.find_stamp(found.name, origin.tenant):
-            await self._remove(found)
+            await self._remove(found, origin.tenant)
         else:
             self.left[_get_weights(found.name), origin.tenant != NOBODY] += RUN_BLOCKS
 
-    async def _remove(self, found: ObjectInfo) -> None:
+    async def _remove(self, found: ObjectInfo, tenant: int | None = None) -> None:
         await self._bucket.remove(found.name)
-        self._on_erased(_get_weights(found.name))
+        self._on_erased(_get_weights(found.name), tenant)
 
 
 async def fetch_origin(bucket: Bucket, found: ObjectInfo) -> Origin | None:

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import mmap
 from struct import Struct
+from typing import NamedTuple
 
 import numpy as np
 import numpy.typing as npt
@@ -28,6 +29,16 @@ _KEY = Struct("=qq")
 _ENTRY = Struct("=5q")
 
 
+class Marks(NamedTuple):
+    """The attributes of a :class:`ChangeLog` that its saved changes do not restore."""
+
+    horizon: int = 0
+    own_horizon: int = 0
+    fleet_horizon: int = 0
+    received: int = 0
+    missed: int = 0
+
+
 class ChangeLog:
     """A ring of the latest ``capacity`` changes, with a hash index. Positions count from 1.
 
@@ -36,13 +47,23 @@ class ChangeLog:
     Attributes:
         end: The position of the next change.
         own_end: The position after the last change that this sidecar made.
+        own_start: The position after the last such change that the log has forgotten.
         horizon: The highest stamp that the log has forgotten.
+        own_horizon: The same among this sidecar's changes.
+        fleet_horizon: The highest ``own_horizon`` of any sidecar.
+        received: The highest stamp that a peer has sent.
+        missed: Changes up to this stamp may have been forgotten before they reached this sidecar.
     """
 
     def __init__(self, capacity: int) -> None:
         self.end = 1
         self.own_end = 1
+        self.own_start = 1
         self.horizon = 0
+        self.own_horizon = 0
+        self.fleet_horizon = 0
+        self.received = 0
+        self.missed = 0
         self.capacity = capacity
         self._memory = mmap.mmap(-1, capacity * _ENTRY.size, mmap.MAP_PRIVATE)  # Pages take memory once they are written.
         self._entries = np.frombuffer(self._memory, np.int64).reshape(capacity, -1)
@@ -52,6 +73,14 @@ class ChangeLog:
     def start(self) -> int:
         """The position of the oldest change."""
         return max(1, self.end - self.capacity)
+
+    @property
+    def marks(self) -> Marks:
+        return Marks(self.horizon, self.own_horizon, self.fleet_horizon, self.received, self.missed)
+
+    def merge_marks(self, marks: Marks) -> None:
+        for name, stamp in marks._asdict().items():
+            setattr(self, name, max(getattr(self, name), stamp))
 
     def find(self, head: BlockKey) -> int:
         """Return the stamp of a value's latest change, or 0."""
@@ -75,7 +104,10 @@ class ChangeLog:
                 previous = entry[_PREVIOUS]
         offset = self.end % self.capacity * _ENTRY.size
         if self.end > self.capacity:
-            self.horizon = max(self.horizon, _ENTRY.unpack_from(self._memory, offset)[STAMP])
+            forgotten = _ENTRY.unpack_from(self._memory, offset)
+            self.horizon = max(self.horizon, forgotten[STAMP])
+            if forgotten[_ORIGIN] != FROM_PEER:
+                self._forget_own(self.end - self.capacity, forgotten[STAMP])
         _ENTRY.pack_into(self._memory, offset, low, high, stamp, origin, previous)
         self._buckets[bucket] = self.end
         self.end += 1
@@ -94,6 +126,11 @@ class ChangeLog:
         """Return the changes at the positions [start, end) that the log still has, and their origins."""
         entries = self._entries[np.arange(max(start, self.start), end) % self.capacity]
         return entries[:, :ROW_WORDS], entries[:, _ORIGIN]
+
+    def _forget_own(self, position: int, stamp: int) -> None:
+        self.own_start = position + 1
+        self.own_horizon = max(self.own_horizon, stamp)
+        self.fleet_horizon = max(self.fleet_horizon, stamp)
 
     def _find_all(self, rows: Rows) -> Rows:
         stamps = np.zeros(len(rows), np.int64)
@@ -119,7 +156,11 @@ class ChangeLog:
         shares_bucket = buckets[1:] == buckets[:-1]
         previous[1:] = np.where(shares_bucket, positions[:-1], previous[1:])
         slots = positions % self.capacity
-        self.horizon = max(self.horizon, int(self._entries[slots, STAMP].max()))
+        if positions[-1] > self.capacity:
+            forgotten = self._entries[slots]
+            self.horizon = max(self.horizon, int(forgotten[:, STAMP].max()))
+            if (is_own := forgotten[:, _ORIGIN] != FROM_PEER).any():
+                self._forget_own(int(positions[is_own][-1]) - self.capacity, int(forgotten[is_own, STAMP].max()))
         self._entries[slots] = np.column_stack((rows, np.full(len(rows), origin), previous))
         is_last = np.append(~shares_bucket, True)
         latest[buckets[is_last]] = positions[is_last]

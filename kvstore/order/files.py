@@ -6,22 +6,25 @@ import json
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from struct import Struct
 
 import numpy as np
 import xxhash
 
-from kvferry.keys import BlockKey
-from kvferry.kvstore.order.changes import ROW_WORDS, STAMP, Rows
+from kvferry.keys import KEY_BYTES, BlockKey
+from kvferry.kvstore.order.changes import ROW_WORDS, STAMP, Marks, Rows
 from kvferry.kvstore.order.floors import Floor, Scope
+from kvferry.kvstore.order.gaps import DiskGaps
 
 STATE_FILE = "order.state"
 LOG_FILE = "order.log"
 IS_DELETE = 1
 IS_OWN = 2
 """The flags of a record."""
+LEASE_KEY = BlockKey(bytes(KEY_BYTES))
+"""The key of the records that hold the end of a ``PutLease``."""
 
 _FLAGS = IS_DELETE | IS_OWN
 _RECORD = Struct("<4q")
@@ -37,28 +40,46 @@ class SavedState:
     Attributes:
         stamp: The fleet's clock at the time of writing.
         wall_time: The host's clock at that time, in nanoseconds.
-        horizon: The stamp of the latest delete that the log has forgotten.
+        marks: Those of the logs of puts and of deletes.
         floors: Each floor with its cutoff.
         peers: The name of each known sidecar, by control address.
         boot_id: Names the boot of the host in which the monotonic clock read ``uptime`` seconds.
+        disk_gaps: The attribute of ``Order``, like ``lost_until``.
+        closed_lease: The end of the last ``PutLease`` that was closed.
+        is_swept: The sidecar was stopping, and its disks had no record below ``floors``.
     """
 
     stamp: int
     wall_time: int
-    horizon: int
+    marks: list[Marks]
     floors: list[tuple[Floor, int]]
     peers: dict[str, str]
     boot_id: str = ""
     uptime: float = 0.0
+    disk_gaps: dict[str, DiskGaps] = field(default_factory=dict)
+    lost_until: int = 0
+    closed_lease: int = 0
+    is_swept: bool = False
 
     def encode(self) -> bytes:
         floors = []
         for floor, cutoff in self.floors:
             scope = floor.scope
             floors.append([scope.tenant, scope.weights, scope.marker.hex(), floor.stamp, floor.kept.hex(), cutoff])
-        clock = {"stamp": self.stamp, "wall_time": self.wall_time, "horizon": self.horizon}
-        boot = {"boot_id": self.boot_id, "uptime": self.uptime}
-        text = json.dumps({**clock, **boot, "floors": floors, "peers": self.peers}).encode()
+        fields = {
+            "stamp": self.stamp,
+            "wall_time": self.wall_time,
+            "boot_id": self.boot_id,
+            "uptime": self.uptime,
+            "floors": floors,
+            "peers": self.peers,
+            "marks": self.marks,
+            "disk_gaps": {name: [gaps.applied, gaps.own, gaps.fleet] for name, gaps in self.disk_gaps.items()},
+            "lost_until": self.lost_until,
+            "closed_lease": self.closed_lease,
+            "is_swept": self.is_swept,
+        }
+        text = json.dumps(fields).encode()
         line = b"%s %s\n" % (xxhash.xxh3_64_hexdigest(text).encode(), text)
         return line + b"\n" + line  # One flipped bit must not undo an erase.
 
@@ -77,11 +98,15 @@ class SavedState:
             return SavedState(
                 fields["stamp"],
                 fields["wall_time"],
-                fields["horizon"],
+                [Marks(*each) for each in fields.get("marks", ())],
                 floors,
                 fields["peers"],
                 fields.get("boot_id", ""),
                 fields.get("uptime", 0.0),
+                {name: DiskGaps(*gaps) for name, gaps in fields.get("disk_gaps", {}).items()},
+                fields.get("lost_until", 0),
+                fields.get("closed_lease", 0),
+                fields.get("is_swept", False),
             )
         return None
 

@@ -21,6 +21,9 @@ class OrderUpdate:
     puts: bytes = b""
     deletes: bytes = b""
     wants_news: bool = False
+    horizons: tuple[int, ...] = ()
+    skipped: tuple[int, ...] = ()
+    floor_ages: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

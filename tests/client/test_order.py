@@ -6,7 +6,7 @@ import os
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 
 import pytest
 
@@ -193,6 +193,51 @@ def test_late_remove_all_erases_what_was_written_to_disk_since(start_sidecar, op
     run(learn())
     wait_until(lambda: not any(part in blocks.read_bytes() for part in (OLD[:64], OLD[-64:])))
     assert (store.get("removed"), store.get("later")) == (b"", NEW)
+
+
+def test_late_erase_spares_later_puts_but_not_restored_blocks(join, monkeypatch):
+    monkeypatch.setattr("kvferry.kvstore.daemon.order.gate._ERASE_SECONDS", 0.0)
+    sidecar = join("a")
+    markers.put(sidecar, "acme", 0)
+    sidecar.stop()
+    sidecar.start()
+    markers.put(sidecar, "acme", 1)
+    order = sidecar.node.order
+    floor = Floor(Scope(), order.clock.stamp())
+    assert markers.count_hits(sidecar, "acme", 0) == markers.NUM_BLOCKS
+    markers.put(sidecar, "acme", 2)
+
+    async def learn():
+        order.learn(floor, age=order.clock.stamp() - floor.stamp)
+
+    run(learn())
+    assert [markers.count_hits(sidecar, "acme", number) for number in range(3)] == [0, 0, markers.NUM_BLOCKS]
+    wait_until(lambda: count_on_disk(sidecar) == markers.NUM_BLOCKS)
+
+
+@pytest.mark.parametrize("absent", ["peer", "local rank"])
+def test_old_copy_stays_dead_after_its_replacement_has_left_the_log(join, connect, open_mooncake, monkeypatch, absent):
+    monkeypatch.setattr("kvferry.kvstore.daemon.order.state._LOG_CAPACITY", 16)
+    here = join("a")
+    holder = join("b") if absent == "peer" else here
+    with connect(None, holder, local_rank=1, **SMALL) as client, closing(open_mooncake(holder, local_rank=1)) as store:
+        client.put_value("key", OLD)
+        store.put("immutable", OLD)
+    holder.stop()
+    if holder is here:
+        here.start()
+    writer = connect(None, here, **SMALL)
+    writer.put_value("key", NEW)
+    writer.put_values(list(map(str, range(20))), [b"other"] * 20)
+    writer.close()
+    here.stop()
+    here.start()
+    if holder is not here:
+        holder.start()
+    connect(None, holder, local_rank=1, **SMALL).get_value("absent")
+    store = open_mooncake(here, local_rank=1)
+    wait_until(lambda: store.get("immutable") == OLD)
+    assert connect(None, here, local_rank=1, **SMALL).get_value("key") is None
 
 
 def test_remove_all_covers_peers_and_ranks_but_not_leases(join, open_mooncake):

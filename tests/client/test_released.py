@@ -2,10 +2,11 @@
 
 import subprocess
 import sys
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 
 import pytest
 
+from kvferry.workers.mooncake.client import MooncakeClient
 from tests import released
 from tests.integration.daemons import ROOT
 
@@ -47,3 +48,26 @@ def test_released_and_current_clients_share_a_pool(tmp_path, sidecar, commit):
         for client in clients:
             client.communicate("\n")
             assert client.returncode == 0
+
+
+@pytest.mark.extended
+def test_values_from_a_rollback_outlive_an_earlier_remove_all(tmp_path):
+    @contextmanager
+    def serve(*version):
+        folders = f"--socket-dir={tmp_path}/s", f"--disk-dir={tmp_path}/disk"
+        sizes = "--pool-bytes=4KiB", "--store-bytes=1MiB", "--disk-bytes=4MiB"
+        with subprocess.Popen([*version, sys.executable, "-m", "kvferry.cli", "daemon", *folders, *sizes], cwd=ROOT) as sidecar:
+            try:
+                with MooncakeClient(f"{tmp_path}/s", "default", timeout=120.0) as client:
+                    yield client
+            finally:
+                sidecar.terminate()
+
+    value = bytes(range(256)) * 600
+    with serve() as client:
+        client.put_values(["removed", "stored again"], [b"old", b"old"])
+        client.clear(keeps_leased=False)
+    with serve(*released.check_out(tmp_path / "old", released.COMMITS[-1])) as client:
+        client.put_value("stored again", value)
+    with serve() as client:
+        assert client.get_values(["removed", "stored again"]) == [None, value]

@@ -6,6 +6,8 @@ from kvferry.cli import blocks
 from kvferry.cli.admin_client import RouterApi
 from kvferry.errors import ConfigError
 from kvferry.kvstore.daemon.erasing.eraser import Eraser
+from kvferry.kvstore.disk.records import tenant_of
+from kvferry.kvstore.order.floors import Scope
 from kvferry.kvstore.order.messages import TierErasure
 from kvferry.proto import admin_pb2 as pb
 from tests.client.conftest import open_mooncake, wait_until  # noqa: F401
@@ -22,6 +24,19 @@ def test_spaces_are_part_of_a_tenants_name(erase, start):
     erase([sidecar], "--tenant=acme ")
     assert count_hits(sidecar, "acme ") == 0
     assert count_hits(sidecar, "acme") == NUM_BLOCKS
+
+
+def test_each_erase_keeps_its_own_count(erase, start):
+    sidecar = start()
+    put(sidecar, "acme", 0)
+    put(sidecar, "acme", 1)
+    put(sidecar, "globex")
+    wait_until(lambda: sidecar.status("store0").disk.blocks == 3 * NUM_BLOCKS)
+    erase([sidecar], "--tenant=acme")
+    assert f"disk {NUM_BLOCKS}," in erase([sidecar], "--tenant=globex")[1]
+    order = sidecar.node.order
+    tiers = [report(order.floors.get(Scope(tenant_of("acme")))) for report in order.reporters]
+    assert sum(each.num_erased for each in tiers if each.tier == "disk") == 2 * NUM_BLOCKS
 
 
 @pytest.mark.parametrize("flag", ["--tenant", "--model", "--weights"])

@@ -15,7 +15,7 @@ import numpy as np
 from kvferry.common.backoff import double_delay
 from kvferry.control import Attached
 from kvferry.errors import ContextLengthError, InvalidRequestError, OverloadedError, PeerUnavailableError, ProtocolError
-from kvferry.keys import BlockKey
+from kvferry.keys import KEY_BYTES, BlockKey
 from kvferry.kvstore.order.messages import RemovedValues, RemoveValues
 from kvferry.kvstore.value_heads import ALIAS_START, ListedValues, ListValues, read_version
 from kvferry.proto.codec import api, rpc
@@ -41,9 +41,13 @@ _MIN_RETRY_SECONDS, _MAX_RETRY_SECONDS = 0.002, 0.25
 
 
 class Values:
-    """The values in the pool of ``store``, named by the keys of their heads. Event loop only."""
+    """The values in the pool of ``store``, named by the keys of their heads. Event loop only.
+
+    Set ``are_immutable`` if no put makes an earlier value of its key stale.
+    """
 
     def __init__(self, store: StoreSession) -> None:
+        self.are_immutable = False
         self._store = store
         self._block_bytes = store.worker.layout.block_bytes
         self._with_open_disk: Attached | None = None
@@ -199,7 +203,8 @@ class Values:
                 return await visible.lease() == hold.blocks
 
     def _fill(self, stream: BlockStream, header: Header, alias: bytes, value: Parts) -> None:
-        packed = (header.pack()[:ALIAS_START] + alias).ljust(HEADER_BYTES, b"\0")
+        version = alias.ljust(KEY_BYTES, b"\0") + bytes([self.are_immutable])
+        packed = (header.pack()[:ALIAS_START] + version).ljust(HEADER_BYTES, b"\0")
         stream.copy(0, np.frombuffer(packed, np.uint8), to_stream=True)
         _copy_parts(stream, value, header.nbytes, to_stream=True)
         end = HEADER_BYTES + header.nbytes

@@ -31,6 +31,7 @@ class MooncakeClient(Client):
 
     def __init__(self, address: str, tenant: str, **options: Any) -> None:
         super().__init__(None, address, **options)
+        self._values.are_immutable = True
         self._scope = hashlib.sha256(json.dumps(["mooncake", self._namespace, tenant]).encode()).digest()
         self._lock = threading.Lock()
         self._read_at: OrderedDict[BlockKey, float] = OrderedDict()  # oldest first

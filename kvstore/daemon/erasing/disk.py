@@ -80,7 +80,7 @@ class DiskFloors:
 
     def note_removal(self, record: Record) -> None:
         if not self.count_live((record,)):
-            self._eraser.count(self._store.weights, 1)
+            self._eraser.count(self._store.weights, record.tenant, 1)
 
     def sweep_again(self) -> None:
         self._eraser.repeat()

@@ -44,23 +44,23 @@ class Eraser:
         self._sweep = sweep
         self._describe_obstacle = describe_obstacle
         self._swept: dict[Scope, Floor] = {}
-        self._num_erased = 0  # since the latest floor arrived
-        self._num_by_weights: Counter[Floor] = Counter()
+        self._num_erased: Counter[Scope] = Counter()
+        self._finished: dict[Scope, Floor] = {}  # The next floor in each of these scopes starts a new count.
         self._problem = ""
         self._wakeup = asyncio.Event()
         order.on_floor.append(self._note_floor)
         order.reporters.append(self.report)
 
-    def count(self, weights: str, num_blocks: int) -> None:
-        """Count erased blocks of the fingerprint with this digest."""
-        self._num_erased += num_blocks
-        if (floor := self._floors.get(Scope(weights=weights))) is not None:  # An erase of a model may have several floors.
-            self._num_by_weights[floor] += num_blocks
+    def count(self, weights: str, tenant: int | None, num_blocks: int) -> None:
+        """Count erased blocks of the fingerprint with this digest, for each erase that covers them."""
+        for scope in dict.fromkeys((Scope(), Scope(tenant), Scope(None, weights), Scope(tenant, weights))):
+            if self._floors.get(scope) is not None:
+                self._num_erased[scope] += num_blocks
 
     def record(self, tally: Tally) -> None:
         """Take in the result of a disk's sweep."""
-        for weights, num_blocks in tally.erased.items():
-            self.count(weights, num_blocks)
+        for (weights, tenant), num_blocks in tally.erased.items():
+            self.count(weights, tenant, num_blocks)
         self.left = tally.left
 
     def repeat(self) -> None:
@@ -79,7 +79,7 @@ class Eraser:
         is_done = self._swept.get(scope) == floor
         problem = "" if is_done else self._problem or self._describe_obstacle()
         stored = {weights for weights, _ in +self.left if scope.weights} - {UNKNOWN_WEIGHTS}
-        num_erased = self._num_by_weights[floor] if scope.weights else self._num_erased
+        num_erased = self._num_erased[scope]
         return TierErasure(self._tier, is_done, num_erased, num_unattributed, problem, tuple(sorted(stored)))
 
     async def run(self) -> None:
@@ -104,18 +104,29 @@ class Eraser:
         if pending:
             await self._sweep(pending)
             swept.update((floor.scope, floor) for floor in pending)
+            self._finished.update((floor.scope, floor) for floor in pending if self._floors.get(floor.scope) == floor)
 
     def _note_floor(self) -> None:
-        self._num_erased = 0
+        for scope, floor in list(self._finished.items()):
+            if self._floors.get(scope) is not floor:
+                del self._finished[scope]
+                del self._num_erased[scope]
         self._problem = ""
         self._wakeup.set()
 
 
-async def wait_for_tier(order: Order, tier: str, floors: Iterable[Floor]) -> None:
-    """Wait until a tier of every pool has applied ``floors`` or reports a problem, or until later floors replace them."""
+async def wait_for_tier(order: Order, tier: str, floors: Iterable[Floor]) -> bool:
+    """Wait until a tier of every pool has applied ``floors`` or reports a problem, or until later floors replace them.
+
+    Returns whether none has reported a problem.
+    """
+    is_done = True
     for floor in floors:
         while order.floors.get(floor.scope) == floor:
             reports = (report(floor) for report in order.reporters)
-            if all(each.is_done or each.problem for each in reports if each.tier == tier):
+            unfinished = [each for each in reports if each.tier == tier and not each.is_done]
+            if all(each.problem for each in unfinished):
+                is_done &= not unfinished
                 break
             await asyncio.sleep(_POLL_SECONDS)
+    return is_done

@@ -190,5 +190,5 @@ class BucketFloors:
         for scope, stamp in swept.items():
             self._swept[scope] = max(stamp, self._swept.get(scope, 0))
 
-    def _count_erased(self, weights: str) -> None:
-        self._eraser.count(weights, RUN_BLOCKS)
+    def _count_erased(self, weights: str, tenant: int | None) -> None:
+        self._eraser.count(weights, tenant, RUN_BLOCKS)

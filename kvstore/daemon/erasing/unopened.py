@@ -26,6 +26,7 @@ class UnopenedDisks:
     """Sweeps the directories of the setting ``disk_dir``, except those that ``list_opened`` returns. Event loop only."""
 
     def __init__(self, order: Order, disk_dir: Path, list_opened: Callable[[], Collection[Path]]) -> None:
+        self._storage = order.storage
         self._disk_dir = disk_dir
         self._list_opened = list_opened
         self._drive = TimedDrive()
@@ -34,6 +35,8 @@ class UnopenedDisks:
     async def run(self) -> None:
         """Work until cancelled."""
         await asyncio.sleep(_START_SECONDS)
+        if self._storage is not None:
+            await self._storage.wait_until_loaded()
         await self._eraser.run()
 
     async def _sweep(self, cutoffs: Cutoffs) -> None:

@@ -10,6 +10,7 @@ import asyncio
 import contextlib
 from collections.abc import Iterable
 from dataclasses import dataclass, field
+from itertools import chain, repeat
 
 from kvferry.common.waiting import wait_for_event
 from kvferry.errors import DeadlineExceededError, KvferryError, OverloadedError, PeerUnavailableError, ProtocolError
@@ -61,6 +62,7 @@ class Peer:
 
     Attributes:
         seen_at: When it last responded or was listed, on the event loop's clock.
+        delivered: The position in each log after which none of its runs has received the changes.
         pools: Its entries in the latest listing.
         error: Why the last call failed, if it did.
     """
@@ -68,6 +70,7 @@ class Peer:
     control: str
     name: str
     seen_at: float
+    delivered: list[int]
     incarnation: str = ""
     pools: list[NodeInfo] = field(default_factory=list)
     error: KvferryError | None = None
@@ -171,8 +174,7 @@ class Exchange:
         if self._order.is_empty or (peer := self._find_peer(info)) is None:
             return True
         is_new = not peer.is_met or peer.incarnation != info.address.incarnation
-        if is_new or peer.error or peer.sent.floors_version != self._order.floors.version:
-            self._order.doubt = self._order.deletes.horizon if is_new or peer.error else self._order.doubt
+        if is_new or peer.error or peer.sent.floors_version != self._order.floors.version or any(self._find_skipped(peer)):
             await self.send_to([peer], wants_news=is_new)
         return peer.error is None
 
@@ -184,10 +186,11 @@ class Exchange:
         lead = order.clock.stamp() - update.clock
         if not self._loaded.is_set() and not await wait_for_event(self._loaded, _CALL_SECONDS / 2):
             raise OverloadedError(f"{self._address.node} is starting", hint="Retry.")
-        for floor in update.floors:
-            order.learn(floor, lead if lead > SECOND else 0)
-        order.merge(order.puts, parse_rows(update.puts))
-        order.merge(order.deletes, parse_rows(update.deletes))
+        for floor, age in zip(update.floors, chain(update.floor_ages, repeat(0)), strict=False):
+            order.learn(floor, lead if lead > SECOND else 0, age)
+        order.note_horizons(update.horizons, update.skipped)
+        order.receive(order.puts, parse_rows(update.puts))
+        order.receive(order.deletes, parse_rows(update.deletes))
         peer = self._ensure_peer(update.control, update.sender.node)
         self._identify(peer, update.sender.incarnation)
         has_more = False
@@ -252,7 +255,7 @@ class Exchange:
 
     def _ensure_peer(self, control: str, name: str) -> Peer:
         if control not in self.peers:
-            self.peers[control] = Peer(control, name, self._now())
+            self.peers[control] = Peer(control, name, self._now(), [changes.end for changes in self._order.logs])
             self._order.notify()
         peer = self.peers[control]
         peer.name = name
@@ -327,8 +330,6 @@ class Exchange:
         sent = peer.sent
         version = order.floors.version
         floors, has_all_floors = self._select_floors(sent)
-        if sent.ends[1] < order.deletes.start or not peer.is_met:
-            order.doubt = order.deletes.horizon
         pages = []
         ends = []
         for changes, position in zip(order.logs, sent.ends, strict=True):
@@ -337,7 +338,19 @@ class Exchange:
             rows, origins = changes.read(start, ends[-1])
             pages.append((rows if peer.is_relay else rows[origins != FROM_PEER]).tobytes())
         is_last = has_all_floors and ends == [changes.end for changes in order.logs]
-        update = OrderUpdate(self._address, self.control, peer.name, order.clock.stamp(), floors, pages[0], pages[1], wants_news)
+        update = OrderUpdate(
+            self._address,
+            self.control,
+            peer.name,
+            order.clock.stamp(),
+            floors,
+            puts=pages[0],
+            deletes=pages[1],
+            wants_news=wants_news,
+            horizons=tuple(changes.fleet_horizon for changes in order.logs),
+            skipped=self._find_skipped(peer),
+            floor_ages=tuple(map(order.measure_age, floors)),
+        )
         receipt = await self._call(peer, update)
         order.clock.observe(receipt.clock)
         self._identify(peer, receipt.incarnation)
@@ -345,10 +358,16 @@ class Exchange:
         peer.is_met = True
         peer.seen_at = self._now()
         sent.ends = list(map(max, sent.ends, ends))
+        peer.delivered = list(map(max, peer.delivered, ends))
         sent.floors.update((floor.scope, floor) for floor in floors)
         if has_all_floors:
             sent.floors_version = max(sent.floors_version, version)
         return not is_last or receipt.has_more or sent is not peer.sent
+
+    def _find_skipped(self, peer: Peer) -> tuple[int, ...]:
+        """Return for each log the stamp of the last own change that it has forgotten before a peer received it, or 0."""
+        positions = zip(self._order.logs, peer.delivered, strict=True)
+        return tuple(changes.own_horizon if changes.own_start > position else 0 for changes, position in positions)
 
     async def _call(self, peer: Peer, update: OrderUpdate) -> OrderReceipt:
         if peer.is_met and not peer.error:

@@ -12,7 +12,10 @@ from typing import TYPE_CHECKING
 
 from kvferry.errors import PeerUnavailableError, Where
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace, get_tenant
+from kvferry.kvstore.daemon.pools.store import Store
 from kvferry.kvstore.disk.records import tenant_of
+from kvferry.kvstore.objects.runs import folder_of
+from kvferry.kvstore.order.gaps import DiskGaps, may_be_outdated
 from kvferry.kvstore.order.stamps import UNKNOWN_STAMP
 from kvferry.kvstore.pool.journal import Removal
 from kvferry.kvstore.value_heads import Version, read_header, read_version, write_stamp
@@ -25,6 +28,7 @@ if TYPE_CHECKING:
     from kvferry.kvstore.daemon.pools.cache import CachePool
 
 _ARENA_REGION = 0
+_ERASE_SECONDS = 1.0  # A put that ends this soon after an erase may have begun before it.
 
 
 @lru_cache(maxsize=1024)
@@ -40,6 +44,8 @@ class Gate:
         self._node = node
         self._order = node.order
         self.origin = next(node.order.origins)
+        self._named_store: Store | None = None
+        self._format_name = ""
 
     def stamp_put(self, head: BlockKey, block: BlockId) -> bool:
         """Make a head that a client has just sealed the latest version of its value. Return whether to :meth:`save_put`."""
@@ -55,7 +61,8 @@ class Gate:
         write_stamp(arena, store.layout, block, stamp)
         for key in keys:
             order.record(order.puts, key, stamp, self.origin)
-        return replaces
+        lacks_lease = self._node.disk is not None and not version.is_immutable and not order.lease.admit(stamp)
+        return replaces or lacks_lease
 
     async def save_put(self) -> None:
         """Wait until a disk has a put's record, because another rank or a peer may have the version that it replaces.
@@ -65,7 +72,28 @@ class Gate:
         disk = self._node.disk
         has_failed = disk is not None and disk.index() is None and disk.describe_failure()
         if self._order.storage is not None and not has_failed:
-            await self._order.storage.save()
+            self._order.lease.is_stuck = bool(await self._order.storage.save())
+
+    def update_disk_gaps(self, store: Store) -> DiskGaps:
+        """Return which changes the disk has missed in the format of ``store``."""
+        disk = self._node.disk
+        if disk is None or store.layout.order != CROSS_LAYER:
+            return DiskGaps()
+        if store is not self._named_store:
+            self._named_store = store
+            self._format_name = f"{disk.directories[0]}:{folder_of(store.stored_layout, store.fingerprint)}"
+        gaps = self._order.ensure_disk_gaps(self._format_name)
+        gaps.update(self._order.logs)
+        return gaps
+
+    def may_lend(self, key: BlockKey) -> bool:
+        """Return whether a block in memory may go to a peer, which may have forgotten a change that this pool has missed."""
+        order = self._order
+        if not (order.puts.fleet_horizon or order.deletes.fleet_horizon) or (version := self.read_version(key)) is None:
+            return True
+        if self.is_dead(key) or may_be_outdated(version, order.puts.missed, order.deletes.missed):
+            return False
+        return not may_be_outdated(version, *self.update_disk_gaps(self._node.last_generation.store).fleet)
 
     def record_deletes(self, heads: Iterable[BlockKey]) -> None:
         """Declare all versions so far dead, except those of values with a hard pin, for which the caller waits."""
@@ -95,11 +123,8 @@ class Gate:
         if order.is_empty or (store := self._node.store_or_none) is None:
             return False
         version = self.read_version(key)
-        if version is not None:
-            if version.stamp < order.find_change(key):
-                return True
-            if version.alias is not None and version.stamp < order.find_change(version.alias):
-                return True
+        if version is not None and self._is_replaced(store, key, version):
+            return True
         if not order.floors or (block := store.peek(key)) is None:
             return False
         tenant = hash_tenant(namespace or block.namespace)
@@ -107,7 +132,9 @@ class Gate:
             if version is not None and version.stamp < floor.get_stamp(key):
                 return True
             if block.stored_at <= order.erased_at.get(floor.scope, -math.inf) and key not in floor.kept_heads:
-                return True
+                is_later = block.stored_at > order.issued_by[floor.scope] + _ERASE_SECONDS
+                if not is_later or store.copied_at[block.id] >= block.stored_at:
+                    return True
         return False
 
     def clear(self, keys: Sequence[BlockKey], namespace: Namespace = NO_NAMESPACE) -> bool:
@@ -122,17 +149,21 @@ class Gate:
         floors = self._order.floors.select(self._node.last_generation.store.weights, hash_tenant(namespace))
         return any(since <= self._order.erased_at[floor.scope] for floor in floors)
 
-    async def require_source(self, source: NodeInfo, namespace: Namespace) -> None:
-        """Exchange floors with a peer. Raises PeerUnavailableError if it may send blocks that were erased."""
+    async def require_source(self, source: NodeInfo, namespace: Namespace) -> bool:
+        """Exchange floors with a peer, and return whether that worked.
+
+        Raises PeerUnavailableError if it may send blocks that were erased.
+        """
         exchange = self._order.exchange
         if exchange is None or await exchange.prepare_source(source):
-            return
+            return True
         weights = self._node.last_generation.store.weights
         for floor in self._order.floors:
             # The drains and replicas of earlier releases do not name their tenant.
             if floor.scope.covers(weights, hash_tenant(namespace) if namespace else floor.scope.tenant or 0):
                 why = "it is unreachable or runs an earlier release, so it has not applied an erase"
                 raise PeerUnavailableError("the peer may have erased blocks", where=Where(peer=str(source.address)), why=why)
+        return False
 
     async def select_offered(self, keys: Sequence[BlockKey], stamp: int, namespace: Namespace) -> Sequence[BlockKey]:
         """Return the keys to accept of a chain that a peer offers. Of two versions of a value, the older one is dropped."""
@@ -153,12 +184,12 @@ class Gate:
             return keys
         return keys[:1]
 
-    def check_arrival(self, key: BlockKey, block: BlockId) -> None:
+    def check_arrival(self, key: BlockKey, block: BlockId, *, is_source_current: bool) -> None:
         """Drop a head that has just come from a peer into ``block``, unless it is known to be the latest one."""
         store = self._node.last_generation.store
         if (version := self.read_version(key)) is None or store.find((key,)) != (block,):
             return
-        if self.is_dead(key) or self._is_doubtful(key, version.stamp):
+        if self.is_dead(key) or self._is_doubtful(key, version, is_source_current=is_source_current):
             disk = self._node.disk
             why = Removal.NEEDED if disk is not None and disk.may_have(key) else Removal.ASKED  # A disk keeps its own version.
             store.ask(lambda pool, _: pool.evict((key,), why))
@@ -167,10 +198,23 @@ class Gate:
         else:  # Otherwise the disk would date it by its own copy.
             write_stamp(self._get_arena(), store.layout, block, UNKNOWN_STAMP)
 
-    def _is_doubtful(self, head: BlockKey, stamp: int) -> bool:
+    def _is_replaced(self, store: Store, head: BlockKey, version: Version) -> bool:
+        order = self._order
+        if version.stamp < order.find_change(head):
+            return True
+        if version.alias is not None and version.stamp < order.find_change(version.alias):
+            return True
+        is_old = may_be_outdated(version, order.puts.own_horizon, order.deletes.own_horizon)
+        return is_old and may_be_outdated(version, *self.update_disk_gaps(store).own)
+
+    def _is_doubtful(self, head: BlockKey, version: Version, *, is_source_current: bool) -> bool:
         """Return whether this sidecar may have acknowledged a later change that its logs lack."""
         order = self._order
-        if stamp < order.doubt:
+        stamp = version.stamp
+        if not is_source_current and may_be_outdated(version, order.puts.fleet_horizon, order.deletes.fleet_horizon):
+            return True
+        # A put that replaced a version in the log was synced.
+        if stamp < order.lost_until and not version.is_immutable and order.puts.find(head) < max(stamp, UNKNOWN_STAMP):
             return True
         storage = order.storage
         if storage is not None and not storage.is_complete and order.clock.to_monotonic(stamp) < storage.started_at:

@@ -14,6 +14,7 @@ import numpy as np
 from kvferry.common import logs
 from kvferry.errors import NotFoundError, OverloadedError
 from kvferry.keys import KEY_BYTES, BlockKey
+from kvferry.kvstore.daemon.erasing.eraser import wait_for_tier
 from kvferry.kvstore.daemon.membership.announcer import TTL_SECONDS
 from kvferry.kvstore.daemon.order.exchange import Exchange, Peer
 from kvferry.kvstore.daemon.order.state import Order
@@ -75,11 +76,15 @@ class OrderService:
             for task in self._removals.values():
                 task.cancel()
 
+    async def wait_until_loaded(self) -> None:
+        """Wait until pools may open their disks."""
+        await self._storage.wait_until_loaded()
+
     async def flush(self) -> None:
         """Save and send the last changes of a sidecar that is stopping."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_FLUSH_SECONDS):
-                await asyncio.gather(self._storage.save(), self.exchange.flush())
+                await asyncio.gather(self._save_last(), self.exchange.flush())
 
     async def erase(self, request: Erase, call: rpc.Call) -> Erasure:
         """Serve Erase."""
@@ -112,6 +117,17 @@ class OrderService:
         if not task.done() or task.cancelled():
             raise OverloadedError("the values are still being removed", hint="Retry.")
         return task.result()
+
+    async def _save_last(self) -> None:
+        order = self._order
+        self._storage.hurry()
+        swept_version = -1
+        version = order.floors.version
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(_FLUSH_SECONDS / 2):
+                if await wait_for_tier(order, "disk", order.floors):
+                    swept_version = version
+        await self._storage.save_last(swept_version)
 
     async def _issue(self, scope: Scope, kept: Collection[BlockKey] = ()) -> str:
         """Apply a new floor, and send it to all peers. Return why they could not be listed, or ""."""

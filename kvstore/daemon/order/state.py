@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from itertools import count
 from typing import TYPE_CHECKING
 
@@ -12,14 +12,16 @@ from kvferry.clock import Clock
 from kvferry.keys import BlockKey
 from kvferry.kvstore.order.changes import FROM_EARLIER_RUN, FROM_PEER, STAMP, ChangeLog, Rows
 from kvferry.kvstore.order.floors import Floor, Floors, Scope
+from kvferry.kvstore.order.gaps import DiskGaps, PutLease
 from kvferry.kvstore.order.messages import TierErasure
-from kvferry.kvstore.order.stamps import UNKNOWN_STAMP, FleetClock
+from kvferry.kvstore.order.stamps import SECOND, UNKNOWN_STAMP, FleetClock
 
 if TYPE_CHECKING:
     from kvferry.kvstore.daemon.order.exchange import Exchange
     from kvferry.kvstore.daemon.order.storage import Storage
 
 _LOG_CAPACITY = 1 << 19  # A full log takes 24 MiB.
+_MAX_DISK_FORMATS = 1024
 
 
 class Order:
@@ -28,9 +30,12 @@ class Order:
     Attributes:
         puts: The latest puts in the fleet.
         deletes: The latest deletes, which include the first half of a replace. Puts cannot push them out of this log.
+        late: Changes that are older than what those logs have forgotten or lost. They are neither saved nor relayed.
         version: Rises with every change.
-        doubt: A peer may have missed deletes up to this stamp that the log has forgotten.
-        erased_at: For a floor's scope, the monotonic time up to which blocks that entered memory are dead.
+        lost_until: A crash may have lost the records of this sidecar's puts up to this stamp.
+        disk_gaps: What each format of each pool's disk has missed.
+        erased_at: For a floor's scope, the monotonic time up to which blocks that were copied into memory are dead.
+        issued_by: For a floor's scope, the latest monotonic time at which it can have been issued.
         on_floor: Called without arguments after the floors have changed.
         reporters: Each returns one tier's progress in erasing what a floor covers.
         storage: None in a pool without a sidecar, like ``exchange``.
@@ -43,7 +48,11 @@ class Order:
         self.deletes = ChangeLog(_LOG_CAPACITY)
         self.logs = (self.puts, self.deletes)
         self.version = 0
-        self.doubt = 0
+        self.late = ChangeLog(_LOG_CAPACITY)
+        self.lease = PutLease()
+        self.lost_until = 0
+        self.disk_gaps: dict[str, DiskGaps] = {}
+        self.issued_by: dict[Scope, float] = {}
         self.erased_at: dict[Scope, float] = {}
         self.on_floor: list[Callable[[], None]] = []
         self.reporters: list[Callable[[Floor], TierErasure]] = []
@@ -51,11 +60,12 @@ class Order:
         self.exchange: Exchange | None = None
         self.origins = count(FROM_EARLIER_RUN + 1)
         self._watchers: list[asyncio.Event] = []
+        self._now = clock.now
 
     @property
     def is_empty(self) -> bool:
         """Whether the sidecar knows of no value and no erase."""
-        return not self.floors and self.puts.end == self.deletes.end == 1
+        return not self.floors and self.puts.end == self.deletes.end == self.late.end == 1
 
     def watch(self) -> asyncio.Event:
         """Return an event that is set after every change. The caller clears it."""
@@ -70,7 +80,16 @@ class Order:
 
     def find_change(self, head: BlockKey) -> int:
         """Return the stamp of a value's latest known put or delete, or 0."""
-        return max(self.puts.find(head), self.deletes.find(head))
+        return max(self.puts.find(head), self.deletes.find(head), self.late.find(head) if self.late.end > 1 else 0)
+
+    def ensure_disk_gaps(self, name: str) -> DiskGaps:
+        """Return the record of a disk's format. One that no file mentions has no values of this release yet."""
+        if name not in self.disk_gaps:
+            while len(self.disk_gaps) >= _MAX_DISK_FORMATS:
+                del self.disk_gaps[min(self.disk_gaps, key=lambda each: self.disk_gaps[each].applied)]
+            is_new = self.storage is None or self.storage.is_complete
+            self.disk_gaps[name] = DiskGaps(self.clock.stamp() if is_new else 0)
+        return self.disk_gaps[name]
 
     def record(self, log: ChangeLog, head: BlockKey, stamp: int, origin: int) -> None:
         """Record a put or delete that a pool is about to acknowledge. ``stamp`` must be fresh from the clock."""
@@ -83,33 +102,61 @@ class Order:
         """Record the stamp of a peer's copy of a value."""
         if stamp > max(UNKNOWN_STAMP, self.find_change(head)):
             self.clock.observe(stamp)
-            self.puts.append(head, stamp, FROM_PEER)
+            log = self.puts if stamp > self._get_late_limit(self.puts) else self.late
+            log.append(head, stamp, FROM_PEER)
             self.notify()
 
-    def merge(self, log: ChangeLog, rows: Rows, origin: int = FROM_PEER) -> None:
-        """Add changes from a peer or a file."""
+    def note_horizons(self, horizons: Sequence[int], skipped: Sequence[int]) -> None:
+        """Find out from a peer's message, before its changes are received, whether this sidecar has missed any for good."""
+        has_stamped_values = self.puts.end > 1 or self.lost_until or (self.storage is not None and not self.storage.is_complete)
+        for log, horizon, last_skipped in zip(self.logs, horizons, skipped, strict=False):
+            missed = horizon if horizon > max(log.received, log.fleet_horizon) else last_skipped
+            log.missed = max(log.missed, missed if has_stamped_values else min(missed, UNKNOWN_STAMP + 1))
+            log.fleet_horizon = max(log.fleet_horizon, horizon)
+
+    def receive(self, log: ChangeLog, rows: Rows) -> None:
+        """Add changes from a peer. The old log of one that returns must not push out newer changes."""
         if len(rows):
-            self.clock.observe(int(rows[:, STAMP].max()))
+            is_late = rows[:, STAMP] <= self._get_late_limit(log)
+            self.merge(self.late, rows[is_late])
+            self.merge(log, rows[~is_late])
+
+    def merge(self, log: ChangeLog, rows: Rows, origin: int = FROM_PEER) -> None:
+        """Add changes to one log."""
+        if len(rows):
+            latest = int(rows[:, STAMP].max())
+            self.clock.observe(latest)
+            if origin == FROM_PEER:
+                log.received = max(log.received, latest)
             log.merge(rows, origin)
             self.notify()
 
-    def learn(self, floor: Floor, lead: int = 0) -> None:
+    def measure_age(self, floor: Floor) -> int:
+        """Return the nanoseconds that have certainly passed since a known floor was issued. No host's time of day enters it."""
+        return int((self._now() - self.issued_by[floor.scope]) * SECOND)
+
+    def learn(self, floor: Floor, lead: int = 0, age: int = 0) -> None:
         """Apply a floor that may be new. ``lead`` is the nanoseconds by which this clock is ahead of the sender's."""
         self.clock.observe(floor.stamp)
         cutoff = self.clock.stamp()
         # Values carry their stamps. An unread file may show that the floor was applied long ago.
         if floor.scope.marker or (self.storage is not None and not self.storage.is_complete):
             cutoff = min(cutoff, floor.stamp + lead)
-        self.add_floor(floor, cutoff)
+        self.add_floor(floor, cutoff, age)
 
-    def add_floor(self, floor: Floor, cutoff: int) -> None:
+    def add_floor(self, floor: Floor, cutoff: int, age: int = 0) -> None:
         scope = floor.scope
         self.clock.observe(cutoff)
         before = self.floors.get_cutoff(scope)
         if not self.floors.add(floor, cutoff):
             return
+        issued_by = self._now() - age / SECOND
+        self.issued_by[scope] = max(issued_by, self.issued_by.get(scope, issued_by))
         if self.floors.get_cutoff(scope) > before and (not scope.marker or cutoff > floor.stamp):
             self.erased_at[scope] = self.clock.to_monotonic(cutoff)
         for callback in self.on_floor:
             callback()
         self.notify()
+
+    def _get_late_limit(self, log: ChangeLog) -> int:
+        return max(log.horizon, log.fleet_horizon, self.lost_until if log is self.puts else 0)

@@ -24,16 +24,19 @@ from kvferry.common.waiting import wait_for_event
 from kvferry.keys import BlockKey
 from kvferry.kvstore.daemon.order.state import Order
 from kvferry.kvstore.daemon.threads import in_own_thread
+from kvferry.kvstore.disk.closed_formats import redate_records
 from kvferry.kvstore.order import files
-from kvferry.kvstore.order.changes import FROM_EARLIER_RUN, FROM_PEER, Rows
-from kvferry.kvstore.order.files import IS_DELETE, IS_OWN, LOG_FILE, RECORD_BYTES, STATE_FILE, SavedState
-from kvferry.kvstore.order.stamps import SECOND
+from kvferry.kvstore.order.changes import FROM_EARLIER_RUN, FROM_PEER, STAMP, Rows
+from kvferry.kvstore.order.files import IS_DELETE, IS_OWN, LEASE_KEY, LOG_FILE, RECORD_BYTES, STATE_FILE, SavedState
+from kvferry.kvstore.order.gaps import DiskGaps
+from kvferry.kvstore.order.stamps import MAX_STAMP, SECOND
 
 log = logging.getLogger(__name__)
 
 _BATCH_SECONDS = 0.5
 _RETRY_SECONDS = 1.0
 _WAIT_SECONDS = 2.0
+_FULL_LOG_SECONDS = 10.0
 # The saved clock is at most this old.
 _CLOCK_SECONDS = 60
 _MERGE_ROWS = 4096  # About 2 ms.
@@ -48,6 +51,7 @@ class _Copy:
         is_ours: The sidecar has locked the directory, and may write to it.
         ends: The position in each log up to which the copy is durable.
         log_bytes: The size of the log file, or 0 if it must be written afresh.
+        lease_end: The end of the lease in the log file.
         summary: Identifies what the state file has.
     """
 
@@ -58,6 +62,7 @@ class _Copy:
     error: str = ""
     ends: tuple[int, ...] = (1, 1)
     log_bytes: int = 0
+    lease_end: int = 0
     floors_version: int = 0
     summary: object = None
     urgent: asyncio.Event = field(default_factory=asyncio.Event)
@@ -114,6 +119,11 @@ class Storage:
         self._progress = asyncio.Event()
         self._has_searched = disk_dir is None
         self._num_merging = 0
+        self._merging = asyncio.Lock()
+        self._is_loaded = False
+        self._earlier_lease_end = 0
+        self._recent_since = MAX_STAMP  # The socket directory has had every change from this stamp on.
+        self._swept_version = -1
 
     @property
     def is_complete(self) -> bool:
@@ -131,12 +141,11 @@ class Storage:
 
     async def wait_until_loaded(self) -> None:
         """Wait for the files of earlier runs, except those on drives that fail or hang."""
-
-        def is_settled() -> bool:
-            return self._has_searched and all(copy.is_read or copy.error for copy in (self._local, *self._copies.values()))
-
-        await self._wait_until(is_settled, _WAIT_SECONDS)
-        await self._wait_until(lambda: not self._num_merging, None)
+        if not self._is_loaded:
+            await self._wait_until(lambda: self._has_tried((self._local, *self._copies.values())), _WAIT_SECONDS)
+            await self._wait_until(lambda: not self._num_merging, None)
+            self._is_loaded = True
+            self._take_over_lease()
 
     def adopt(self, directories: Iterable[Path]) -> None:
         """Keep a copy in each of a pool's disk directories from now on."""
@@ -183,6 +192,36 @@ class Storage:
             return ""
         return f"{disks[0].directory}: {disks[0].error or 'the disk is not responding'}"
 
+    async def save_last(self, swept_version: int) -> None:
+        """Record a clean stop. The disks have applied this version of the floors."""
+        order = self._order
+        order.lease.last_put = 0
+        if await self.save() or order.is_empty:
+            return
+        self._swept_version = swept_version
+        disks = [copy for copy in self._copies.values() if copy.is_ours]
+        for copy in disks:
+            self._update_lease(copy)
+            copy.changed.set()
+        self.hurry()
+        await self._wait_until(lambda: all(copy.error or copy.summary == self._summarize() for copy in disks), _RETRY_SECONDS)
+
+    def _has_tried(self, copies: Iterable[_Copy]) -> bool:
+        return self._has_searched and all(copy.is_read or copy.error for copy in copies)
+
+    def _update_lease(self, copy: _Copy) -> None:
+        order = self._order
+        order.lease.update(order.clock.stamp(), are_puts_saved=copy.ends[0] >= order.puts.own_end)
+
+    def _take_over_lease(self) -> None:
+        """If an earlier run has left its lease open, only the socket directory can have its last puts."""
+        order = self._order
+        end = self._earlier_lease_end
+        order.lease.end = max(order.lease.end, end)
+        if order.lease.closed < end < self._recent_since:
+            order.lost_until = max(order.lost_until, min(end, order.clock.stamp()))
+            order.lease.closed = end
+
     async def _wait_until(self, condition: Callable[[], bool], seconds: float | None) -> None:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(seconds):
@@ -213,6 +252,7 @@ class Storage:
                 if not copy.is_read:
                     await self._read(copy)
                 if copy.is_ours:
+                    self._update_lease(copy)
                     await self._write_state(copy)
                 if copy.is_ours and copy is not self._local:
                     await self._write_log(copy)
@@ -225,31 +265,54 @@ class Storage:
             has_failed = bool(copy.error)
             self._progress.set()
             if not has_failed:
-                await wait_for_event(copy.changed, _CLOCK_SECONDS)
+                renews_lease = self._order.lease.is_open and copy.is_ours and copy is not self._local
+                await wait_for_event(copy.changed, _BATCH_SECONDS if renews_lease else _CLOCK_SECONDS)
             if has_failed or copy.floors_version == self._order.floors.version:
                 await wait_for_event(copy.urgent, _RETRY_SECONDS if has_failed else _BATCH_SECONDS)
 
     async def _read(self, copy: _Copy) -> None:
-        order = self._order
         state, (rows, flags, slots) = await in_own_thread(partial(_read_directory, copy.directory))
         if state is not None:
-            order.clock.observe(state.stamp + self._measure_age(state))
-            order.deletes.horizon = max(order.deletes.horizon, state.horizon)
-            self.peers.update(state.peers)
-            for floor, cutoff in state.floors:
-                order.add_floor(floor, cutoff)
-        if copy is self._local:
-            self.recent.resume(slots)
+            self._merge_state(state)
         self._num_merging += 1
-        for first in range(0, len(rows), _MERGE_ROWS):
-            batch = slice(first, first + _MERGE_ROWS)
-            for kind in (IS_OWN, IS_OWN | IS_DELETE, 0, IS_DELETE):
-                changes = order.deletes if kind & IS_DELETE else order.puts
-                order.merge(changes, rows[batch][flags[batch] == kind], FROM_EARLIER_RUN if kind & IS_OWN else FROM_PEER)
-            await asyncio.sleep(0)
+        if copy is self._local and len(rows):
+            self.recent.resume(slots)
+            if state is None or state.boot_id == self._boot_id:
+                self._recent_since = int(rows[0, STAMP])
+            if any(each.horizon for each in self._order.logs):  # The disks' older changes would push these out.
+                await self._wait_until(lambda: self._has_tried(self._copies.values()), _FULL_LOG_SECONDS)
+        async with self._merging:
+            for first in range(0, len(rows), _MERGE_ROWS):
+                self._merge_records(rows[first : first + _MERGE_ROWS], flags[first : first + _MERGE_ROWS])
+                await asyncio.sleep(0)
         self._num_merging -= 1
         copy.is_read = True
+        if self._is_loaded:
+            self._take_over_lease()
         self._progress.set()
+
+    def _merge_state(self, state: SavedState) -> None:
+        order = self._order
+        order.clock.observe(state.stamp + self._measure_age(state))
+        order.lost_until = max(order.lost_until, state.lost_until)
+        order.lease.closed = max(order.lease.closed, state.closed_lease)
+        self.peers.update(state.peers)
+        for changes, marks in zip(order.logs, state.marks, strict=False):
+            changes.merge_marks(marks)
+        for name, gaps in state.disk_gaps.items():
+            order.disk_gaps.setdefault(name, gaps).merge(gaps)
+        for floor, cutoff in state.floors:
+            order.add_floor(floor, cutoff)
+
+    def _merge_records(self, rows: Rows, flags: Rows) -> None:
+        order = self._order
+        is_change = rows[:, :STAMP].any(axis=1)
+        self._earlier_lease_end = int(rows[~is_change, STAMP].max(initial=self._earlier_lease_end))
+        for kind in (IS_OWN, IS_OWN | IS_DELETE, 0, IS_DELETE):
+            changes = order.deletes if kind & IS_DELETE else order.puts
+            horizon = changes.own_horizon if kind & IS_OWN else changes.horizon
+            is_wanted = is_change & (flags == kind) & (rows[:, STAMP] > horizon)
+            order.merge(changes, rows[is_wanted], FROM_EARLIER_RUN if kind & IS_OWN else FROM_PEER)
 
     def _measure_age(self, state: SavedState) -> int:
         """Return the nanoseconds since a state was saved. The host's clock may have been set back since."""
@@ -258,18 +321,35 @@ class Storage:
         elapsed = time.time_ns() - state.wall_time
         return max(elapsed, 2 * _CLOCK_SECONDS * SECOND)  # The earlier run may have issued stamps for that long.
 
-    async def _write_state(self, copy: _Copy) -> None:
+    def _summarize(self) -> object:
+        """Return a value that changes whenever the state file must be written again."""
         order = self._order
         stamp = order.clock.stamp()
-        wall_time = time.time_ns()
-        uptime = time.monotonic()
+        clock = (round((stamp - time.time_ns()) / SECOND), stamp // (_CLOCK_SECONDS * SECOND))
+        # The saved progress of the disks must stay well ahead of what the logs forget.
+        turnover = [(4 * (each.end - 1) // each.capacity, each.missed) for each in order.logs]
+        gaps = (len(order.disk_gaps), order.lost_until, order.lease.closed)
+        return order.floors.version, self._swept_version, dict(self.peers), clock, turnover, gaps
+
+    async def _write_state(self, copy: _Copy) -> None:
+        order = self._order
         version = order.floors.version
-        skew_seconds = round((stamp - wall_time) / SECOND)
-        summary = (version, dict(self.peers), skew_seconds, stamp // (_CLOCK_SECONDS * SECOND))
+        summary = self._summarize()
         if summary == copy.summary or (order.is_empty and copy is self._local):
             return
-        floors = [(floor, order.floors.get_cutoff(floor.scope)) for floor in order.floors]
-        state = SavedState(stamp, wall_time, order.deletes.horizon, floors, dict(self.peers), self._boot_id, uptime)
+        state = SavedState(
+            stamp=order.clock.stamp(),
+            wall_time=time.time_ns(),
+            marks=[each.marks for each in order.logs],
+            floors=[(floor, order.floors.get_cutoff(floor.scope)) for floor in order.floors],
+            peers=dict(self.peers),
+            boot_id=self._boot_id,
+            uptime=time.monotonic(),
+            disk_gaps={name: DiskGaps(gaps.applied, list(gaps.own), list(gaps.fleet)) for name, gaps in order.disk_gaps.items()},
+            lost_until=order.lost_until,
+            closed_lease=order.lease.closed,
+            is_swept=version == self._swept_version and copy is not self._local,
+        )
         await in_own_thread(lambda: files.replace_file(copy.directory / STATE_FILE, state.encode()))
         copy.summary = summary
         copy.floors_version = version
@@ -277,16 +357,18 @@ class Storage:
     async def _write_log(self, copy: _Copy) -> None:
         order = self._order
         ends = tuple(each.end for each in order.logs)
-        if ends == copy.ends:
+        self._update_lease(copy)
+        lease_end = order.lease.end
+        if ends == copy.ends and lease_end == copy.lease_end:
             return
         max_bytes = 2 * RECORD_BYTES * sum(each.capacity for each in order.logs)
         offset = copy.log_bytes if copy.log_bytes < max_bytes else 0
-        if not offset and order.deletes.horizon:  # The new file will lack the deletes that the horizon stands for.
+        if not offset and any(each.horizon for each in order.logs):  # The new file will lack what the horizons stand for.
             copy.summary = None
             await self._write_state(copy)
 
         def write() -> int:
-            data = b""
+            data = files.encode_record(LEASE_KEY, lease_end, 0) if lease_end else b""
             for changes, start, end in zip(order.logs, copy.ends, ends, strict=True):
                 rows, origins = changes.read(start if offset else 1, end)
                 flags = np.where(origins == FROM_PEER, 0, IS_OWN) | (IS_DELETE if changes is order.deletes else 0)
@@ -303,6 +385,8 @@ class Storage:
             offset = 0
             copy.log_bytes = await in_own_thread(write)
         copy.ends = ends
+        copy.lease_end = lease_end
+        order.lease.note_saved(lease_end)
 
 
 def _read_directory(directory: Path) -> tuple[SavedState | None, tuple[Rows, Rows, Rows]]:
@@ -310,6 +394,8 @@ def _read_directory(directory: Path) -> tuple[SavedState | None, tuple[Rows, Row
     state = SavedState.decode(data)
     if data and state is None:
         log.warning("ignoring a corrupt record of erases: %s", logs.shown(path=directory / STATE_FILE))
+    if state is not None and state.is_swept and state.floors:
+        redate_records(directory, dict(state.floors), state.stamp, (directory / STATE_FILE).stat().st_mtime_ns)
     return state, files.decode_records(files.read_file(directory / LOG_FILE))
 
 

@@ -26,8 +26,10 @@ class Sweeper:
     def __init__(self, node: CachePool) -> None:
         self._node = node
         self._order = node.order
+        self._logs = (*node.order.logs, node.order.late)
         self._swept: dict[Scope, Floor] = {}
         self._num_erased: dict[Scope, int] = {}
+        self._overtaken: set[Scope] = set()  # A later floor arrived during their sweep, and continues its count.
         self._held: dict[BlockKey, None] = {}  # dead blocks that are still in use
         self._order.on_floor.append(self._void_writes)
         self._order.reporters.append(self.report)
@@ -56,14 +58,14 @@ class Sweeper:
 
     async def _sweep_memory(self) -> None:
         changed = self._order.watch()
-        positions = dict.fromkeys(self._order.logs, 1)
+        positions = dict.fromkeys(self._logs, 1)
         floors_version = 0
         while True:
             changed.clear()
             if floors_version != self._order.floors.version:
                 floors_version = self._order.floors.version
                 await self._apply_floors()
-            for changes in self._order.logs:
+            for changes in self._logs:
                 end = changes.end
                 for start in range(max(positions[changes], changes.start), end, _SLICE):
                     self._discard_dead(self._read_changes(changes, start, end))
@@ -79,10 +81,14 @@ class Sweeper:
     async def _apply_floors(self) -> None:
         for floor in self._order.floors:
             if self._swept.get(floor.scope) != floor:
-                self._num_erased[floor.scope] = 0
+                if floor.scope not in self._overtaken:
+                    self._num_erased[floor.scope] = 0
                 if (store := self._node.store_or_none) is not None and store.ask(lambda pool, _: len(pool.stored())):
                     await self._apply_floor(store, floor.scope)
                 self._swept[floor.scope] = floor
+                self._overtaken.discard(floor.scope)
+                if self._order.floors.get(floor.scope) != floor:
+                    self._overtaken.add(floor.scope)
 
     async def _apply_floor(self, store: Store, scope: Scope) -> None:
         def is_covered(key: BlockKey) -> bool:
@@ -131,14 +137,18 @@ class Sweeper:
                 continue
             if index is not followed:
                 followed = index
-                positions = dict.fromkeys(self._order.logs, 1)
-            for changes in self._order.logs:
+                positions = dict.fromkeys(self._logs, 1)
+            started = self._order.clock.stamp()
+            for changes in self._logs:
                 end = changes.end
                 for start in range(max(positions[changes], changes.start), end, _SLICE):
                     stamps = self._read_changes(changes, start, end)
                     dead = [head for head, stamp in stamps.items() if (record := index.get(head)) and record.turn < stamp]
                     await (disk.delete(dead) if dead and disk.index() is index else asyncio.sleep(0))
                 positions[changes] = end
+            store = self._node.store_or_none
+            if store is not None and disk.index() is index and disk.is_whole and disk.stored() is not store:
+                self._node.gate.update_disk_gaps(store).applied = started
 
     def _read_changes(self, changes: ChangeLog, start: int, end: int) -> dict[BlockKey, int]:
         """Return the stamps in a slice of a log, except for the changes that the pool has made itself."""

@@ -14,6 +14,8 @@ from dataclasses import dataclass, replace
 from types import MappingProxyType
 from typing import TypeVar
 
+import numpy as np
+
 from kvferry.clock import Clock
 from kvferry.common import logs
 from kvferry.control import Acquired, OpenGrant, Receive
@@ -115,6 +117,8 @@ class Store:
         """The grants for which ``settled`` is called on every arrival."""
         self._fences: dict[OwnerId, bool] = {}  # whether a peer may also still read the owner's blocks
         self._void: dict[OwnerId, float] = {}  # the start of each hold that an erase has overtaken
+        self.copied_at = np.zeros(layout.blocks)
+        """When each block was last filled from a tier or a peer. Its content may then be older than its ``stored_at``."""
         self.num_refusals = 0
         """The number of allocations that have failed for lack of free blocks."""
 
@@ -158,6 +162,13 @@ class Store:
                 return
             self._pool.pass_time(self._clock.now())
             self._pool.seal(owner, blocks, keys, after)
+
+    def seal_copies(
+        self, owner: OwnerId, blocks: Sequence[BlockId], keys: Sequence[BlockKey], after: BlockKey | None = None
+    ) -> None:
+        """Seal blocks that have come from a tier or a peer."""
+        self.seal(owner, blocks, keys, after)
+        self.copied_at.put(blocks, self._clock.now())
 
     def void_holds(self, is_erased: Callable[[Namespace, float], bool]) -> None:
         """Ignore all further seals of the holds for whose namespace and start time ``is_erased`` is true."""

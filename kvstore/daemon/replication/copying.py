@@ -41,7 +41,7 @@ def lease_prefix(node: CachePool, owner: OwnerId, keys: Sequence[BlockKey], name
 
     If ``keys`` is a suffix, its ancestors are leased too and released last, so that they are not evicted before it.
     """
-    if not node.gate.clear(keys, namespace):
+    if not node.gate.clear(keys, namespace) or not node.gate.may_lend(keys[0]):
         yield 0
         return
     ancestors = node.last_generation.store.ask(lambda pool, _: prompts.keys_up_to(pool, keys[0]))[:-1]
@@ -65,9 +65,18 @@ def _leased(node: CachePool, owner: OwnerId, keys: Sequence[BlockKey], namespace
 
 @contextlib.contextmanager
 def receiving(
-    node: CachePool, request: RequestId, keys: Sequence[BlockKey], seconds: float, namespace: Namespace = NO_NAMESPACE
+    node: CachePool,
+    request: RequestId,
+    keys: Sequence[BlockKey],
+    seconds: float,
+    namespace: Namespace = NO_NAMESPACE,
+    *,
+    is_source_current: bool = False,
 ) -> Iterator[Ticket]:
-    """Yield a ticket for the blocks of ``keys`` that this node lacks. Raises the errors of :meth:`CachePool.open_grant`."""
+    """Yield a ticket for the blocks of ``keys`` that this node lacks. Raises the errors of :meth:`CachePool.open_grant`.
+
+    ``is_source_current`` is the result of :meth:`Gate.require_source`.
+    """
     store, tokens = node.generation.store, len(keys) * node.generation.store.layout.block_tokens
     grant = node.open_grant(OpenGrant(request, tokens, tuple(keys), seconds, namespace), counts=False)
     node.lookups.note_write(request, namespace)
@@ -76,13 +85,13 @@ def receiving(
     finally:
         store.release(decode_owner(request), wanted=True)
         if keys and not grant.cached_tokens and store is node.store_or_none:
-            node.gate.check_arrival(keys[0], grant.blocks[0])
+            node.gate.check_arrival(keys[0], grant.blocks[0], is_source_current=is_source_current)
 
 
 async def store_received(node: CachePool, grant: Grant, keys: Sequence[BlockKey]) -> None:
     """Wait for the grant to complete and cache its blocks under ``keys``. Raises the grant's error if it fails."""
     blocks = await node.incoming.await_grant(grant.grant, grant.epoch)
-    node.generation.store.seal(decode_owner(grant.request), blocks, keys)
+    node.generation.store.seal_copies(decode_owner(grant.request), blocks, keys)
 
 
 def count_missing(node: CachePool, ticket: Ticket) -> int:

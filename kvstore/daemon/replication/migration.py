@@ -157,8 +157,8 @@ class Migration:
             async with contextlib.aclosing(rpc.stream(channel, api.TAKE_OVER, wanted, _PREFIX_SECONDS, str(target))) as tickets:
                 async for ticket in tickets:  # One ticket; the stream ends when the blocks are cached.
                     missing = ticket.grant.tokens - ticket.grant.cached_tokens
-                    if missing and self._node.is_dead(keys[0]):  # The successor has just sent its floors.
-                        return 0
+                    if missing and (self._node.is_dead(keys[0]) or not self._node.gate.may_lend(keys[0])):
+                        return 0  # The successor has just sent its news.
                     if missing:
                         await self._node.pushes.copy(life, owner, ticket, _PREFIX_SECONDS, TrafficClass.BACKGROUND)
         self._moved.add(keys[stored - 1])
@@ -185,9 +185,11 @@ class MigrationReceiver:
             KvferryError: The grant could not be opened, or failed.
         """
         gate = self._node.gate
-        await gate.require_source(await self._require_draining(request.source), request.namespace)
+        is_current = await gate.require_source(await self._require_draining(request.source), request.namespace)
         keys = await gate.select_offered(request.keys, request.stamp, request.namespace)
-        with receiving(self._node, request.request, keys, request.timeout_seconds, request.namespace) as ticket:
+        with receiving(
+            self._node, request.request, keys, request.timeout_seconds, request.namespace, is_source_current=is_current
+        ) as ticket:
             yield ticket
             await store_received(self._node, ticket.grant, keys)
 

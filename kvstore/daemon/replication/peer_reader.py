@@ -86,7 +86,7 @@ class StripedRead:
         while (stripe := self._parts.get(stored)) is not None and self.store.blocks_of(stripe.owner) == stripe.blocks:
             first, stored = stored, stripe.first + len(stripe.blocks)
             before = self.keys[stripe.first - 1] if stripe.first else None
-            self.store.seal(stripe.owner, stripe.blocks[first - stripe.first :], self.keys[first:stored], before)
+            self.store.seal_copies(stripe.owner, stripe.blocks[first - stripe.first :], self.keys[first:stored], before)
         return stored
 
     def close(self) -> None:
@@ -147,8 +147,8 @@ class PeerReader:
         reading.asked += 1
         peer, why = stripe.peer.address, MissReason.STALE_INDEX
         try:
-            await self._node.gate.require_source(stripe.peer, reading.namespace)
-            num_cached = stripe.first + await self._read(reading, stripe)
+            is_current = await self._node.gate.require_source(stripe.peer, reading.namespace)
+            num_cached = stripe.first + await self._read(reading, stripe, is_current=is_current)
             detail = f"the directory listed it on {peer}"
         except OutOfBlocksError:  # Other local requests took the free blocks.
             return
@@ -163,7 +163,7 @@ class PeerReader:
             others = [replace(one, blocks=min(one.blocks, num_cached)) if one.peer is stripe.peer else one for one in offers]
             await self._read_range(reading, stripe.first, stripe.end, others)
 
-    async def _read(self, reading: StripedRead, stripe: Stripe) -> int:
+    async def _read(self, reading: StripedRead, stripe: Stripe, *, is_current: bool) -> int:
         """Return how many leading blocks of the stripe the peer has. They were transferred only if it has all of them."""
         node, first = self._node, 0 if stripe.first == reading.stored else stripe.first
         keys, there = reading.keys[first : stripe.end], stripe.first - first
@@ -171,7 +171,7 @@ class PeerReader:
         seconds = _BASE_SECONDS + len(keys) * reading.store.layout.block_bytes / _SLOWEST_BYTES_PER_SECOND
         seconds = max(0.0, min(seconds, reading.until - self._clock.now()))
         with ExitStack() as held:
-            ticket = held.enter_context(receiving(node, request, keys, seconds, reading.namespace))
+            ticket = held.enter_context(receiving(node, request, keys, seconds, reading.namespace, is_source_current=is_current))
             grant, started, report = ticket.grant, self._clock.now(), None
             num_missing = count_missing(node, ticket)
             if num_missing:  # A concurrent request may have fetched them.

@@ -128,6 +128,7 @@ class Relay:
         self._pool = pool
         self.owner = owner
         self._num_blocks = len(request.keys)
+        self._first_key = request.keys[0]
         self._num_ready = 0
         self._written = asyncio.Queue[int]()
         self._send = partial(node.pushes.copy, pool, owner, request.ticket, seconds, traffic, self._written)
@@ -135,6 +136,8 @@ class Relay:
 
     def came(self, held: int, there: int) -> None:
         """Report that ``there`` of ``held`` blocks are ready. Sending starts only if all requested blocks are held."""
+        if there and not self._node.gate.may_lend(self._first_key):
+            return
         if self._sending is None and held == self._num_blocks and self._node.store_or_none is self._pool.store:
             self._sending = asyncio.create_task(self._send())
         self._num_ready = there

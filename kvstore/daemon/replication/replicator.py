@@ -170,7 +170,7 @@ class Fetcher:
         source = next((info for info in await self._directory.nodes() if info.address == request.source), None)
         if source is None:
             raise PeerUnavailableError(f"{request.source} cannot be read", why="the directory lists no such node")
-        await node.gate.require_source(source, request.namespace)
+        is_current = await node.gate.require_source(source, request.namespace)
         if len(await node.gate.select_offered(keys, request.stamp, request.namespace)) < len(keys):
             return 0
         if request.spare_only:
@@ -178,7 +178,7 @@ class Fetcher:
         name = name_copy("fetch", node, next(self._numbers))
         if request.copy_id:
             node.links.record(f"{request.copy_id:.64}/{len(keys)}", keys)
-        with receiving(node, name, keys, seconds, request.namespace) as ticket:
+        with receiving(node, name, keys, seconds, request.namespace, is_source_current=is_current) as ticket:
             num_missing = count_missing(node, ticket)
             if not num_missing:
                 return 0

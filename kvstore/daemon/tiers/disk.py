@@ -520,6 +520,7 @@ class DiskTier:
                 files, blocks = await loop.run_in_executor(self._threads, self._open, store, self._drives.usable)
                 if (storage := self._node.order.storage) is not None:
                     await storage.reopen(files.directories)
+                self._node.gate.update_disk_gaps(store)
                 await self._load(files, blocks)
             if store is self._node.store_or_none and blocks.state is IndexState.OPEN:
                 self._blocks, self._store, self._is_disabled, self._opening_since = blocks, store, False, None

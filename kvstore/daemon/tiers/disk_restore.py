@@ -79,7 +79,7 @@ class Restore:
                     self.damaged += (batch[index][1] for index in failed)
                 self.corrupt = next(iter(self.damaged), None)
                 if intact:
-                    self._store.seal(self._owner, [block for block, _ in intact], [record.key for _, record in intact])
+                    self._store.seal_copies(self._owner, [block for block, _ in intact], [record.key for _, record in intact])
                     self.num_ready += len(intact)
                     on_progress()
         finally:

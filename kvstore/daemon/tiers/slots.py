@@ -204,7 +204,7 @@ async def fill(
                 break
             blocks = held.blocks[done : done + count]
             buffer.empty(arena, blocks)
-            store.seal(owner, blocks, keys[done : done + count])
+            store.seal_copies(owner, blocks, keys[done : done + count])
             done += count
             came(len(held.blocks), done)
     return range(first, done)

@@ -44,6 +44,7 @@ class _Sidecar:
     name: str
     control: str
     reports: dict[Scope, Erasure] = field(default_factory=dict)
+    num_erased: dict[Scope, Counter[str]] = field(default_factory=dict)  # by tier
     problem: str = ""
     has_ended: bool = False
 
@@ -55,6 +56,11 @@ class _Sidecar:
     async def call(self, fleet: Fleet, request: Erase) -> Erasure:
         report = await rpc.call(fleet.channels.to(self.control), api.ERASE, request, _CALL_SECONDS, self.name)
         self.reports[request.scope] = report
+        by_tier = Counter[str]()
+        for tier in report.tiers:
+            by_tier[tier.tier] += tier.num_erased
+        # A restart, or another erase of the same scope, makes the sidecar count from zero again.
+        self.num_erased[request.scope] = by_tier | self.num_erased.get(request.scope, by_tier)
         return report
 
 
@@ -73,7 +79,7 @@ async def erase(fleet: Fleet, request: pb.EraseCacheRequest, operation: pb.Opera
             _, running = await asyncio.wait(running, timeout=pause)
     sidecars += _list_unreached(fleet, members, sidecars)
     for sidecar in sidecars:
-        num_blocks = sum(tier.num_erased for tier in sidecar.tiers)
+        num_blocks = sum(by_tier.total() for by_tier in sidecar.num_erased.values())
         operation.results.add(instance=sidecar.name, num_blocks=num_blocks, error=sidecar.problem)
     if unfinished := [sidecar.name for sidecar in sidecars if sidecar.problem]:
         operation.error = f"not finished on {_join_some(unfinished)}"
@@ -172,8 +178,8 @@ def _show_progress(operation: pb.Operation, state: str, sidecars: Sequence[_Side
     erased = Counter[str]()
     awaited: dict[str, None] = {}
     for sidecar in sidecars:
+        erased = sum(sidecar.num_erased.values(), erased)
         for tier in sidecar.tiers:
-            erased[tier.tier] += tier.num_erased
             if not tier.is_done and not sidecar.has_ended:
                 awaited[tier.tier] = None
     num_done = sum(sidecar.has_ended and not sidecar.problem for sidecar in sidecars)
@@ -222,7 +228,8 @@ def _note_engine_caches(operation: pb.Operation, fleet: Fleet, members: Sequence
     if engines:
         operation.notes.append(
             f"The engines of {_join_some(sorted(engines))} keep their own prefix caches and hand-off buffers. Restart them, with "
-            "their sidecars, to clear those."
+            "their sidecars, to clear those. vLLM's /reset_prefix_cache and SGLang's /flush_cache end all tenants' hits there, "
+            "but leave the bytes."
         )
 
 

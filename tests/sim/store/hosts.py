@@ -32,6 +32,7 @@ class Host:
         self.socket_dir = machine.root / f"run-{name}"
         self.clients = []
         self.process = None
+        self.sidecar = None
         self.memory = Memory(0)
         self._plan = plan
         self._loop = loop
@@ -68,6 +69,7 @@ class Host:
             async with AsyncExitStack() as stack:
                 sidecar = Sidecar(self._configure(), stack)
                 sidecar._host = self.name
+                self.sidecar = sidecar
                 async with sidecar.running():
                     await stop.wait()
         except Exception as error:  # noqa: BLE001 - any error ends a sidecar

@@ -49,7 +49,7 @@ from tests.sim.nodes import run_link
 from tests.sim.store.bucket import ObjectStore
 from tests.sim.store.drives import FileSystem
 from tests.sim.store.network import Network, RemoteDirectory
-from tests.sim.store.plan import BLOCK_BYTES, EPOCH_SECONDS
+from tests.sim.store.plan import BLOCK_BYTES, EPOCH_SECONDS, LOG_CAPACITY
 
 MAX_RETRY_SECONDS = 2.0
 POLL_SECONDS = 0.5
@@ -161,6 +161,7 @@ class Machine:
         return [
             *self.files.list_patches(),
             *_list_released_patches(),
+            *(_list_log_patches() if "floods" in plan.features else ()),
             *((sidecar, name, _Stub) for name in unused),
             *((module, "threading", threading) for module in (threads, disk_threads, disk_blocks)),
             (threads, "PeerExecutor", lambda *_, **__: threads.OwnThreads()),
@@ -336,6 +337,13 @@ class Machine:
 def _name_sockets(path):
     names = {name: path / f"{name}.sock" for name in ("control", "memory", "device", "data", "offers", "engine")}
     return SimpleNamespace(path=path, close=lambda: None, **names)
+
+
+def _list_log_patches():
+    return [
+        (sys.modules.get("kvferry.kvstore.daemon.order.state"), "_LOG_CAPACITY", LOG_CAPACITY),
+        (sys.modules.get("kvferry.kvstore.daemon.order.storage"), "_MERGE_ROWS", LOG_CAPACITY // 8),
+    ]
 
 
 def _list_released_patches():

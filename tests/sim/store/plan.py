@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from random import Random
 
 BLOCK_BYTES = 4096
+LOG_CAPACITY = 256  # Only a flood of changes overflows it.
 EPOCH_SECONDS = 1_800_000_000  # the true time of day at which a run starts
 # Freezing is listed more often, because it must hit a short moment of a call.
 PROCESS_FAULTS = ("freeze", "freeze", "freeze", "kill_client", "freeze_sidecar", "stop", "crash")

@@ -19,7 +19,7 @@ class Planted(NamedTuple):
 
 
 PLANTED = {}
-# The change log hides these bugs until it overflows, which no run is long enough for. It is therefore turned off with them.
+# The change log hides these bugs until it overflows, which it does only in fleets. It is therefore turned off with them.
 _HIDDEN_BY_THE_LOG = ("failed_drive_keeps_the_old_value", "readers_overtake_a_deletion")
 
 
@@ -147,6 +147,16 @@ def delete_is_local(*_):
 @_replaces("kvstore.daemon.order.exchange.parse_rows", r"stale value.*rule 2")
 def peers_ignore_changes(parse_rows, _):
     return parse_rows(b"")
+
+
+@_replaces("kvstore.daemon.order.gate.Gate.may_lend", "stale value")
+def holder_lends_after_missing_changes(*_):
+    return True
+
+
+@_replaces("kvstore.order.gaps.PutLease.update", r"stale value.*rule 1")
+def puts_need_no_lease(_, lease, *__, **___):
+    lease.saved = 1 << 63
 
 
 @_replaces("kvstore.order.stamps.FleetClock.observe", "stale|needless miss")

@@ -6,7 +6,7 @@ from random import Random
 import pytest
 
 from kvferry.kvstore.order import files
-from kvferry.kvstore.order.changes import FROM_PEER, STAMP, ChangeLog, list_heads, parse_rows
+from kvferry.kvstore.order.changes import FROM_PEER, STAMP, ChangeLog, Marks, list_heads, parse_rows
 from kvferry.kvstore.order.floors import KEPT, Floor, Floors, Scope
 from kvferry.proto import daemon_pb2
 from kvferry.proto.codec import api
@@ -50,7 +50,8 @@ def test_later_floor_cannot_spare_what_an_earlier_one_removed():
 
 
 def test_state_survives_any_flipped_bit():
-    state = files.SavedState(5, 6, 7, [(Floor(MARKED, 3, KEPT.pack(HEADS[0], 1)), 4), (Floor(Scope(0), 1), 2)], {"a:1": "a"})
+    floors = [(Floor(MARKED, 3, KEPT.pack(HEADS[0], 1)), 4), (Floor(Scope(0), 1), 2)]
+    state = files.SavedState(5, 6, [Marks(7), Marks(8)], floors, {"a:1": "a"})
     data = state.encode()
     for at in range(len(data)):
         assert files.SavedState.decode(data[:at] + bytes([data[at] ^ 4]) + data[at + 1 :]) == state

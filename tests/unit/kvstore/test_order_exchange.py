@@ -66,6 +66,7 @@ async def fleet(tmp_path, monkeypatch):
     monkeypatch.setattr(exchange.Exchange, "_call", fleet.call)
     monkeypatch.setattr(state, "_LOG_CAPACITY", CAPACITY)
     monkeypatch.setattr(storage, "_WAIT_SECONDS", 30.0)
+    monkeypatch.setattr(storage, "_MERGE_ROWS", 4)
     monkeypatch.setattr(exchange, "_CALL_SECONDS", 30.0)
     monkeypatch.setattr(exchange, "_PAGE_ROWS", 7)
     monkeypatch.setattr(exchange, "_PAGE_FLOOR_BYTES", 100)
@@ -109,16 +110,44 @@ async def test_floor_that_a_peer_has_acknowledged_outlives_a_crash_of_both(fleet
     assert list(restarted.floors) == [floor]
 
 
-async def test_forgotten_deletes_cast_doubt_on_a_returning_peer(fleet):
+async def delete_in_batches(order, heads, listeners=()):
+    for first in range(0, len(heads), CAPACITY // 4):
+        delete(order, heads[first : first + CAPACITY // 4])
+        await order.exchange.send_to(order.exchange.peers.values())
+        for each in (order, *listeners):
+            assert not await each.storage.save()
+
+
+async def start_holder(fleet, name):
+    order = await fleet.start(name)
+    order.record(order.puts, name.encode() * 16, order.clock.stamp(), next(order.origins))
+    return order
+
+
+async def test_only_an_absence_that_outlasts_the_log_casts_doubt(fleet):
     order = await fleet.start("a")
-    before = order.clock.stamp()
-    for first in range(0, len(HEADS), CAPACITY):
-        delete(order, HEADS[first : first + CAPACITY])
-        assert not await order.storage.save()
-    assert (fleet.folder / "a" / "order.log").stat().st_size <= 4 * CAPACITY * 32
+    holders = [await start_holder(fleet, name) for name in "bc"]
+    await delete_in_batches(order, HEADS[: 2 * CAPACITY], holders)
+    await fleet.kill("b")
+    left_at = order.clock.stamp()
+    await delete_in_batches(order, HEADS[2 * CAPACITY : -8], holders[1:])
+    await fleet.kill("c")
+    await delete_in_batches(order, HEADS[-8:])
+    assert (fleet.folder / "a" / "order.log").stat().st_size <= 5 * CAPACITY * 32
     await fleet.kill("a")
     order = await fleet.start("a")
-    assert not order.doubt
-    peer = await fleet.start("b")
-    assert all(map(peer.find_change, HEADS[-CAPACITY:]))
-    assert before < order.doubt < order.find_change(HEADS[-CAPACITY])
+    long_absent = await fleet.start("b")
+    briefly_absent = await fleet.start("c")
+    assert long_absent.deletes.missed > left_at
+    assert order.deletes.missed == briefly_absent.deletes.missed == 0
+    assert all(map(order.deletes.find, HEADS[-CAPACITY + 4 :])), "the old log of b has pushed out newer changes"
+
+
+async def test_partition_that_outlasts_the_log_casts_doubt_on_both_sides(fleet):
+    sides = [await start_holder(fleet, name) for name in "ab"]
+    fleet.unreachable = {"a"}
+    parted_at = sides[0].clock.stamp()
+    for order in sides:
+        delete(order, HEADS)
+    fleet.unreachable = set()
+    await eventually(lambda: all(order.deletes.missed > parted_at for order in sides), "both know of their gap")

@@ -49,7 +49,7 @@ class Calls:
             call = client.put(item.name, write.data)
         writes = [write, *self._begin_in_other_formats(write, item)]
         for each in writes if any(drive.fault for drive in client.host.drives) else ():
-            each.known.clear()
+            each.has_failed_drive = True
         write.is_doubtful = not self._contract.has_all_erases(item, client.host.name)
         if await self._call(f"put {item} as {write.tags[0]}..{write.tags[-1]}", call) is _FAILED:
             self.failed.append((client, self.put, item))

@@ -17,6 +17,7 @@ from dataclasses import dataclass, field
 
 _LATENCY_SECONDS = 0.01
 _SYNC_SECONDS = 1.5
+_LEASE_SECONDS = 3.0
 
 
 @dataclass(eq=False)
@@ -40,9 +41,10 @@ class Write:
     Attributes:
         kind: "put" (which replaces), "add" (which keeps what exists), "delete", "remove_all" or "erase".
         older: The writes that are certainly older.
-        known: Those of them that its sidecar had heard of, if that had working drives.
+        has_failed_drive: Its sidecar may have been unable to save it.
         reached: The pools that must have dropped what it replaces, by rule 2.
         is_doubtful: Its sidecar may not have heard of an erase yet, and may then drop this too.
+        doubted_by: The hosts that cannot tell whether a put which they have lost has replaced it.
     """
 
     kind: str
@@ -52,9 +54,10 @@ class Write:
     data: bytes | None = None
     ended_at: float = math.inf
     older: set[Write] = field(default_factory=set)
-    known: set[Write] = field(default_factory=set)
+    has_failed_drive: bool = False
     reached: set = field(default_factory=set)
     is_doubtful: bool = False
+    doubted_by: set[str] = field(default_factory=set)
 
     def __str__(self):
         return f"the {self.kind} on {self.host} at {self.started_at:.4f}"
@@ -71,6 +74,7 @@ class Contract:
         self._get_time = get_time
         self._max_skew_seconds = max_skew_seconds
         self._writes = []
+        self._lost_until = {}
         self._settled_at = 0.0
         self._in_contact = set()  # the hosts whose sidecars ran then, and still do
         self._known = defaultdict(set)  # the writes that a host's next one must follow, whatever its clock says
@@ -80,7 +84,9 @@ class Contract:
 
     def begin(self, kind, host, items, contacts=()):
         """Return a new write to ``items``. ``contacts`` are the other hosts that it must reach before it returns."""
-        write = Write(kind, host, self._get_time(), known=set(self._known[host]))
+        write = Write(kind, host, self._get_time())
+        if kind == "put" and host not in self._in_contact:  # Its stamp may come from a clock that is behind.
+            write.doubted_by = {each for each, until in self._lost_until.items() if write.started_at < until}
         for earlier in self._writes:
             is_in_contact = {host, earlier.host} <= self._in_contact and earlier.started_at >= self._settled_at
             doubt_seconds = _LATENCY_SECONDS + (0.0 if is_in_contact else self._max_skew_seconds)
@@ -148,11 +154,30 @@ class Contract:
             self._binding[host].clear()
 
     def lose_socket_dir(self, host, killed_at):
-        """Weaken the last puts of a sidecar that was killed. One that replaced no version that it knew of was not synced."""
-        for write in self._writes:
-            if write.kind == "put" and write.host == host and write.ended_at > killed_at - _SYNC_SECONDS:
-                write.older &= write.known
+        """Record that a sidecar may have lost its last puts. They still bind it, unless a drive had failed.
+
+        It may therefore refuse the peers' versions from before its death, unless it knew of them.
+        """
+        puts = [each for each in self._writes if each.kind == "put"]
+        if killed_at == math.inf or not any(each.host == host for each in puts):
+            return
+        self._lost_until[host] = killed_at + _LEASE_SECONDS + self._max_skew_seconds
+        for write in puts:
+            is_recent = write.ended_at > killed_at - _SYNC_SECONDS
+            is_known = write.host == host or any(place.host == host for place in write.reached)
+            if (is_recent or write.has_failed_drive or not is_known) and write.started_at < self._lost_until[host]:
+                write.doubted_by.add(host)
+            if write.host == host and is_recent:
                 self._known[host].discard(write)
+            if write.host == host and is_recent and write.has_failed_drive:
+                write.older.clear()
+
+    def forget_changes(self, *, has_deletes):
+        """Record that the changes so far leave the logs while a holder is away. They never reach it, and so cast doubt."""
+        self._spreading.clear()
+        for write in self._writes:
+            if write.data is not None and (has_deletes or write.kind == "put"):
+                write.is_doubtful = True
 
     def has_all_erases(self, item, host):
         return all(each in self._binding[host] for each in item.writes if each.kind == "erase")

@@ -51,14 +51,15 @@ class Copies:
 
     def find_local(self, item, client):
         """Return how many blocks of ``item`` the client's own pool has, and where."""
-        return max(self._list_recorded(item, [client.place]), default=(0, ""))
+        return max(self._list_recorded(list_live(item), [client.place]), default=(0, ""))
 
     def find_in_fleet(self, item, client, media):
         """Return how many blocks of ``item`` a settled fleet has within the client's reach, and where."""
         places = [place for host in self._hosts for place in host.list_places()]
-        found = list(self._list_recorded(item, places))
-        for write in list_live(item):
-            if write in self._migrated and self._has_room:
+        trusted = [each for each in list_live(item) if client.host.name not in each.doubted_by]
+        found = [self.find_local(item, client), *self._list_recorded(trusted, places)]
+        for write in trusted:
+            if write in self._migrated and self._has_room and not write.doubted_by:
                 found.append((len(write.tags), "on the successor of a drained sidecar"))
             if item.tags and any(each.is_floor for each in item.writes):
                 continue  # The content of an erased block does not differ from that of a later put.
@@ -83,8 +84,8 @@ class Copies:
     def _has_room(self):
         return 2 * self.num_blocks < ROOMY_BLOCKS
 
-    def _list_recorded(self, item, places):
-        for write in list_live(item) if self._has_room else ():
+    def _list_recorded(self, writes, places):
+        for write in writes if self._has_room else ():
             for place in places:
                 if write in self._in_memory[place]:
                     yield len(write.tags), f"in the memory of {place}"

@@ -51,6 +51,8 @@ class Events:
             world.copies.flush(host)
         if not await host.stop() and world.is_calm:
             world.violate(f"stuck: {host.name} did not stop in time")
+        if not world.is_calm:  # It may have been unable to record a clean stop.
+            host.killed_at = min(host.killed_at, world.loop.time())
 
     async def restart(self, host):
         await self.stop(host)

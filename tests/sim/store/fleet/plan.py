@@ -94,6 +94,8 @@ def draw_fleet_plan(seed):
         "threads": 0.3,
         "erase": 0.75 if pool in _CHAIN_POOLS else 0.25,
         "absence": 0.3,
+        "floods": 0.15,
+        "lost_pods": 0.12,
     }
     features = {name for name, odd in odds.items() if random.random() < odd}
     operations = OPERATIONS + CHAIN_OPERATIONS if pool in _CHAIN_POOLS else OPERATIONS

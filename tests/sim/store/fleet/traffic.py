@@ -8,9 +8,11 @@ from functools import partial
 from kvferry.proto.codec import api
 from tests.sim.store.fleet.contract import Item
 from tests.sim.store.fleet.plan import TIGHT_BLOCKS
+from tests.sim.store.plan import LOG_CAPACITY
 
 _OBJECT_BLOCKS = 8
 _UPLOAD_SECONDS = 0.7
+_FLOOD_PAUSE_SECONDS = 0.3
 
 
 class Traffic:
@@ -88,6 +90,45 @@ class Traffic:
         directory.delay = 0.03 if "queued_restores" in self._world.plan.features else 0.0  # Each miss holds up the queue.
         await self._world.run_calls([(writer, change_later, target), *reads], 0.001)
         directory.delay = 0.0
+
+    async def flood(self):
+        """Push all changes so far out of the logs. The sidecar's log gets the new ones directly, which is much cheaper."""
+        world = self._world
+        if not (clients := world.list_clients()) or not hasattr(api, "SYNC_ORDER"):
+            return
+        host = self._random.choice(clients).host
+        order = host.sidecar._order
+        has_deletes = self._random.random() < 0.5
+        origin = next(order.origins)
+
+        async def change_other_keys():
+            for log in order.logs if has_deletes else [order.puts]:
+                for _ in range(LOG_CAPACITY // 4):
+                    order.record(log, self._random.randbytes(16), order.clock.stamp(), origin)
+
+        world.log(f"a flood of puts{' and deletes' * has_deletes} on {host.name}")
+        if not world.is_whole:
+            world.contract.forget_changes(has_deletes=has_deletes)
+        for _ in range(5):
+            host.process.start(change_other_keys())
+            await asyncio.sleep(_FLOOD_PAUSE_SECONDS)
+
+    async def put_and_lose_pod(self):
+        """Replace a value on another host before that has heard of it, and kill that host's pod at once."""
+        item = self._pick_values()[0]
+        by_host = {each.host: each for each in self._list_clients(item)}
+        if len(by_host) < 2:
+            return
+        holder, writer, *_ = by_host.values()
+        await self._world.run_calls([(writer, self._calls.delete, item)], 0.0)
+        await self.put_filler(holder.host, 1)  # Both now wait before they send their next batch.
+        for client in (holder, writer):
+            await asyncio.sleep(0.02)
+            await self._world.run_calls([(client, self._calls.put, item)], 0.0)
+        self._world.log(f"{writer.host.name} loses its pod")
+        self._world.is_calm = False
+        writer.host.crash()
+        writer.host.clear_socket_dir()
 
     async def evict(self, host):
         """Push everything out of a host's small pools, with a value that fills them."""

@@ -30,7 +30,14 @@ class FleetWorld(Run):
         self.model = "m"
         self.is_directory_whole = True
         self.contract = Contract(self.loop.time, plan.max_skew_seconds)
+        self._places = set()
         self._settled = set()  # the processes of the sidecars that have had time to find each other
+
+    @property
+    def is_whole(self):
+        """Whether every pool that has ever been open is open and reachable."""
+        places = {place for host in self.hosts for place in host.list_places()}
+        return self.is_calm and places == self._places
 
     def list_clients(self):
         clients = [client for host in self.hosts if host.is_up for client in host.clients]
@@ -94,6 +101,10 @@ class FleetWorld(Run):
         for change in random.sample(self.traffic.list_changes(), random.choice((1, 1, 2))):
             self.log(f"round of {change.__name__}")
             await change()
+        if "lost_pods" in self.plan.features:
+            await self.traffic.put_and_lose_pod()
+        if "floods" in self.plan.features:
+            await self.traffic.flood()
         if random.random() < 0.3:
             await self.traffic.repeat_failed()
         await self.traffic.read_all(share=random.choice((0.0, 0.6)))
@@ -157,15 +168,15 @@ class FleetWorld(Run):
     def _start_sidecar(self, host):
         """Start a sidecar, either alone with its old settings or in a new pod with others."""
         settings = host.settings
-        self.contract.end_sidecar(host.name, has_disk=bool(host.drives))  # Only now, because responses outlive their sidecar.
         self.copies.lose_memory(host)
         if host.process is not None and self.random.random() < 0.7:
             settings = self.plan.draw_settings(self.random, has_disk=bool(host.drives))
             host.clear_socket_dir()
             while host.clients:
                 host.clients.pop().process.kill()
-        if not host.socket_dir.exists():
+        if not host.socket_dir.exists() and host.drives:
             self.contract.lose_socket_dir(host.name, host.killed_at)
+        self.contract.end_sidecar(host.name, has_disk=bool(host.drives))  # Only now, because responses outlive their sidecar.
         if settings.drive_blocks < ROOMY_BLOCKS:
             self.copies.lose_disk(host)
         self.log(f"{host.name} starts with {settings}")
@@ -184,6 +195,7 @@ class FleetWorld(Run):
         kind = MooncakeProgram if self.plan.pool == "mooncake" else FleetClient
         for pool, tenant in wanted:
             place = Place(host.name, pool, self.model)
+            self._places.add(place)
             self.contract.open_pool(place)
             if (pool, tenant) not in running:
                 host.clients.append(kind(self, host, place, tenant))

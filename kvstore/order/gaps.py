@@ -1,0 +1,91 @@
+"""Records which changes a sidecar may lack, because they have left the logs or were lost in a crash. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+
+from kvferry.kvstore.order.changes import ChangeLog
+from kvferry.kvstore.order.stamps import SECOND, UNKNOWN_STAMP
+from kvferry.kvstore.value_heads import Version
+
+_LEASE = 3 * SECOND
+_RENEWAL_MARGIN = 2 * SECOND
+_MAX_IDLE = 10 * SECOND
+
+
+def may_be_outdated(version: Version, last_put: int, last_delete: int) -> bool:
+    """Return whether puts and deletes of unknown keys, up to these stamps, cast doubt on a value.
+
+    Earlier releases do not mark their immutable values, and an upgrade must not cost those.
+    """
+    if version.stamp < last_delete:
+        return True
+    return UNKNOWN_STAMP < version.stamp < last_put and not version.is_immutable
+
+
+@dataclass(slots=True)
+class DiskGaps:
+    """The changes that left the logs while one format of one pool's disk was closed or out of service.
+
+    Attributes:
+        applied: The stamp up to which the format has followed the logs.
+        own: The stamps of the last put and the last delete of this sidecar that it has missed.
+        fleet: The same for all sidecars.
+    """
+
+    applied: int = 0
+    own: list[int] = field(default_factory=lambda: [0, 0])
+    fleet: list[int] = field(default_factory=lambda: [0, 0])
+
+    def update(self, logs: Sequence[ChangeLog]) -> None:
+        for index, log in enumerate(logs):
+            if log.own_horizon > self.applied:
+                self.own[index] = log.own_horizon
+            if log.fleet_horizon > self.applied:
+                self.fleet[index] = log.fleet_horizon
+
+    def merge(self, other: DiskGaps) -> None:
+        self.applied = max(self.applied, other.applied)
+        self.own = list(map(max, self.own, other.own))
+        self.fleet = list(map(max, self.fleet, other.fleet))
+
+
+@dataclass(slots=True)
+class PutLease:
+    """Lets a sidecar acknowledge puts before a disk has their records. After a crash, its end bounds the stamps of the lost ones.
+
+    Attributes:
+        end: The stamp at which the latest lease ends.
+        saved: The latest end that a disk has.
+        closed: The latest end up to which no put can be lost any more.
+        last_put: The stamp of the latest put that needed a lease.
+        is_stuck: No disk could save the lease, so puts do not wait for it.
+    """
+
+    end: int = 0
+    saved: int = 0
+    closed: int = 0
+    last_put: int = 0
+    is_stuck: bool = False
+
+    @property
+    def is_open(self) -> bool:
+        return self.end > self.closed
+
+    def admit(self, stamp: int) -> bool:
+        """Note a put, and return whether it may be acknowledged at once."""
+        self.last_put = stamp
+        return self.saved > max(stamp, self.closed) or self.is_stuck
+
+    def update(self, now: int, *, are_puts_saved: bool) -> None:
+        """Extend the lease while puts continue, and close it afterwards."""
+        if now - self.last_put > _MAX_IDLE:
+            if are_puts_saved:
+                self.closed = max(self.closed, self.end)
+        elif self.end - now < _RENEWAL_MARGIN or not self.is_open:
+            self.end = max(now + _LEASE, self.closed + 1)
+
+    def note_saved(self, end: int) -> None:
+        self.saved = max(self.saved, end)
+        self.is_stuck = False
