@@ -2,7 +2,6 @@
 
 import gc
 import weakref
-from pathlib import Path
 
 import numpy as np
 
@@ -11,11 +10,10 @@ from kvferry.workers.mooncake.store import MooncakeDistributedStore
 from tests.client.conftest import SPEC, wait_until
 
 
-def count_arena_mappings():
-    """Count the mappings that are still in use. The kernel may list one in several parts, of which the first has offset 0."""
-    gc.collect()
-    lines = Path("/proc/self/maps").read_text().splitlines()
-    return sum("kvferry-arena" in line and int(line.split()[2], 16) == 0 for line in lines)
+def is_collected(reference):
+    if reference() is not None:
+        gc.collect()
+    return reference() is None
 
 
 def test_dropped_mooncake_store_ends_its_session_and_leaves_its_values(open_mooncake):
@@ -24,9 +22,12 @@ def test_dropped_mooncake_store_ends_its_session_and_leaves_its_values(open_moon
     assert store.setup() == 0
     assert store.put("key", b"value") == 0
     client = weakref.ref(store._client)
-    num_mappings = count_arena_mappings()
+    arena = store._client._store.attachment.arena
+    mapping = weakref.ref(arena._map)  # A count of the process's mappings would include those of other clients.
     del store
-    wait_until(lambda: count_arena_mappings() < num_mappings and client() is None)
+    wait_until(lambda: arena.fd < 0)
+    wait_until(lambda: is_collected(mapping))
+    wait_until(lambda: is_collected(client))
     assert reader.get("key") == b"value"
 
 
