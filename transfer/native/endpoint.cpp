@@ -96,6 +96,12 @@ std::vector<uint32_t> Endpoint::served_rails(uint64_t link) {
     return found == peers_.end() || !found->second.streams ? std::vector<uint32_t>{} : found->second.streams->streams();
 }
 
+void Endpoint::end_served_rail(uint64_t link, uint32_t rail) {
+    std::lock_guard lock(mutex_);
+    auto found = peers_.find(link);
+    if (found != peers_.end() && found->second.streams) found->second.streams->hang_up(rail);
+}
+
 std::shared_ptr<VerbsLink> Endpoint::connect_verbs() {
     auto link = std::make_shared<VerbsLink>(context_);
     track(link);

@@ -46,6 +46,7 @@ public:
                          uint32_t slots, KeyPolicy policy);
     // Returns the IDs of the link's active rails. The result is empty once its link_ended event has been delivered.
     std::vector<uint32_t> served_rails(uint64_t link);
+    void end_served_rail(uint64_t link, uint32_t rail);
     std::shared_ptr<VerbsLink> connect_verbs();
 #endif
     void drop(uint64_t link);

@@ -15,6 +15,7 @@ if TYPE_CHECKING:
         VerbsLink,
         connect_pair,
         connect_verbs,
+        end_served_rail,
         post_writes,
         register_iova,
         serve_verbs,
@@ -27,6 +28,7 @@ else:
             VerbsLink,
             connect_pair,
             connect_verbs,
+            end_served_rail,
             post_writes,
             register_iova,
             serve_verbs,
@@ -35,11 +37,13 @@ else:
         )
     except ImportError:  # The core is missing or was built without the libibverbs headers.
         VerbsLink = connect_pair = connect_verbs = post_writes = register_iova = serve_verbs = served_rails = try_pair = None
+        end_served_rail = None
 
 __all__ = [
     "VerbsLink",
     "connect_pair",
     "connect_verbs",
+    "end_served_rail",
     "post_writes",
     "register_iova",
     "require_core",

@@ -13,7 +13,7 @@ namespace {
 // each candidate against attributes that are visible from Python. The objects of kvferry's own binding do expose it.
 template <typename Object, typename Matches>
 Object* unwrap(nb::handle python, Matches matches) {
-    if (nb::hasattr(python, "pointer")) return reinterpret_cast<Object*>(nb::cast<uintptr_t>(python.attr("pointer")));
+    if (nb::hasattr(python, "pointer")) return reinterpret_cast<Object*>(nb::cast<uintptr_t>(python.attr("pointer"), false));
     constexpr size_t kFirst = 5, kLast = 7;
     auto fields = reinterpret_cast<Object* const*>(python.ptr());
     for (size_t i = kFirst; i <= kLast; ++i)
@@ -133,6 +133,7 @@ void bind_verbs(nb::module_& m) {
         .def("set_limits",
              [](const PyVerbsLink& self, uint64_t nbytes, uint32_t chain) { self.rails().set_limits(nbytes, chain); })
         .def("drain_rail", [](const PyVerbsLink& self, uint32_t rail) { self.rails().drain_rail(rail); })
+        .def("fail_rail", [](const PyVerbsLink& self, uint32_t rail) { self.rails().fail_rail(rail); })
         .def_prop_ro("rails", [](const PyVerbsLink& self) { return self.rails().rails(); });
     m.def(
         "connect_verbs", [](PyEndpoint& self) { return PyVerbsLink{{self.endpoint.connect_verbs()}}; }, nb::keep_alive<0, 1>(),
@@ -177,6 +178,7 @@ void bind_verbs(nb::module_& m) {
         "pair"_a, "seconds"_a, "page"_a, "place"_a);
     m.def(
         "served_rails", [](PyEndpoint& self, uint64_t link) { return self.endpoint.served_rails(link); }, "endpoint"_a, "link"_a);
+    m.def("end_served_rail", [](PyEndpoint& self, uint64_t link, uint32_t rail) { self.endpoint.end_served_rail(link, rail); });
     m.def(
         "post_writes",
         [](uint64_t memory, nb::handle key, nb::handle ranges, uint32_t elements, Words local, Words remote, Words lengths,

@@ -21,6 +21,12 @@ std::vector<uint32_t> StreamTarget::streams() {
     return numbers;
 }
 
+void StreamTarget::hang_up(uint32_t number) {
+    std::lock_guard lock(mutex_);
+    for (auto& stream : streams_)
+        if (stream->number == number) shutdown(stream->sock.get(), SHUT_RDWR);
+}
+
 uint32_t StreamTarget::start(std::shared_ptr<Stream> stream) {
     uint32_t number;
     {

@@ -21,6 +21,8 @@ public:
     double check_timeouts(double time);
     // Returns the IDs of the active streams.
     std::vector<uint32_t> streams();
+    // Ends one stream as if its connection had failed.
+    void hang_up(uint32_t number);
 
     const std::shared_ptr<TargetLink> link;
 

@@ -3,6 +3,7 @@
 
 #include <dlfcn.h>
 #include <fcntl.h>
+#include <poll.h>
 
 #include <algorithm>
 #include <stdexcept>
@@ -133,9 +134,12 @@ ibv_wc_status VerbsQueue::probe(double seconds, ibv_sge page, uint64_t address, 
     request.wr.rdma.rkey = key;
     if (int error = post(&request)) throw std::system_error(error, std::generic_category(), "ibv_post_send");
     ibv_wc completion;
-    for (double until = now() + seconds; now() < until;) {
+    for (double start = now();;) {
+        double elapsed = now() - start;
         if (poll_send(&completion, 1) == 1) return completion.status;
-        timespec delay = to_timespec(20e-6);
+        if (elapsed >= seconds) break;
+        // Many probes of dead routes can wait at once, so they poll less and less often.
+        timespec delay = to_timespec(std::max(20e-6, std::min(elapsed / 2, seconds - elapsed)));
         nanosleep(&delay, nullptr);
     }
     throw std::system_error(ETIMEDOUT, std::generic_category(), "RDMA probe write");
@@ -146,16 +150,27 @@ void VerbsQueue::arm(bool is_solicited_only) {
     ibv_req_notify_cq(qp_->recv_cq, is_solicited_only);
 }
 
-void VerbsQueue::clear_channel() {
+bool VerbsQueue::clear_channel() {
     ibv_cq* queue;
     void* context;
-    while (library(qp_).get_cq_event(qp_->send_cq->channel, &queue, &context) == 0) library(qp_).ack_cq_events(queue, 1);
+    bool any = false;
+    while (library(qp_).get_cq_event(qp_->send_cq->channel, &queue, &context) == 0) {
+        library(qp_).ack_cq_events(queue, 1);
+        any = true;
+    }
+    return any;
 }
 
-void VerbsQueue::fail() {
+bool VerbsQueue::fail() {
     ibv_qp_attr state{};
     state.qp_state = IBV_QPS_ERR;
-    library(qp_).modify_qp(qp_, &state, IBV_QP_STATE);
+    return library(qp_).modify_qp(qp_, &state, IBV_QP_STATE) == 0;
+}
+
+bool VerbsQueue::is_destroyed() const {
+    if (NoopPair::find_library(qp_)) return false;
+    pollfd watched{channel(), 0, 0};
+    return poll(&watched, 1, 0) == 1 && watched.revents & (POLLERR | POLLHUP);
 }
 
 }  // namespace kvferry

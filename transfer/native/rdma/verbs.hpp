@@ -98,10 +98,16 @@ public:
     ibv_wc_status probe(double seconds, ibv_sge page, uint64_t address, uint32_t key);
     // With `is_solicited_only`, a receive counts only if it failed or its sender set IBV_SEND_SOLICITED.
     void arm(bool is_solicited_only = false);
-    void clear_channel();
+    // Consumes the channel's events, and returns whether there were any.
+    bool clear_channel();
     // Moves the queue pair to the error state. Once the flush completions are polled, no peer request can execute any
-    // more.
-    void fail();
+    // more. Returns false if the kernel refuses, as it does while it removes the device. The queue pair may then keep
+    // working until is_destroyed().
+    bool fail();
+    // Returns whether the kernel has destroyed the queue pair along with its device, which produces no completions.
+    // It destroys objects from the newest to the oldest, and a destroyed completion channel polls as an error. The
+    // channel is older than its queue pair.
+    bool is_destroyed() const;
 
 private:
     ibv_qp* qp_;

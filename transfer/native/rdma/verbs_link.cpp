@@ -100,6 +100,12 @@ void VerbsLink::drain_rail(uint32_t number) {
     notify();
 }
 
+void VerbsLink::fail_rail(uint32_t number) {
+    std::lock_guard lock(mutex_);
+    for (auto& rail : rails_)
+        if (rail->number == number) fail(*rail);
+}
+
 Status VerbsLink::submit(const Request& request, std::vector<Extent> extents) {
     if (ended_) return Status::peer_lost;
     std::shared_ptr<Batch> batch;
@@ -315,6 +321,7 @@ bool VerbsLink::begin_wait(Waiter& waiter) {
     for (auto& rail : rails_) {
         waiter.wake_at(rail->abort_deadline);
         waiter.watch(rail->queue.channel(), POLLIN);
+        if (rail->failing) continue;  // Its socket is no longer read.
         waiter.watch(rail->sock.get(), static_cast<short>(POLLIN | (rail->control.has_unsent() ? POLLOUT : 0)));
     }
     return true;
@@ -322,8 +329,10 @@ bool VerbsLink::begin_wait(Waiter& waiter) {
 
 void VerbsLink::end_wait(const Waiter& waiter) {
     std::lock_guard lock(mutex_);
-    for (auto& rail : rails_)
-        if (!done_ && waiter.has_fired(rail->queue.channel())) rail->queue.clear_channel();
+    for (auto& rail : rails_) {
+        if (done_ || !waiter.has_fired(rail->queue.channel())) continue;
+        if (!rail->queue.clear_channel() && rail->queue.is_destroyed()) fail(*rail);
+    }
 }
 
 // Processes control messages and completions, then posts more slices. Returns whether anything was received.
@@ -341,7 +350,7 @@ bool VerbsLink::progress() {
             if (time >= rail.abort_deadline) rail.abort_deadline = INFINITY, fail(rail);
         }
         if (rail.draining && !rail.requests) fail(rail);
-        if (rail.flushed) retire(i);
+        if (rail.flushed || (rail.failing && rail.queue.is_destroyed())) retire(i);
         else ++i;
     }
     submit_slices();
@@ -447,7 +456,7 @@ bool VerbsLink::poll_completions(Rail& rail) {
 void VerbsLink::fail(Rail& rail) {
     if (rail.failing) return;
     rail.failing = true;
-    rail.queue.fail();
+    if (!rail.queue.fail()) return notify();  // The NIC may read the slices until the queue pair is destroyed.
     ibv_send_wr marker{};
     marker.wr_id = kMarker;
     marker.opcode = IBV_WR_RDMA_WRITE;
@@ -490,6 +499,10 @@ void VerbsLink::end() {
         progress();
         timespec delay = to_timespec(20e-6);
         if (rails()) nanosleep(&delay, nullptr);
+    }
+    {
+        std::lock_guard lock(mutex_);
+        while (!rails_.empty()) retire(0);  // The owner destroys the queue pairs that could not be flushed.
     }
     batches_.fail_all(malformed_ ? Status::malformed : Status::peer_lost, now());
     done_ = true;

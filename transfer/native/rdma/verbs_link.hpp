@@ -32,6 +32,8 @@ public:
     void set_limits(uint64_t max_bytes, uint32_t max_chain);
     // Stops assigning slices to a rail, and retires it once those in flight have completed.
     void drain_rail(uint32_t number);
+    // Flushes a rail now, and moves its slices to the others.
+    void fail_rail(uint32_t number);
     struct RetiredRail {
         uint32_t number;
         ibv_wc_status reason;  // Status of the first failed request, or IBV_WC_SUCCESS.

@@ -9,6 +9,11 @@ namespace {
 
 // Timeout for binds, invalidations and flushes, which are local to the NIC and do not depend on the peer.
 constexpr double kLocalSeconds = 5;
+// A local request that takes longer than this may be on a device that has been removed.
+constexpr double kPromptSeconds = 5e-3;
+constexpr double kFlushCheckSeconds = 0.01;
+// The kernel removes a device from one process after another, and unpins their memory as it goes.
+constexpr double kRemovalSeconds = 120;
 // With region keys: how long an initiator may take to release a closed window, and how often an idle rail checks that.
 constexpr double kReleaseSeconds = 2;
 constexpr double kReleaseCheckSeconds = 0.05;
@@ -28,8 +33,11 @@ bool post_and_wait(VerbsQueue& queue, Chain& chain) {
     chain.last().send_flags = IBV_SEND_SIGNALED;
     if (queue.post(chain.linked())) return false;
     ibv_wc seen;
-    for (double until = now() + kLocalSeconds; now() < until; sched_yield())
+    for (double start = now(), elapsed = 0; elapsed < kLocalSeconds; sched_yield()) {
+        elapsed = now() - start;
         if (int count = queue.poll_send(&seen, 1)) return count == 1 && seen.status == IBV_WC_SUCCESS;
+        if (elapsed > kPromptSeconds && queue.is_destroyed()) break;
+    }
     return false;
 }
 
@@ -70,11 +78,9 @@ bool VerbsTarget::post_receive(Rail& rail) {
 Next VerbsTarget::serve(Stream& stream, Waiter& waiter) {
     Rail& rail = static_cast<Rail&>(stream);
     if (std::exchange(rail.is_waiting, false)) rail.spinner.record_sleep();
-    if (waiter.has_fired(rail.queue.channel())) rail.queue.clear_channel();
-    if (rail.done || link->ended()) {
-        quiesce(rail);
-        return Next::done;
-    }
+    if (waiter.has_fired(rail.queue.channel()) && !rail.queue.clear_channel() && rail.queue.is_destroyed())
+        rail.end(Status::peer_lost, "the RDMA device was removed");
+    if (rail.done || link->ended()) return quiesce(rail, waiter);
     rail.notifier.flush_if_due();
     if (rail.policy.region_keys && fence_closed_windows(rail)) waiter.wake_at(now() + kReleaseCheckSeconds);
     serve_deferred(rail);
@@ -241,6 +247,7 @@ void VerbsTarget::handle_scope(Rail& rail, const Command& command) {
         kind = ReplyKind::landed;
         status = Status::ok;
     } else link->context->refused.add(status);
+    if (rail.done) return;  // An error would fail the transfer. Without a reply, it moves to another rail.
     Reply reply{kMagic,        kind, static_cast<uint8_t>(status),       0, command.window,
                 command.epoch, 0,    ranges.size() * sizeof(RemoteRange)};
     if (!rail.control.enqueue(reply, ranges.data()) || !rail.control.flush())
@@ -338,25 +345,44 @@ void VerbsTarget::Rail::revoke(uint64_t window, uint32_t epoch) {
     held.erase(found);
 }
 
-// Fails the queue pair and waits for all receives to be flushed, after which no remote write can execute. If the flush
-// times out, the windows never quiesce and their blocks stay in quarantine.
-void VerbsTarget::quiesce(Rail& rail) {
-    rail.queue.fail();
+// Takes the completions of a failed queue pair, and returns whether no remote write can execute any more.
+bool VerbsTarget::poll_flush(Rail& rail) {
+    bool is_destroyed = rail.queue.is_destroyed();  // Checked first, so that no completion can follow those below.
     ibv_wc seen[kCompletions];
-    for (double until = now() + kLocalSeconds; rail.num_posted_receives && now() < until; sched_yield())
-        if (int count = rail.queue.poll_recv(seen, kCompletions); count > 0) {
-            rail.num_posted_receives -= static_cast<uint32_t>(count);
-            // The NIC has acknowledged these writes, so the initiator will not repeat them on another rail.
-            for (int i = 0; i < count && rail.status != Status::malformed; ++i) take_command(rail, seen[i]);
-        }
+    while (rail.num_posted_receives) {
+        int count = rail.queue.poll_recv(seen, kCompletions);
+        if (count <= 0) return is_destroyed;
+        rail.num_posted_receives -= static_cast<uint32_t>(count);
+        // The NIC has acknowledged these writes, so the initiator will not repeat them on another rail.
+        for (int i = 0; i < count && rail.status != Status::malformed; ++i) take_command(rail, seen[i]);
+    }
+    return true;
+}
+
+// Fails the queue pair, and releases its windows once it has been flushed or destroyed. A hung device can take any time
+// to be reset. Only a link that is being closed stops waiting, and the windows' blocks then stay in quarantine.
+Next VerbsTarget::quiesce(Rail& rail, Waiter& waiter) {
+    if (rail.flush_deadline == INFINITY) {
+        rail.flush_deadline = now() + (rail.queue.fail() ? kLocalSeconds : kRemovalSeconds);
+        for (double until = now() + kPromptSeconds; !poll_flush(rail) && now() < until;) sched_yield();
+    }
+    bool is_quiescent = poll_flush(rail);
+    if (!is_quiescent && !(link->ended() && now() >= rail.flush_deadline)) {
+        link->expect_duplicates();
+        shutdown(rail.sock.get(), SHUT_RDWR);  // The initiator continues on its other rails.
+        rail.notifier.flush();
+        waiter.wake_at(now() + kFlushCheckSeconds);
+        return Next::wait;
+    }
     if (rail.has_seen_end) wake_others(rail);
     std::lock_guard lock(rail.mutex);
     for (auto& [id, held] : rail.held) {
         if (rail.pool) rail.pool->destroy(held.keys), --*num_bindings_;
-        if (!rail.num_posted_receives) link->context->windows.end_write(held.window);
+        if (is_quiescent) link->context->windows.end_write(held.window);
     }
     rail.held.clear();
     rail.pool.reset();
+    return Next::done;
 }
 
 }  // namespace kvferry

@@ -3,7 +3,7 @@
 //
 // Each rkey belongs to a type 2 memory window. It is bound to a grant's bytes when the initiator requests it, works
 // only on that queue pair, and is invalidated when the grant's window closes. The window has quiesced once the
-// invalidation completes or the queue pair has failed and been flushed.
+// invalidation completes or the queue pair has failed and been flushed, or has been destroyed with its device.
 //
 // With region keys, for dma-bufs and for NICs without memory windows, an rkey cannot be revoked. A closed window has
 // quiesced once the initiator has released it and its earlier writes have arrived. Otherwise the queue pair is failed
@@ -96,6 +96,7 @@ private:
         bool is_bulk = false;
         bool is_waiting = false;
         bool done = false;
+        double flush_deadline = INFINITY;  // Finite once the queue pair has been failed.
     };
 
     Next serve(Stream& stream, Waiter& waiter) override;
@@ -115,7 +116,8 @@ private:
     static bool fence_closed_windows(Rail& rail);
     static ByteRuns choose_ranges(Rail& rail, const Window& window, size_t max_keys);
     static Status bind(Rail& rail, size_t max_keys, Binding& held, std::vector<RemoteRange>& ranges);
-    void quiesce(Rail& rail);
+    Next quiesce(Rail& rail, Waiter& waiter);
+    bool poll_flush(Rail& rail);
 
     std::mutex ending_mutex_;
     std::map<uint64_t, uint64_t> ending_;  // The window of each incomplete batch of which a last slice has arrived.
