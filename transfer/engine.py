@@ -7,7 +7,7 @@ import math
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future, wait
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from operator import itemgetter
 from types import MappingProxyType
@@ -33,7 +33,7 @@ from kvferry.errors import (
     Stage,
     Where,
 )
-from kvferry.handoff import Grant, Ticket
+from kvferry.handoff import DataEndpoint, Grant, Ticket
 from kvferry.keys import NO_NAMESPACE, Namespace
 from kvferry.layout import Layout
 from kvferry.transfer.integrity.checksummer import Checks, begin_checksums
@@ -48,6 +48,7 @@ from kvferry.transfer.send.peer_links import Chance, LinkState, PeerLinks
 from kvferry.transfer.send.rate_limit import RateLimiter
 from kvferry.transfer.setup_threads import OUTBOUND
 from kvferry.transfer.transport import TrafficClass, Transport, TransportLink
+from kvferry.transfer.transports.verbs import RdmaTransport
 from kvferry.types import BlockId, NodeAddress, Path
 
 __all__ = ["Engine"]
@@ -60,10 +61,23 @@ _MIN_CONCLUSIVE_SECONDS = 1.0
 # Each link costs a few descriptors and, with RDMA, about 1 MB of queues.
 _MAX_LINKS = 1024
 _MAX_BYTES_IN_FLIGHT = 64 << 20
-# A link in use that fell back from RDMA to TCP tries RDMA again after about this time, which doubles up to the maximum.
-_FIRST_RETRY_SECONDS = 30.0
-_MAX_RETRY_SECONDS = 600.0
+# How often a link that fell back to TCP asks whether RDMA has a route.
+_ROUTE_CHECK_SECONDS = 1.0
+_ABSENT_CHECK_SECONDS = 5.0
+# The pause after a failed attempt on such a route doubles between these bounds.
+_MIN_RETRY_SECONDS = 1.0
+_MAX_RETRY_SECONDS = 8.0
 _PATH_NAMES = {Path.RDMA: "RDMA", Path.SHM: "shared memory", Path.TCP: "TCP"}
+
+
+@dataclass(slots=True)
+class _Fallback:
+    """A TCP link that is to be replaced with an RDMA link, and the state of its attempts."""
+
+    link: Link
+    endpoint: DataEndpoint
+    pause: float = 0.0
+    retry_at: float = -math.inf
 
 
 class Engine:
@@ -114,8 +128,7 @@ class Engine:
         self._links: dict[NodeAddress, Link] = {}
         self._ended: set[Link] = set()
         self._connecting: dict[NodeAddress, Future[Link | None]] = {}  # A None result tells waiters to try for themselves.
-        self._retries: dict[Link, tuple[float, float]] = {}  # when a link that fell back tries RDMA, and the pause before that
-        self._retrying: Future[None] | None = None
+        self._retrying: dict[Link, Future[None]] = {}  # The attempts to replace TCP links with RDMA.
         self._replaced: set[Link] = set()  # They finish their hand-offs, and close when they have been idle.
         self._closed = False
 
@@ -182,7 +195,7 @@ class Engine:
     ) -> BlockSend | None:
         """Send pages that are all ready, at less cost than :meth:`try_open`. Return None if the caller has to use that."""
         link = self._links.get(ticket.target)
-        if link is None or link.carrier.ended or link in self._retries or timeout_seconds <= 0:
+        if link is None or link.carrier.ended or timeout_seconds <= 0:
             return None
         if self._layout.block_tokens != ticket.layout.block_tokens:
             return None
@@ -209,11 +222,11 @@ class Engine:
         """Fail all hand-offs, close all links and wait for their last turns. The source blocks may be reused afterwards."""
         with self._lock:
             self._closed = True
-            links, retrying = [*self._links.values(), *self._replaced], self._retrying
+            links = [*self._links.values(), *self._replaced]
+            retrying = list(self._retrying.values())
         for link in links:
             link.end(CancelledByCallerError("the sender is shutting down", where=link.where))
-        if retrying is not None and not retrying.cancel():
-            wait((retrying,))
+        wait([attempt for attempt in retrying if not attempt.cancel()])
         with self._lock:
             ended = list(self._ended)
         for link in ended:
@@ -232,8 +245,6 @@ class Engine:
         on_end: OnEnd | None = None,
     ) -> Handoff:
         """Start a hand-off of the source blocks in ``table``. Raises the link's error if it has closed."""
-        if link in self._retries:
-            self._start_retry_if_due(link, ticket)
         layout = self._layout
         if layout.block_tokens != ticket.layout.block_tokens:
             layout = with_token_order(layout, ticket.fingerprint)
@@ -287,7 +298,7 @@ class Engine:
             else:
                 pending.set_exception(error)
             raise
-        registered = self._register_link(link)
+        registered = self._register_link(link, ticket.endpoint)
         pending.set_result(link)
         if not registered:  # close() ran before this link was registered.
             link.end(CancelledByCallerError("the sender is shutting down", where=link.where))
@@ -320,7 +331,7 @@ class Engine:
             CancelledByCallerError("the idle link was evicted to connect to another peer", where=link.where), unless_used=True
         )
 
-    def _register_link(self, link: Link) -> bool:
+    def _register_link(self, link: Link, endpoint: DataEndpoint) -> bool:
         """Register a new link if it is still usable. Return False if the engine was closed in the meantime."""
         with self._lock:
             del self._connecting[link.target]
@@ -331,35 +342,50 @@ class Engine:
                 self._links[link.target] = link
                 failed = self._policy.paths[: self._policy.paths.index(link.path)]
                 if link.path is Path.TCP and Path.RDMA in failed and Path.RDMA in self._transports:
-                    self._schedule_retry(link, _FIRST_RETRY_SECONDS)
+                    link.set_timer(_ROUTE_CHECK_SECONDS, partial(self._check_fallback, _Fallback(link, endpoint)))
             return not self._closed
 
-    def _schedule_retry(self, link: Link, pause: float) -> None:
-        """Set when ``link`` next tries RDMA, with jitter. The caller must hold the lock."""
-        self._retries[link] = self._clock.now() + pause * (0.5 + self._rng.random() / 2), pause
+    def _check_fallback(self, fallback: _Fallback) -> float:
+        """Try RDMA on another thread once it has a route, so that no hand-off waits. Return the time until the next check."""
+        link = fallback.link
+        if self._links.get(link.target) is not link:
+            return math.inf
+        if self._is_absent(Path.RDMA):
+            return _ABSENT_CHECK_SECONDS
+        has_route = True
+        if isinstance(rdma := self._transports[Path.RDMA], RdmaTransport):
+            has_route, why = rdma.find_route(fallback.endpoint, link.target)
+            if why:
+                link.explain_fallback(f"RDMA unavailable: {why}")
+        if has_route and self._clock.now() >= fallback.retry_at:
+            with self._lock:
+                self._retrying = {each: attempt for each, attempt in self._retrying.items() if not attempt.done()}
+                if not self._closed and link not in self._retrying:
+                    retry = partial(self._retry_rdma, fallback)
+                    self._retrying[link] = OUTBOUND.submit(link.target.incarnation, retry, is_urgent=False)
+        return _ROUTE_CHECK_SECONDS
 
-    def _start_retry_if_due(self, link: Link, ticket: Ticket) -> None:
-        """Try RDMA on another thread, for one peer at a time, so that no hand-off waits for it."""
-        with self._lock:
-            due, pause = self._retries.get(link, (math.inf, 0.0))
-            if self._clock.now() < due or self._closed or (self._retrying is not None and not self._retrying.done()):
-                return
-            self._schedule_retry(link, double_delay(pause, _FIRST_RETRY_SECONDS, _MAX_RETRY_SECONDS))
-            self._retrying = OUTBOUND.submit(link.target.incarnation, partial(self._retry_rdma, link, ticket), is_urgent=False)
+    def _is_absent(self, path: Path) -> bool:
+        transport = self._transports[path]
+        return isinstance(transport, RdmaTransport) and transport.is_absent
 
-    def _retry_rdma(self, fallback: Link, ticket: Ticket) -> None:
+    def _retry_rdma(self, fallback: _Fallback) -> None:
         """Give the hand-offs that start from now on an RDMA link, if the peer can be reached that way."""
+        target = fallback.link.target
         try:
-            conn = self._transports[Path.RDMA].connect(ticket.endpoint, ticket.target, _CONNECT_SECONDS / 2)
+            conn = self._transports[Path.RDMA].connect(fallback.endpoint, target, _CONNECT_SECONDS)
         except (KvferryError, OSError) as error:
-            log.debug("peer still unreachable over RDMA %s", shown(peer=ticket.target, error=error))
+            log.debug("peer still unreachable over RDMA %s", shown(peer=target, error=error))
+            why = (error.why or error.what) if isinstance(error, KvferryError) else error
+            fallback.link.explain_fallback(f"RDMA unavailable: {why}")
+            fallback.pause = double_delay(fallback.pause, _MIN_RETRY_SECONDS, _MAX_RETRY_SECONDS)
+            fallback.retry_at = self._clock.now() + fallback.pause * (0.5 + self._rng.random() / 2)
             return
-        link = self._start_link(ticket.target, Path.RDMA, conn, "")
+        link = self._start_link(target, Path.RDMA, conn, "")
         with self._lock:
-            if not (self._closed or link.ended) and self._links.get(link.target) is fallback:
-                self._links[link.target] = link
-                self._replaced.add(fallback)
-                del self._retries[fallback]
+            if not (self._closed or link.ended) and self._links.get(target) is fallback.link:
+                self._links[target] = link
+                self._replaced.add(fallback.link)
                 return
         link.end(CancelledByCallerError("the link is no longer needed", where=link.where))
 
@@ -392,6 +418,7 @@ class Engine:
                 why="the peer is on another machine",
                 hint="Allow TCP with --path=auto.",
             )
+        paths = [path for path in paths if path is self._policy.paths[0] or not self._is_absent(path)] or paths
         deadline = self._clock.now() + seconds
         failures: list[str] = []
         for path, next_path in zip(paths, [*paths[1:], None], strict=True):
@@ -418,7 +445,6 @@ class Engine:
             if self._links.get(link.target) is link:
                 del self._links[link.target]
                 self._peers.ended(link.target)
-            self._retries.pop(link, None)
             self._replaced.discard(link)
             self._ended = {other for other in self._ended if other.is_alive} | {link}
 

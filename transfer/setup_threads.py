@@ -115,6 +115,8 @@ OUTBOUND = _SetUpThreads("kvferry-connect", 8)
 """For connecting to peers."""
 INBOUND = _SetUpThreads("kvferry-handshake", 4)
 """For accepted connections. They have threads of their own, because two sidecars may connect to each other at once."""
+SURVEYS = _SetUpThreads("kvferry-survey", 16)
+"""For testing RDMA routes, which takes seconds and must not delay connections."""
 
 
 class PeerExecutor(Executor):

@@ -412,8 +412,9 @@ class Sidecar:
     def _annotate_primary(self, info: NodeInfo) -> NodeInfo:
         """Announce the rack, and the engine if its rank 0 is attached here and the operator gave its role or URL."""
         config, rank, worker = self._config, self._first_rank, self._pools[_PRIMARY].node.worker_or_none
-        has_ports = all(memory.ports for memory in self._links.memories)
-        info = replace(info, rack=config.rack, rdma_error=self._fallbacks.explain(has_ports=has_ports))
+        causes = [memory.adapters.explain() for memory in self._links.memories if not memory.ports]
+        rdma_error = self._fallbacks.explain(has_ports=not causes, cause=max(causes, default=""))
+        info = replace(info, rack=config.rack, rdma_error=rdma_error)
         if not (rank and worker and worker.gives_blocks):
             return info
         info = replace(info, store_error=rank.store_obstacle if config.store_bytes else "")

@@ -45,15 +45,13 @@ from kvferry.launch.cluster import free_port
 from kvferry.layout import CROSS_LAYER, NHD, DType, Layout
 from kvferry.transfer import native
 from kvferry.transfer.native.verbs import require_core
-from kvferry.transfer.regions import Bytes
 from kvferry.transfer.send.link import Handoff
 from kvferry.transfer.send.session import FRAME_BYTES, MAX_WAITING_FRAMES
 from kvferry.transfer.transports.reconnecting_link import RESUME_SECONDS
 from kvferry.transfer.transports.tcp import TcpOptions
+from kvferry.transfer.verbs.adapters import Adapters
 from kvferry.transfer.verbs.connection import QueueAddress
 from kvferry.transfer.verbs.device import IPAddress, Port
-from kvferry.transfer.verbs.port_uses import PortUses
-from kvferry.transfer.verbs.steering import Steering
 from kvferry.types import BlockId, Epoch, Path
 from tests.conformance.cut_proxy import CutProxy
 from tests.conformance.devices import ADDRESS, RDMA
@@ -866,18 +864,12 @@ def test_behind_a_sockets_name_may_be_another_daemon(rig: Rig, tmp_path: FilePat
         other.close()
 
 
-class FullAdapters:
+class FullAdapters(Adapters):
     """RDMA devices without room for one more queue pair."""
 
     def __init__(self, ports: Sequence[Port]) -> None:
-        self.uses = PortUses(())
-        self.steering = Steering()
-
-    def __len__(self) -> int:
-        return 1
-
-    def register(self, region: int, memory: Bytes, *, readable: bool) -> None:
-        pass
+        super().__init__(())
+        self.ports = (None,)
 
     def toward(self, peer: IPAddress, *_: object) -> AbstractContextManager[Any]:
         raise MemoryUnavailableError("mlx5_0/1 has no queue pair for us", why="the device has no more room")

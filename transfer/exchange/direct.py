@@ -10,13 +10,14 @@ from kvferry.errors import (
     KvferryError,
     LayoutMismatchError,
     PeerUnavailableError,
+    Stage,
     StaleGrantError,
 )
 from kvferry.handoff import Ticket
 from kvferry.layout import Layout
 from kvferry.transfer.exchange import messages as m
 from kvferry.transfer.exchange.reading import WHERE
-from kvferry.types import DevicePath
+from kvferry.types import DevicePath, Path
 
 __all__ = ["find_obstacle", "is_path_failure", "make_path_error", "make_pattern_offer", "read_layout"]
 
@@ -62,6 +63,14 @@ def make_pattern_offer(
 def is_path_failure(error: KvferryError) -> bool:
     """Return whether another path could succeed where a direct transfer has failed with ``error``."""
     return not isinstance(error, CancelledByCallerError | StaleGrantError | FingerprintMismatchError | LayoutMismatchError)
+
+
+UNREACHABLE_SECONDS = 10.0
+"""The longest that a direct path is avoided because RDMA could not connect. A retry fails at once while there is no route."""
+
+
+def is_rdma_unreachable(error: KvferryError) -> bool:
+    return error.where.stage is Stage.CONNECT and error.where.path is Path.RDMA
 
 
 def make_path_error(path: DevicePath, why: str) -> KvferryError:

@@ -29,7 +29,14 @@ from kvferry.handoff import Grant, HandoffReport, Ticket
 from kvferry.layout import Layout
 from kvferry.transfer.exchange import messages as m
 from kvferry.transfer.exchange.actions import AwaitStart, Decline, Finish, Notify, Renew, Send, Wait, Watch
-from kvferry.transfer.exchange.direct import find_obstacle, is_path_failure, make_path_error, make_pattern_offer
+from kvferry.transfer.exchange.direct import (
+    UNREACHABLE_SECONDS,
+    find_obstacle,
+    is_path_failure,
+    is_rdma_unreachable,
+    make_path_error,
+    make_pattern_offer,
+)
 from kvferry.transfer.exchange.kinds import POLICIES, Policy, make_receiver_error
 from kvferry.transfer.exchange.messages import Answer, Kind, PageState, Request
 from kvferry.transfer.exchange.names import Names
@@ -606,7 +613,8 @@ class OfferTable:
             and send.source is PageState.ON_DEVICE
             and not (is_direct or isinstance(error, CancelledByCallerError | StaleGrantError))
         ):
-            self._device_failures[ticket.target] = self._now + _DEVICE_BACKOFF_SECONDS, error.why or error.what
+            backoff = UNREACHABLE_SECONDS if is_rdma_unreachable(error) else _DEVICE_BACKOFF_SECONDS
+            self._device_failures[ticket.target] = self._now + backoff, error.why or error.what
         else:
             if isinstance(error, StaleGrantError):  # The receiver's abort has overtaken its message.
                 offer.is_aborted, error = True, offer.policy.explain_stale_grant(offer.terms.name, error)

@@ -9,8 +9,11 @@ a body. Integers are little-endian. The handshake is::
 
 With mTLS, the initiator first sends STARTTLS, and both ends complete the exchange in ``authentication.py`` before HELLO.
 
-After WELCOME, the native endpoints take over the connection and use their own framing. Three more frame types are sent as
-payloads of native control messages (*notes*)::
+A HELLO with ``survey`` opens no link. The target connects a queue pair for each route in it, and keeps them until the initiator,
+which tests them, closes the connection.
+
+After any other WELCOME, the native endpoints take over the connection and use their own framing. Three more frame types are
+sent as payloads of native control messages (*notes*)::
 
     FAIL          grant, epoch, error           →   the initiator aborts its writes to the grant
     CHECKSUMS     grant, epoch, values          →   checksums of the grant's next checked blocks
@@ -39,7 +42,7 @@ from kvferry.keys import Fingerprint
 from kvferry.layout import Layout
 from kvferry.transfer.integrity.checksums import MAX_CHECKSUMS, PlacedChecksums
 from kvferry.transfer.protocol import json_values as checked
-from kvferry.transfer.verbs.address import QueueAddress
+from kvferry.transfer.verbs.address import MAX_ADDRESSES, MAX_TRIALS, PortAddress, PortGid, QueueAddress
 from kvferry.types import Epoch, GrantId, Incarnation, NodeAddress, NodeId, Path
 
 __all__ = [
@@ -77,6 +80,7 @@ _SCOPE = struct.Struct("<QI")  # grant, epoch
 _BLOCK = struct.Struct("<Q")
 _MAX_JSON_BYTES = 64 << 10
 _MAX_TEXT = 1024  # Characters per error field. All fields together fit in _MAX_JSON_BYTES, even when escaped.
+_MAX_TRIAL_TEXT = 160
 _MAX_SLOTS = 1 << 16
 _DEVICE = ".device"
 _LINK_ID = re.compile(r"[0-9a-f]{16}")
@@ -143,6 +147,23 @@ class RailInfo:
 
 
 @dataclass(frozen=True, slots=True)
+class TrialRequest:
+    """One route of a survey: the initiator's queue pair, and the address at which the target is to connect to it."""
+
+    queue: QueueAddress
+    destination: PortGid
+
+
+@dataclass(frozen=True, slots=True)
+class TrialTarget:
+    """The target's queue pair for one route of a survey, and the address and rkey of a page to write."""
+
+    queue: QueueAddress
+    address: int
+    key: int
+
+
+@dataclass(frozen=True, slots=True)
 class Hello:
     """The handshake request, which is the initiator's first frame.
 
@@ -155,6 +176,7 @@ class Hello:
         queue: The queue pair to connect to, for ``Path.RDMA``.
         checksums: Whether the initiator sends CHECKSUMS frames. Older versions do not.
         target: The result of :func:`name_target`, for a port that several pools share. Older versions send none.
+        survey: Instead of ``queue``, the routes to test. With none, it only asks for the target's addresses.
     """
 
     identity: Identity
@@ -165,6 +187,7 @@ class Hello:
     queue: QueueAddress | None = None
     checksums: bool = True
     target: str = ""
+    survey: tuple[TrialRequest, ...] | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -175,12 +198,18 @@ class Welcome:
         regions: The target's regions, indexed by region ID. With ``Path.SHM``, descriptors of readable regions are attached.
         rail: The target's end of the rail, for ``Path.RDMA``.
         checksums_at: Whether the target accepts CHECKSUMS_AT frames. Older versions do not.
+        addresses: For ``Path.RDMA``, where the target accepts rails. It is None from a version that has no surveys.
+        survey: For the first routes of a survey, the target's end or why it could not connect.
+        port_problem: In response to a survey, why some of the target's ports are not in use.
     """
 
     identity: Identity
     regions: tuple[RegionInfo, ...]
     rail: RailInfo | None = None
     checksums_at: bool = False
+    addresses: tuple[PortAddress, ...] | None = None
+    survey: tuple[TrialTarget | str, ...] = ()
+    port_problem: str = ""
 
 
 @dataclass(frozen=True, slots=True)
@@ -326,11 +355,17 @@ def _encode_body(frame: Frame) -> tuple[_FrameType, bytes]:
                 request["target"] = target
             if queue is not None:
                 request["queue"] = asdict(queue)
+            if frame.survey is not None:
+                request["survey"] = [[_trial_queue_fields(each.queue), each.destination] for each in frame.survey]
             return _FrameType.HELLO, checked.dump({**_identity_fields(identity), **request})
         case Welcome(identity, regions, rail, checksums_at):
             response: dict[str, Any] = {"regions": _region_fields(regions), "checksums_at": checksums_at}
             if rail is not None:
                 response["rail"] = asdict(rail)
+            if frame.addresses is not None:
+                response["addresses"] = frame.addresses
+                response["survey"] = [_trial_target_fields(each) for each in frame.survey]
+                response["port_problem"] = frame.port_problem[:_MAX_TEXT]
             return _FrameType.WELCOME, checked.dump({**_identity_fields(identity), **response})
         case Refuse(identity, error):
             return _FrameType.REFUSE, checked.dump({**_identity_fields(identity), "error": error_fields(error)})
@@ -376,15 +411,69 @@ def _read_hello(body: bytes) -> Hello:
     regions, checksums = _read_regions(fields["regions"]), checked.flag(fields.get("checksums", False))
     if not isinstance(target := fields.get("target", ""), str):
         raise ValueError("the target must be a node name")
-    return Hello(_read_identity(fields), Path(fields["path"]), link, stream, regions, queue, checksums, target)
+    survey = _read_list(fields["survey"], MAX_TRIALS, _read_trial_request) if "survey" in fields else None
+    return Hello(_read_identity(fields), Path(fields["path"]), link, stream, regions, queue, checksums, target, survey)
 
 
 def _read_welcome(body: bytes) -> Welcome:
     fields = checked.load(body)
     rail = _read_rail(fields["rail"]) if "rail" in fields else None
     return Welcome(
-        _read_identity(fields), _read_regions(fields["regions"]), rail, checked.flag(fields.get("checksums_at", False))
+        _read_identity(fields),
+        _read_regions(fields["regions"]),
+        rail,
+        checked.flag(fields.get("checksums_at", False)),
+        _read_list(fields["addresses"], MAX_ADDRESSES, _read_port_address) if "addresses" in fields else None,
+        _read_list(fields.get("survey", []), MAX_TRIALS, _read_trial_target),
+        _read_cause(fields.get("port_problem", "")),
     )
+
+
+def _trial_queue_fields(queue: QueueAddress) -> dict[str, Any]:
+    """Return only the required fields, so that a full survey fits in a frame."""
+    return {name: getattr(queue, name) for name in ("gid", *_QUEUE_LIMITS)}
+
+
+def _trial_target_fields(target: TrialTarget | str) -> Any:
+    if isinstance(target, str):
+        return target[:_MAX_TRIAL_TEXT]
+    return [_trial_queue_fields(target.queue), [target.address, target.key]]
+
+
+def _read_list(value: Any, max_length: int, read: Callable[[Any], T]) -> tuple[T, ...]:
+    if not isinstance(value, list | tuple) or len(value) > max_length:
+        raise ValueError(f"expected a list of at most {max_length} entries")
+    return tuple(map(read, value))
+
+
+def _read_port_gid(value: Any) -> PortGid:
+    port, gid = value
+    if not _GID.fullmatch(checked.name(gid)):
+        raise ValueError("a GID must be eight groups of four hex digits")
+    return PortGid(checked.name(port), gid)
+
+
+def _read_port_address(value: Any) -> PortAddress:
+    *key, is_infiniband, mtu = value
+    return PortAddress(*_read_port_gid(key), checked.flag(is_infiniband), checked.number(mtu, 1 << 16))
+
+
+def _read_trial_request(value: Any) -> TrialRequest:
+    queue, destination = value
+    return TrialRequest(read_queue(queue), _read_port_gid(destination))
+
+
+def _read_trial_target(value: Any) -> TrialTarget | str:
+    if isinstance(value, str):
+        return _read_cause(value)
+    queue, page = value
+    return TrialTarget(read_queue(queue), *checked.numbers(page, 2))
+
+
+def _read_cause(value: Any) -> str:
+    if not isinstance(value, str) or len(value) > _MAX_TEXT:
+        raise ValueError(f"a cause must be a string of at most {_MAX_TEXT} characters")
+    return value.encode(errors="replace").decode()
 
 
 _READERS: dict[_FrameType, Callable[[bytes], Frame]] = {
@@ -451,6 +540,7 @@ def read_queue(value: Any) -> QueueAddress:
         num_link_failures=checked.number(fields.get("num_link_failures", 0), 1 << 16),
         is_only_layer=checked.flag(fields.get("is_only_layer", False)),
         keeps_rail=checked.flag(fields.get("keeps_rail", False)),
+        excluded=_read_list(fields.get("excluded", []), MAX_ADDRESSES, _read_port_gid),
     )
 
 

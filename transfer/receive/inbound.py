@@ -30,7 +30,7 @@ from kvferry.errors import (
 )
 from kvferry.layout import Layout
 from kvferry.node import Refusal
-from kvferry.transfer.native.verbs import serve_verbs, served_rails
+from kvferry.transfer.native.verbs import end_served_rail, serve_verbs, served_rails
 from kvferry.transfer.plan import require_compatible, require_same_fingerprint
 from kvferry.transfer.protocol.authentication import MIXED_HINT, authenticate_client_in_steps
 from kvferry.transfer.protocol.sockets import (
@@ -46,10 +46,12 @@ from kvferry.transfer.protocol.sockets import (
 )
 from kvferry.transfer.protocol.steps import Steps, Wait, run_blocking, wait_for_frame
 from kvferry.transfer.protocol.wire import MAX_REGIONS, Hello, Identity, RailInfo, Refuse, StartTls, Welcome, encode
+from kvferry.transfer.receive.surveys import serve_survey
 from kvferry.transfer.regions import Memory, Regions, peer_memories
 from kvferry.transfer.transports.shm import peer_process
 from kvferry.transfer.verbs.connection import QueueAddress
 from kvferry.transfer.verbs.served import ServedRail
+from kvferry.transfer.verbs.way import list_rails_to_end
 from kvferry.types import Path, Verify
 
 __all__ = ["InboundHandshake", "Peer", "Peers"]
@@ -85,6 +87,7 @@ class Peers:
         self._links: dict[str, int] = {}  # token -> link ID, for multi-stream links
         self._rails: dict[int, dict[int, ServedRail]] = {}  # link ID -> rail number -> rail
         self._ended_early: set[int] = set()  # links that ended before their peer was recorded
+        self._adapters.subscribe(self)
 
     def __len__(self) -> int:
         with self._lock:
@@ -138,11 +141,23 @@ class Peers:
             return link
 
         try:
+            info = rail.info()  # Once the rail is served, another thread may close it.
             self._serve(peer, stream, serve)
         except BaseException:
             rail.close()
             raise
-        return rail.info()
+        return info
+
+    def review_rails(self) -> None:
+        """End the rails that a change of the host has broken, so that their peers move at once. Close the ended ones."""
+        ended = []
+        with self._lock:
+            for link, rails in self._rails.items():
+                ended += self._pop_rails(link, served_rails(self._endpoint, link))
+                for number in list_rails_to_end({number: rail.check() for number, rail in rails.items()}):
+                    end_served_rail(self._endpoint, link, number)
+        for rail in ended:
+            rail.close()
 
     def _close_failed_rails(self, token: str) -> None:
         """Close a link's failed rails to free device resources for their replacements."""
@@ -290,9 +305,15 @@ class InboundHandshake:
                 raise ProtocolError("the first frame on a data connection must be HELLO", where=self._where())
             self._peer_name = str(frame.identity.address)
             self._validate_hello(frame, fds)
+            if frame.survey is not None:
+                serve_survey(self._sock, self._identity, self._regions.adapters, frame.survey)
+                return
             rail = self._serve(frame, fds)
             self._is_served = True
-            welcome = encode(Welcome(self._identity, self._regions.told(self._path), rail, checksums_at=True))
+            addresses = self._regions.adapters.list_addresses() if rail else None
+            welcome = encode(
+                Welcome(self._identity, self._regions.told(self._path), rail, checksums_at=True, addresses=addresses)
+            )
         finally:
             close_all(fds)
         # The peer sends nothing until it reads WELCOME, so the native endpoint is not writing to the socket yet.
@@ -301,7 +322,8 @@ class InboundHandshake:
 
     def _validate_hello(self, hello: Hello, fds: list[int]) -> None:
         path_matches = hello.path in ((Path.SHM,) if self._path is Path.SHM else (Path.TCP, Path.RDMA))
-        if not path_matches or bool(fds) != (self._path is Path.SHM) or (hello.queue is not None) != (hello.path is Path.RDMA):
+        num_rdma_parts = (hello.queue is not None) + (hello.survey is not None)
+        if not path_matches or bool(fds) != (self._path is Path.SHM) or num_rdma_parts != int(hello.path is Path.RDMA):
             why = f"path {hello.path.value}, {len(fds)} descriptors"
             raise ProtocolError("HELLO is not valid for this socket type", where=self._where(), why=why)
         self._path = hello.path

@@ -100,6 +100,8 @@ class Link:
         self._last_deadline = -math.inf
         self._used_at = clock.now()
         self._error: KvferryError | None = None
+        self._timer: Callable[[], float] = lambda: math.inf
+        self._timer_at = math.inf
         self._polled: threading.Event | None = None  # set after the last turn
 
     @property
@@ -134,6 +136,16 @@ class Link:
         """Wait for a closed link's last turn, if it was started."""
         if self._polled is not None:
             self._polled.wait()
+
+    def set_timer(self, seconds: float, callback: Callable[[], float]) -> None:
+        """Call ``callback`` in a turn after ``seconds``, also on an idle link. It returns the time until its next call."""
+        self._timer = callback
+        self._timer_at = self._clock.now() + seconds
+        self.carrier.wake()
+
+    def explain_fallback(self, reason: str) -> None:
+        """Replace the reason why a faster path is not used."""
+        self._fallback_reason = reason
 
     def mark_used(self) -> None:
         """Restart the idle timeout."""
@@ -316,6 +328,8 @@ class Link:
             self._finish_checksums(handoff)
         if touched and self._handoffs:
             self._resolve_ended(touched)
+        if now >= self._timer_at:
+            self._timer_at = now + self._timer()
         if is_idle:
             self.end(CancelledByCallerError("the link was closed after its idle timeout", where=self.where), unless_used=True)
 
@@ -472,6 +486,7 @@ class Link:
             until = min(
                 now + min(_IDLE_POLL_SECONDS, getattr(self.carrier, "max_poll_interval", math.inf)), self._out.get_retry_time(now)
             )
+            until = min(until, self._timer_at)
             if now < self._last_deadline < until:  # The next hand-off with as short a timeout then needs no wake-up.
                 until = self._last_deadline
             for handoff in self._handoffs:

@@ -42,6 +42,6 @@ def transports(
         Path.SHM: ShmTransport(identity, regions),
         Path.TCP: TcpTransport(identity, regions, tcp, clock),
     }
-    if regions.adapters:
+    if regions.adapters or regions.adapters.is_following:
         available[Path.RDMA] = RdmaTransport(identity, regions, tcp.streams, clock)
     return available

@@ -4,4 +4,6 @@
 and connects queue pairs. ``adapters`` keeps regions registered on every open device, and ``dmabuf_region`` makes one region of
 many dma-bufs. ``registration`` pins memory without the GIL. ``binding`` loads pyverbs or ``libibverbs`` on demand, so this
 package imports on any host, and ``providers`` names a missing driver library. The native core posts the requests that carry KV.
+
+``watcher`` follows the host's ports through ``events``, and ``routes`` finds out which of them reach a peer.
 """

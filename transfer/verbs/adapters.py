@@ -5,9 +5,11 @@ from __future__ import annotations
 import contextlib
 import logging
 import threading
+import weakref
 from collections.abc import Callable, Collection, Iterator, Sequence
-from dataclasses import dataclass
-from typing import Any
+from dataclasses import dataclass, field
+from itertools import chain, zip_longest
+from typing import Protocol
 
 import numpy as np
 import numpy.typing as npt
@@ -17,15 +19,20 @@ from kvferry.config import PathPolicy
 from kvferry.config.rdma_settings import DEFAULT_RDMA, RdmaSettings
 from kvferry.errors import ConfigError, KvferryError
 from kvferry.transfer.native.verbs import require_core
+from kvferry.transfer.verbs.address import MAX_ADDRESSES, PortAddress, PortGid
 from kvferry.transfer.verbs.binding import choose_binding
 from kvferry.transfer.verbs.connection import Adapter, QueueAddress, count_rails, sending_queue
-from kvferry.transfer.verbs.device import Gid, IPAddress, Port, discover, node_of_memory
-from kvferry.transfer.verbs.dmabuf_region import DmaBuf, DmaBufRegion, Piece
+from kvferry.transfer.verbs.device import Gid, IPAddress, LinkLayer, Port, discover, node_of_memory
+from kvferry.transfer.verbs.dmabuf_region import DmaBuf, Piece
 from kvferry.transfer.verbs.faults import translate_errors
-from kvferry.transfer.verbs.gid import find_routes, require_supported
+from kvferry.transfer.verbs.gid import find_routes, rank_gids, require_supported
+from kvferry.transfer.verbs.inventory import Inventory
+from kvferry.transfer.verbs.memories import DeviceMemory, HostMemory
 from kvferry.transfer.verbs.port_uses import PortUses
+from kvferry.transfer.verbs.routes.peers import KnownPeers
 from kvferry.transfer.verbs.selection import choose_inbound, list_expected_ports, select_ports, shuffle_key
 from kvferry.transfer.verbs.steering import Steering
+from kvferry.transfer.verbs.way import Registered, Way
 from kvferry.types import Path
 
 __all__ = ["Adapters", "Registered", "Way", "Ways", "allowed_ports", "find_expected_ports"]
@@ -33,35 +40,6 @@ __all__ = ["Adapters", "Registered", "Way", "Ways", "allowed_ports", "find_expec
 log = logging.getLogger(__name__)
 
 _POOL = 0
-
-
-@dataclass(frozen=True, slots=True)
-class Registered:
-    """A local region's registration on one device.
-
-    Attributes:
-        mr: The pyverbs memory region, or a :class:`DmaBufRegion`.
-        address: Virtual address of the first byte.
-        readable: Whether peers may read the region with RDMA READ.
-    """
-
-    mr: Any
-    address: int
-    readable: bool
-
-
-@dataclass(frozen=True, slots=True)
-class Way:
-    """A route to a peer: the local adapter, the source GID, and the adapter's registrations.
-
-    ``regions`` is indexed by region ID and holds None for a deregistered region. ``is_only_layer`` is whether all open ports
-    have the same link layer.
-    """
-
-    adapter: Adapter
-    gid: Gid
-    regions: list[Registered | None]
-    is_only_layer: bool = False
 
 
 def allowed_ports(policy: PathPolicy, memory: npt.NDArray[np.uint8], settings: RdmaSettings = DEFAULT_RDMA) -> tuple[Port, ...]:
@@ -141,26 +119,56 @@ def _choose_first(ways: Ways) -> tuple[Port, Gid]:
     return ways[0]
 
 
+class _RailOwner(Protocol):
+    def review_rails(self) -> None:
+        """End the rails that can no longer work, and close those that have ended."""
+
+
+@dataclass(eq=False)
+class _Opened:
+    """An adapter with its registrations by region ID, and the number of connections that are being set up on it."""
+
+    adapter: Adapter
+    regions: dict[int, Registered] = field(default_factory=dict)
+    num_users: int = 0
+
+
 class Adapters:
-    """The open adapters of a process, one per port. Thread-safe.
+    """The open adapters of a pool, one per port. Thread-safe.
+
+    They stay as they are unless a ``PortWatcher`` has them follow the host. A port that is down stays open, because registering
+    a pool again takes seconds.
 
     Attributes:
         uses: Per-port counters, which outgoing links update.
         steering: The preferences that links follow. Replace it, before any link connects, to share them.
+        peers: What is known about the routes to other sidecars.
+        ports: The ports that are open and active now.
+        on_change: Called with ``ports`` after they have changed.
+        request_scan: Asks the watcher to look at the host again.
+        is_following: Whether it has a watcher, so that ports can appear later.
     """
 
     def __init__(self, ports: Sequence[Port]) -> None:
         self.uses = PortUses(ports)
         self.steering = Steering()
+        self.peers = KnownPeers()
+        self.ports = tuple(ports)
+        self.on_change: Callable[[Sequence[Port]], None] = lambda _: None
+        self.request_scan: Callable[[], None] = lambda: None
+        self.is_following = False
+        self.is_closed = False
         self._lock = threading.Condition()
-        self._num_connecting = 0
-        self._opened: dict[Port, Adapter] = {}
-        self._refused: set[Port] = set()  # They stay open, but get no more rails.
-        self._regions: dict[int, dict[Port, Registered]] = {}
+        self._changing = threading.Lock()  # Serializes the slow changes of adapters and regions. Taken before _lock.
+        self._opened: list[_Opened] = []
+        self._retired: list[_Opened] = []
+        self._memories: dict[int, HostMemory | DeviceMemory] = {}
         self._numa_node: int | None = None  # The node that holds the KV pool.
+        self._inventory = Inventory(DEFAULT_RDMA)
+        self._owners: weakref.WeakSet[_RailOwner] = weakref.WeakSet()
         try:
             for port in ports:
-                self._opened[port] = Adapter(port)
+                self._opened.append(_Opened(Adapter(port)))
         except BaseException:
             self.close()
             raise
@@ -168,22 +176,12 @@ class Adapters:
     def __len__(self) -> int:
         return len(self.ports)
 
-    @property
-    def ports(self) -> tuple[Port, ...]:
-        return tuple(port for port in self._opened if port not in self._refused)
-
     def register(self, region: int, memory: npt.NDArray[np.uint8], *, readable: bool) -> None:
         """Register ``memory`` on every device. Raises MemoryUnavailableError at the locked-memory limit."""
-        address = memory.ctypes.data
-        found = {
-            port: Registered(adapter.register(address, len(memory), readable=readable), address, readable)
-            for port, adapter in self._opened.items()
-        }
-        if region == _POOL and len(found) > 1:  # NUMA locality matters only when there is a choice of ports.
-            with translate_errors("cannot find the NUMA node of the KV pool"):
-                self._numa_node = node_of_memory(address)
-        with self._lock:
-            self._regions[region] = found
+        host = HostMemory(memory.ctypes.data, len(memory), readable)
+        with self._changing:
+            self._add_region(region, host, {each: host.register(each.adapter) for each in self._opened})
+            self._locate_pool()
 
     def register_dma_buf(self, region: int, fd: int, offset: int, nbytes: int) -> None:
         """Like :meth:`register_dma_bufs`, for one dma-buf that peers cannot write."""
@@ -191,26 +189,56 @@ class Adapters:
 
     def register_dma_bufs(self, region: int, buffers: Sequence[DmaBuf], pieces: Sequence[Piece]) -> None:
         """Register device memory on every device, and stop using those that refuse. Raises KvferryError if all do."""
-        found, failures = {}, {}
-        for port in self.ports:
-            try:
-                found[port] = Registered(DmaBufRegion(self._opened[port], buffers, pieces), 0, False)
-            except KvferryError as error:
-                failures[port] = error
-        if failures and not found:
-            raise next(iter(failures.values()))
-        for failure in failures.values():
-            log.warning("skipping an RDMA port for device memory %s", shown(error=failure))
-        with self._lock:
-            self._refused.update(failures)
-            self._regions[region] = found
+        memory = DeviceMemory(buffers, pieces)
+        found = {}
+        failures = {}
+        with self._changing:
+            for each in self._opened:
+                try:
+                    found[each] = memory.register(each.adapter)
+                except KvferryError as error:
+                    failures[each] = error
+            if failures and not found:
+                memory.close()
+                raise next(iter(failures.values()))
+            for each, failure in failures.items():
+                log.warning("skipping an RDMA port for device memory %s", shown(error=failure))
+                self._retire(each)
+            self._add_region(region, memory, found)
+            self._publish()
 
     def deregister(self, region: int) -> None:
         """Deregister a region from every device. A peer that reads it afterwards loses its rail."""
+        with self._changing:
+            with self._lock:
+                memory = self._memories.pop(region, None)
+                registrations = [each.regions.pop(region, None) for each in (*self._opened, *self._retired)]
+            for registered in filter(None, registrations):
+                registered.mr.close()
+            if memory is not None:
+                memory.close()
+
+    def list_addresses(self, peer: IPAddress | None = None) -> tuple[PortAddress, ...]:
+        """Return the addresses that rails can use. If there are too many, each port keeps its best ones."""
+        by_port = []
+        for each in self._opened:
+            port = each.adapter.port
+            is_infiniband = port.link_layer is LinkLayer.INFINIBAND
+            if port.active:
+                by_port.append(
+                    [PortAddress(str(port), gid.raw, is_infiniband, each.adapter.mtu) for gid in rank_gids(port, peer)]
+                )
+        interleaved = chain.from_iterable(zip_longest(*by_port))
+        return tuple(filter(None, interleaved))[:MAX_ADDRESSES]
+
+    def explain(self) -> str:
+        """Return why ports of this host are not in use. It is empty if all are, or if the host has never had one."""
+        return self._inventory.explain(self.ports)
+
+    def subscribe(self, owner: _RailOwner) -> None:
+        """Have the owner of incoming rails review them after each change and every few seconds, for as long as it exists."""
         with self._lock:
-            registrations = self._regions.pop(region, {})
-        for registered in registrations.values():
-            registered.mr.close()
+            self._owners.add(owner)
 
     def avoid(self, ports: Collection[str], peer: str = "") -> None:
         """Replace the named ports that are a last resort toward the node ``peer``, or by default toward every peer.
@@ -234,34 +262,177 @@ class Adapters:
             port, _ = route
             return -port.gbps, loads[str(port)], port.numa_node != self._numa_node, shuffle_key(seed, port)
 
-        return self._use(*choose(sorted(find_routes(self.ports, peer), key=order)))
+        ports = self.require_ports()
+        ways = [(port, gids[0]) for port in ports if (gids := rank_gids(port, peer))]
+        return self._use(*choose(sorted(ways or find_routes(ports, peer), key=order)))
 
     def accept(self, peer: QueueAddress, node: str, attempt: str) -> contextlib.AbstractContextManager[Way]:
         """Like :meth:`toward`, for a rail from ``node``. ``attempt`` must differ between its handshakes."""
+        ports = self.require_ports()
         gpu, avoided = self.steering.gpu, self.steering.get_avoided(node)
         if not peer.port:  # Version 0.1 does not report its failures, so only chance takes its retries to another port.
-            return self._use(*choose_inbound(self.ports, peer, attempt, {}, None, avoided))
-        return self._use(*choose_inbound(self.ports, peer, f"{node} {peer.port}", count_rails(), gpu, avoided))
+            return self._use(*choose_inbound(ports, peer, attempt, {}, None, avoided))
+        return self._use(*choose_inbound(ports, peer, f"{node} {peer.port}", count_rails(), gpu, avoided))
+
+    def use(self, address: PortGid) -> contextlib.AbstractContextManager[Way]:
+        """Like :meth:`toward`, for one entry of :meth:`list_addresses`."""
+        for port in self.ports:
+            for gid in rank_gids(port) if str(port) == address.port else ():
+                if gid.raw == address.gid:
+                    return self._use(port, gid)
+        raise ConfigError(f"{address} is no longer available")
+
+    def require_ports(self) -> tuple[Port, ...]:
+        """Return ``ports``, or raise ConfigError with the reason why there are none."""
+        if ports := self.ports:
+            return ports
+        why = "RDMA devices are being closed" if self.is_closed else self.explain() or "there is no RDMA device"
+        raise ConfigError("no RDMA port is usable", why=why, hint="Run `kvferry doctor` to check devices and ports.")
+
+    def close(self) -> None:
+        """Close the devices and release their registrations. Close all links that use them first."""
+        self.is_closed = True
+        self.request_scan()  # The watcher's thread ends with the last pool.
+        with self._changing, contextlib.ExitStack() as cleanup, self._lock:
+            closing = [*self._opened, *self._retired]
+            self._opened = []
+            self._retired = []
+            self.ports = ()
+            self._lock.wait_for(lambda: not any(each.num_users for each in closing))
+            while self._memories:
+                cleanup.callback(self._memories.popitem()[1].close)
+            for each in closing:
+                cleanup.callback(each.adapter.close)
+
+    # --- for the watcher ----------------------------------------------------------------------------------------------
+
+    def follow(self, settings: RdmaSettings, peers: KnownPeers, request_scan: Callable[[], None]) -> None:
+        self.is_following = True
+        self._inventory = Inventory(settings)
+        self.peers = peers
+        self.request_scan = request_scan
+
+    def update(self, discovered: Sequence[Port]) -> None:
+        """Apply a scan of the host to the open adapters. :meth:`maintain` then opens the new ports."""
+        with self._changing:
+            self._inventory.update(discovered)
+            changed = [each for each in self._opened if self._refresh(each)]
+            if changed:
+                self._publish([each.adapter.port for each in changed])
+
+    def maintain(self, now: float) -> None:
+        """Close the retired adapters whose rails have ended, and open the active ports that have no adapter."""
+        with self._changing:
+            if self._opened or self._retired:
+                self._review_rails()
+                self._close_retired()
+        for port in self._inventory.list_due(self.ports, now):
+            with self._changing:
+                if not self.is_closed:
+                    self._try_open(port, now)
+
+    def _refresh(self, opened: _Opened) -> bool:
+        """Update an adapter, or retire it if its device is gone. Return whether anything has changed."""
+        adapter = opened.adapter
+        old = adapter.port
+        before = old, adapter.mtu, adapter.lid, adapter.pkey_index
+        port = self._inventory.find(old)
+        try:
+            if port is None:
+                raise ConfigError("the device was removed, or is no longer selected")
+            adapter.refresh(port)
+        except KvferryError as error:
+            log.warning("RDMA port lost %s", shown(port=old, error=error))
+            self._retire(opened)
+            return True
+        if before == (port, adapter.mtu, adapter.lid, adapter.pkey_index):
+            return False
+        log.log(logging.INFO if port.active else logging.WARNING, "RDMA port changed %s", _describe(adapter))
+        return True
+
+    def _try_open(self, port: Port, now: float) -> None:
+        try:
+            with translate_errors(f"{port} cannot be set up"), contextlib.ExitStack() as cleanup:
+                require_core()
+                require_supported(port)
+                adapter = cleanup.enter_context(contextlib.closing(Adapter(port)))
+                sending_queue(adapter).close()
+                regions = {region: memory.register(adapter) for region, memory in self._memories.items()}
+                cleanup.pop_all()
+        except KvferryError as error:
+            if self._inventory.record_failure(port, f"{error.what}: {error.why}", now):
+                log.warning("cannot use an RDMA port yet %s", shown(error=error))
+            return
+        self._inventory.record_success(port)
+        with self._lock:
+            self._opened = [*self._opened, _Opened(adapter, regions)]
+        log.info("RDMA port opened %s", _describe(adapter))
+        self._publish([port])
+        self._locate_pool()
+
+    def _retire(self, opened: _Opened) -> None:
+        opened.adapter.is_retired = True
+        with self._lock:
+            self._opened = [each for each in self._opened if each is not opened]
+            self._retired.append(opened)
+
+    def _close_retired(self) -> None:
+        with self._lock:
+            unused = [each for each in self._retired if not (each.num_users or each.adapter.queues)]
+            self._retired = [each for each in self._retired if each not in unused]
+        for each in unused:
+            try:
+                each.adapter.close()
+            except KvferryError as error:
+                log.warning("cannot release a lost RDMA port %s", shown(error=error))
+
+    def _publish(self, changed: Sequence[Port] = ()) -> None:
+        self.ports = tuple(each.adapter.port for each in self._opened if each.adapter.port.active)
+        for port in changed:
+            self.uses.add(port)
+            self.peers.forget_failures(str(port))
+        self.on_change(self.ports)
+        self.steering.notify()
+        self._review_rails()
+
+    def _review_rails(self) -> None:
+        with self._lock:
+            owners = list(self._owners)
+        for owner in owners:
+            owner.review_rails()
+
+    def _add_region(self, region: int, memory: HostMemory | DeviceMemory, registrations: dict[_Opened, Registered]) -> None:
+        with self._lock:
+            self._memories[region] = memory
+            for opened, registered in registrations.items():
+                opened.regions[region] = registered
+
+    def _locate_pool(self) -> None:
+        pool = self._memories.get(_POOL)
+        if isinstance(pool, HostMemory) and self._numa_node is None and len(self._opened) > 1:  # One port leaves no choice.
+            with translate_errors("cannot find the NUMA node of the KV pool"):
+                self._numa_node = node_of_memory(pool.address)
 
     @contextlib.contextmanager
     def _use(self, port: Port, gid: Gid) -> Iterator[Way]:
         with self._lock:
-            if port not in self._opened:
-                raise ConfigError("RDMA devices are being closed")
-            regions = [self._regions.get(region, {}).get(port) for region in range(max(self._regions, default=-1) + 1)]
-            way = Way(self._opened[port], gid, regions, all(other.link_layer is port.link_layer for other in self.ports))
-            self._num_connecting += 1
+            opened = next((each for each in self._opened if str(each.adapter.port) == str(port)), None)
+            if opened is None:
+                raise ConfigError("RDMA devices are being closed" if self.is_closed else f"{port} is no longer available")
+            adapter = opened.adapter
+            regions = [opened.regions.get(region) for region in range(max(self._memories, default=-1) + 1)]
+            is_only_layer = all(other.link_layer is port.link_layer for other in (*self.ports, *self._inventory.selected))
+            way = Way(adapter, gid, regions, is_only_layer, adapter.mtu, adapter.lid, adapter.pkey_index)
+            opened.num_users += 1
         try:
             yield way
         finally:
             with self._lock:
-                self._num_connecting -= 1
+                opened.num_users -= 1
                 self._lock.notify_all()
 
-    def close(self) -> None:
-        """Close the devices and release their registrations. Close all links that use them first."""
-        with self._lock:
-            opened, self._opened = self._opened, {}
-            self._lock.wait_for(lambda: not self._num_connecting)
-        for adapter in opened.values():
-            adapter.close()
+
+def _describe(adapter: Adapter) -> object:
+    port = adapter.port
+    gids = ",".join(str(gid.address) for gid in rank_gids(port))
+    return shown(port=port, state=port.state, mtu=adapter.mtu, gids=gids or "none")

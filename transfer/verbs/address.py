@@ -4,10 +4,48 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from ipaddress import IPv6Address
+from typing import NamedTuple
 
 from kvferry.transfer.verbs.device import IPAddress, LinkLayer
 
 __all__ = ["QueueAddress"]
+
+MAX_ADDRESSES = 128
+"""The most addresses that a handshake lists."""
+MAX_TRIALS = 128
+"""The most routes that one survey tests."""
+
+
+class PortGid(NamedTuple):
+    """One end of a route: a port's name, and a GID as in :class:`QueueAddress`."""
+
+    port: str
+    gid: str
+
+    def __str__(self) -> str:
+        return f"{self.port} ({_parse_gid(self.gid)})"
+
+
+class PortAddress(NamedTuple):
+    """A GID on which a pool accepts rails, with its port's link layer and MTU in bytes."""
+
+    port: str
+    gid: str
+    is_infiniband: bool
+    mtu: int
+
+    @property
+    def key(self) -> PortGid:
+        return PortGid(self.port, self.gid)
+
+    @property
+    def ip(self) -> IPAddress:
+        return _parse_gid(self.gid)
+
+
+def _parse_gid(text: str) -> IPAddress:
+    gid = IPv6Address(text)
+    return gid.ipv4_mapped or gid
 
 
 @dataclass(frozen=True, slots=True)
@@ -25,6 +63,7 @@ class QueueAddress:
         num_link_failures: From an initiator: its failed attempts and rails on any port since a rail last connected.
         is_only_layer: From a target: whether all its ports have this port's link layer.
         keeps_rail: From an initiator: whether the target should prefer this port's rail to the port of its own GPU.
+        excluded: From an initiator: the target's addresses that this GID is not known to reach.
     """
 
     qp_number: int
@@ -39,11 +78,15 @@ class QueueAddress:
     num_link_failures: int = 0
     is_only_layer: bool = False
     keeps_rail: bool = False
+    excluded: tuple[PortGid, ...] = ()
+
+    @property
+    def key(self) -> PortGid:
+        return PortGid(self.port, self.gid)
 
     @property
     def ip(self) -> IPAddress:
-        gid = IPv6Address(self.gid)
-        return gid.ipv4_mapped or gid
+        return _parse_gid(self.gid)
 
     @property
     def link_layer(self) -> LinkLayer:

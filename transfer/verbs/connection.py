@@ -10,6 +10,7 @@ import contextlib
 import errno
 import functools
 import logging
+import os
 import secrets
 import socket
 import time
@@ -62,11 +63,16 @@ _BASE_ACCESS = constants.IBV_ACCESS_LOCAL_WRITE | constants.IBV_ACCESS_RELAXED_O
 _open_adapters: set[Adapter] = set()
 
 
+def allow_cleanup_after_removal() -> None:
+    """Let libibverbs free the objects of a removed device, which it otherwise refuses with EIO. Call before its first use."""
+    os.environ.setdefault("RDMAV_ALLOW_DISASSOC_DESTROY", "1")
+
+
 def count_rails() -> Counter[str]:
     """Return the number of rails by port name, in both directions and over all pools of this process."""
     counts: Counter[str] = Counter()
     for adapter in tuple(_open_adapters):
-        counts[str(adapter.port)] += len(adapter.queues)
+        counts[str(adapter.port)] += sum(bool(queue.link) for queue in tuple(adapter.queues))
     return counts
 
 
@@ -88,6 +94,7 @@ class Adapter:
         context: The pyverbs device context.
         pd: The pyverbs protection domain.
         queues: The open queue pairs.
+        is_retired: Whether its owner closes it as soon as its rails have ended.
         mtu: The smaller of the active and the configured MTU in bytes, 256 to 4096.
         max_sends: The limit on send depths. It starts at the advertised one, and drops if the device refuses a queue pair.
 
@@ -96,8 +103,11 @@ class Adapter:
     """
 
     def __init__(self, port: Port) -> None:
+        allow_cleanup_after_removal()
         self.verbs, _ = choose_binding()
         self.port = port
+        self.pkey_index = 0
+        self.is_retired = False
         self.queues: set[Queue] = set()
         with translate_errors(f"{port} cannot be opened"), contextlib.ExitStack() as cleanup:
             try:
@@ -110,14 +120,21 @@ class Adapter:
             device = self.context.query_device()
             self.limits, self._max_region_bytes = _read_limits(device), device.max_mr_size
             self.max_sends = min(self.limits.wr, self.limits.cqe)
-            attributes = self.context.query_port(port.number)
-            self.lid: int = attributes.lid
-            self.mtu = min(128 << int(attributes.active_mtu), port.settings.mtu)
-            self.pkey_index = self._find_pkey_index(attributes.pkey_tbl_len) if port.link_layer is LinkLayer.INFINIBAND else 0
+            self.refresh(port)
             if not port.settings.uses_region_keys:
                 self._require_memory_windows()
             cleanup.pop_all()
         _open_adapters.add(self)
+
+    def refresh(self, port: Port) -> None:
+        """Take the port's current description, and query its LID, MTU and partition. Raises KvferryError on failure."""
+        with translate_errors(f"{port} cannot be queried"):
+            attributes = self.context.query_port(port.number)
+            self.lid: int = attributes.lid
+            self.mtu: int = min(128 << int(attributes.active_mtu), port.settings.mtu)
+            if port.active and port.link_layer is LinkLayer.INFINIBAND:
+                self.pkey_index = self._find_pkey_index(attributes.pkey_tbl_len)
+        self.port = port
 
     def _find_pkey_index(self, table_size: int) -> int:
         """Return the index of the configured partition, preferring full membership. Raises ConfigError if the port lacks it."""
@@ -148,8 +165,8 @@ class Adapter:
                 hint="If all sidecars are trusted, set --rdma-protection region. Otherwise use --path tcp.",
             ) from error
 
-    def register(self, address: int, nbytes: int, *, readable: bool) -> Any:
-        """Register mapped memory and return its pyverbs MR. If ``readable``, any peer with the rkey may read it.
+    def register(self, address: int, nbytes: int, *, readable: bool, writable: bool = False) -> Any:
+        """Register mapped memory and return its pyverbs MR. ``readable`` and ``writable`` apply to any peer with the rkey.
 
         The memory must outlive the MR, and the MR must outlive the memory windows bound to it.
 
@@ -159,6 +176,8 @@ class Adapter:
         """
         access = _BASE_ACCESS
         access |= constants.IBV_ACCESS_REMOTE_WRITE if self.port.settings.uses_region_keys else constants.IBV_ACCESS_MW_BIND
+        if writable:
+            access |= constants.IBV_ACCESS_REMOTE_WRITE
         if readable:
             access |= constants.IBV_ACCESS_REMOTE_READ
         try:
@@ -224,6 +243,7 @@ class Queue:
         self.link = link
         sends, receives = min(send_depth, adapter.max_sends), min(receive_depth, adapter.limits.wr, adapter.limits.cqe)
         self._adapter, self._verbs = adapter, adapter.verbs
+        self._mtu = adapter.mtu  # Both ends must use the value that the address announces, even if the port's changes.
         self._packet_sequence = secrets.randbits(24)
         with translate_errors(f"{adapter.port} cannot create a queue pair"), contextlib.ExitStack() as cleanup:
             self.channel: Any = self._verbs.CompChannel(adapter.context)
@@ -244,7 +264,7 @@ class Queue:
         adapter, port = self._adapter, self._adapter.port
         reads = min(_MAX_READS, adapter.limits.reads)
         lid = adapter.lid if port.link_layer is LinkLayer.INFINIBAND else 0
-        return QueueAddress(self.qp.qp_num, self._packet_sequence, gid.raw, lid, adapter.mtu, reads, str(port), port.mbps)
+        return QueueAddress(self.qp.qp_num, self._packet_sequence, gid.raw, lid, self._mtu, reads, str(port), port.mbps)
 
     def connect(self, peer: QueueAddress, gid: Gid) -> None:
         """Connect to ``peer`` from the source GID ``gid`` and move the queue pair to the ready-to-send state.
@@ -253,7 +273,7 @@ class Queue:
         take a second, so the core does it: pyverbs would hold the GIL meanwhile.
         """
         adapter, settings = self._adapter, self._adapter.port.settings
-        what, reads = f"{adapter.port} cannot connect to {peer.gid}", min(_MAX_READS, adapter.limits.reads)
+        what, reads = f"{adapter.port} cannot connect from {gid.address} to {peer.ip}", min(_MAX_READS, adapter.limits.reads)
         with translate_errors(what):
             try:
                 connect_pair(
@@ -266,7 +286,7 @@ class Queue:
                     dlid=peer.lid,
                     sl=settings.service_level,
                     dest_qp_num=peer.qp_number,
-                    path_mtu=(min(adapter.mtu, peer.mtu) // 128).bit_length() - 1,
+                    path_mtu=(min(self._mtu, peer.mtu) // 128).bit_length() - 1,
                     rq_psn=peer.packet_sequence,
                     sq_psn=self._packet_sequence,
                     max_dest_rd_atomic=reads,
@@ -315,9 +335,11 @@ class Queue:
 
         Destroy any other window bound through this queue pair first, or soft-RoCE blocks for 50 s.
         """
-        self._adapter.queues.discard(self)
-        with translate_errors(f"{self._adapter.port} cannot destroy a queue pair"):
-            self._cleanup.close()
+        try:
+            with translate_errors(f"{self._adapter.port} cannot destroy a queue pair"):
+                self._cleanup.close()
+        finally:
+            self._adapter.queues.discard(self)
 
     def _fit_queue_pair(self, sends: int, receives: int) -> tuple[Any, Capacity]:
         """Create the deepest queue pair with up to ``sends`` entries, and with inline data if the device allows it.

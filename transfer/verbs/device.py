@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import errno
 import ipaddress
 import os
 import re
 import sys
 from collections.abc import Iterator
-from dataclasses import dataclass, replace
+from dataclasses import dataclass, field, replace
 from enum import Enum
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network
 from pathlib import Path
@@ -33,6 +34,8 @@ IPNetwork = IPv4Network | IPv6Network
 _PCI_ADDRESS = re.compile(r"[0-9a-f]{4,8}:[0-9a-f]{2}:[0-9a-f]{2}\.[0-7]")
 _ROCE_TRAFFIC_CLASS = 106
 """DSCP 26, ECN-capable. UCX has the same default, and switches' RoCE profiles map it to priority 3, which has PFC and ECN."""
+_MAX_GID_GAP = 64
+"""The kernel fills a GID table from the start, so only other namespaces that share a device leave longer gaps in it."""
 _UNUSED_GIDS = ("", IPv6Address("::").exploded, IPv6Address("fe80::").exploded)
 
 
@@ -93,6 +96,7 @@ class Port:
         numa_node: The device's NUMA node, or None if unknown.
         pci_path: As in :class:`PciLocation`. Empty for a software device.
         settings: How the port is configured when it is opened.
+        instance: Identifies the device in this kernel. A rename keeps it, and a driver reload changes it.
     """
 
     device: str
@@ -107,6 +111,7 @@ class Port:
     gids: tuple[Gid, ...]
     pci_path: tuple[str, ...] = ()
     settings: RdmaSettings = DEFAULT_RDMA
+    instance: int = field(default=0, compare=False)
 
     def __hash__(self) -> int:
         return hash((self.device, self.number))  # Hashing the GID table would slow down every poll of a link.
@@ -171,6 +176,17 @@ def discover(root: Path = Path("/")) -> tuple[Port, ...]:
     )
 
 
+def read_port_states(root: Path = Path("/")) -> list[tuple[str, int, str]]:
+    """Return a value that changes when a port comes, goes or changes its state, at a fraction of the cost of a discovery."""
+    files = sorted(root.glob("sys/class/infiniband/*/ports/*/state"))
+    return [(str(file), file.parents[2].stat().st_ino, _read(file)) for file in files]
+
+
+def has_rdma_stack(root: Path = Path("/")) -> bool:
+    """Return whether the kernel has loaded its RDMA subsystem, so that a device may appear."""
+    return (root / "sys/class/infiniband").is_dir()
+
+
 def locate_pci_device(address: str, root: Path = Path("/")) -> PciLocation | None:
     """Return the location of the device with an address such as ``0000:1b:00.0``, or None if sysfs has no such device."""
     folder = root / "sys/bus/pci/devices" / address
@@ -217,11 +233,17 @@ def _read_port(device: Path, number: int, root: Path, networks: dict[str, list[I
         numa_node=location.numa_node,
         gids=gids,
         pci_path=location.path,
+        instance=device.stat().st_ino,
     )
 
 
 def _read_gids(port: Path, link_layer: LinkLayer, networks: dict[str, list[IPNetwork]], local: set[IPAddress]) -> Iterator[Gid]:
-    for index in sorted(int(entry.name) for entry in _list_dir(port / "gids")):
+    last_used = 0
+    is_shared = False
+    names = os.listdir(port / "gids") if (port / "gids").exists() else []  # noqa: PTH208 - a thousand Paths are slow
+    for index in sorted(map(int, names)):
+        if index > last_used + _MAX_GID_GAP and not is_shared:
+            return
         if (text := _read(f"{port}/gids/{index}")) in _UNUSED_GIDS:
             continue
         raw = IPv6Address(text)
@@ -229,6 +251,8 @@ def _read_gids(port: Path, link_layer: LinkLayer, networks: dict[str, list[IPNet
         # The interface's name proves nothing, because sysfs shows it for any namespace and every pod has a net1.
         is_known = link_layer is LinkLayer.ETHERNET and any(own.version == address.version for own in local)
         is_local = address in local or not is_known
+        last_used = index
+        is_shared |= not is_local
         netdev = _read(port / "gid_attrs/ndevs" / str(index)) if is_local else ""
         if link_layer is LinkLayer.INFINIBAND:
             kind = GidKind.INFINIBAND
@@ -276,5 +300,7 @@ def _read(file: Path | str) -> str:
             return b"".join(iter(lambda: os.read(fd, 1 << 16), b"")).decode(errors="replace").strip()
         finally:
             os.close(fd)
-    except OSError:
+    except OSError as error:
+        if error.errno in (errno.EMFILE, errno.ENFILE):  # A working port must not seem to have lost its GIDs.
+            raise
         return ""

@@ -57,6 +57,36 @@ def choose_gid(port: Port, peer: IPAddress) -> Gid:
     return min(reaching, key=lambda gid: (not gid.is_local, gid.kind is GidKind.ROCE_V1, peer not in gid.network, gid.index))
 
 
+def rank_gids(port: Port, peer: IPAddress | None = None) -> list[Gid]:
+    """Return every GID of ``port`` that is worth a try, best guess first.
+
+    ``peer`` is the address of the peer's data port. It is only a hint, because RDMA often has a network of its own.
+    """
+    if (index := _get_fixed_index(port)) is not None:
+        return [gid for gid in port.gids if gid.index == index]
+    if port.link_layer is LinkLayer.INFINIBAND:
+        return list(port.gids[:1])
+    hint = None if peer is None else _unmap_ipv4(peer)
+
+    def order(gid: Gid) -> tuple[int, ...]:
+        is_unlikely = hint is not None and not _reaches(gid, hint)
+        is_routed = hint is None or hint not in gid.network
+        return is_unlikely, gid.address.is_link_local, gid.kind is GidKind.ROCE_V1, is_routed, gid.index
+
+    own = [gid for gid in port.gids if gid.is_local] or port.gids
+    by_address: dict[IPAddress, Gid] = {}
+    for gid in sorted(own, key=order):
+        is_other_host = gid.address.is_loopback and hint is not None and not hint.is_loopback
+        if not (gid.address.is_unspecified or is_other_host):
+            by_address.setdefault(gid.address, gid)
+    return list(by_address.values())
+
+
+def is_likely(gid: Gid, peer: IPAddress) -> bool:
+    """Return whether ``gid`` could reach the address of the peer's data port, which suggests that it is in use."""
+    return _reaches(gid, _unmap_ipv4(peer))
+
+
 def find_routes(ports: Sequence[Port], peer: IPAddress) -> list[tuple[Port, Gid]]:
     """Return the active ports that may reach the host with the address ``peer``, each with its source GID.
 

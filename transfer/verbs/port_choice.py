@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from kvferry.common.backoff import compute_delay
@@ -15,6 +15,7 @@ __all__ = ["PortChoice"]
 
 _MIN_BACKOFF_SECONDS = 5.0
 _MAX_BACKOFF_SECONDS = 300.0
+_MAX_PROVEN_BACKOFF_SECONDS = 15.0
 _BACKOFF_RESET_SECONDS = 2 * _MAX_BACKOFF_SECONDS
 
 
@@ -39,11 +40,33 @@ class PortChoice:
         self._tiers: Mapping[Port, Tier] = {}
         self._num_failures: Counter[Port] = Counter()
         self._num_link_failures = 0
+        self._blocked: Collection[Port] = ()
         self._next_move: float | None = None  # Cached, because every poll of the link asks for it.
 
     def set_tiers(self, tiers: Mapping[Port, Tier]) -> None:
         """Rank the ports that can reach the peer. Until this is called, all are equal."""
         self._tiers, self._next_move = tiers, None
+
+    def set_evidence(self, proven: Collection[Port], blocked: Collection[Port]) -> None:
+        """Shorten the backoff of the ports that are known to reach the peer, and move no rail to those known not to."""
+        self._blocked = blocked
+        self._next_move = None
+        for port, backoff in self._backoffs.items():
+            if port in proven:
+                self._backoffs[port] = replace(backoff, until=min(backoff.until, backoff.failed_at + _MAX_PROVEN_BACKOFF_SECONDS))
+
+    def is_backing_off(self, port: Port, now: float) -> bool:
+        return self._get_failure_time(port, now) > -math.inf
+
+    @property
+    def has_failed(self) -> bool:
+        """Whether any rail or attempt of the link has failed."""
+        return bool(self._backoffs)
+
+    def move(self, old: Port, new: Port) -> None:
+        """Count one rail under the new description of its port."""
+        self.remove(old)
+        self._rails[new] += 1
 
     def choose(self, ways: Sequence[tuple[Port, Gid]], now: float) -> tuple[Port, Gid]:
         """Return the candidate of the best tier with the fewest rails that is not in backoff. Ties go to the earlier one.
@@ -123,6 +146,7 @@ class PortChoice:
             return math.inf
         tier, num_rails = max(map(self._rank, +self._rails))
         better = [port for port in self._tiers or self._backoffs if self._rank(port) < (tier, num_rails - 1)]
+        better = [port for port in better if port not in self._blocked]
         return min((self._backoffs[port].until if port in self._backoffs else -math.inf for port in better), default=math.inf)
 
     def _rank(self, port: Port) -> tuple[Tier, int]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from collections import defaultdict
 from collections.abc import Callable, Iterable
 
 from msgspec import Struct
@@ -34,23 +35,29 @@ class PortUses:
     def __init__(self, ports: Iterable[Port]) -> None:
         self.uncounted: set[Callable[[], None]] = set()
         self._lock = threading.Lock()
-        self._uses = {port: _Use() for port in ports}
+        self._uses = defaultdict(_Use, {str(port): _Use() for port in ports})
+        self._failures: dict[Route, int] = {}
         self._traffic: dict[Route, tuple[int, float]] = {}  # Least recently used first.
+
+    def add(self, port: Port) -> None:
+        """List a port that has appeared."""
+        with self._lock:
+            self._uses.setdefault(str(port), _Use())
 
     def made(self, port: Port) -> None:
         """Record that a rail connected on ``port``."""
         with self._lock:
-            self._uses[port].num_rails += 1
+            self._uses[str(port)].num_rails += 1
 
     def ended(self, port: Port, *, broke: bool) -> None:
         """Record that a rail ended. ``broke`` distinguishes a failure from the shutdown of its link."""
         with self._lock:
-            self._uses[port].num_rails -= 1
-            self._uses[port].num_broken += broke
+            self._uses[str(port)].num_rails -= 1
+            self._uses[str(port)].num_broken += broke
 
     def sent(self, port: Port, nbytes: int) -> None:
         with self._lock:
-            self._uses[port].sent_bytes += nbytes
+            self._uses[str(port)].sent_bytes += nbytes
 
     def record_traffic(self, route: Route, nbytes: int, seconds: float) -> None:
         with self._lock:
@@ -58,6 +65,17 @@ class PortUses:
             self._traffic[route] = total_bytes + nbytes, total_seconds + seconds
             if len(self._traffic) > _MAX_ROUTES:
                 del self._traffic[next(iter(self._traffic))]
+
+    def record_failure(self, route: Route) -> None:
+        with self._lock:
+            self._failures[route] = self._failures.pop(route, 0) + 1
+            if len(self._failures) > _MAX_ROUTES:
+                del self._failures[next(iter(self._failures))]
+
+    def failures(self) -> dict[Route, int]:
+        """Return how many rails of each route have broken with a transport error."""
+        with self._lock:
+            return dict(self._failures)
 
     def traffic(self) -> dict[Route, tuple[int, float]]:
         """Return each route's total bytes, and the seconds for which requests were in flight, summed over its rails."""
@@ -68,7 +86,7 @@ class PortUses:
     def counts(self) -> tuple[RailUse, ...]:
         self._collect()
         with self._lock:
-            return tuple(RailUse(str(port), use.num_rails, use.num_broken, use.sent_bytes) for port, use in self._uses.items())
+            return tuple(RailUse(port, use.num_rails, use.num_broken, use.sent_bytes) for port, use in self._uses.items())
 
     def _collect(self) -> None:
         for count in list(self.uncounted):

@@ -12,7 +12,7 @@ from kvferry.config.rdma_settings import RdmaSettings
 from kvferry.errors import ConfigError
 from kvferry.transfer.verbs.address import QueueAddress
 from kvferry.transfer.verbs.device import Gid, GidKind, LinkLayer, PciLocation, Port
-from kvferry.transfer.verbs.gid import find_routes, ports_toward
+from kvferry.transfer.verbs.gid import find_routes, is_likely, ports_toward, rank_gids
 
 __all__ = ["Tier", "choose_inbound", "list_expected_ports", "rank_route", "select_ports", "shuffle_key"]
 
@@ -101,6 +101,7 @@ def choose_inbound(
             why=", ".join(f"{port} is {port.link_layer.value}" for port in ports),
             hint="Select ports of one fabric on both hosts with --rdma-devices.",
         )
+    matching = _apply_exclusions(matching, peer)
 
     def order(route: tuple[Port, Gid], *, prefers_rail: bool = True) -> tuple[float, ...]:
         port, tier = route[0], rank_route(*route, gpu, avoided)
@@ -124,6 +125,18 @@ def choose_inbound(
         return [best, *others][on_link % (1 + len(others))]
     # Retries alternate with the best port, which is the only one that can recover if rails are isolated from each other.
     return others[on_port // 2 % len(others)] if others and on_port % 2 else best
+
+
+def _apply_exclusions(ports: list[Port], peer: QueueAddress) -> list[Port]:
+    """Return ``ports`` without the GIDs that the initiator excludes, unless that leaves none that it could reach."""
+    if not peer.excluded:
+        return ports
+    remaining = []
+    for port in ports:
+        gids = [gid for gid in rank_gids(port, peer.ip) if (str(port), gid.raw) not in peer.excluded]
+        if any(is_likely(gid, peer.ip) for gid in gids):
+            remaining.append(replace(port, gids=tuple(gids)))
+    return remaining or ports
 
 
 def _is_other_fabric(gid: Gid, peer: QueueAddress) -> bool:

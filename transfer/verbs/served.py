@@ -12,6 +12,7 @@ from kvferry.transfer.protocol.wire import RailInfo
 from kvferry.transfer.verbs.adapters import Way
 from kvferry.transfer.verbs.connection import Queue, QueueAddress
 from kvferry.transfer.verbs.dmabuf_region import DmaBufRegion
+from kvferry.transfer.verbs.way import Condition
 
 __all__ = ["SLOT_BYTES", "ServedRail"]
 
@@ -43,7 +44,9 @@ class ServedRail:
                 hint="Upgrade the sender, or allow TCP with --path.",
             )
         self._way = way
+        self._mtu = min(way.mtu, peer.mtu)
         self._queue = Queue(way.adapter, _SEND_DEPTH, _MAX_SLOTS, link)
+        self._registered: Any = None
         try:
             slots = min(_MAX_SLOTS, self._queue.capacity.receives)
             self.mailbox = np.zeros(slots * SLOT_BYTES, dtype=np.uint8)
@@ -51,8 +54,11 @@ class ServedRail:
             self._queue.connect(peer, way.gid)
             self._key = self._bind_mailbox()
         except BaseException:
-            self._queue.close()
+            self.close()
             raise
+
+    def check(self) -> Condition:
+        return self._way.check(self._mtu)
 
     def _bind_mailbox(self) -> int:
         try:
@@ -91,4 +97,5 @@ class ServedRail:
     def close(self) -> None:
         """Destroy the queue pair, then deregister the mailbox."""
         self._queue.close()
-        self._registered.close()
+        if self._registered is not None:
+            self._registered.close()

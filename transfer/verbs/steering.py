@@ -25,13 +25,13 @@ class Steering:
 
     Attributes:
         gpu: The device of the attached rank, if known. Set it before links connect.
-        version: Increases whenever the avoided ports change.
+        version: Increases whenever the avoided ports or the host's ports change.
     """
 
     def __init__(self) -> None:
         self.gpu: PciLocation | None = None
         self.version = 0
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()
         self._avoided: dict[str, frozenset[str]] = {}
         self._listeners: weakref.WeakSet[_Listener] = weakref.WeakSet()
         self._has_crossed = False
@@ -60,9 +60,14 @@ class Steering:
             if ports:
                 self._avoided[peer] = frozenset(ports)
             if previous != frozenset(ports):
-                self.version += 1
-                for listener in self._listeners:
-                    listener.wake()
+                self.notify()
+
+    def notify(self) -> None:
+        """Have every link review its ports."""
+        with self._lock:
+            self.version += 1
+            for listener in self._listeners:
+                listener.wake()
 
     def get_avoided(self, peer: str) -> frozenset[str]:
         sidecar = re.sub(r"\.(rank|store|weights)\d+$", "", peer)

@@ -12,6 +12,7 @@ import secrets
 from functools import partial
 from ipaddress import IPv4Address, IPv4Network
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 from kvferry.config import PathPolicy
@@ -50,6 +51,7 @@ class NoopProvider:
         """Make every pool that this process creates use the provider."""
         port = partial(Port, "noop", 1, "noop", LinkLayer.ETHERNET, False, "ACTIVE", _MTU, 50.0, None, (_GID,), ())
         vars(memory)["allowed_ports"] = lambda policy, sample, settings: (port(settings),)
+        vars(memory)["WATCHER"] = SimpleNamespace(follow=lambda *_: None)  # The port is not in sysfs.
         vars(adapters)["Adapter"] = _Adapter
         vars(connection)["Queue"] = vars(served)["Queue"] = partial(_Queue, self)
 
@@ -76,6 +78,9 @@ class _Region:
 
 class _Adapter:
     limits, mtu = _LIMITS, _MTU
+    lid = 0
+    pkey_index = 0
+    is_retired = False
 
     def __init__(self, port: Port) -> None:
         self.port = port

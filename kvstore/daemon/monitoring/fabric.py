@@ -77,7 +77,8 @@ class FabricMonitor:
     def watch_ports(self, ports: Iterable[Port]) -> None:
         for port in ports:
             counters = PortCounters(self._root / f"sys/class/infiniband/{port.device}/ports/{port.number}")
-            self._ports.setdefault(str(port), (counters, {gid.netdev for gid in port.gids if gid.netdev}))
+            counters, netdevs = self._ports.get(str(port), (counters, set()))
+            self._ports[str(port)] = counters, {gid.netdev for gid in port.gids if gid.netdev} or netdevs
 
     def watch_connection(self, node: str, sock: socket.socket) -> None:
         self._connections.add(_POOL_SUFFIX.sub("", node), sock)

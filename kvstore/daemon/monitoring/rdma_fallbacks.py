@@ -1,4 +1,4 @@
-"""Notices that a sidecar sends over TCP although its host has an active RDMA port, which is usually many times faster."""
+"""Notices that a sidecar sends over TCP although its host has an RDMA port, which is usually many times faster."""
 
 from __future__ import annotations
 
@@ -17,29 +17,44 @@ _MAX_PEERS = 1024
 
 
 class RdmaFallbacks:
-    """``expected`` are the ports that should carry transfers. Nothing is reported unless ``policy`` prefers them to TCP."""
+    """``expected`` are the ports that were active at start-up. Nothing is reported unless ``policy`` prefers RDMA to TCP."""
 
     def __init__(self, policy: PathPolicy, expected: Sequence[Port], clock: Clock) -> None:
         network_paths = [path for path in policy.paths if path in (Path.RDMA, Path.TCP)]
-        self._port = expected[0] if expected and network_paths == [Path.RDMA, Path.TCP] else None
+        self._is_enabled = network_paths == [Path.RDMA, Path.TCP]
+        self._port = expected[0] if expected else None
+        self._is_expected = bool(expected) or policy.paths[0] is Path.RDMA
         self._clock = clock
-        self._peers: dict[str, float] = {}  # The pools whose latest transfer used TCP, and its time, oldest first.
+        # The pools whose latest transfer used TCP, with its time and cause, oldest first.
+        self._peers: dict[str, tuple[float, str]] = {}
 
     def observe(self, report: HandoffReport) -> None:
         """Record a completed transfer."""
         self._peers.pop(report.target.node, None)
-        if self._port and report.path is Path.TCP:
-            self._peers[report.target.node] = self._clock.now()
+        if self._is_enabled and report.path is Path.TCP:
+            self._peers[report.target.node] = self._clock.now(), report.detail
             if len(self._peers) > _MAX_PEERS:
                 del self._peers[next(iter(self._peers))]
 
-    def explain(self, *, has_ports: bool) -> str:
-        """Return what is wrong, or "". ``has_ports`` is whether every pool of the sidecar has opened an RDMA port."""
-        if self._port is None:
+    def explain(self, *, has_ports: bool, cause: str = "") -> str:
+        """Return what is wrong, or "".
+
+        Args:
+            has_ports: Whether every pool of the sidecar has an RDMA port in use.
+            cause: Why one has none, if the host has ever had a port.
+        """
+        if not self._is_enabled:
             return ""
-        if not has_ports:
-            return f"{self._port} is active, but RDMA could not be set up. The sidecar's log and `kvferry doctor` say why."
         since = self._clock.now() - _REMEMBER_SECONDS
-        if peer := min((peer for peer, at in self._peers.items() if at > since), default=""):
-            return f"{peer} was not reachable over RDMA. Test the link with `kvferry doctor --peer`."
-        return ""
+        peer = min((peer for peer, (at, _) in self._peers.items() if at > since), default="")
+        if has_ports:
+            self._is_expected = True
+            if not peer:
+                return ""
+            detail = self._peers[peer][1].removeprefix("RDMA unavailable: ").rstrip(".")
+            return f"{peer} was not reachable over RDMA{detail and ': '}{detail}. Test the link with `kvferry doctor --peer`."
+        if cause:  # Many hosts have an RDMA port without a cable, which matters only once KV crosses the network.
+            return f"{cause}. Run `kvferry doctor` for details." if self._is_expected or peer else ""
+        if self._port is not None:
+            return f"{self._port} is active, but RDMA could not be set up. The sidecar's log and `kvferry doctor` say why."
+        return "this host has no RDMA device. Run `kvferry doctor` for details." if self._is_expected else ""

@@ -36,9 +36,10 @@ from kvferry.transfer.transports.tcp import TcpOptions
 from kvferry.transfer.transports.tcp_rails import TcpRails
 from kvferry.transfer.verbs.adapters import Adapters, allowed_ports
 from kvferry.transfer.verbs.device import Port as RdmaPort
-from kvferry.transfer.verbs.device import locate_pci_device
+from kvferry.transfer.verbs.device import has_rdma_stack, locate_pci_device
 from kvferry.transfer.verbs.dmabuf_region import DmaBuf, Piece
 from kvferry.transfer.verbs.steering import Steering
+from kvferry.transfer.verbs.watcher import WATCHER
 from kvferry.types import GrantId
 from kvferry.types import Path as DataPath
 
@@ -62,9 +63,6 @@ class PoolMemory:
 
     Args:
         nodes: The NUMA nodes to spread the arena over.
-
-    Attributes:
-        ports: The RDMA ports of the latest arena. Unlike ``adapters``, they stay listed while it is replaced.
     """
 
     def __init__(
@@ -89,6 +87,11 @@ class PoolMemory:
     @property
     def adapters(self) -> Adapters:
         return self._regions.adapters
+
+    @property
+    def ports(self) -> tuple[RdmaPort, ...]:
+        """The RDMA ports in use now. Unlike those of ``adapters``, they stay listed while the arena is replaced."""
+        return self._ports
 
     def place(self, pci_address: str) -> bool:
         """Choose the NUMA node of a GPU for later arenas, and return whether :meth:`grow` must replace the current one."""
@@ -137,8 +140,8 @@ class PoolMemory:
         return PoolGeneration(regions, store, engine, receiver)
 
     def require_rdma(self) -> None:
-        """Raise ConfigError if no NIC could access device memory."""
-        if not self.adapters:
+        """Raise ConfigError if no NIC could access device memory, now or once its port is up."""
+        if not (self.adapters or (self.adapters.is_following and has_rdma_stack())):
             raise ConfigError("the sidecar uses no RDMA device", hint="Check its --path, and run kvferry doctor.")
 
     @contextlib.contextmanager
@@ -155,6 +158,7 @@ class PoolMemory:
             regions = stack.enter_context(contextlib.closing(Regions(ports=self.adapters.ports)))
             regions.adapters.steering, regions.adapters.uses = self._steering, self.adapters.uses
             regions.register_dma_bufs(buffers, pieces)
+            self._follow_host(regions)
             engine = self._open_engine(node, identity, regions, PathPolicy((DataPath.RDMA,)), None)
             stack.callback(engine.close)
             target = replace(identity, address=make_device_address(identity.address, next(self._device_numbers)))
@@ -224,7 +228,17 @@ class PoolMemory:
         self.arena: Arena = arena
         self._nodes: tuple[NumaNode, ...] = nodes
         self._regions: Regions = regions
-        self.ports: tuple[RdmaPort, ...] = regions.adapters.ports
+        self._ports = regions.adapters.ports
+        regions.adapters.on_change = self._record_ports
+        self._follow_host(regions)
+
+    def _follow_host(self, regions: Regions) -> None:
+        if DataPath.RDMA in self._config.path.paths:
+            WATCHER.follow(regions.adapters, self._config.rdma)
+
+    def _record_ports(self, ports: Sequence[RdmaPort]) -> None:
+        self._ports = tuple(ports)
+        self._fabric.watch_ports(ports)
 
 
 def find_nodes(pci_address: str, *, is_shared: bool = False) -> tuple[NumaNode, ...]:

@@ -269,7 +269,8 @@ class Machine:
             regions = SimpleNamespace(memory=lambda _: arena.array, rails=tuple)
             return PoolGeneration(regions, port.store, engine, port)
 
-        return SimpleNamespace(arena=arena, open_generation=open_generation, ports=(), close=lambda: None)
+        adapters = SimpleNamespace(explain=str)
+        return SimpleNamespace(arena=arena, open_generation=open_generation, ports=(), adapters=adapters, close=lambda: None)
 
     def _open_memory_socket(self, path, *arguments):
         machine = self

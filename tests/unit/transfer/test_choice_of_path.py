@@ -85,19 +85,21 @@ class Fallback:
 
     def open(self, *, after: float) -> Handoff:
         self.clock.advance(after)
+        for link in self.links[:1]:
+            link.turn(0)
         grant = Grant(GrantId(1), Epoch(1), RequestId("r"), (BlockId(0),), tokens=2, cached_tokens=0)
         ticket = Ticket(grant, TARGET, DataEndpoint("there", "", "there:1"), LAYOUT, Fingerprint("m", "r", "f"))
         return self.engine.open(ticket, grant.blocks, 3600.0)
 
     def count_attempts(self) -> int:
-        if self.engine._retrying is not None:
-            self.engine._retrying.result(60)
+        for attempt in self.engine._retrying.values():
+            attempt.result(60)
         return self.rdma.num_attempts
 
 
 def test_link_in_use_returns_to_rdma_without_delaying_or_failing_a_handoff() -> None:
     it = Fallback()
-    for seconds, num_attempts in ((14, 1), (16, 2), (29, 2), (31, 3)):
+    for seconds, num_attempts in ((0.5, 1), (0.5, 2), (0.4, 2), (1, 3)):
         assert (it.open(after=seconds).path, it.count_attempts()) == (Path.TCP, num_attempts)
     it.rdma.is_up = True
     it.rdma.gate.clear()

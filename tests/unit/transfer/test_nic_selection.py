@@ -19,6 +19,7 @@ from kvferry.common.options import parse
 from kvferry.config import DaemonConfig, UpConfig
 from kvferry.config.rdma_settings import RdmaSettings
 from kvferry.errors import ConfigError
+from kvferry.handoff import DataEndpoint
 from kvferry.kvstore.daemon.main import serve
 from kvferry.launch.cluster import daemon_of
 from kvferry.transfer.protocol.wire import RailInfo, read_queue
@@ -53,7 +54,7 @@ def host(tmp_path_factory):
 def connect(host, monkeypatch):
     """Return a function that opens a pool and a two-rail link, without devices. Its result lists the ports that were tried."""
     loads = Counter()
-    monkeypatch.setattr("kvferry.transfer.verbs.adapters.Adapter", lambda port: SimpleNamespace(port=port))
+    monkeypatch.setattr("kvferry.transfer.verbs.adapters.Adapter", Fabric._open)
     monkeypatch.setattr("kvferry.transfer.verbs.adapters.count_rails", lambda: loads)
 
     def open_link(gpu=None, avoided=(), dead=(), peer=IB_PEER, seed=""):
@@ -164,12 +165,21 @@ class Fabric:
         """Return the ports of each rail of a new link."""
         self._receiver, self._rails = receiver, []
         regions = SimpleNamespace(adapters=sender, endpoint=None, has_device_memory=False)
-        RdmaTransport(SimpleNamespace(address=address("p")), regions, 2, self.clock).connect(None, address("d"), 10)
+        RdmaTransport(SimpleNamespace(address=address("p")), regions, 2, self.clock).connect(
+            DataEndpoint("", "", f"{id(receiver)}:1"), address("d"), 10
+        )
         return self._rails
 
     @staticmethod
     def _open(port):
-        return SimpleNamespace(port=port, mtu=4096, register=lambda *_, readable: SimpleNamespace(lkey=0, close=int))
+        return SimpleNamespace(
+            port=port,
+            mtu=4096,
+            lid=0,
+            pkey_index=0,
+            is_retired=False,
+            register=lambda *_, readable: SimpleNamespace(lkey=0, close=int),
+        )
 
     def _create_link(self, _):
         link = Mock(rails=0)
@@ -192,7 +202,7 @@ class Fabric:
         with self._receiver.accept(read_queue(asdict(hello.queue)), "p", "") as way:
             self._route = hello.queue.port, str(way.adapter.port)
             rail = RailInfo(self._describe(way.adapter.port, way.gid), (0, 0, 1), ())
-        return SimpleNamespace(rail=rail, regions=(), checksums_at=False), []
+        return SimpleNamespace(rail=rail, regions=(), checksums_at=False, addresses=None), []
 
     def _write(self, pair, seconds, *_):
         if not self.reach(*self._route):
@@ -289,7 +299,7 @@ def test_ports_that_refuse_a_dma_buf_leave_the_others_usable(host, monkeypatch, 
         return SimpleNamespace(lkey=[])
 
     fabric = Fabric(monkeypatch, remodel(host, "InfiniBand")[0], lambda *_: True)
-    monkeypatch.setattr("kvferry.transfer.verbs.adapters.DmaBufRegion", register)
+    monkeypatch.setattr("kvferry.transfer.verbs.memories.DmaBufRegion", register)
     pool = fabric.open_pool(host.gpus[0])
     if num_refusing == len(FAST):
         with pytest.raises(ConfigError, match="mlx5_0/1 cannot register"):

@@ -85,7 +85,7 @@ def test_a_rail_that_broke_makes_room_before_the_one_in_its_place_is_made(monkey
     monkeypatch.setattr(inbound, "ServedRail", Rail)
     monkeypatch.setattr(inbound, "serve_verbs", serve_verbs)
     monkeypatch.setattr(inbound, "served_rails", lambda endpoint, link: alive)
-    adapters = SimpleNamespace(accept=lambda *_: nullcontext())
+    adapters = SimpleNamespace(accept=lambda *_: nullcontext(), subscribe=lambda _: None)
     peers = Peers(cast("Regions", SimpleNamespace(endpoint=None, adapters=adapters)))
     theirs = QueueAddress(1, 1, "0000:0000:0000:0000:0000:ffff:7f00:0001", 0, 1024, 16)
     with socket.socket() as sock:

@@ -28,6 +28,10 @@ LOCKED, CLOSED, GOOD = "mlx5_0", "mlx5_1", "mlx5_2"
 class FakeAdapter:
     """One device may not be opened, another registers nothing, all others work."""
 
+    mtu = 4096
+    lid = 0
+    pkey_index = 0
+
     def __init__(self, port: Port) -> None:
         self.port = port
         if port.device == CLOSED:

@@ -92,11 +92,13 @@ def verbs(tmp_path, monkeypatch):
 
     monkeypatch.setattr(registration, "register_memory", lambda pd, _, nbytes, access: mock.mr.MR(pd, nbytes, access))
     monkeypatch.setattr(connection, "connect_pair", mock.connect_pair)
+    monkeypatch.setattr("kvferry.transfer.verbs.routes.survey.try_pair", lambda *_: 0)
     monkeypatch.setattr(registration, "register_dma_buf", mock.mr.DmaBufMR)
 
     add_device(tmp_path, "mlx5_0", {0: ("10.0.1.1", "RoCE v2", "eth1")})
     mock.discover.return_value = discover(tmp_path)
     monkeypatch.setattr("kvferry.transfer.verbs.adapters.discover", mock.discover)
+    monkeypatch.setattr("kvferry.transfer.verbs.watcher.discover", mock.discover)
     monkeypatch.setattr("kvferry.cli.checks.rdma.discover", mock.discover)
     monkeypatch.setattr("tests.conformance.target_rig.PORTS", discover(tmp_path))
     return mock
@@ -347,7 +349,7 @@ def test_peer_that_is_reached_over_tcp_is_reported_until_rdma_works_or_it_is_for
     fallbacks = RdmaFallbacks(PathPolicy.AUTO, verbs.discover(), clock)
 
     def send(peer, path):
-        fallbacks.observe(SimpleNamespace(target=SimpleNamespace(node=peer), path=path))
+        fallbacks.observe(SimpleNamespace(target=SimpleNamespace(node=peer), path=path, detail=""))
         return fallbacks.explain(has_ports=True).partition(" ")[0]
 
     assert [send("a", Path.SHM), send("b", Path.TCP), send("c", Path.RDMA), send("b", Path.RDMA)] == ["", "b", "b", ""]

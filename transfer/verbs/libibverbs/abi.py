@@ -29,6 +29,8 @@ class IbvContext(Structure):
         ("poll_cq", CFUNCTYPE(c_int, c_void_p, c_int, c_void_p)),
         ("_3", c_void_p * 13),
         ("post_send", CFUNCTYPE(c_int, c_void_p, c_void_p, c_void_p)),
+        ("_4", c_void_p * 6),
+        *_declare(c_int, "_5 async_fd"),
     )
 
 

@@ -35,6 +35,18 @@ def _check(what: str, result: int) -> None:
         raise PyverbsRDMAError(what, ctypes.get_errno() if result == -1 else abs(result))
 
 
+def list_devices() -> list[str]:
+    """Return the names of the devices that libibverbs can open."""
+    library = load_library()
+    count = c_int()
+    if not (devices := library.ibv_get_device_list(byref(count))):
+        raise PyverbsRDMAError("listing the devices", ctypes.get_errno())
+    try:
+        return [library.ibv_get_device_name(each).decode() for each in devices[: count.value]]
+    finally:
+        library.ibv_free_device_list(devices)
+
+
 class _Resource:
     """An object of libibverbs on ``context``. Any thread may close it, any number of times."""
 

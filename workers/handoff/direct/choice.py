@@ -78,13 +78,13 @@ class PathChooser:
     def succeed(self, sources: Hashable, path: DevicePath) -> None:
         self._get_pair(sources, path).backoff = 0.0
 
-    def fail(self, sources: Hashable, path: DevicePath, why: str, now: float) -> bool:
+    def fail(self, sources: Hashable, path: DevicePath, why: str, now: float, max_seconds: float = inf) -> bool:
         """Avoid a path for a while. Return False if that was decided already, by a load that ran at the same time."""
         pair = self._get_pair(sources, path)
         if pair.retry_at > now:
             return False
         longest = _MIN_BACKOFF_SECONDS if self._is_required else _MAX_BACKOFF_SECONDS  # Its loads fail meanwhile.
-        pair.backoff = double_delay(pair.backoff, _MIN_BACKOFF_SECONDS, longest)
+        pair.backoff = double_delay(pair.backoff, _MIN_BACKOFF_SECONDS, min(longest, max_seconds))
         pair.tokens, pair.retry_at, pair.why = None, now + pair.backoff, why
         return True
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import secrets
 from collections.abc import Callable, Hashable, Sequence
 from functools import partial
@@ -21,7 +22,7 @@ from kvferry.common import logs
 from kvferry.control import Receive
 from kvferry.errors import ConfigError, InternalError, KvferryError, ProtocolError, Stage
 from kvferry.transfer.exchange import messages as m
-from kvferry.transfer.exchange.direct import is_path_failure, make_path_error
+from kvferry.transfer.exchange.direct import UNREACHABLE_SECONDS, is_path_failure, is_rdma_unreachable, make_path_error
 from kvferry.transfer.exchange.reading import WHERE
 from kvferry.types import BlockId, DevicePath, RequestId
 from kvferry.workers.handoff.credits import BlockCredits, Credit, PartlyDirectCredits, Sources
@@ -340,9 +341,10 @@ class DirectReceiver:
 
     def _distrust(self, attempt: _Attempt, error: KvferryError, *, blames_path: bool) -> None:
         """Blame the path if its probe failed, or if it failed although a probe had just passed. Otherwise test it again."""
+        max_seconds = UNREACHABLE_SECONDS if is_rdma_unreachable(error) else math.inf
         if attempt.tokens is not None and not (attempt.is_verified and blames_path):
             attempt.chooser.trust(attempt.peers, attempt.path, None)
-        elif attempt.chooser.fail(attempt.peers, attempt.path, error.why or error.what, self._loop.time()):
+        elif attempt.chooser.fail(attempt.peers, attempt.path, error.why or error.what, self._loop.time(), max_seconds):
             fields = logs.shown(path=attempt.path.value, source=_name_peers(attempt), why=error)
             log.warning("a direct path is suspended for this source: %s", fields)
 

@@ -1,0 +1,45 @@
+"""Responds to a peer's survey of RDMA routes, on a thread of its own, because that takes seconds."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import socket
+import threading
+from collections.abc import Sequence
+from dataclasses import replace
+
+from kvferry.errors import KvferryError
+from kvferry.transfer.protocol.sockets import discard_some, send_with_descriptors
+from kvferry.transfer.protocol.wire import Identity, TrialRequest, Welcome, encode
+from kvferry.transfer.verbs.adapters import Adapters
+from kvferry.transfer.verbs.routes.survey import ServedSurvey
+
+log = logging.getLogger(__name__)
+
+_HOLD_SECONDS = 5.0
+"""How long the initiator may take to test the queue pairs."""
+
+
+def serve_survey(sock: socket.socket, identity: Identity, adapters: Adapters, requests: Sequence[TrialRequest]) -> None:
+    """Start the response. The caller still owns ``sock``, and may close it."""
+    welcome = Welcome(identity, (), addresses=adapters.list_addresses(), port_problem=adapters.explain())
+    with contextlib.ExitStack() as cleanup:
+        survey = cleanup.enter_context(contextlib.closing(ServedSurvey(adapters, requests)))
+        if not survey.requests:
+            send_with_descriptors(sock, encode(welcome), [])
+            return
+        adapters.request_scan()  # The peer's failures may be due to a change on this host.
+        own = cleanup.enter_context(sock.dup())
+        threading.Thread(target=_respond, args=(own, welcome, survey), name="kvferry-trial", daemon=True).start()
+        cleanup.pop_all()
+
+
+def _respond(sock: socket.socket, welcome: Welcome, survey: ServedSurvey) -> None:
+    try:
+        with sock, contextlib.closing(survey):
+            send_with_descriptors(sock, encode(replace(welcome, survey=survey.connect())), [])
+            with contextlib.suppress(OSError):  # The initiator closes the connection when it is done.
+                discard_some(sock, _HOLD_SECONDS)
+    except (KvferryError, OSError) as error:
+        log.debug("cannot respond to a survey of RDMA routes: %s", error)

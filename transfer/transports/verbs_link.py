@@ -1,0 +1,338 @@
+"""Keeps the rails of an outgoing RDMA link on the best ports that work, while both hosts and the fabric change."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import math
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+
+from kvferry.clock import Clock
+from kvferry.common.logs import shown
+from kvferry.errors import (
+    PeerUnavailableError,
+    Stage,
+    Where,
+)
+from kvferry.transfer.native.verbs import VerbsLink
+from kvferry.transfer.send.connect import unreached
+from kvferry.transfer.transport import Completion
+from kvferry.transfer.transports.reconnecting_link import ReconnectingLink
+from kvferry.transfer.verbs.adapters import Way, Ways
+from kvferry.transfer.verbs.address import PortGid
+from kvferry.transfer.verbs.connection import Queue, QueueAddress
+from kvferry.transfer.verbs.device import Gid, IPAddress, LinkLayer, Port
+from kvferry.transfer.verbs.faults import WorkStatus, work_error
+from kvferry.transfer.verbs.gid import is_likely
+from kvferry.transfer.verbs.port_choice import PortChoice
+from kvferry.transfer.verbs.port_uses import PortUses, Route
+from kvferry.transfer.verbs.routes.search import RouteSearch, Source
+from kvferry.transfer.verbs.selection import rank_route
+from kvferry.transfer.verbs.steering import Steering
+from kvferry.transfer.verbs.way import Condition, list_rails_to_end
+from kvferry.types import NodeAddress, Path
+
+log = logging.getLogger(__name__)
+
+_REVIEW_SECONDS = 2.0
+_ACTIVE_SECONDS = 120.0
+"""How long after its last transfer a link keeps looking for better routes."""
+
+Remote = tuple[int, int, int, bool]
+"""A region of the target: (address, size in bytes, rkey, readable)."""
+
+
+@dataclass(slots=True)
+class _Rail:
+    queue: Queue
+    port: Port
+    route: Route
+    way: Way
+    source: PortGid
+    destination: PortGid | None
+    mtu: int
+    is_draining: bool = False
+    is_outdated: bool = False  # It works, but is to be replaced.
+    is_cut: bool = False  # It was ended because of a change on this host.
+
+
+class RdmaLink(ReconnectingLink):
+    """An outgoing RDMA link. It owns its rails' queue pairs and closes each once the native link has released it.
+
+    A failed rail reconnects on the best available port. When a better port becomes available, the link connects a rail there and
+    then drains one on its worst port. Rail events and bytes sent are recorded in ``uses``. With a ``search``, the link also
+    follows what that finds out about the local ports that ``list_ports`` returns.
+
+    Attributes:
+        peer_port: The name of the peer's port on the newest rail, or "" if the peer does not report it.
+    """
+
+    def __init__(
+        self,
+        link: VerbsLink,
+        target: NodeAddress,
+        join: Callable[[int, float], None],
+        clock: Clock,
+        uses: PortUses,
+        steering: Steering | None = None,
+        search: RouteSearch | None = None,
+        list_ports: Callable[[], Sequence[Port]] = tuple,
+    ) -> None:
+        super().__init__(link, target, Path.RDMA, join, clock)
+        self._rails = link
+        self._where = Where(stage=Stage.HANDOFF, peer=str(target), path=Path.RDMA)
+        self._uses = uses
+        self._ports = PortChoice()
+        self._queues: dict[int, _Rail] = {}
+        self._queues_lock = threading.RLock()  # Guards _ports, _queues and _ways.
+        self._ways: Ways = ()
+        self._peer_layer: LinkLayer | None = None  # Set if the peer has no other.
+        self._is_starting = True
+        self._steering = steering or Steering()
+        self._ranked_version = -1
+        self._search = search
+        self._list_ports = list_ports
+        self._sources: dict[str, Source] = {}  # By port name.
+        self._routes_version = -1
+        self._reached_ports: set[str] = set()  # The peer's, as of the last review.
+        self._review_at = clock.now() + _REVIEW_SECONDS
+        self._active_until = -math.inf
+        self._has_sent = False
+        self._has_outdated = False
+        self._steering.subscribe(self)
+        self.peer_port = ""
+
+    def connect(self, streams: int, seconds: float, spare: int = 0) -> None:
+        super().connect(streams, seconds, spare)
+        self._is_starting = False
+
+    def choose(self, ways: Ways, peer: IPAddress | None = None) -> tuple[Port, Gid]:
+        """Select the port and source GID for the next rail. ``peer`` is the address of its TCP connection."""
+        with self._queues_lock:
+            now = self._clock.now()
+            self._ways = ways
+            self._rank_ports([port for port, _ in ways])
+            ways = self._narrow(self._ways or ways, peer, now)
+            if peer is not None and self._is_starting:
+                return self._ports.choose_safest(ways, now, peer)
+            for rail in self._queues.values():
+                same_port = [way for way in ways if way[0] == rail.port]
+                if rail.is_outdated and not rail.is_draining and same_port and not self._ports.is_backing_off(rail.port, now):
+                    return same_port[0]
+            return self._ports.choose(ways, now)
+
+    def _narrow(self, ways: Ways, peer: IPAddress | None, now: float) -> Ways:
+        """Drop the ports that are known not to work. If a transfer is waiting for this rail, keep only the safest."""
+        if self._search is None or not self._sources:
+            return ways
+        sources = [self._sources[str(port)] for port, _ in ways]
+        is_urgent = self._is_starting or not self.left()
+        if is_urgent or self._search.has_surveys:
+            oldest = min(source.failed_at for source in sources)
+            sources = [source for source in sources if source.failed_at == oldest]
+        if is_urgent and self._ports.has_failed:
+            sources = [each for each in sources if not self._ports.is_backing_off(each.port, now)] or sources
+            sources = [each for each in sources if each.is_proven] or sources
+        if is_urgent and peer is not None:
+            likely = [each for each in sources if each.is_proven or is_likely(each.gid, peer)]
+            sources = likely or [each for each in sources if not each.gid.address.is_link_local] or sources
+        return [(source.port, source.gid) for source in sources]
+
+    def _rank_ports(self, ports: Sequence[Port]) -> None:
+        if self._search is not None:
+            sources = self._search.list_sources(ports)
+            self._sources = {str(source.port): source for source in sources}
+            self._ways = [(source.port, source.gid) for source in sources]
+            proven = [source.port for source in sources if source.is_proven]
+            failed = [source.port for source in sources if source.failed_at > -math.inf]
+            self._ports.set_evidence(proven, failed if self._search.has_surveys else ())
+            if any(port.link_layer is not self._peer_layer for port in proven):
+                self._peer_layer = None
+        self._ways = [way for way in self._ways if way[0].link_layer is self._peer_layer] or self._ways
+        for rail in self._queues.values():
+            if not rail.is_draining and rail.port != (port := rail.way.adapter.port):
+                self._ports.move(rail.port, port)
+                self._uses.ended(rail.port, broke=False)
+                self._uses.made(port)
+                rail.port = port
+        avoided = self._steering.get_avoided(self._target.node)
+        self._ports.set_tiers({port: rank_route(port, gid, self._steering.gpu, avoided) for port, gid in self._ways})
+
+    def _review(self, now: float) -> None:
+        """Follow the changes of this host's ports and of the routes, and keep the search going while the link is in use."""
+        self._review_at = now + _REVIEW_SECONDS
+        version = self._steering.version
+        has_changed = self._ranked_version != version
+        self._ranked_version = version
+        if has_changed or self._has_sent:
+            self._active_until = now + _ACTIVE_SECONDS
+            self._has_sent = False
+        if self._search is not None and not self._stopped.is_set():
+            has_changed |= self._routes_version != self._search.version
+            self._routes_version = self._search.version
+            if now < self._active_until:
+                self._search.advance()
+        if has_changed:
+            self._rank_ports(self._list_ports())
+            self._review_rails()
+
+    def _review_rails(self) -> None:
+        """End the rails that can no longer work, and mark those that a new one would improve on."""
+        if self._search is None:
+            return
+        for number in list_rails_to_end({number: rail.way.check(rail.mtu) for number, rail in self._queues.items()}):
+            self._queues[number].is_cut = True
+            self._rails.fail_rail(number)
+        rails = [rail for rail in self._queues.values() if not (rail.is_draining or rail.is_cut)]
+        known_ports = self._reached_ports | {rail.route[2] for rail in rails}
+        self._reached_ports = set()
+        for rail in rails:
+            mtus = self._search.list_reached_ports(rail.source)
+            has_larger_mtu = min(rail.way.adapter.mtu, mtus.get(rail.route[2], 0)) > rail.mtu
+            is_renamed = rail.source.port != str(rail.port)
+            # The peer chooses its own port, so it gets a new rail to place when it has gained one.
+            new_ports = sorted(mtus.keys() - known_ports)
+            known_ports.update(new_ports[:1])
+            rail.is_outdated |= has_larger_mtu or is_renamed or bool(new_ports)
+            self._reached_ports.update(mtus)
+        self._has_outdated = any(rail.is_outdated for rail in rails)
+
+    @contextlib.contextmanager
+    def trying(self, port: Port) -> Iterator[tuple[int, int]]:
+        """Wrap a connection attempt on ``port``, yielding the failure counts. An exception puts the port in backoff."""
+        try:
+            yield self._ports.count_failures(port)
+        except BaseException:
+            with self._queues_lock:
+                self._ports.failed(port, self._clock.now())
+            raise
+
+    def add_rail(
+        self,
+        sock: int,
+        queue: Queue,
+        way: Way,
+        mailbox: tuple[int, int, int],
+        remote: list[Remote],
+        peer: QueueAddress | None = None,
+    ) -> None:
+        """Add a connected rail to the native link and take ownership of ``queue``."""
+        local = [region.mr.lkey if region else 0 for region in way.regions]
+        port, self.peer_port = way.adapter.port, peer.port if peer else ""
+        route = self._target.node, str(port), self.peer_port
+        mtu = min(way.mtu, peer.mtu) if peer else way.mtu
+        rail = _Rail(queue, port, route, way, PortGid(str(port), way.gid.raw), peer.key if peer else None, mtu)
+        self._rails.set_limits(port.settings.max_rail_bytes, port.settings.chain_length)
+        with self._queues_lock:
+            self._queues[self._rails.add_rail(sock, queue.qp, local, mailbox, remote)] = rail
+            was_retry = any(self._ports.count_failures(port))
+            self._steering.record_connection(
+                self._clock.now(), crossed=self.peer_port not in ("", str(port)), was_retry=was_retry
+            )
+            self._ports.made(port)
+            self._uses.made(port)
+            if peer is not None and peer.is_only_layer:
+                self._peer_layer = peer.link_layer
+            if self._search is not None and peer is not None:
+                self._search.record_rail(rail.source, peer.key)
+                if self._is_starting:
+                    self._reached_ports.update(self._search.list_reached_ports(rail.source))
+            self._rank_ports(self._list_ports())
+            self._drain_surplus()
+        log.info("RDMA rail connected %s", shown(peer=self._target, port=port, gid=way.gid, peer_port=self.peer_port or None))
+
+    def _drain_surplus(self) -> None:
+        active = {number: rail for number, rail in self._queues.items() if not rail.is_draining}
+        if 0 < self._target_streams < len(active):
+            if outdated := [number for number, rail in active.items() if rail.is_outdated or rail.is_cut]:
+                number = outdated[0]
+                self._ports.remove(active[number].port)
+            else:
+                port = self._ports.shed()
+                number = min(number for number, rail in active.items() if rail.port == port)
+            active[number].is_draining = True
+            self._rails.drain_rail(number)
+
+    def left(self) -> int:
+        return self._rails.rails
+
+    def lacks_one(self) -> bool:
+        return super().lacks_one() or self._is_port_back()
+
+    def poll(self, seconds: float) -> list[Completion]:
+        done = super().poll(seconds)
+        if done:
+            self._has_sent = True
+        if self._is_port_back():
+            self._start_reconnect()
+        return done
+
+    def broke(self) -> int:
+        with self._queues_lock:
+            if not (ended := self._rails.gone_rails()):
+                if self._queues:
+                    self._uses.uncounted.add(self._count_traffic)
+                return 0
+            self._uses.uncounted.discard(self._count_traffic)
+            self._count_traffic()  # This follows gone_rails(), so ended rails' counts are final.
+            gone = [(self._queues.pop(number), WorkStatus(why)) for number, why in ended]
+            for rail, why in gone:
+                if rail.is_draining:
+                    continue
+                if why is WorkStatus.REM_ACCESS_ERR or rail.is_cut:  # The first is a write after its grant had ended.
+                    self._ports.remove(rail.port)
+                else:
+                    self._ports.broke(rail.port, self._clock.now())
+        for rail, why in gone:
+            rail.queue.close()
+            self._uses.ended(rail.port, broke=not (rail.is_draining or self._stopped.is_set()))
+            if why is not WorkStatus.SUCCESS:
+                log.warning("RDMA rail failed %s", shown(port=rail.port, error=work_error(why, self._where)))
+            if not (rail.is_draining or self._stopped.is_set() or why is WorkStatus.REM_ACCESS_ERR):
+                self._report_failure(rail, why)
+        return len(gone)  # A drained rail counts, because it may have had control messages in flight.
+
+    def _report_failure(self, rail: _Rail, why: WorkStatus) -> None:
+        is_transport_error = why not in (WorkStatus.SUCCESS, WorkStatus.WR_FLUSH_ERR)
+        if is_transport_error or rail.way.check(rail.mtu) is Condition.DOWN:
+            self._uses.record_failure(rail.route)
+        if self._search is None:
+            return
+        self._active_until = self._clock.now() + _ACTIVE_SECONDS
+        if is_transport_error:
+            self._search.record_failure(rail.source, rail.destination, work_error(why, self._where).why)
+        elif not rail.is_cut:  # The peer has ended the rail.
+            self._search.relist()
+
+    def end(self) -> None:
+        super().end()
+        self.broke()
+
+    def _count_traffic(self) -> None:
+        with self._queues_lock:
+            carried = self._rails.carried()
+            seconds = self._rails.busy_seconds() if carried else {}
+            for number, nbytes in carried.items():
+                self._uses.sent(self._queues[number].port, nbytes)
+                self._uses.record_traffic(self._queues[number].route, nbytes, seconds.get(number, 0.0))
+
+    def _defer_stream(self, error: PeerUnavailableError) -> bool:
+        if not self.left() or not unreached(error):
+            return False
+        log.warning(
+            "RDMA link starts with fewer rails than requested %s", shown(peer=self._target, rails=self.left(), error=error)
+        )
+        self._is_starting = False
+        self._start_reconnect()
+        return True
+
+    def _is_port_back(self) -> bool:
+        with self._queues_lock:
+            now = self._clock.now()
+            if now >= self._review_at or self._ranked_version != self._steering.version:
+                self._review(now)
+            if self._has_outdated and any(rail.is_outdated and not rail.is_draining for rail in self._queues.values()):
+                return True
+            return self._ports.is_back(now)

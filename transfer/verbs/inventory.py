@@ -1,0 +1,86 @@
+"""Decides which of the host's ports a pool should open, and explains those that it does not use. Pure."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Sequence
+from dataclasses import replace
+from typing import NamedTuple
+
+from kvferry.common.backoff import double_delay
+from kvferry.config.rdma_settings import GpuDevices, RdmaSettings
+from kvferry.errors import ConfigError
+from kvferry.transfer.verbs.device import LinkLayer, Port
+from kvferry.transfer.verbs.gid import rank_gids
+from kvferry.transfer.verbs.selection import select_ports
+
+_MIN_REOPEN_SECONDS = 1.0
+_MAX_REOPEN_SECONDS = 10.0
+
+
+class _Failure(NamedTuple):
+    """Why a port could not be opened, and when to try again."""
+
+    why: str = ""
+    delay: float = 0.0
+    retry_at: float = -math.inf
+
+
+class Inventory:
+    """One thread updates it, and any may read it.
+
+    Attributes:
+        selected: The ports of the latest scan that ``settings`` selects, whatever their state.
+    """
+
+    def __init__(self, settings: RdmaSettings) -> None:
+        self.selected: Sequence[Port] = ()
+        self._settings = settings
+        self._absence = ""  # Why none is selected.
+        self._failures: dict[Port, _Failure] = {}
+
+    def update(self, discovered: Sequence[Port]) -> None:
+        """Take the result of a scan. A port that has changed loses its failures."""
+        supported = [port for port in discovered if not port.iwarp and port.link_layer is not LinkLayer.UNKNOWN]
+        if self.selected:
+            self._absence = f"{', '.join(map(str, self.selected))} disappeared from this host"
+        try:
+            # Losing the ports that are assigned to GPUs is no reason to stop using the others.
+            selected = select_ports(supported, replace(self._settings, gpu_devices=GpuDevices()))
+        except ConfigError as error:
+            selected = ()
+            self._absence = f"{error.what}: {error.why}"
+        self.selected = [replace(port, settings=self._settings) for port in selected]
+        self._failures = {port: failure for port, failure in self._failures.items() if port in self.selected}
+
+    def find(self, port: Port) -> Port | None:
+        """Return the current description of an open port, also after a rename, or None if its device is gone."""
+        return next((each for each in self.selected if each.instance == port.instance and each.number == port.number), None)
+
+    def list_due(self, in_use: Collection[Port], now: float) -> list[Port]:
+        """Return the ports to open now."""
+        missing = [port for port in self.selected if port.active and port not in in_use]
+        return [port for port in missing if now >= self._failures.get(port, _Failure()).retry_at]
+
+    def record_failure(self, port: Port, why: str, now: float) -> bool:
+        """Record that ``port`` could not be opened, and return whether the cause is new."""
+        previous = self._failures.get(port, _Failure())
+        delay = double_delay(previous.delay, _MIN_REOPEN_SECONDS, _MAX_REOPEN_SECONDS)
+        self._failures[port] = _Failure(why, delay, now + delay)
+        return why != previous.why
+
+    def record_success(self, port: Port) -> None:
+        self._failures.pop(port, None)
+
+    def explain(self, in_use: Collection[Port]) -> str:
+        causes = []
+        for port in self.selected:
+            if not port.active:
+                causes.append(f"{port} is {port.state or 'in an unknown state'}")
+            elif failure := self._failures.get(port):
+                causes.append(f"{port} is active, but RDMA could not be set up: {failure.why}")
+            elif not rank_gids(port):
+                causes.append(f"{port} has no usable GID")
+            elif port not in in_use:
+                causes.append(f"{port} is active, but is still being set up")
+        return "; ".join(causes) if self.selected else self._absence

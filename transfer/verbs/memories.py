@@ -1,0 +1,49 @@
+"""Describes a pool's regions, so that they can also be registered on a device that appears later."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass
+
+from kvferry.transfer.verbs.connection import Adapter
+from kvferry.transfer.verbs.dmabuf_region import DmaBuf, DmaBufRegion, Piece
+from kvferry.transfer.verbs.faults import translate_errors
+from kvferry.transfer.verbs.way import Registered
+
+
+@dataclass(frozen=True, slots=True)
+class HostMemory:
+    """Memory that its owner keeps mapped until it is deregistered."""
+
+    address: int
+    nbytes: int
+    is_readable: bool
+
+    def register(self, adapter: Adapter) -> Registered:
+        mr = adapter.register(self.address, self.nbytes, readable=self.is_readable)
+        return Registered(mr, self.address, self.is_readable)
+
+    def close(self) -> None:
+        pass
+
+
+class DeviceMemory:
+    """Dma-bufs, whose descriptors it duplicates. They keep the memory allocated until :meth:`close`."""
+
+    def __init__(self, buffers: Sequence[DmaBuf], pieces: Sequence[Piece]) -> None:
+        self._pieces = pieces
+        self._buffers = []
+        with translate_errors("cannot keep the descriptors of the dma-bufs"), ExitStack() as cleanup:
+            for buffer in buffers:
+                fd = os.dup(buffer.fd)
+                cleanup.callback(os.close, fd)
+                self._buffers.append(buffer._replace(fd=fd))
+            self._cleanup = cleanup.pop_all()
+
+    def register(self, adapter: Adapter) -> Registered:
+        return Registered(DmaBufRegion(adapter, self._buffers, self._pieces), 0, False)
+
+    def close(self) -> None:
+        self._cleanup.close()

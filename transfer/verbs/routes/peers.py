@@ -1,0 +1,59 @@
+"""What the pools of one process know about the RDMA ports of other sidecars."""
+
+from __future__ import annotations
+
+import math
+import threading
+from collections import deque
+from dataclasses import dataclass, field
+
+from kvferry.handoff import DataEndpoint
+from kvferry.transfer.verbs.address import PortAddress
+from kvferry.transfer.verbs.routes.table import RouteTable
+from kvferry.types import NodeAddress
+
+_MAX_PEERS = 2048
+_MAX_POOLS = 64
+
+
+@dataclass(eq=False)
+class KnownPeer:
+    """One sidecar. ``lock`` guards all of it.
+
+    Attributes:
+        addresses: The latest list from any of its pools, which arrived at ``listed_at``.
+        num_changes: How often a pool's list was seen to change.
+        without_surveys: Its pools of releases that have no surveys.
+    """
+
+    lock: threading.RLock = field(default_factory=threading.RLock)
+    table: RouteTable = field(default_factory=RouteTable)
+    addresses: tuple[PortAddress, ...] | None = None
+    listed_at: float = -math.inf
+    num_changes: int = 0
+    without_surveys: deque[NodeAddress] = field(default_factory=lambda: deque(maxlen=_MAX_POOLS))
+
+
+class KnownPeers:
+    """The most recently used peers, by data port. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._peers: dict[tuple[str, str], KnownPeer] = {}
+
+    def get(self, endpoint: DataEndpoint) -> KnownPeer:
+        key = endpoint.host, endpoint.tcp
+        with self._lock:
+            peer = self._peers.pop(key, None) or KnownPeer()
+            self._peers[key] = peer
+            if len(self._peers) > _MAX_PEERS:
+                del self._peers[next(iter(self._peers))]
+        return peer
+
+    def forget_failures(self, port: str) -> None:
+        """Start afresh with a local port that has changed."""
+        with self._lock:
+            peers = list(self._peers.values())
+        for peer in peers:
+            with peer.lock:
+                peer.table.forget_failures(port)

@@ -1,0 +1,317 @@
+"""Answers a link's questions about its routes, and runs the surveys that find them in the background."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import math
+import secrets
+from collections.abc import Sequence
+from concurrent.futures import Future
+from dataclasses import replace
+from ipaddress import ip_address
+from typing import NamedTuple
+
+from kvferry.clock import Clock
+from kvferry.common.logs import shown
+from kvferry.errors import KvferryError, ProtocolError
+from kvferry.handoff import DataEndpoint
+from kvferry.transfer.protocol.sockets import close_all
+from kvferry.transfer.protocol.wire import Hello, Identity
+from kvferry.transfer.send.connect import dial, greet
+from kvferry.transfer.setup_threads import SURVEYS
+from kvferry.transfer.verbs.adapters import Adapters
+from kvferry.transfer.verbs.address import PortAddress, PortGid, QueueAddress
+from kvferry.transfer.verbs.device import Gid, IPAddress, Port
+from kvferry.transfer.verbs.gid import rank_gids
+from kvferry.transfer.verbs.routes.survey import Survey
+from kvferry.transfer.verbs.routes.table import Route, list_routes
+from kvferry.types import NodeAddress, Path
+
+log = logging.getLogger(__name__)
+
+_DIAL_SECONDS = 2.0
+_RESPONSE_SECONDS = 6.0
+_STEP_SECONDS = 1.0
+_RELIST_SECONDS = 10.0
+_URGENT_RELIST_SECONDS = 2.0
+"""How often to ask for the peer's addresses while no route works."""
+_PERSIST_SECONDS = 60.0
+"""How long a search that has no working route continues after the last request for one."""
+_MIN_CONCLUSIVE_FAILURES = 3
+_MAX_COUNT = 0xFFFF
+
+
+class Source(NamedTuple):
+    """A local port with its best GID. ``failed_at`` is minus infinity if that is proven or has not failed lately."""
+
+    port: Port
+    gid: Gid
+    is_proven: bool
+    failed_at: float
+
+
+class RouteSearch:
+    """The routes from a local pool to a peer's. Thread-safe.
+
+    Args:
+        is_probe: Whether it serves one link probe, which is meant to stay on a route that has failed.
+
+    Attributes:
+        peer_ip: The address of the peer's data port, once it has been reached.
+    """
+
+    def __init__(
+        self, identity: Identity, adapters: Adapters, endpoint: DataEndpoint, target: NodeAddress, clock: Clock, *, is_probe: bool
+    ) -> None:
+        self.peer_ip: IPAddress | None = None
+        self._identity = identity
+        self._adapters = adapters
+        self._endpoint = endpoint
+        self._target = target
+        self._clock = clock
+        self._is_probe = is_probe
+        self._peer = adapters.peers.get(endpoint)
+        self._lock = self._peer.lock
+        self._table = self._peer.table
+        self._addresses: tuple[PortAddress, ...] | None = None
+        self._num_changes = -1  # The peer's count when _addresses arrived, or -1 if they are in doubt.
+        self._peer_problem = ""
+        self._routes: list[Route] = []
+        self._routes_key: object = None
+        self._job: Future[None] | None = None
+        self._next_step_at = -math.inf
+        self._wanted_until = -math.inf
+
+    @property
+    def version(self) -> int:
+        return self._table.version
+
+    @property
+    def has_surveys(self) -> bool:
+        """Whether the peer is known to take part in surveys."""
+        return self._get_addresses() is not None
+
+    def list_sources(self, ports: Sequence[Port]) -> list[Source]:
+        """Return each port that has a GID, with one that is proven, or else the one that failed longest ago."""
+        sources = []
+        now = self._clock.now()
+        with self._lock:
+            destinations = self._list_destinations()
+            for port in ports:
+                choices = []
+                for gid in rank_gids(port, self.peer_ip):
+                    key = PortGid(str(port), gid.raw)
+                    is_proven = bool(self._table.list_reached(key, destinations))
+                    choices.append(Source(port, gid, is_proven, -math.inf if is_proven else self._table.get_failure_time(key, now)))
+                if choices:
+                    sources.append(min(choices, key=self._rank_source))
+        return sources
+
+    def list_reached_ports(self, source: PortGid) -> dict[str, int]:
+        """Return the MTU of each port of the peer that ``source`` is known to reach."""
+        with self._lock:
+            reached = self._table.list_reached(source)
+            return {each.port: each.mtu for each in self._get_addresses() or () if each.key in reached}
+
+    def guide(self, queue: QueueAddress) -> QueueAddress:
+        """Add what is known to the address of a new rail, so that the peer accepts it on a port and GID that work."""
+        source = queue.key
+        with self._lock:
+            destinations = self._list_destinations() or []
+            outcomes = {each: self._table.get_outcome(source, each) for each in destinations}
+            allowed = {each for each, outcome in outcomes.items() if outcome.is_working}
+            if self._is_probe:
+                allowed_ports = {each.port for each in allowed}
+                allowed |= {each for each, outcome in outcomes.items() if outcome.has_worked and each.port not in allowed_ports}
+            if allowed and self._table.is_searching:
+                excluded = tuple(each for each in destinations if each not in allowed)
+                return replace(queue, excluded=excluded, num_failures=0, num_link_failures=0)
+            if self._is_probe:
+                return queue
+            # The peer rotates through its ports by these counts, so they must outlive the link.
+            num_failures = self._table.get_attempts(source).num_failures & _MAX_COUNT
+        return replace(
+            queue,
+            excluded=tuple(each for each, outcome in outcomes.items() if outcome.num_failures),
+            num_failures=max(queue.num_failures, num_failures),
+            num_link_failures=max(queue.num_link_failures, num_failures),
+        )
+
+    def record_addresses(self, addresses: tuple[PortAddress, ...] | None) -> None:
+        """Record the list in a WELCOME frame. A release without surveys sends none."""
+        peer = self._peer
+        with self._lock:
+            if addresses is None:
+                if self._target not in peer.without_surveys:
+                    peer.without_surveys.append(self._target)
+                return
+            peer.listed_at = self._clock.now()
+            if self._addresses not in (None, addresses):
+                self._table.start_search(peer.listed_at)
+            if peer.addresses != addresses and self._addresses != addresses:
+                peer.num_changes += 1
+            peer.addresses = addresses
+            self._addresses = addresses
+            self._num_changes = peer.num_changes
+
+    def record_rail(self, source: PortGid, destination: PortGid) -> None:
+        with self._lock:
+            self._table.record_rail(source, destination, self._clock.now())
+
+    def record_failure(self, source: PortGid, destination: PortGid | None, why: str) -> None:
+        """Record that a rail broke or could not connect, and look for other routes."""
+        with self._lock:
+            self._table.record_rail_failure(source, destination if self.has_surveys else None, why, self._clock.now())
+        self._adapters.request_scan()
+        self.relist()
+
+    def relist(self) -> None:
+        """Ask the peer for its addresses soon, because they may have changed."""
+        self._num_changes = -1
+        self.advance()
+
+    def has_route(self) -> bool:
+        """Return whether a rail is likely to connect, or whether only an attempt can tell and one is due."""
+        now = self._clock.now()
+        with self._lock:
+            if self._target in self._peer.without_surveys:
+                return any(self._table.is_redial_due(each.key, now) for each in self._adapters.list_addresses(self.peer_ip))
+            return not self._table.is_searching or self._has_working_route()
+
+    def is_hopeless(self) -> bool:
+        """Return whether surveys, which are still running, have shown that no route works."""
+        with self._lock:
+            if self._addresses is None or self._job is None or self._has_working_route():
+                return False
+            likeliest = self._list_routes()[:1]
+            return all(self._table.get_outcome(*route).num_failures >= _MIN_CONCLUSIVE_FAILURES for route in likeliest)
+
+    def explain(self) -> str:
+        """Return why no route works, or "" if one does or the surveys cannot tell."""
+        with self._lock:
+            if self._addresses is None or self._has_working_route():
+                return ""
+            if not self._addresses:
+                return f"the peer has no usable RDMA port: {self._peer_problem or 'it has no RDMA device, or does not use any'}"
+            routes = self._list_routes()
+            failed = [route for route in routes if self._table.get_outcome(*route).num_failures]
+            if not routes:
+                ours = _summarize(self._adapters.list_addresses(self.peer_ip))
+                why = f"no link layer or address family is on both hosts: {ours} here, {_summarize(self._addresses)} on the peer"
+            elif failed:
+                source, destination = failed[0]
+                cause = self._table.get_outcome(source, destination).why
+                why = f"{len(failed)} of {len(routes)} routes failed, such as {source} to {destination}: {cause}"
+            else:
+                return ""
+        causes = why, self._adapters.explain(), self._peer_problem and f"on the peer, {self._peer_problem}"
+        return "; ".join(filter(None, causes))
+
+    def advance(self) -> None:
+        """Do whatever is due in the background. Call this every few seconds while routes to the peer are wanted."""
+        now = self._clock.now()
+        with self._lock:
+            if not self._is_probe:
+                self._wanted_until = now + _PERSIST_SECONDS
+            is_idle = self._job is None or self._job.done()
+            if is_idle and now >= self._next_step_at and (self._table.is_searching or self._is_list_due(now)):
+                self._schedule(0.0)
+
+    def stop(self) -> None:
+        """End the background work after the current survey."""
+        self._wanted_until = -math.inf
+
+    def _rank_source(self, source: Source) -> tuple[bool, bool, float]:
+        # Surveys will find any other GID that works, so until then the best guess is one that has carried a rail.
+        attempts = self._table.get_attempts(PortGid(str(source.port), source.gid.raw))
+        if self.has_surveys:
+            return not source.is_proven, not attempts.has_worked, 0.0
+        return not source.is_proven, not (attempts.has_worked and attempts.num_failures == 1), source.failed_at
+
+    def _get_addresses(self) -> tuple[PortAddress, ...] | None:
+        if self._target in self._peer.without_surveys:
+            return None
+        return self._peer.addresses if self._addresses is None else self._addresses
+
+    def _list_destinations(self) -> list[PortGid] | None:
+        addresses = self._get_addresses()
+        return None if addresses is None else [each.key for each in addresses]
+
+    def _list_routes(self) -> list[Route]:
+        remote = self._get_addresses() or ()
+        key = self._adapters.ports, self.peer_ip, remote
+        if key != self._routes_key:
+            self._routes_key = key
+            self._routes = list_routes(self._adapters.list_addresses(self.peer_ip), remote)
+        return self._routes
+
+    def _has_working_route(self) -> bool:
+        return any(self._table.get_outcome(*route).is_working for route in self._list_routes())
+
+    def _is_list_due(self, now: float) -> bool:
+        is_urgent = self._table.is_searching and not self._has_working_route()
+        interval = _URGENT_RELIST_SECONDS if is_urgent else _RELIST_SECONDS
+        return self._num_changes != self._peer.num_changes or now >= self._peer.listed_at + interval
+
+    def _schedule(self, delay: float) -> None:
+        """Queue a step. Those toward one sidecar run one at a time, so that no pool repeats another's tests."""
+        if self._adapters and self._target not in self._peer.without_surveys:
+            self._job = SURVEYS.submit(self._peer, self._step, is_urgent=False, delay=delay)
+
+    def _step(self) -> None:
+        has_progressed = False
+        try:
+            has_progressed = self._survey()
+        except ProtocolError:  # Earlier releases refuse a HELLO that has no queue pair.
+            self.record_addresses(None)
+        except (KvferryError, OSError) as error:
+            log.debug("cannot survey the RDMA routes %s", shown(peer=self._target, error=error))
+            self.stop()
+            self._next_step_at = self._clock.now() + _STEP_SECONDS
+        except Exception:  # No caller can report the error.
+            log.exception("unexpected error while surveying RDMA routes %s", shown(peer=self._target))
+        with self._lock:
+            self._job = None
+            now = self._clock.now()
+            is_wanted = now < self._wanted_until
+            if has_progressed and (is_wanted or self._has_untested_route(now)):
+                self._schedule(0.0)
+            elif is_wanted and not self._has_working_route():
+                self._schedule(_STEP_SECONDS)
+
+    def _has_untested_route(self, now: float) -> bool:
+        planned = self._table.plan_survey(self._list_routes(), now)
+        return any(self._table.get_outcome(*route).tested_at == -math.inf for route in planned)
+
+    def _survey(self) -> bool:
+        """Fetch the peer's addresses and test the routes that are due. Return whether there may be more to do at once."""
+        now = self._clock.now()
+        with self._lock:
+            is_current = self._num_changes == self._peer.num_changes
+            routes = self._table.plan_survey(self._list_routes(), now) if is_current else []
+            if not (routes or self._is_list_due(now)):
+                return False
+        with (
+            dial(self._endpoint, self._target, Path.RDMA, _DIAL_SECONDS) as sock,
+            contextlib.closing(Survey(self._adapters, routes)) as survey,
+        ):
+            self.peer_ip = ip_address(sock.getpeername()[0])
+            hello = Hello(self._identity, Path.RDMA, secrets.token_hex(8), 0, (), survey=tuple(survey.requests))
+            welcome, stray = greet(sock, hello, [], self._target, _RESPONSE_SECONDS)
+            close_all(stray)
+            self._peer_problem = welcome.port_problem
+            self.record_addresses(welcome.addresses)
+            results = survey.finish(welcome.survey)
+        now = self._clock.now()
+        with self._lock:
+            for route, why in results.items():
+                self._table.record_trial(route, why, now)
+        num_working = sum(not why for why in results.values())
+        log.debug("surveyed RDMA routes %s", shown(peer=self._target, tested=len(results), working=num_working))
+        return bool(results) or not routes
+
+
+def _summarize(addresses: Sequence[PortAddress]) -> str:
+    kinds = {"InfiniBand" if each.is_infiniband else f"{'link-local ' * each.ip.is_link_local}IPv{each.ip.version}" for each in addresses}
+    return " and ".join(sorted(kinds)) or "no GID"

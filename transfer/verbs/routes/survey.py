@@ -1,0 +1,166 @@
+"""Both ends of a survey, which tests many routes in one handshake.
+
+Each trial connects two small queue pairs and writes one MTU. A dead route takes a second or more to fail, mostly in a system call
+that waits for ARP, so every trial has a thread. Eight ports with three addresses each have over 500 routes to a similar host.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, NamedTuple, TypeVar
+
+import numpy as np
+
+from kvferry.errors import KvferryError, Where
+from kvferry.transfer.native.verbs import try_pair
+from kvferry.transfer.protocol.wire import TrialRequest, TrialTarget
+from kvferry.transfer.verbs.adapters import Adapters, Way
+from kvferry.transfer.verbs.address import MAX_TRIALS, PortGid
+from kvferry.transfer.verbs.connection import Adapter, Queue
+from kvferry.transfer.verbs.faults import WorkStatus, translate_errors, work_error
+from kvferry.transfer.verbs.routes.table import Route
+
+T = TypeVar("T")
+
+_WRITE_SECONDS = 0.6
+# The pages are never freed, because a device that is being removed can outlive its queue pairs' handles.
+_SOURCE_PAGE = np.zeros(4096, np.uint8)
+_TARGET_PAGE = np.zeros(4096, np.uint8)
+_served_trials = threading.Semaphore(4 * MAX_TRIALS)
+
+
+class _End(NamedTuple):
+    way: Way
+    queue: Queue
+    page: Any
+
+
+class _Ends:
+    """The queue pairs of one side, and its page's registration on each device."""
+
+    def __init__(self, adapters: Adapters, *, is_target: bool) -> None:
+        self._adapters = adapters
+        self._is_target = is_target
+        self._pages: dict[Adapter, Any] = {}
+        self._cleanup = contextlib.ExitStack()
+
+    def open(self, address: PortGid) -> _End | str:
+        """Create a queue pair at a local address, or return why that failed."""
+        try:
+            way = self._cleanup.enter_context(self._adapters.use(address))
+            if way.adapter not in self._pages:
+                page = _TARGET_PAGE if self._is_target else _SOURCE_PAGE
+                registered = way.adapter.register(page.ctypes.data, page.nbytes, readable=False, writable=self._is_target)
+                self._cleanup.callback(registered.close)
+                self._pages[way.adapter] = registered
+            queue = Queue(way.adapter, 1, 1)
+        except KvferryError as error:
+            return _describe(error)
+        self._cleanup.callback(queue.close)
+        return _End(way, queue, self._pages[way.adapter])
+
+    def close(self) -> None:
+        with translate_errors("cannot release the queue pairs of a survey"):
+            self._cleanup.close()
+
+
+class Survey:
+    """The initiator's end. Send ``requests`` to the peer, and pass its response to :meth:`finish`."""
+
+    def __init__(self, adapters: Adapters, routes: Sequence[Route]) -> None:
+        self.requests: list[TrialRequest] = []
+        self._ends = _Ends(adapters, is_target=False)
+        self._opened: dict[Route, _End] = {}
+        self._failures: dict[Route, str] = {}
+        for source, destination in routes:
+            end = self._ends.open(source)
+            if isinstance(end, str):
+                self._failures[source, destination] = end
+            else:
+                self._opened[source, destination] = end
+                self.requests.append(TrialRequest(end.queue.address(end.way.gid), destination))
+
+    def finish(self, targets: Sequence[TrialTarget | str]) -> dict[Route, str]:
+        """Return why each route failed, or "" if it works. A busy peer responds only to the first requests."""
+        results = dict(self._failures)
+        writes = {}
+        for (route, end), target in zip(self._opened.items(), targets, strict=False):
+            if isinstance(target, str):
+                results[route] = f"the peer reports: {target}"
+            else:
+                writes[route] = partial(_write, end, target)
+        results.update(zip(writes, _run_all(list(writes.values())), strict=True))
+        return results
+
+    def close(self) -> None:
+        self._ends.close()
+
+
+class ServedSurvey:
+    """The target's end. It takes as many of the first ``requests`` as the process has room for."""
+
+    def __init__(self, adapters: Adapters, requests: Sequence[TrialRequest]) -> None:
+        self._ends = _Ends(adapters, is_target=True)
+        self.requests: list[TrialRequest] = []
+        for request in requests:
+            if not _served_trials.acquire(blocking=False):
+                break
+            self.requests.append(request)
+
+    def connect(self) -> tuple[TrialTarget | str, ...]:
+        """Return the response to each request: where to write, or why the route failed."""
+        jobs = [partial(_accept, self._ends.open(request.destination), request) for request in self.requests]
+        return tuple(_run_all(jobs))
+
+    def close(self) -> None:
+        try:
+            self._ends.close()
+        finally:
+            for _ in self.requests:
+                _served_trials.release()
+
+
+def _accept(end: _End | str, request: TrialRequest) -> TrialTarget | str:
+    if isinstance(end, str):
+        return end
+    end.queue.connect(request.queue, end.way.gid)
+    return TrialTarget(end.queue.address(end.way.gid), _TARGET_PAGE.ctypes.data, int(end.page.rkey))
+
+
+def _write(end: _End, target: TrialTarget) -> str:
+    end.queue.connect(target.queue, end.way.gid)
+    page = _SOURCE_PAGE.ctypes.data, end.way.adapter.mtu, end.page.lkey
+    try:
+        status = WorkStatus(try_pair(end.queue.qp, _WRITE_SECONDS, page, (target.address, target.key)))
+    except TimeoutError:
+        status = WorkStatus.RETRY_EXC_ERR
+    return "" if status is WorkStatus.SUCCESS else work_error(status, Where()).why
+
+
+def _run_all(jobs: Sequence[Callable[[], T]]) -> list[T | str]:
+    """Run ``jobs`` concurrently, and return the result of each or why it failed."""
+    results: list[T | str] = ["cannot start a thread; raise the process limit"] * len(jobs)
+
+    def run(index: int) -> None:
+        try:
+            with translate_errors("the test failed"):
+                results[index] = jobs[index]()
+        except KvferryError as error:
+            results[index] = _describe(error)
+
+    threads = []
+    for index in range(len(jobs)):
+        thread = threading.Thread(target=run, args=(index,), name="kvferry-trial", daemon=True)
+        with contextlib.suppress(RuntimeError):
+            thread.start()
+            threads.append(thread)
+    for thread in threads:
+        thread.join()
+    return results
+
+
+def _describe(error: KvferryError) -> str:
+    return error.why or error.what

@@ -1,0 +1,199 @@
+"""Remembers which routes to a peer sidecar work, and decides which to test next. Pure.
+
+A route joins a local (port, GID) pair, its source, to one of the peer's, its destination. Nothing is tested until a connection
+has failed or the peer's ports have changed. From then on, every port that lacks a working route, on either host, has all its
+routes tested every few seconds, because a switch that recovers sends no event to either.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Sequence
+from typing import NamedTuple
+
+from kvferry.common.backoff import compute_delay
+from kvferry.transfer.verbs.address import MAX_TRIALS, PortAddress, PortGid
+
+Route = tuple[PortGid, PortGid]
+
+_MIN_RETEST_SECONDS = 0.5
+_MAX_RETEST_SECONDS = 6.0
+_FORGET_SECONDS = 600.0
+_NUM_LIKELY = 32
+"""The places in each survey that go to the likeliest routes. The others go to those that have waited longest."""
+# A peer without surveys is tested by connecting, which blocks one of its handshake threads and logs a warning there.
+_MIN_REDIAL_SECONDS = 4.0
+_MAX_REDIAL_SECONDS = 120.0
+_MAX_KNOWN_REDIAL_SECONDS = 15.0
+
+
+class Outcome(NamedTuple):
+    """The time of the latest test, the number of failures in a row, and the cause of the last one."""
+
+    tested_at: float = -math.inf
+    num_failures: int = 0
+    has_worked: bool = False
+    why: str = ""
+
+    @property
+    def is_working(self) -> bool:
+        return self.has_worked and not self.num_failures
+
+    def add_failure(self, why: str, now: float) -> Outcome:
+        return Outcome(now, self.num_failures + 1, self.has_worked, why)
+
+
+_UNTESTED = Outcome()
+
+
+class RouteTable:
+    """The routes to one sidecar, which all local pools share. The caller serializes access.
+
+    Attributes:
+        version: Increases with every outcome.
+        is_searching: Whether there has been a reason to test routes.
+    """
+
+    def __init__(self) -> None:
+        self.version = 0
+        self.is_searching = False
+        self._routes: dict[PortGid, dict[PortGid, Outcome]] = {}
+        self._attempts: dict[PortGid, Outcome] = {}  # Those of rails, by source.
+        self._stale_before = -math.inf
+
+    def record_rail(self, source: PortGid, destination: PortGid, now: float) -> None:
+        """Record that a rail has connected."""
+        self._attempts[source] = Outcome(now, has_worked=True)
+        self._record_success(source, destination, now)
+
+    def record_rail_failure(self, source: PortGid, destination: PortGid | None, why: str, now: float) -> None:
+        """Record that a rail broke or could not connect. Without a ``destination``, all routes of ``source`` are suspect."""
+        self._attempts[source] = self.get_attempts(source).add_failure(why, now)
+        for each in [destination] if destination else self.list_reached(source):
+            self._record_failure(source, each, why, now)
+        self.start_search(now)
+
+    def record_trial(self, route: Route, why: str, now: float) -> None:
+        """Record the result of a survey. ``why`` is empty if the route works."""
+        if why:
+            self._record_failure(*route, why, now)
+        else:
+            self._record_success(*route, now)
+
+    def start_search(self, now: float) -> None:
+        """Have routes tested from now on, and the working ones once more."""
+        self.version += 1
+        self.is_searching = True
+        self._stale_before = now
+
+    def forget_failures(self, port: str) -> None:
+        """Start afresh with a local port that has changed."""
+        self.version += 1
+        for source in {*self._routes, *self._attempts}:
+            if source.port == port:
+                self._attempts.pop(source, None)
+                self._routes[source] = {to: each for to, each in self._routes.get(source, {}).items() if each.is_working}
+
+    def get_attempts(self, source: PortGid) -> Outcome:
+        return self._attempts.get(source, _UNTESTED)
+
+    def get_outcome(self, source: PortGid, destination: PortGid) -> Outcome:
+        return self._routes.get(source, {}).get(destination, _UNTESTED)
+
+    def list_reached(self, source: PortGid, among: Collection[PortGid] | None = None) -> list[PortGid]:
+        """Return the destinations that ``source`` is known to reach."""
+        routes = self._routes.get(source, {})
+        return [to for to, outcome in routes.items() if outcome.is_working and (among is None or to in among)]
+
+    def get_failure_time(self, source: PortGid, now: float) -> float:
+        """Return when anything from ``source`` last failed, or minus infinity if that is long ago."""
+        outcomes = [self.get_attempts(source), *self._routes.get(source, {}).values()]
+        failed_at = max((each.tested_at for each in outcomes if each.num_failures), default=-math.inf)
+        return failed_at if now - failed_at < _FORGET_SECONDS else -math.inf
+
+    def is_redial_due(self, source: PortGid, now: float) -> bool:
+        """Return whether it is time to try ``source`` toward a peer that cannot be surveyed."""
+        attempts = self.get_attempts(source)
+        limit = _MAX_KNOWN_REDIAL_SECONDS if attempts.has_worked else _MAX_REDIAL_SECONDS
+        return now >= attempts.tested_at + compute_delay(attempts.num_failures, _MIN_REDIAL_SECONDS, limit)
+
+    def plan_survey(self, routes: Sequence[Route], now: float) -> list[Route]:
+        """Return the routes to test now. ``routes`` is the result of :func:`list_routes`."""
+        if not self.is_searching:
+            return []
+        self._prune(routes, now)
+        working = [route for route in routes if self.get_outcome(*route).is_working]
+        sources = {source for source, _ in working}
+        local_ports = {source.port for source in sources}
+        remote_ports = {destination.port for _, destination in working}
+        due = []
+        for source, destination in routes:
+            outcome = self.get_outcome(source, destination)
+            age = now - outcome.tested_at
+            if outcome.is_working:
+                is_due = outcome.tested_at < self._stale_before
+            elif source.port not in local_ports or destination.port not in remote_ports:
+                is_due = age >= compute_delay(outcome.num_failures, _MIN_RETEST_SECONDS, _MAX_RETEST_SECONDS)
+            else:  # Both ports are in use. The result only gives the peer more choice, such as the port beside its GPU.
+                is_due = source in sources and age >= _FORGET_SECONDS
+            if is_due:
+                due.append((source, destination))
+        likeliest = set(routes[:_NUM_LIKELY])
+
+        def order(route: Route) -> tuple[bool, float]:
+            return route not in likeliest, self.get_outcome(*route).tested_at
+
+        return sorted(due, key=order)[:MAX_TRIALS]
+
+    def _record_failure(self, source: PortGid, destination: PortGid, why: str, now: float) -> None:
+        self.version += 1
+        self._routes.setdefault(source, {})[destination] = self.get_outcome(source, destination).add_failure(why, now)
+
+    def _record_success(self, source: PortGid, destination: PortGid, now: float) -> None:
+        self.version += 1
+        if self.get_outcome(source, destination).num_failures:
+            self._expire_failures(source.port, destination.port, now)
+        self._routes.setdefault(source, {})[destination] = Outcome(now, has_worked=True)
+
+    def _expire_failures(self, local_port: str, remote_port: str, now: float) -> None:
+        """Have the other routes of two ports tested again, because one of the ports has recovered."""
+        for source, routes in self._routes.items():
+            for destination, outcome in routes.items():
+                is_related = source.port == local_port or destination.port == remote_port
+                if is_related and outcome.num_failures and outcome.tested_at < now:
+                    routes[destination] = outcome._replace(tested_at=now - _FORGET_SECONDS)
+
+    def _prune(self, routes: Sequence[Route], now: float) -> None:
+        """Drop the old outcomes of addresses that no longer exist."""
+        current = set(routes)
+        for source, outcomes in list(self._routes.items()):
+            for destination, outcome in list(outcomes.items()):
+                if (source, destination) not in current and now - outcome.tested_at > _FORGET_SECONDS:
+                    del outcomes[destination]
+            if not outcomes:
+                del self._routes[source]
+
+
+def list_routes(local: Sequence[PortAddress], remote: Sequence[PortAddress]) -> list[Route]:
+    """Return the routes that could work, likeliest first: those between similar addresses, then between equally named ports."""
+    destinations = [(each.key, _classify(each), int(each.ip)) for each in remote]
+    ranked = []
+    for source in local:
+        kind = _classify(source)
+        ip = source.ip
+        has_subnet = not (source.is_infiniband or ip.is_link_local)
+        for destination, other_kind, other_ip in destinations:
+            if kind != other_kind:
+                continue
+            num_different_bytes = max(1, -(-(int(ip) ^ other_ip).bit_length() // 8))
+            distance = num_different_bytes if has_subnet else 2
+            ranked.append((distance, source.port != destination.port, (source.key, destination)))
+    return [route for *_, route in sorted(ranked)]
+
+
+def _classify(address: PortAddress) -> tuple[int, ...]:
+    """Return a value that is equal for addresses that can exchange packets."""
+    if address.is_infiniband:
+        return ()
+    ip = address.ip
+    return ip.version, ip.is_link_local, ip.is_loopback

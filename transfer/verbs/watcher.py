@@ -1,0 +1,159 @@
+"""Keeps the adapters of all pools in step with the host's RDMA ports, on one thread.
+
+An event only means that it is time to read sysfs again. A cheap check every few seconds, a scan after a failed connection and a
+scan every minute cover the events that a container does not get.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import math
+import os
+import select
+import threading
+import time
+from pathlib import Path
+
+from kvferry.config.rdma_settings import RdmaSettings
+from kvferry.transfer.verbs.adapters import Adapters
+from kvferry.transfer.verbs.device import Port, discover, read_port_states
+from kvferry.transfer.verbs.events import PortEvents
+from kvferry.transfer.verbs.routes.peers import KnownPeers
+
+log = logging.getLogger(__name__)
+
+_CHECK_SECONDS = 2.0
+_SCAN_SECONDS = 60.0
+_REQUESTED_SCAN_SECONDS = 5.0
+_SETTLE_SECONDS = 0.05
+"""Events come in bursts, and the kernel updates a GID table shortly after it has announced an address."""
+_PAUSE_PER_SCAN_SECOND = 10
+"""Limits the CPU time of scans on a host whose interfaces change all the time, such as a busy Kubernetes node."""
+
+
+class PortWatcher:
+    """Thread-safe. The thread exists only while it has adapters that are open. ``root`` contains /sys and /proc."""
+
+    def __init__(self, root: Path = Path("/")) -> None:
+        self._root = root
+        self.reset()
+
+    def reset(self) -> None:
+        """Forget the thread and its adapters, which a forked child does not have."""
+        self._lock = threading.Lock()
+        self._followers: list[Adapters] = []
+        self._peers = KnownPeers()
+        self._wake_fd: int | None = None
+        self._is_scan_requested = False
+        self._has_new_follower = False
+
+    def follow(self, adapters: Adapters, settings: RdmaSettings) -> None:
+        """Have ``adapters`` use the ports that ``settings`` selects, as they come and go, until it is closed."""
+        with self._lock:
+            if self._wake_fd is None:
+                with contextlib.ExitStack() as cleanup:
+                    wake_fd = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
+                    cleanup.callback(os.close, wake_fd)
+                    threading.Thread(target=self._run, args=(wake_fd,), name="kvferry-ports", daemon=True).start()
+                    cleanup.pop_all()
+                self._wake_fd = wake_fd
+                self._peers = KnownPeers()
+            adapters.follow(settings, self._peers, self._request_scan)
+            self._followers.append(adapters)
+            self._has_new_follower = True
+        self._request_scan()
+
+    def _request_scan(self) -> None:
+        with self._lock:
+            self._is_scan_requested = True
+            if self._wake_fd is not None:
+                os.eventfd_write(self._wake_fd, 1)
+
+    def _list_followers(self) -> tuple[list[Adapters], bool]:
+        """Return the open adapters and whether any is new. If there are none, the thread must end."""
+        with self._lock:
+            self._followers = [each for each in self._followers if not each.is_closed]
+            if not self._followers:
+                self._wake_fd = None
+            has_new = self._has_new_follower
+            self._has_new_follower = False
+            return list(self._followers), has_new
+
+    def _run(self, wake_fd: int) -> None:
+        with contextlib.closing(PortEvents()) as events:
+            scanner = _Scanner(self._root, events)
+            has_event = False
+            while True:
+                followers, has_new = self._list_followers()
+                if not followers:
+                    break
+                try:
+                    self._update(followers, scanner, has_event=has_event, has_new=has_new)
+                except Exception:  # The thread serves every pool.
+                    log.exception("unexpected error while following the RDMA ports")
+                has_event = _wait(wake_fd, events, scanner.paused_until)
+        os.close(wake_fd)
+
+    def _update(self, followers: list[Adapters], scanner: _Scanner, *, has_event: bool, has_new: bool) -> None:
+        try:
+            if scanner.is_due(has_event=has_event, is_requested=self._is_scan_requested) or has_new:
+                self._is_scan_requested = False
+                ports = scanner.scan()
+                for adapters in followers:
+                    adapters.update(ports)
+        except (OSError, ValueError) as error:  # A device went away in the middle of the scan.
+            log.debug("cannot scan the RDMA ports: %s", error)
+            scanner.repeat()
+        for adapters in followers:  # Registering a large pool takes seconds, so every pool has first left the ports that failed.
+            adapters.maintain(time.monotonic())
+
+
+class _Scanner:
+    """Reads the ports, and decides when to do so. An event starts no scan before the monotonic time ``paused_until``."""
+
+    def __init__(self, root: Path, events: PortEvents) -> None:
+        self._root = root
+        self._events = events
+        self._states: object = None
+        self._scanned_at = -math.inf
+        self.paused_until = -math.inf
+        self._must_repeat = False
+
+    def is_due(self, *, has_event: bool, is_requested: bool) -> bool:
+        states = read_port_states(self._root), self._events.list_openable()
+        has_changed = has_event or states != self._states
+        self._states = states
+        is_repeat = self._must_repeat
+        self._must_repeat = has_changed  # The change may have been incomplete.
+        interval = _REQUESTED_SCAN_SECONDS if is_requested else _SCAN_SECONDS
+        return has_changed or is_repeat or time.monotonic() >= self._scanned_at + interval
+
+    def repeat(self) -> None:
+        self._must_repeat = True
+
+    def scan(self) -> list[Port]:
+        started_at = time.monotonic()
+        ports = self._events.watch(discover(self._root))
+        self._scanned_at = time.monotonic()
+        self.paused_until = self._scanned_at + min(_CHECK_SECONDS, _PAUSE_PER_SCAN_SECOND * (self._scanned_at - started_at))
+        return ports
+
+
+def _wait(wake_fd: int, events: PortEvents, paused_until: float) -> bool:
+    """Wait for an event, a request or the next check, and return whether there was an event."""
+    poller = select.poll()
+    for fd in (wake_fd, *events.list_descriptors()):
+        poller.register(fd, select.POLLIN)
+    ready = {fd for fd, _ in poller.poll(_CHECK_SECONDS * 1000)}
+    if wake_fd in ready:
+        os.eventfd_read(wake_fd)
+    if not ready - {wake_fd}:
+        return False
+    time.sleep(max(_SETTLE_SECONDS, paused_until - time.monotonic()))
+    events.drain()
+    return True
+
+
+WATCHER = PortWatcher()
+os.register_at_fork(after_in_child=WATCHER.reset)
