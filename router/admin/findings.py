@@ -68,6 +68,8 @@ class Findings:
         if left := await self._evict_cached(audit, finding, salt):
             steps.append(f"Flush the prefix cache of {', '.join(left)}, which may still have the prompt.")
         steps.append(await self._evict_stored(finding, salt, request.run.id, _EVICTION_PAUSES))
+        if coverage := audit.verdict.describe_coverage():
+            steps.append(f"Coverage: {coverage}.")
         message = f"An audit found wrong KV: {finding}. {' '.join(steps)}"
         log.error("%s", message)
         self._events.add("audit", "error", finding.served.target.name, message)
@@ -89,7 +91,7 @@ class Findings:
             evictions = [
                 self._evict(pool, located, token // match.member.block_tokens)
                 for match in matches
-                for pool, located in zip(match.member.stores, match.ranks, strict=True)
+                for pool, located in (*zip(match.member.stores, match.ranks, strict=True), *match.other_versions)
                 if located.keys
             ]
             if all(await asyncio.gather(*evictions)) and not failures:

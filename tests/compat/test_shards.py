@@ -132,6 +132,14 @@ def test_recorded_formats_are_those_of_the_vllm_connector(release):
     assert (layout.to_json(), fingerprint.to_json()) == (recorded["layout"], recorded["fingerprint"])
 
 
+@pytest.mark.parametrize("case", [GQA, MLA])
+async def test_ranks_are_joined_under_keys_with_a_lookahead(tmp_path, case):
+    copy_recorded(tmp_path, case, "disk")
+    keys = block_keys(sharded.NAMESPACE, sharded.describe_whole(case)[1], 4, sharded.TOKENS[1:], [b"lookahead" + bytes(4)])
+    async with run_engine(tmp_path, case) as engine:
+        assert await engine.count_hits(keys=tuple(keys), key_salt="lookahead 1;") == 9
+
+
 async def test_converted_blocks_are_written_in_the_new_format(tmp_path):
     copy_recorded(tmp_path, GQA, "disk")
     async with run_engine(tmp_path, GQA) as engine:

@@ -60,13 +60,17 @@ class Admin:
         nodes = self.router.router.cluster.registry.nodes
         await eventually(lambda: sum(bool(node.worker) for node in nodes()) == 2 * len(self.ranks), "the stores are listed", 60)
 
-    async def store(self, name, tokens=TOKENS, request="r", tenant="acme"):
+    async def store(self, name, tokens=TOKENS, request="r", tenant="acme", has_drafter=False):
         """Store a prompt as an engine with named weights does, and return its key on the first rank."""
+        salt = "version:7"
+        extra_keys = [b"version:7"]
+        if has_drafter:
+            salt = "lookahead 1;version:7"
+            extra_keys.append(b"lookahead" + tokens[0].to_bytes(4, "little"))
+            tokens = tokens[1:]
         for rank, each in reversed(list(enumerate(self.ranks[name]))):
-            keys = tuple(
-                block_keys(tenant, replace(FINGERPRINT, dtype=f"rank {rank}"), LAYOUT.block_tokens, tokens, [b"version:7"])
-            )
-            wanted = Acquire(owner := f"{request.format(rank=rank)}/prefill", keys, len(keys), tenant, "version:7")
+            keys = tuple(block_keys(tenant, replace(FINGERPRINT, dtype=f"rank {rank}"), LAYOUT.block_tokens, tokens, extra_keys))
+            wanted = Acquire(owner := f"{request.format(rank=rank)}/prefill", keys, len(keys), tenant, salt)
             await each.worker.seal(owner, (await call(f"unix:{each.folder}/control.sock", api.ACQUIRE, wanted)).blocks, keys)
             await each.worker.release(owner)
         return keys[-1].hex()
@@ -88,6 +92,19 @@ async def admin_api(folder, nodes=(), **options):
         await server.start()
         stack.push_async_callback(server.stop, 0)
         yield Admin(router, sidecars, await stack.enter_async_context(grpc.aio.insecure_channel(sidecars.target)))
+
+
+async def test_actions_cover_a_prefix_with_and_without_lookahead(tmp_path):
+    async with admin_api(tmp_path) as admin:
+        await admin.add_instance("a")
+        await admin.store("a")
+        await admin("PinPrefix", prefix=QUERY, hard=True)
+        key = await admin.store("a", request="upgraded", has_drafter=True)
+        assert (await admin("PinPrefix", prefix=QUERY, hard=True)).operation.key == key
+        assert await admin.count_cached() == [5, 5]
+        await admin("UnpinPrefix", prefix=QUERY)
+        await admin("EvictPrefix", prefix=QUERY)
+        assert await admin.count_cached() == [0, 0]
 
 
 async def test_one_key_addresses_all_ranks(tmp_path, caplog):

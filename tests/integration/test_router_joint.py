@@ -59,6 +59,20 @@ async def test_vllm_fetches_recomputes_and_prefills_locally(model_dir, hub):
         assert (len(fleet.servers["p"].asked), await fleet.counted('undivided_requests_total{why="local_prefill"}')) == (4, 1)
 
 
+async def test_vllm_finds_a_prefix_whose_keys_cover_a_lookahead(model_dir, hub):
+    async with contextlib.AsyncExitStack() as stack, serving([], wait_ready=False, placement=Placement.JOINT) as cluster:
+        fleet = Fleet(cluster, stack, model_dir, hub)
+        store = await fleet.start_node("sp")
+        await fleet.announce("sp", sidecar="p", key_salt="lookahead 1;")
+        await fleet.add("p", "d")
+        size = store.worker.layout.block_tokens
+        tokens = PROMPT.encode()
+        keys = block_keys("", FINGERPRINT, size, tokens[1:], [b"lookahead" + tokens[:1] + bytes(3)])
+        await cluster.directory.report(InventoryReport(store.address, tuple(keys)))
+        [option] = (await explain(cluster, await fleet.ask(prompt=PROMPT)))["options"]
+        assert option["numUncachedTokens"] == size
+
+
 async def test_sglang_keeps_its_handoff_despite_a_queue():
     async with serve_pair(placement=Placement.JOINT) as (cluster, server, _):
         _, profile, prefill, decode = get_state(cluster)

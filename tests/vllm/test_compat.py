@@ -43,7 +43,7 @@ UNUSED_HOOKS = {
     "role": "The base class sets it.",
     "set_host_xfer_buffer_ops": "The connector has its own copier.",
     "supports_load_range": _NO_RANGES,
-    "supports_lookahead_block_hashes": "The default is true, and the store derives its keys from the tokens.",
+    "supports_lookahead_block_hashes": "The default is true, and the store's keys cover the same lookahead.",
     "supports_sleep_mode": "The default is true.",
     "update_state_after_alloc_for_range": _NO_RANGES,
 }

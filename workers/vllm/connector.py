@@ -52,6 +52,7 @@ from kvferry.workers.vllm.compat.runtime import (
 )
 from kvferry.workers.vllm.compat.server import use_vllm_log_handlers
 from kvferry.workers.vllm.compat.shutdown import guard_engine_core, guard_worker
+from kvferry.workers.vllm.compat.speculation import count_lookahead
 from kvferry.workers.vllm.compat.types import BlockPool, ConnectorOutput, KVCacheBlocks, KVCacheConfig, Request, Step, VllmConfig
 from kvferry.workers.vllm.device_path import find_direct_obstacle, resolve_device_path
 from kvferry.workers.vllm.events import Change, EvictedBlock
@@ -139,7 +140,7 @@ def _to_kv_event(change: Change, block_tokens: int, kind: str) -> Any:
         return api.BlockRemoved(block_hashes=[name], medium=_MEDIUM, group_idx=0)
     parent = None if change.parent is None else api.maybe_convert_block_hash(change.parent)
     is_salted = parent is None and change.namespace
-    return api.BlockStored(
+    event = api.BlockStored(
         block_hashes=[name],
         parent_block_hash=parent,
         token_ids=list(change.token_ids),
@@ -151,6 +152,9 @@ def _to_kv_event(change: Change, block_tokens: int, kind: str) -> Any:
         group_idx=0,
         kv_cache_spec_kind=kind,
     )
+    if change.next_tokens and hasattr(event, "lookahead_token_ids"):
+        event.lookahead_token_ids = [list(change.next_tokens)]
+    return event
 
 
 @dataclass
@@ -163,7 +167,7 @@ class StepMetadata(api.KVConnectorMetadata):
         num_requests: Number of unfinished requests in the engine.
         traces: The trace headers of the requests that arrived since the last step.
         may_block: Whether the rank should block instead of spinning for the next step.
-        sketches: The prompts to sketch for an audit after the step.
+        sketches: The audits' tasks that start or are cancelled in the step.
         number: Counts the steps, so that a rank can say from which one it has other weights.
     """
 
@@ -205,7 +209,8 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
         self._sidecar: ManagedSidecar | None = None
         self._topology = topology = read_topology(vllm_config)
         self._cache_config = kv_cache_config
-        self._groups = groups = read_groups(kv_cache_config, topology.dcp_size)
+        groups = replace(read_groups(kv_cache_config, topology.dcp_size), lookahead=count_lookahead(vllm_config))
+        self._groups = groups
         cache_groups, sibling = read_cache_groups(kv_cache_config), find_handoff_sibling(parent)
         settings = settings_of(transfer.kv_connector_extra_config, topology.num_ranks)
         self._settings = resolve_device_path(
@@ -230,6 +235,7 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
         self._has_work = False
         self._postponed = PostponedRequests()
         self._audits: AuditScheduler
+        self._sibling_hands_off = sibling is not None and len(parent.kv_connector_extra_config["connectors"]) == 2
         self._resumed: ResumedRequests
         self._first_tokens: FirstTokens
         self._sketcher: RankSketcher
@@ -369,12 +375,18 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
         # Another connector may still read freed blocks, and orders that only with the compute stream.
         self._overlaps = OverlapPlanner(watch_fenced_steps()) if self._is_staged and not self._has_siblings else None
         self._audits = AuditScheduler(
-            self._vllm_config, self._groups, gpu_block_pool, self._scheduler.weights, self._topology.num_ranks
+            self._vllm_config,
+            self._groups,
+            gpu_block_pool,
+            self._scheduler.weights,
+            self._topology.num_ranks,
+            sibling_hands_off=self._sibling_hands_off,
+            replay_tokens=max(group.replay_tokens for group in read_cache_groups(self._cache_config)),
         )
 
     def has_pending_push_work(self) -> bool:
         """Keep an idle engine stepping until responses are stored and the ranks have released all held blocks."""
-        return self._scheduler.store.is_busy or (self._staging is not None and self._staging.has_holds)
+        return self._scheduler.store.is_busy or self._audits.is_busy or (self._staging is not None and self._staging.has_holds)
 
     def on_new_request(self, request: Request) -> None:
         if tracing.is_enabled() and request.trace_headers:
@@ -402,6 +414,8 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
         return self._scheduler.list_loaded_groups(request)
 
     def update_state_after_alloc(self, request: Request, blocks: KVCacheBlocks, num_external_tokens: int) -> None:
+        if num_external_tokens:
+            self._audits.note_load(request)
         self._scheduler.plan_load(request, blocks, num_external_tokens)
 
     def get_external_cache_hit_sources(self, request: Request, num_external_tokens: int) -> dict[Any, int]:
@@ -424,6 +438,8 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
         scheduled = scheduler_output.num_scheduled_tokens.values()
         self._scheduler.meter.start_step(scheduled, scheduler_output.total_num_scheduled_tokens, time.monotonic())
         work, sketches = None if plan is EMPTY_PLAN or plan == EMPTY_PLAN else plan, self._audits.plan(scheduler_output)
+        if is_idle and self._audits.is_busy:  # The ranks work in such a step, so the next one must not be delayed.
+            self._idle.note_change()
         number = self._resumed.plan_step(scheduler_output)
         first_tokens = self._first_tokens.plan_step(plan, scheduler_output)
         return StepMetadata(work, is_idle, weights, num_requests, traces, self._idle.may_block, sketches, number, first_tokens)
@@ -435,6 +451,7 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
             return
         failed = connector_output.failed_recving or ()
         self._scheduler.stop_renewing(connector_output.finished_recving or ())
+        self._scheduler.drop_provisional(connector_output.finished_recving or ())
         self._scheduler.defer_failed_loads(failed)
         num_failed = len(failed) + bool(connector_output.invalid_block_ids)
         if num_failed:
@@ -475,7 +492,7 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
         is_kept, params = self._scheduler.finish_request(request, block_ids)
         if params and self._has_checksums:  # Routers need this for concurrent dispatch. A rank's own listener cannot send them.
             params["sends_checksums"] = not self._settings.has_listener
-        return is_kept, self._audits.finish_request(request) or params
+        return is_kept, self._audits.finish_request(request, block_ids) or params
 
     # --- the worker side ----------------------------------------------------------------------------------------------
 
@@ -510,6 +527,7 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
     def unregister_kv_caches(self) -> None:
         """Called before vLLM releases the cache's physical memory, as a weight update may do with the extensible cache."""
         if self._deferred_start is None:
+            self._sketcher.release_cache()
             self._worker.unregister_cache()
 
     def restore_kv_caches(self) -> None:
@@ -539,7 +557,8 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
         self._plan = worker.prepare(connector_metadata.plan or EMPTY_PLAN, connector_metadata.weights)
         self._has_work = self._plan is not EMPTY_PLAN
         worker.weights.changes.last_step = connector_metadata.number
-        self._sketcher.tasks = connector_metadata.sketches
+        if connector_metadata.sketches or self._sketcher.tasks:
+            self._sketcher.begin_step(connector_metadata.sketches, is_idle=connector_metadata.is_idle)
         worker.agent.num_requests = connector_metadata.num_requests
         if not (self._has_work or had_work):  # The step after one with work also clears what that has left.
             worker.begin_plain(is_idle=connector_metadata.is_idle)

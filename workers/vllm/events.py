@@ -17,12 +17,16 @@ __all__ = ["Change", "EventAggregator", "EvictedBlock", "RankBlockTracker", "Sto
 
 @dataclass(frozen=True, slots=True)
 class StoredBlock:
-    """A block was stored. ``name`` is its vLLM hash, and ``parent`` is its predecessor's, or None for a first block."""
+    """A block was stored. ``name`` is its vLLM hash, and ``parent`` is its predecessor's, or None for a first block.
+
+    ``next_tokens`` are those after the block on which a drafter's KV depends.
+    """
 
     name: bytes
     parent: bytes | None
     token_ids: tuple[int, ...]
     namespace: Namespace
+    next_tokens: tuple[int, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,10 +46,15 @@ def list_stored_blocks(
     return tuple(describe_block(names, token_ids, size, namespace, index) for index in range(len(names)))
 
 
-def describe_block(names: Sequence[bytes], token_ids: Sequence[int], size: int, namespace: Namespace, index: int) -> StoredBlock:
+def describe_block(
+    names: Sequence[bytes], token_ids: Sequence[int], size: int, namespace: Namespace, index: int, lookahead: int = 0
+) -> StoredBlock:
     """Return the event at ``index`` of :func:`list_stored_blocks`."""
     parent = names[index - 1] if index else None
-    return StoredBlock(names[index], parent, tuple(token_ids[index * size : (index + 1) * size]), namespace)
+    end = (index + 1) * size
+    return StoredBlock(
+        names[index], parent, tuple(token_ids[end - size : end]), namespace, tuple(token_ids[end : end + lookahead])
+    )
 
 
 class RankBlockTracker:

@@ -59,12 +59,14 @@ class Groups:
         windows: How many tokens each group looks back at most, or None for full attention.
         members: The groups. By default they have ``block_tokens`` and sliding ``windows``.
         num_held_back: Number of trailing prompt tokens that a prefill instance must not compute.
+        lookahead: Number of later tokens on which a token's KV depends, as that of an EAGLE or MTP drafter does.
     """
 
     block_tokens: int
     windows: tuple[int | None, ...] = (None,)
     members: tuple[Group, ...] = ()
     num_held_back: int = 0
+    lookahead: int = 0
 
     def __post_init__(self) -> None:
         if not self.members:
@@ -84,7 +86,7 @@ class Groups:
     @property
     def transfers_last_token(self) -> bool:
         """Whether a hand-off has the KV of a prompt's last token, so that the decode instance need not compute any of it."""
-        return self.tokens(1) == 1
+        return self.tokens(1) == 1 and self.lookahead <= 1
 
     @property
     def lags_only_in_states(self) -> bool:
@@ -99,6 +101,17 @@ class Groups:
         the following token, which is one token short.
         """
         return max(0, prompt_tokens - max(self.num_held_back, any(self.windows)))
+
+    def count_provisional(self) -> int:
+        """Return how many of a hand-off's last tokens the receiver recomputes, because their draft KV rests on guessed tokens.
+
+        That takes multi-module MTP, for which vLLM lengthens sliding windows by as much. Other local caches cannot go back.
+        """
+        if self.lookahead <= 1:
+            return 0
+        if any(group.is_state or group.is_ring or group.chunk or not group.is_cached for group in self.members):
+            return 0
+        return self.num_held_back if any(self.windows) else self.lookahead
 
     def blocks(self, held: Sequence[Sequence[int]], prompt_tokens: int) -> tuple[tuple[BlockId, ...], ...]:
         """Return each group's blocks to transfer, given all blocks that the request holds."""

@@ -56,6 +56,7 @@ class Record:
         num_earlier_outputs: The number of its output tokens when vLLM last allocated its blocks.
         num_restored: The number of output tokens with which it arrived, because it resumes a stream.
         token_digest: A number of leading prompt tokens and their digest, as last computed.
+        num_final: The number of tokens to keep of a running load, if the draft KV of its last ones is provisional.
     """
 
     id: RequestId
@@ -72,6 +73,7 @@ class Record:
     num_restored: int = 0
     is_counted: bool = False
     token_digest: tuple[int, bytes] | None = None
+    num_final: int | None = None
 
     @property
     def is_offered(self) -> bool:

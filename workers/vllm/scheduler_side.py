@@ -34,6 +34,7 @@ from kvferry.workers.vllm.compat.requests import (
     unchain_block_copies,
 )
 from kvferry.workers.vllm.compat.runtime import reserve_for_loads, watch_prefix_cache_resets
+from kvferry.workers.vllm.compat.speculation import force_token, rewind
 from kvferry.workers.vllm.compat.types import BlockPool, KVCacheBlocks, Request, Step
 from kvferry.workers.vllm.extras import start_split_points
 from kvferry.workers.vllm.groups import Groups, order_blocks
@@ -115,7 +116,7 @@ class SchedulerSide:
         self._has_checksums = has_checksums
         self._has_events = has_events
         is_single_rank = topology.num_ranks == parts.own == 1 and not topology.shares_server
-        self._may_share = can_wait and not has_store and is_single_rank and groups.has_all_tokens
+        self._may_share = can_wait and not has_store and is_single_rank and groups.has_all_tokens and groups.lookahead <= 1
         self._sidecars: dict[int, SidecarStatus] = {}  # by rank
         self._num_unidentified = 0
         self._unverified: tuple[BlockId, ...] = ()  # blocks that depend on the last split prefill's prefix
@@ -254,6 +255,8 @@ class SchedulerSide:
         whole = self._groups.tokens(request.num_prompt_tokens + record.source.num_outputs)
         end = min(split_point or whole, whole)
         tokens = max(0, end - computed)
+        if 0 < tokens <= self._groups.count_provisional():
+            return 0, False
         if self.may_skip_states and tokens <= self._count_partial_hit():  # vLLM would load nothing, and so get no state.
             self._needing_states.add(record)
             return None, False
@@ -307,6 +310,8 @@ class SchedulerSide:
         if self._has_checksums and lacks_checksums(request):
             planned = replace(planned, needs_checksums=True)
         self._loads.append(planned)
+        if num_provisional := self._groups.count_provisional():
+            record.num_final = end - num_provisional
         if in_step:
             self._renewals.discard(record.id)
             self._unverified = tuple(map(BlockId, blocks.get_block_ids()[0][load.there :]))
@@ -326,6 +331,14 @@ class SchedulerSide:
         """Stop renewing the leases of requests that no longer wait for remote KV."""
         for req_id in map(RequestId, requests):
             self._renewals.discard(req_id)
+
+    def drop_provisional(self, requests: Iterable[str]) -> None:
+        """Have requests whose loads have ended recompute the tokens that came with provisional draft KV."""
+        for req_id in map(RequestId, requests):
+            record = self._unfinished.get(req_id)
+            if record is not None and record.num_final is not None:
+                rewind(record.request, record.num_final)
+                record.num_final = None
 
     def defer_failed_loads(self, requests: Iterable[str]) -> None:
         """Schedule requests whose loads failed after those that hold blocks, and before all others.
@@ -443,11 +456,17 @@ class SchedulerSide:
             record.prefill = Prefill(name, num_outputs=num_outputs)
             self.prefills[record.id] = name, request
         if num_held_back:
-            truncate_prompt(request, request.num_prompt_tokens - num_held_back)
+            self._cut_prompt(request, request.num_prompt_tokens - num_held_back)
         elif self._has_checksums and any(self._groups.windows) and can_hold_back(request, 1):
             # The decode instance loads all but the last token, and vLLM cannot compare blocks with unequal numbers of tokens.
             record.prefill.uncomputed = request.prompt_token_ids[-1:]
-            truncate_prompt(request, request.num_prompt_tokens - 1)
+            self._cut_prompt(request, request.num_prompt_tokens - 1)
+
+    def _cut_prompt(self, request: Request, num_tokens: int) -> None:
+        """Shorten a prefill. A drafter derives the last token's KV from the sampled one, which must thus be the prompt's next."""
+        if self._groups.lookahead:
+            force_token(request, request.prompt_token_ids[num_tokens])
+        truncate_prompt(request, num_tokens)
 
     def _offer_prompts(self, step: Step) -> tuple[tuple[Prompt, ...], tuple[Prompt, ...]]:
         """Return the prompts that a step completes, and those that it only starts. A preempted one is offered again."""
@@ -566,7 +585,7 @@ class SchedulerSide:
         if self.splits is not None and self._may_share and has_plain_prompt(request):
             tokens = self.splits.choose(request.num_prompt_tokens, computed, self._step_tokens, self._groups.block_tokens)
             if tokens < request.num_prompt_tokens:
-                truncate_prompt(request, tokens)
+                self._cut_prompt(request, tokens)
                 prefill.is_cut = True
 
 

@@ -136,7 +136,7 @@ async def drain(fleet: Fleet, request: pb.DrainInstanceRequest, operation: pb.Op
 async def _evict_objects(fleet: Fleet, request: pb.EvictPrefixRequest, operation: pb.Operation) -> None:
     matches, failures = await find_prefix(fleet, request.prefix, request.instance)
     for match in matches:
-        for pool, located in zip(match.member.stores, match.ranks, strict=True):
+        for pool, located in (*zip(match.member.stores, match.ranks, strict=True), *match.other_versions):
             if located.num_in_objects or (located.keys and pool.has_objects):  # The count omits windows and other state.
                 operation.num_blocks += await fleet.call(pool, api.EVICT_PROMPT, EvictPrompt(object_keys=located.keys))
     operation.error = "; ".join(f"{each.instance}: {each.error}" for each in failures)
@@ -167,8 +167,11 @@ async def _change(
         try:
             ranks = zip(member.stores, keys, match.ranks, strict=True)
             counts = await asyncio.gather(*(call(pool, key, located) for pool, key, located in ranks if key))
-            for pool, located in match.other_versions if whole else ():
-                await call(pool, located.keys[-1].hex(), located)
+            for pool, located in match.other_versions:
+                if whole and located.num_cached == len(located.keys):
+                    await call(pool, located.keys[-1].hex(), located)
+                elif done == "unpinned" and located.num_in_memory:
+                    counts.append(await call(pool, located.keys[located.num_in_memory - 1].hex(), located))
         except ConfigError as error:
             refusals.append(error)
             raise

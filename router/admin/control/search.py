@@ -23,6 +23,7 @@ from kvferry.router.admin.control.tokenizing import tokenize
 from kvferry.router.api.tenants import Tenant
 from kvferry.router.fleet.engine_cache import hash_blocks
 from kvferry.stored import LocateBlocks, LocatedBlocks
+from kvferry.transfer.lookahead_keys import shift_prompt, split_salt
 from kvferry.types import Role
 
 __all__ = ["Match", "find_prefix", "find_replicas", "locate_prefix", "parse_digits"]
@@ -35,7 +36,8 @@ _Failures = list[pb.InstanceFailure]
 class Match:
     """What one instance has of a prefix. ``ranks`` parallels its stores, and has no keys where they are unknown.
 
-    ``other_versions`` has a pool's further copies of the whole prefix, which clients stored under other weight versions.
+    ``other_versions`` has a pool's further copies of the prefix or its start, which clients stored under other weight versions,
+    or engines with another lookahead.
     """
 
     member: Member
@@ -125,11 +127,14 @@ async def _find_tokens(fleet: Fleet, members: Sequence[Member], query: pb.Prefix
         return Namespace(tenant.vllm_salt) if as_salt else tenant.namespace
 
     @cache
-    def compute_keys(namespace: Namespace, fingerprint: Fingerprint, size: int, salt: str) -> asyncio.Task[list[BlockKey]]:
-        if re.fullmatch(NAMED_SALT + "[0-9a-f]{64}", salt):
-            return asyncio.create_task(asyncio.to_thread(hash_names, salt, name_pages(tokens, size, namespace)))
-        extra_keys = [salt.encode()] if salt else []
-        return asyncio.create_task(asyncio.to_thread(block_keys, namespace, fingerprint, size, tokens, extra_keys))
+    def compute_keys(
+        namespace: Namespace, fingerprint: Fingerprint, size: int, salt: str, lookahead: int
+    ) -> asyncio.Task[list[BlockKey]]:
+        if _is_named(salt):
+            names = name_pages(tokens, size, namespace, has_lookahead=bool(lookahead))
+            return asyncio.create_task(asyncio.to_thread(hash_names, salt, names))
+        shifted = shift_prompt(tokens, [salt.encode()] if salt else [], lookahead)
+        return asyncio.create_task(asyncio.to_thread(block_keys, namespace, fingerprint, size, *shifted))
 
     @cache
     def compute_hashes(size: int) -> list[int]:
@@ -144,24 +149,52 @@ async def _find_tokens(fleet: Fleet, members: Sequence[Member], query: pb.Prefix
         if worker.role is Role.STORE and not worker.context:  # The clients of earlier releases do not report their salt.
             salts.append(make_client_salt(worker.layout, ""))
         found = []
-        for salt in dict.fromkeys(salts):
+        for salt, lookahead in _list_key_spaces(salts):
             namespace = get_namespace(as_salt=worker.role is Role.STORE and not is_client_salt(salt))
-            keys = await compute_keys(namespace, worker.fingerprint, worker.layout.block_tokens, salt)
-            found.append(await _locate(fleet, pool, LocateBlocks(tuple(keys))))
-        best = max(found, key=lambda each: (each.num_cached, each.num_in_objects))
-        other_versions.extend((pool, each) for each in found if each is not best and each.num_cached == len(each.keys) > 0)
+            keys = await compute_keys(namespace, worker.fingerprint, worker.layout.block_tokens, salt, lookahead)
+            if keys or not lookahead:
+                found.append(await _locate(fleet, pool, LocateBlocks(tuple(keys))))
+        best = max(found, key=_rank_match)
+        other_versions.extend((pool, each) for each in found if each is not best and _has_blocks(each))
         return best
 
     async def search(member: Member) -> Match:
         ranks = await asyncio.gather(*map(search_rank, member.stores))
         slots = member.cache.find_slots(compute_hashes(member.cache.block_tokens)) if member.cache else []
         others = [(pool, located) for pool, located in other_versions if pool in member.stores]
-        return Match(member, ranks, member.block_tokens and len(tokens) // member.block_tokens, slots, others)
+        num_blocks = member.block_tokens and len(tokens) // member.block_tokens
+        num_keys = min((len(each.keys) for each in ranks if _has_blocks(each)), default=num_blocks)
+        return Match(member, ranks, min(num_blocks, num_keys), slots, others)
 
     names = {each.model for each in members if model in each.model_names}
     serving = [each for each in members if each.error or (each.model in names and (each.stores or each.cache is not None))]
     matches, failures = await fan_out(serving, search)
     return list(matches.values()), failures
+
+
+def _has_blocks(located: LocatedBlocks) -> bool:
+    return bool(located.num_cached or located.num_in_objects or located.host_slots or located.disk_slots)
+
+
+def _rank_match(located: LocatedBlocks) -> tuple[bool, int, int, bool]:
+    """A lookahead can cost a prompt its last key, so matches are compared by what they lack."""
+    num_missing = len(located.keys) - located.num_cached if located.num_cached else 0
+    return bool(located.num_cached), -num_missing, located.num_in_objects, _has_blocks(located)
+
+
+def _is_named(salt: str) -> bool:
+    return bool(re.fullmatch(NAMED_SALT + "[0-9a-f]{64}", salt))
+
+
+def _list_key_spaces(announced: Sequence[str]) -> list[tuple[str, int]]:
+    """Return each salt and lookahead under which a pool may have a prompt, starting with those that its engine uses."""
+    spaces = []
+    for salt, lookahead in map(split_salt, announced):
+        spaces.append((salt, lookahead))
+        spaces.append((salt, 0))  # Earlier releases ignored vLLM's lookahead.
+        if _is_named(salt) or not salt:  # SGLang announces none, and vLLM only with its first request.
+            spaces.append((salt, 1))
+    return list(dict.fromkeys(spaces))
 
 
 async def _find_by_name(fleet: Fleet, members: Sequence[Member], wanted: LocateBlocks) -> tuple[list[Match], _Failures]:

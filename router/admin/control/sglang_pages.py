@@ -5,12 +5,19 @@ from __future__ import annotations
 import hashlib
 import struct
 from collections.abc import Iterator, Sequence
+from itertools import chain, pairwise
 
 __all__ = ["name_pages"]
 
 
-def name_pages(tokens: Sequence[int], page_size: int, cache_salt: str) -> Iterator[str]:
-    """Yield the name of each full page of a text prompt without an adapter: a SHA-256 chain that starts from the salt."""
+def name_pages(tokens: Sequence[int], page_size: int, cache_salt: str, *, has_lookahead: bool = False) -> Iterator[str]:
+    """Yield the name of each full page of a text prompt without an adapter: a SHA-256 chain that starts from the salt.
+
+    With EAGLE or MTP, SGLang ``has_lookahead``: it hashes each token together with the next.
+    """
+    if has_lookahead:
+        tokens = list(chain.from_iterable(pairwise(tokens)))
+        page_size *= 2
     parent = b""
     if salt := cache_salt.encode():
         parent = hashlib.sha256(b"sglang-cache-namespace-v1\0\1" + struct.pack("<Q", len(salt)) + salt).digest()

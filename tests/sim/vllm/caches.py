@@ -94,6 +94,7 @@ def build_config(spec, plan, unit_tokens, kv_cache):
     engine.compilation_config.static_forward_context = kv_cache.modules
     engine.lora_config = LoRAConfig(max_loras=2) if plan.has_adapters else None
     engine.kv_events_config = KVEventsConfig(enable_kv_cache_events=spec.has_events, publisher="null")
+    engine.num_hash_lookahead_tokens = spec.lookahead
     engine.kv_transfer_config = _build_transfer_config(spec, plan)
 
     scheduler, caching = engine.scheduler_config, engine.cache_config

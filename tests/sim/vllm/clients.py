@@ -278,6 +278,6 @@ class Clients:
         num_computed = len(job.prompt) + len(job.earlier) - decode.first_starts[response.name]
         if response.name in decode.adopted and num_computed:
             Violation(f"the first step of {response.name} does not compute just its second token")
-        num_held_back = max(1, decode.spec.config.lookahead)
+        num_held_back = max(1, decode.spec.config.lookahead, 2 * decode.spec.lookahead - 2)
         if response.name in decode.failed_loads or num_computed > max(num_held_back, 41 * (decode.spec.config.model == "v4.1")):
             Violation(f"{response.name} computes {num_computed} prompt tokens instead of receiving them: {causes}")

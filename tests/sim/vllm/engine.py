@@ -63,6 +63,7 @@ class Engine:
         self.device = Device(world, spec.name)
         self.kv_cache = open_cache(spec.name, spec.config, MAX_UNITS * unit_tokens, spec.room)
         self.model = self.kv_cache.model
+        self.model.set_lookahead(spec.lookahead)
         self.model.discard()
         self.config = build_config(spec, world.plan, unit_tokens, self.kv_cache)
         self.config.simulated_engine = self

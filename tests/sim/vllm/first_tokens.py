@@ -55,5 +55,5 @@ class SplitJob:
         is_disturbed = faults.can_fail_handoffs or faults.cache_resets or response.name in decode.failed_loads
         # An adapter's first request loads it.
         is_promised = self._is_usable and managers <= _WHOLE_PROMPT_MANAGERS and not (job.earlier or job.adapter)
-        if is_promised and not is_disturbed and response.name not in decode.adopted:
+        if is_promised and decode.spec.lookahead <= 1 and not is_disturbed and response.name not in decode.adopted:
             Violation(f"{response.name} samples its first token again")

@@ -2,6 +2,7 @@
 
 A token's KV is a hash of the weights, adapter, cache salt, layer, head and all tokens so far. A recurrent state is such a hash
 too, so a token that is applied twice or skipped shows. A step checks every position that it would read.
+With a lookahead, the last word of each row is a drafter's, whose hash also covers the next tokens as far as they are known.
 """
 
 import zlib
@@ -52,6 +53,8 @@ class Sequence:
     num_prompt_tokens: int
     replay_start: int = 0
     num_tokens: int = 0
+    num_final: int = 0  # the tokens whose draft KV is not written again
+    forced_token: int | None = None
     hashes: np.ndarray = field(default_factory=lambda: np.zeros(1024, np.uint32))
 
     def append(self, tokens):
@@ -70,6 +73,7 @@ class _Rows:
     """
 
     def __init__(self, number, group, shape, dcp, members):
+        self.lookahead = 0
         self.number, self._group = number, group
         self._kind, self._params = group.manager_cls.__name__, group.manager_config.params
         self.is_ring = self._kind == "CircularBufferManager"
@@ -104,22 +108,26 @@ class _Rows:
     def write(self, sequence, key, start, end):
         first = max(start, end - self._group.block_size) if self.is_ring else start
         positions, offsets = self._locate(sequence, np.arange(first, end), skips_null=True)
-        self._words[self._offsets + offsets] = sequence.hashes[positions + 1] * key + self._salts
+        self._words[self._offsets + offsets] = self._compute(sequence, key, positions)
 
     def find_error(self, sequence, key, positions):
         if not len(positions):
             return None
         positions, offsets = self._locate(sequence, positions, skips_null=False)
-        wrong = self._words[self._offsets + offsets] != sequence.hashes[positions + 1] * key + self._salts
+        wrong = self._words[self._offsets + offsets] != self._compute(sequence, key, positions)
         if not wrong.any():
             return None
         member, index = np.argwhere(wrong)[0]
-        return f"token {positions[index]} of {self._labels[member]} ({self._kind})"
+        return f"token {positions[index]} of {self._labels[member]} ({self._kind}{', draft' * bool(self.lookahead)})"
 
     def zero(self, blocks):
         """Zeroing one word of each token is enough for a read to fail."""
         rows = (np.array(blocks)[:, None] * self._group.block_size + np.arange(self._group.block_size)).ravel()
         self._words[self._offsets[[0, -1]] + self._find_offsets(rows)] = 0
+
+    def _compute(self, sequence, key, positions):
+        ends = np.minimum(positions + 1 + self.lookahead, sequence.num_tokens) if self.lookahead else positions + 1
+        return sequence.hashes[ends] * key + self._salts
 
     def _locate(self, sequence, positions, *, skips_null):
         local, size = positions, self._group.block_size
@@ -186,8 +194,21 @@ class Model:
                         for head in range(view.shape[1])
                         for at in (0, view.shape[3] - 4)
                     ]
-        self._rows = [_Rows(number, groups[number], shape, dcp, each) for (number, shape, dcp), each in members.items()]
+        self._members = members
         self._num_blocks = ranks[0][1].num_blocks
+        self.set_lookahead(0)
+
+    def set_lookahead(self, lookahead):
+        self._lookahead = lookahead
+        self._rows = []
+        self._drafts = []
+        for (number, shape, dcp), members in self._members.items():
+            group = self.ranks[0][1].kv_cache_groups[number]
+            has_draft = lookahead and group.prefix_cacheable
+            self._rows.append(_Rows(number, group, shape, dcp, members[::2] if has_draft else members))
+            if has_draft:
+                self._drafts.append(_Rows(number, group, shape, dcp, members[1::2]))
+                self._drafts[-1].lookahead = lookahead
 
     def discard(self, blocks=None):
         """Lose the content of some blocks, or of all."""
@@ -208,7 +229,7 @@ class Model:
     def fill(self, sequence, weights, start, end):
         """Write what another connector has loaded of the tokens [start, end)."""
         key = sequence.mix(weights)
-        for rows in self._rows:
+        for rows in self._rows + self._drafts:
             rows.write(sequence, key, start if rows._group.prefix_cacheable else 0, end)
         for state in self._states:
             state.write(sequence, key, end)
@@ -237,9 +258,24 @@ class Model:
                 if sequence.name not in outdated:
                     Violation(f"{sequence.name} reads wrong KV in the step for its tokens {start} to {end}: {error}")
                 self.spoil(sequence, start, end)
-            sampled.append([sample(int(sequence.hashes[end]))] if end >= sequence.num_tokens else [])
+            token = sample(int(sequence.hashes[end])) if sequence.forced_token is None else sequence.forced_token
+            sampled.append([token] if end >= sequence.num_tokens else [])
             sequence.append(sampled[-1])
+        if self._drafts:
+            self._run_drafter(batch, weights, outdated)
         return sampled
+
+    def _run_drafter(self, batch, weights, outdated):
+        """It runs after sampling, and corrects the KV for which it has had to guess tokens, but not any that was loaded."""
+        for sequence, start, end in batch:
+            for rows in self._drafts:
+                first = rows.skip_replayed(sequence, min(start, sequence.num_final), self._replay_tokens)
+                rows.write(sequence, sequence.mix(weights), first, end)
+            sequence.num_final = max(sequence.num_final, min(end, sequence.num_tokens - self._lookahead))
+        for sequence, start, end in batch:
+            for rows in self._drafts if sequence.name not in outdated else ():
+                if error := self._check(rows, sequence, sequence.mix(weights), start, end):
+                    Violation(f"{sequence.name} reads wrong KV in the step for its tokens {start} to {end}: {error}")
 
     def _check(self, rows, sequence, key, start, end):
         return rows.find_error(sequence, key, rows.list_read(sequence, start, end, self._replay_tokens))

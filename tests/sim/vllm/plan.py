@@ -40,6 +40,7 @@ class EngineSpec:
     has_events: bool
     num_drafts: int
     has_checksums: bool = False
+    lookahead: int = 0  # the number of later tokens on which the drafter's KV depends
 
 
 @dataclass(frozen=True)
@@ -126,6 +127,8 @@ def draw_plan(seed, family=None):
     if sibling != "NixlStandIn" and _can_compare_checksums(configs[0], configs[-1]):
         flags = Random(f"{seed} checksums").choices(list(_CHECKSUMS), list(_CHECKSUMS.values()))[0]
         engines = tuple(replace(spec, has_checksums=flag) for spec, flag in zip(engines, flags, strict=False))
+    lookahead = _draw_lookahead(Random(f"{seed} lookahead"), configs[0], sibling)
+    engines = tuple(replace(spec, lookahead=lookahead) for spec in engines)
     interrupted = Random(f"{seed} interruptions").choice((0.0, 0.0, 0.6))
     traffic = Traffic(*(random.choice((0.0, 0.0, 0.2, 0.6)) for _ in fields(Traffic)[:-1]), interrupted)
     traffic = replace(traffic, aborted=random.choice((0.0, 0.3, 0.7)), concurrent_dispatch=random.choice((0.0, 0.5, 1.0)))
@@ -133,6 +136,16 @@ def draw_plan(seed, family=None):
     has_adapters, num_conversations = random.random() < 0.2, random.randint(1, 5)
     has_remote_ranks, arrival_seconds = random.random() < 0.15, random.choice((0.0, 0.02, 0.2))
     return Plan(seed, engines, sibling, has_adapters, has_remote_ranks, num_conversations, arrival_seconds, traffic, faults)
+
+
+def _draw_lookahead(random, config, sibling):
+    """Return 1 for EAGLE or MTP, and more for multi-module MTP, whose provisional KV other connectors would deliver as it is."""
+    if config.model == "dflash":  # An engine has one drafter, and this one reads no later token.
+        return 0
+    if config.lookahead and not sibling:
+        return config.lookahead
+    may_have_modules = config.model in ("dense", "mla", "draft", "mla draft") and not sibling
+    return random.choice((0, 0, 0, 1, 3 if may_have_modules else 1))
 
 
 def _can_compare_checksums(prefill, decode):

@@ -41,6 +41,9 @@ class Planted(NamedTuple):
 
 PLANTED = {}
 EXPOSED_BY = {
+    "keys_omit_lookahead": "branches_keep_their_own_draft_kv",
+    "shortened_prefill_samples_freely": "draft_kv_of_a_shortened_prefill_follows_the_prompt",
+    "provisional_draft_kv_is_kept": "provisional_draft_kv_is_recomputed",
     "prefix_ignores_the_same_step": "prefix_waits_only_for_the_steps_that_write_it",
     "prefix_ignores_the_previous_step": "prefix_waits_only_for_the_steps_that_write_it",
     "sleeping_prefill_stays_offered": "reader_arrives_while_an_unfinished_prefill_sleeps",
@@ -150,6 +153,21 @@ def failed_copy_counts(*_):
 @_replaces(index, "hash_prompt", _WRONG_KV)
 def keys_omit_cache_salt(original, _, *arguments):
     return original("", *arguments)
+
+
+@_replaces(index, "shift_prompt", _WRONG_KV)
+def keys_omit_lookahead(_, tokens, extra_keys, lookahead):
+    return tokens[: len(tokens) - lookahead], extra_keys
+
+
+@_replaces(scheduler_side, "force_token", _WRONG_KV)
+def shortened_prefill_samples_freely(*_):
+    pass
+
+
+@_replaces(scheduler_side, "rewind", _WRONG_KV)
+def provisional_draft_kv_is_kept(*_):
+    pass
 
 
 _KEYS_BY_TOKENS = {}

@@ -100,14 +100,15 @@ async def run_turn(world, clients, operator, random):
     await pair.connect()
     prefix = clients.draw_tokens(random, random.randint(2, 3) * world.unit_tokens)
     prompt = prefix + clients.draw_tokens(random, 5 + clients.draw_length(random, 3))
+    shared = prompt[: len(prefix) + prefill.spec.lookahead]
     source = random.choice(_SOURCES)
     if source in ("cache", "store"):
-        await pair.cache(prefill, prefix, only_in_store=source == "store")
+        await pair.cache(prefill, shared, only_in_store=source == "store")
     if random.random() < 0.3:
         await pair.cache(pair.decode, prefix[: world.unit_tokens])
     prefill.device.step_seconds = STEP_SECONDS
     if source.endswith("step"):
-        writer = pair.compute(prefill, [*prefix, 0])
+        writer = pair.compute(prefill, [*shared, 0])
         if source == "previous step":
             await pair.await_start(writer)
     started_at = world.loop.time()

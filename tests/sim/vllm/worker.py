@@ -306,6 +306,9 @@ class Executor(abstract.Executor):
             inputs, tables = self._engine.world.inputs[new.req_id], [*map(list, new.block_ids)]
             sequence = self._sequences[new.req_id] = Sequence(new.req_id, inputs, tables, new.prompt_len, new.replay_start)
             sequence.append(list(new.prefill_token_ids))
+            sequence.num_final = new.num_computed_tokens
+            if len(allowed := new.sampling_params.allowed_token_ids or ()) == 1:
+                sequence.forced_token = allowed[0]
             starts[new.req_id] = new.num_computed_tokens
         for name, tables, start in zip(cached.req_ids, cached.new_block_ids, cached.num_computed_tokens, strict=True):
             starts[name] = start

@@ -173,7 +173,7 @@ class World:
             Violation("an idle engine cannot reset its prefix cache")
         turn = prompt + response.tokens + [1] if random.random() < 0.7 else [*prompt, 1]
         await clients.send(engine, "second", Job(turn, 1)).done
-        promised = (len(turn) - 1 - (len(turn) > len(prompt) + 1)) // unit * unit
+        promised = (len(turn) - 1 - max(len(turn) > len(prompt) + 1, engine.spec.lookahead)) // unit * unit
         # vLLM allocates a DFlash drafter's blocks only for the window behind the whole prompt, which starts later.
         if engine.spec.config.model == "dflash" and (len(prompt) - 40) // unit > max(0, promised - 39) // unit:
             return

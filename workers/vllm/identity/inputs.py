@@ -42,18 +42,19 @@ class MediaHasher:
             return None
         return hash_values(self._settings, items, _hash_tensors(request.prompt_embeds), request.prompt_is_token_ids)
 
-    def list_by_block(self, request: Any, block_tokens: int) -> dict[int, bytes] | None:
+    def list_by_block(self, request: Any, block_tokens: int, lookahead: int = 0) -> dict[int, bytes] | None:
         """Return the extra input to the key of each block in which media begin or embeddings lie, or None if it is unknown.
 
-        The results are stored data.
+        A block includes the ``lookahead`` tokens after it. The results are stored data.
         """
         if (items := self._list_items(request, outlives_engine=True)) is None:
             return None
         found: dict[int, list[object]] = {}
         for item in items:
-            found.setdefault(item[1] // block_tokens, [self._settings]).append(item)
+            found.setdefault(max(0, item[1] - lookahead) // block_tokens, [self._settings]).append(item)
         for start in range(0, 0 if request.prompt_embeds is None else len(request.prompt_embeds), block_tokens):
-            span, mask = slice(start, start + block_tokens), request.prompt_is_token_ids or ()
+            span = slice(start, start + block_tokens + lookahead)
+            mask = request.prompt_is_token_ids or ()
             found.setdefault(start // block_tokens, []).append((_hash_tensors(request.prompt_embeds[span]), list(mask[span])))
         return {block: hash_values(*values).encode() for block, values in found.items()}
 

@@ -3,6 +3,7 @@
 A prompt is hashed in *units*, the fewest tokens that end on a block boundary in every KV cache group. The groups with full
 attention form the *chain*, whose every prefix is usable. The other groups need only their window or state at a boundary, its
 *tail*, so a hit ends at the last boundary that has both. With one group, the chain's keys are the units' own.
+With a drafter, a unit's key also covers the ``lookahead`` tokens after it.
 
 The derivation of the keys is stored data; see docs/reference/compatibility.md.
 """
@@ -49,6 +50,7 @@ class Chains:
         # Peers are found by the chain, so without full attention one window is stored whole.
         chained = full or [number for number in self.stored if not members[number].is_state][:1]
         self.tailed = tuple(number for number in self.stored if number not in chained)
+        self.lookahead = groups.lookahead if chained else 0
         self._has_all_tokens = groups.has_all_tokens
         self._per_unit = [self.unit_tokens // group.block_tokens for group in members]
         self._unit = [Entry(number, offset) for number in chained for offset in range(self._per_unit[number])]
@@ -59,9 +61,17 @@ class Chains:
         """The length of the chain per unit. It is 0 for a model that has only recurrent states."""
         return len(self._unit)
 
+    def count_units(self, num_tokens: int) -> int:
+        """Return the number of units whose KV depends only on the first ``num_tokens`` tokens."""
+        return max(0, num_tokens - self.lookahead) // self.unit_tokens
+
+    def find_last_boundary(self, num_tokens: int) -> int:
+        """Like :meth:`count_units`, if the last of those tokens has no KV."""
+        return min(self.count_units(num_tokens), (num_tokens - 1) // self.unit_tokens)
+
     def find_max_hit(self, num_tokens: int) -> int:
         """Return the last boundary at which a prompt can resume. Only with full attention can vLLM go back by one token."""
-        return (num_tokens - (not self._has_all_tokens)) // self.unit_tokens
+        return self.count_units(num_tokens) if self._has_all_tokens else self.find_last_boundary(num_tokens)
 
     def list_chain(self, first: int, end: int) -> list[Entry]:
         """Return the blocks at the indices [first, end) of the chain."""

@@ -23,10 +23,12 @@ from kvferry.common import logs, tracing
 from kvferry.common.protocol.features import OptionalFeature
 from kvferry.errors import DeadlineExceededError, KvferryError, PeerUnavailableError
 from kvferry.keys import BlockKey
+from kvferry.kvstore.objects.runs import RUN_BLOCKS
 from kvferry.proto.codec import api, rpc
 from kvferry.proto.codec.framed import FramedChannel
+from kvferry.transfer.lookahead_keys import join_salt, shift_prompt
 from kvferry.transfer.prompt_keys import hash_prompt, pack_tokens
-from kvferry.types import BlockId, OwnerId, RequestId, member_owner
+from kvferry.types import PROBE_PREFIX, BlockId, OwnerId, RequestId, member_owner
 from kvferry.workers.features import report_off, report_on
 from kvferry.workers.session.tasks import Tasks
 from kvferry.workers.vllm.events import RankBlockTracker, describe_block
@@ -51,6 +53,9 @@ _NUM_REMOTE_TAILS = 2
 _MAX_LOCAL_TAILS = 4
 # A conversation's last turn left a tail near the end of the stored chain, so these boundaries are probed before all others.
 _NUM_NEAR_BOUNDARIES = 16
+# The parts that hold what earlier releases stored without a lookahead.
+_EARLIER_CHAIN = -1
+_EARLIER_TAIL = -2
 
 HashAdapter = Callable[[str], str | None]
 """Returns the digest of the adapter at a path, or None if it is unknown."""
@@ -258,7 +263,8 @@ class _Index:
                 return None
             extra_keys, digest = [inputs.weights, hashed], hashed
         root = inputs.namespace, access.fingerprint, chains.unit_tokens
-        prompt.units = hash_prompt(*root, inputs.token_ids, [*map(str.encode, extra_keys)], inputs.media)
+        encoded = [*map(str.encode, extra_keys)]
+        prompt.units = hash_prompt(*root, *shift_prompt(inputs.token_ids, encoded, chains.lookahead), inputs.media)
         chain = self._add_part(prompt, CHAIN, chains.derive_chain_keys(prompt.units))
         hit, tail = chains.find_max_hit(len(inputs.token_ids)), tuple[BlockId, ...]()
         restored = tuple[int, ...]()
@@ -268,35 +274,71 @@ class _Index:
         if find.names:
             self._publish(prompt, 0)
         if chains.tailed and hit:
-            hit, tail = (0, ()) if find.skip_restore else await self._find_tail(prompt, hit)
-        return Answer(access.pool, find.request, CHAIN, chain.slots, chain.num_sealed, hit, tail, digest, restored=restored)
+            hit, tail = (0, ()) if find.skip_restore else await self._find_tail(prompt, HIT_TAIL, prompt.units, 1, hit)
+        answer = Answer(access.pool, find.request, CHAIN, chain.slots, chain.num_sealed, hit, tail, digest, restored=restored)
+        if chains.lookahead and not find.skip_restore and hit < len(prompt.units):
+            earlier_units = hash_prompt(*root, inputs.token_ids, encoded, inputs.earlier_media)
+            with suppress(KvferryError):
+                return await self._extend_hit(prompt, earlier_units, answer)
+        return answer
 
-    async def _find_tail(self, prompt: _Prompt, max_hit: int) -> tuple[int, tuple[BlockId, ...]]:
-        """Hold the last tail up to the boundary ``max_hit``, and return its boundary and blocks."""
+    async def _extend_hit(self, prompt: _Prompt, units: Sequence[BlockKey], answer: Answer) -> Answer:
+        """Lengthen a hit with what earlier releases stored under the keys ``units``, which do not cover the lookahead.
+
+        The last unit that matches may have been followed by other tokens, so it is left out. But if it has the only tail, all
+        of the prefix would be lost for one token's draft KV, which cannot change the output.
+        """
+        chains = self._chains
+        first = answer.hit * chains.blocks_per_unit // RUN_BLOCKS * RUN_BLOCKS  # Objects are found only from their start.
+        part = self._add_part(prompt, _EARLIER_CHAIN, chains.derive_chain_keys(units)[first:])
+        slots = await self._calls.call(api.LEASE, control.Lease(part.owner, part.keys, prompt.find.inputs.namespace))
+        if not slots:
+            del prompt.parts[_EARLIER_CHAIN]
+        num_matching = (first + len(slots)) // chains.blocks_per_unit
+        hit = min(num_matching - 1, len(prompt.units))
+        tail = tuple[BlockId, ...]()
+        if chains.tailed and hit > answer.hit:
+            hit, tail = await self._find_tail(prompt, _EARLIER_TAIL, units, hit, hit)
+            if not hit:
+                max_hit = min(num_matching, len(prompt.units))
+                hit, tail = await self._find_tail(prompt, _EARLIER_TAIL, units, answer.hit + 1, max_hit)
+        if hit <= answer.hit:
+            return answer
+        return replace(
+            answer, hit=hit, tail=tail, earlier=slots[answer.num_cached - first : hit * chains.blocks_per_unit - first]
+        )
+
+    async def _find_tail(
+        self, prompt: _Prompt, part: int, units: Sequence[BlockKey], min_hit: int, max_hit: int
+    ) -> tuple[int, tuple[BlockId, ...]]:
+        """Hold the last tail between two boundaries as ``part``, and return its boundary and blocks."""
         remote = range(max_hit, 0, -1)[: 0 if prompt.find.skip_peer_fetch else _NUM_REMOTE_TAILS]
         num_left = _MAX_LOCAL_TAILS
-        first_near = max(1, max_hit + 1 - _NUM_NEAR_BOUNDARIES)
-        for boundaries in (range(first_near, max_hit + 1), range(1, first_near)):
+        first_near = max(min_hit, max_hit + 1 - _NUM_NEAR_BOUNDARIES)
+        for boundaries in (range(first_near, max_hit + 1), range(min_hit, first_near)):
             if not (boundaries and num_left):
                 break
             markers = self._chains.list_markers(boundaries[-1], boundaries[0])
-            stored = await self._calls.call(api.PROBE_BLOCKS, self._chains.derive_keys(prompt.units, markers))
+            stored = await self._calls.call(api.PROBE_BLOCKS, self._chains.derive_keys(units, markers))
             local = list(compress(boundaries, stored))[-num_left:]
             num_left -= len(local)
             candidates = {*local, *(boundary for boundary in remote if boundary in boundaries)}
-            boundary, slots = await self._lease_last_tail(prompt, candidates)
+            boundary, slots = await self._lease_last_tail(prompt, part, units, candidates)
             if boundary:
                 return boundary, slots
         return 0, ()
 
-    async def _lease_last_tail(self, prompt: _Prompt, boundaries: Collection[int]) -> tuple[int, tuple[BlockId, ...]]:
+    async def _lease_last_tail(
+        self, prompt: _Prompt, part: int, units: Sequence[BlockKey], boundaries: Collection[int]
+    ) -> tuple[int, tuple[BlockId, ...]]:
         """Hold the last complete tail among ``boundaries``. The boundary that is returned is 0 if there is none."""
         chains = self._chains
         find = prompt.find
         for boundary in sorted(boundaries, reverse=True):
-            if not (keys := chains.derive_keys(prompt.units, chains.list_tail([boundary]))):  # A chunk has just ended.
+            if not (keys := chains.derive_keys(units, chains.list_tail([boundary]))):  # A chunk has just ended.
                 return boundary, ()
-            owner, after = self._add_part(prompt, HIT_TAIL, keys).owner, chains.get_anchor(prompt.units, boundary)
+            owner = self._add_part(prompt, part, keys).owner
+            after = chains.get_anchor(units, boundary)
             slots = await self._calls.call(
                 api.LEASE, control.Lease(owner, keys, find.inputs.namespace, "", find.retention_seconds, after)
             )
@@ -304,7 +346,7 @@ class _Index:
                 return boundary, slots
             if slots:
                 await self._calls.call(api.RELEASE, owner)
-            del prompt.parts[HIT_TAIL]
+            del prompt.parts[part]
         return 0, ()
 
     async def _reserve(self, prompt: _Prompt, order: Reserve) -> Answer | None:
@@ -319,6 +361,8 @@ class _Index:
 
     def _add_part(self, prompt: _Prompt, number: int, keys: tuple[BlockKey, ...]) -> _Part:
         name = prompt.find.request if number == CHAIN else RequestId(f"{prompt.find.request}:tail{number}")
+        if number in (_EARLIER_CHAIN, _EARLIER_TAIL):  # The pool's statistics leave out probes, and so count a prompt once.
+            name = RequestId(PROBE_PREFIX + name)
         part = prompt.parts[number] = _Part(member_owner(name, self._access.membership), keys)
         return part
 
@@ -331,7 +375,7 @@ class _Index:
             part.keys,
             len(part.keys),
             inputs.namespace,
-            inputs.weights,
+            join_salt(inputs.weights, self._chains.lookahead),
             tuple([name[-8:] for name in find.names]),
             skip_restore,
             find.skip_peer_fetch,
@@ -374,7 +418,7 @@ class _Index:
             find = prompt.find
             new = self._tracker.find_untracked(chain.keys, first, min(chain.num_sealed, len(find.names)))
             describe = partial(describe_block, find.names, find.inputs.token_ids, self._chains.unit_tokens, find.inputs.namespace)
-            self._tracker.stored([chain.keys[index] for index in new], map(describe, new))
+            self._tracker.stored([chain.keys[index] for index in new], [describe(index, self._chains.lookahead) for index in new])
             self._post_changes()
 
     async def _follow_evictions(self) -> None:

@@ -71,6 +71,7 @@ class Inputs:
         weights: The salt of the weight identity, which is empty for checkpoint weights.
         media: Digests of media and embeddings, by the unit in which they begin.
         adapter_digest: The content of ``adapter``, or "" if the engine has not loaded it and its files must be hashed.
+        earlier_media: With a lookahead, ``media`` as earlier releases hashed them, without it.
     """
 
     namespace: Namespace
@@ -79,6 +80,7 @@ class Inputs:
     media: Mapping[int, bytes] = field(default_factory=dict)
     adapter: Adapter | None = None
     adapter_digest: str = ""
+    earlier_media: Mapping[int, bytes] = field(default_factory=dict)
 
 
 @dataclass(frozen=True, slots=True)
@@ -140,6 +142,7 @@ class Answer:
         hit: For a Find, the last boundary at which the prompt can resume. ``tail`` holds its tail.
         number: That of the prompt's Find.
         restored: See :class:`kvferry.control.Acquired`.
+        earlier: Blocks to read in place of the ``slots`` after the filled ones. An earlier release stored them under other keys.
     """
 
     pool: str
@@ -152,6 +155,7 @@ class Answer:
     adapter_digest: str = ""
     number: int = 0
     restored: tuple[int, ...] = ()
+    earlier: tuple[BlockId, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

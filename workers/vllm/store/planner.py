@@ -108,7 +108,7 @@ class StorePlanner:
 
         Its name must be new: a request that comes back under the name of one that is still held goes without the store.
         """
-        if self.pools and find.request not in self._prompts and len(find.inputs.token_ids) >= self._chains.unit_tokens:
+        if self.pools and find.request not in self._prompts and self._chains.count_units(len(find.inputs.token_ids)):
             prompt = self._requests[find.request] = self._prompts[find.request] = _Prompt(find, self.pools)
             self._orders.append(find)
             if chain is not None:
@@ -126,12 +126,17 @@ class StorePlanner:
     def count_units(self, request: RequestId) -> int:
         """Return the last boundary that a request's lookup covers, or 0. A streamed prompt can grow beyond it."""
         prompt = self._requests.get(request)
-        return 0 if prompt is None else len(prompt.find.inputs.token_ids) // self._chains.unit_tokens
+        return 0 if prompt is None else self._chains.count_units(len(prompt.find.inputs.token_ids))
 
     def get_hit(self, request: RequestId) -> int | None:
         """Return the boundary up to which a request can be read, or None while its lookup is pending."""
         prompt = self._requests.get(request)
         return 0 if prompt is None else prompt.hit
+
+    def has_earlier_hit(self, request: RequestId) -> bool:
+        """Return whether a request's hit is under the keys of an earlier release, and so has to be stored again."""
+        prompt = self._requests.get(request)
+        return prompt is not None and any(answer.earlier for answer in prompt.answers.get(CHAIN, {}).values())
 
     def split_by_tier(self, request: RequestId, start: int, end: int) -> list[int]:
         """Return how many of the stored tokens [start, end) were in memory, on disk, on peers and in objects."""
@@ -238,7 +243,7 @@ class StorePlanner:
         return copies
 
     def _count_chain(self, prompt: _Prompt) -> int:
-        return len(prompt.find.inputs.token_ids) // self._chains.unit_tokens * self._chains.blocks_per_unit
+        return self._chains.count_units(len(prompt.find.inputs.token_ids)) * self._chains.blocks_per_unit
 
     def _match_blocks(
         self, answers: Mapping[str, Answer], num_cached: int, boundary: int, tables: Tables
@@ -259,6 +264,8 @@ class StorePlanner:
         slots = {}
         for pool, answer in answers.items():
             chain = answer.slots or ()
+            if answer.earlier:
+                chain = chain[: answer.num_cached] + answer.earlier + chain[answer.num_cached + len(answer.earlier) :]
             held = chain[first:middle] + answer.tail
             slots[pool] = chain[middle:end] + tuple(map(held.__getitem__, missing))
         return cast("tuple[BlockId, ...]", tuple(blocks)), slots

@@ -8,6 +8,7 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from itertools import count
 
 from kvferry.keys import Namespace
@@ -156,7 +157,7 @@ class StoreScheduler:
         if (inputs := self._planner.get_inputs(name)) is None:
             return
         before, now = len(inputs.token_ids), request.num_prompt_tokens
-        if now // chains.unit_tokens < before // chains.unit_tokens or chains.find_max_hit(now) < chains.find_max_hit(before):
+        if chains.count_units(now) < chains.count_units(before) or chains.find_max_hit(now) < chains.find_max_hit(before):
             self._planner.finish(name)
             self.add_request(request, inputs.weights)
             self._send_orders()
@@ -189,11 +190,12 @@ class StoreScheduler:
     def finish_request(self, request: Request, tables: Tables, weights: str | None) -> None:
         """Release a request. With ``weights``, store its response too, so that a conversation's next turn hits on it."""
         name, chains = RequestId(request.request_id), self.chains
-        boundary = (request.num_tokens - 1) // chains.unit_tokens  # The last token has no KV.
+        boundary = chains.find_last_boundary(request.num_tokens)
         is_streamed = getattr(request, "resumable", False)  # Its prompt has grown since the lookup.
-        num_covered = self._planner.count_units(name) if is_streamed else request.num_prompt_tokens // chains.unit_tokens
+        num_covered = self._planner.count_units(name) if is_streamed else chains.count_units(request.num_prompt_tokens)
         if weights is not None and boundary > num_covered:
-            find = self._describe(next(self._outputs), request, boundary * chains.unit_tokens, weights, skips=None)
+            num_tokens = boundary * chains.unit_tokens + chains.lookahead
+            find = self._describe(next(self._outputs), request, num_tokens, weights, skips=None)
             if find is not None and (find.inputs.adapter is None or find.inputs.adapter_digest):
                 self._planner.look_up(find, self._blocks.get_all(chains.list_chain_ids(tables, 0, boundary)))
                 self._tails.store_response(find.request, request, boundary, tables)
@@ -241,14 +243,18 @@ class StoreScheduler:
     def _describe(self, name: RequestId, request: Request, num_tokens: int, weights: str, *, skips: bool | None) -> Find | None:
         """Return the lookup for a request's first tokens, or None if they cannot be stored. ``skips`` is None for a response."""
         unit = self.chains.unit_tokens
-        if not (self._planner.pools and num_tokens >= unit and can_store(request)):
+        num_units = self.chains.count_units(num_tokens)
+        if not (self._planner.pools and num_units and can_store(request)):
             return None
-        adapter, media = get_adapter(request), self._media.list_by_block(request, unit)
+        adapter = get_adapter(request)
+        media = self._media.list_by_block(request, unit, self.chains.lookahead)
         digest = self._adapters.get(adapter.id, "") if adapter else ""
         if media is None or digest is None:
             return None
         inputs = Inputs(Namespace(request.cache_salt or ""), copy_tokens(request, num_tokens), weights, media, adapter, digest)
-        names = tuple(request.block_hashes[: num_tokens // unit]) if self._has_events and not (adapter or media) else ()
+        if media and self.chains.lookahead:
+            inputs = replace(inputs, earlier_media=self._media.list_by_block(request, unit) or {})
+        names = tuple(request.block_hashes[:num_units]) if self._has_events and not (adapter or media) else ()
         retention = read_retention_seconds(request)
         return Find(name, inputs, names, skips is None, bool(skips), retention, self._generation, next(self._lookups))
 

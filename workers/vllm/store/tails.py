@@ -51,7 +51,7 @@ class Tails:
         if junction := self._planner.find_junction(name):
             mark_junction(request, junction * unit)
         if self._planner.has(name) and any(group.is_state and group.block_tokens < unit for group in self._chains.groups):
-            mark_checkpoint(request, (request.num_prompt_tokens - 1) // unit * unit, num_computed)
+            mark_checkpoint(request, self._chains.find_last_boundary(request.num_prompt_tokens) * unit, num_computed)
 
     def follow(self, step: Step, requests: Mapping[RequestId, Request]) -> None:
         """Write the tails that a step completes, and those of the responses that have finished since the last step."""
@@ -69,7 +69,7 @@ class Tails:
             start, end = request.num_computed_tokens, request.num_computed_tokens + num_tokens
             if start < request.num_prompt_tokens and self._planner.has(name):
                 self._follow_prefill(name, request, start, end, step.kv_connector_block_state.get_block_ids(name))
-            if start // unit < end // unit > request.num_prompt_tokens // unit:
+            if start // unit < end // unit > self._chains.count_units(request.num_prompt_tokens):
                 edges = self._chains.list_edges(end // unit)
                 held = self._hold(name, edges, step.kv_connector_block_state.get_block_ids(name))
                 self.forget(name)
@@ -109,6 +109,8 @@ class Tails:
             self._write(name, request, (junction,), get)
         if not is_last_step:
             self.request_states(name, request, end)
+        elif self._planner.has_earlier_hit(name):
+            self._write(name, request, (last - 1, last), get)
         elif last > hit:
             self._write(name, request, (each for each in (last - 1, last) if each > hit), get)
 

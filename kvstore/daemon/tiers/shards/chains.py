@@ -13,6 +13,7 @@ from kvferry.control import Acquire
 from kvferry.keys import NAMED_SALT, BlockKey, Fingerprint, hash_names
 from kvferry.kvstore.daemon.threads import in_own_thread
 from kvferry.node import ShardFormat
+from kvferry.transfer.lookahead_keys import shift_prompt, split_salt
 from kvferry.transfer.prompt_keys import hash_prompt
 
 __all__ = ["Chains", "Named", "NamedChains"]
@@ -31,10 +32,11 @@ class Chains:
     def __init__(self, request: Acquire, pool: Fingerprint, fingerprints: Collection[Fingerprint], block_tokens: int) -> None:
         self._request = request
         self._pool = pool
-        self._others = set(fingerprints) - {pool}
+        self._weights, self._lookahead = split_salt(request.key_salt)
+        self._others = set(fingerprints) if self._lookahead else set(fingerprints) - {pool}  # No shard's keys cover one.
         self._block_tokens = block_tokens
-        self._keys: dict[Fingerprint, Sequence[BlockKey]] = {**dict.fromkeys(self._others, ()), pool: request.keys}
-        num_hashable = len(request.token_ids) // _TOKEN.itemsize // block_tokens
+        self._keys: dict[Fingerprint, Sequence[BlockKey]] = {pool: request.keys, **dict.fromkeys(self._others, ())}
+        num_hashable = max(0, len(request.token_ids) // _TOKEN.itemsize - self._lookahead) // block_tokens
         self.num_blocks = min(len(request.keys), num_hashable) if self._others else len(request.keys)
 
     def __getitem__(self, fingerprint: Fingerprint) -> Sequence[BlockKey]:
@@ -54,17 +56,26 @@ class Chains:
         keys = self._request.keys[: self.num_blocks]
         if not self._others:
             return keys
-        plain = await self._hash(self._pool, len(keys))
+        plain = await self._hash_own(len(keys))
         keys = keys[: next((index for index, key in enumerate(keys) if key != plain[index]), len(keys))]
         for fingerprint in self._others:
             await self.compute(fingerprint, len(keys))
         return keys
 
+    async def _hash_own(self, num_blocks: int) -> Sequence[BlockKey]:
+        if self._lookahead and num_blocks:
+            return await self._hash_tokens(self._pool, num_blocks, self._lookahead)
+        return await self._hash(self._pool, num_blocks)
+
     async def _hash(self, fingerprint: Fingerprint, num_blocks: int) -> Sequence[BlockKey]:
-        request, num_tokens = self._request, num_blocks * self._block_tokens
+        return await self._hash_tokens(fingerprint, num_blocks, 0)
+
+    async def _hash_tokens(self, fingerprint: Fingerprint, num_blocks: int, lookahead: int) -> Sequence[BlockKey]:
+        request = self._request
+        num_tokens = num_blocks * self._block_tokens + lookahead
         tokens = np.frombuffer(request.token_ids, _TOKEN, num_tokens).astype(np.uint32, copy=False).data
-        salt = [request.key_salt.encode()] if request.key_salt else []
-        work = partial(hash_prompt, request.namespace, fingerprint, self._block_tokens, tokens, salt)
+        salt = [self._weights.encode()] if self._weights else []
+        work = partial(hash_prompt, request.namespace, fingerprint, self._block_tokens, *shift_prompt(tokens, salt, lookahead))
         return work() if num_tokens <= _MAX_INLINE_TOKENS else await in_own_thread(work)
 
 

@@ -29,6 +29,7 @@ from kvferry.router.fleet.instances import VLLM
 from kvferry.router.request.tokens import Tokens, hash_keys
 from kvferry.router.scheduling.index import Index
 from kvferry.router.scheduling.policy import Demand
+from kvferry.transfer.lookahead_keys import shift_prompt, split_salt
 from kvferry.types import NodeAddress
 
 __all__ = ["PrefixFinder", "StoredPrefix"]
@@ -268,10 +269,11 @@ class PrefixFinder:
         self, space: _KeySpace, namespace: Namespace, tokens: Tokens, adapter_digest: bytes | None
     ) -> tuple[list[BlockKey], dict[str, float]]:
         """Return the prompt's keys, and the fraction of it that each instance stores."""
-        extra_keys = [space.salt.encode()] if space.salt else []
+        weights, lookahead = split_salt(space.salt)
+        extra_keys = [weights.encode()] if weights else []
         if adapter_digest:
-            extra_keys = [space.salt.encode(), adapter_digest]
-        arguments = namespace, space.fingerprint, space.block_tokens, tokens, extra_keys
+            extra_keys = [weights.encode(), adapter_digest]
+        arguments = namespace, space.fingerprint, space.block_tokens, *shift_prompt(tokens, extra_keys, lookahead)
         keys = await offload(tokens.nbytes, hash_keys, *arguments)
         found, scale = await self._index.shares(keys), len(keys) * space.block_tokens / len(tokens)
         members = self._stores.get(space, {})  # A store that has moved on to other weights still lists its old blocks.

@@ -1,0 +1,39 @@
+"""Block keys for engines whose KV depends on later tokens. The derivation is stored data. Pure.
+
+An EAGLE or MTP drafter computes a token's KV from the next ``lookahead`` tokens, so a block's key must cover those too. The
+prompt's first ``lookahead`` tokens enter the root of the chain, and the blocks are hashed from there on.
+"""
+
+from __future__ import annotations
+
+import re
+import struct
+from collections.abc import Sequence
+from typing import TypeVar, cast
+
+import numpy as np
+import numpy.typing as npt
+
+_Tokens = TypeVar("_Tokens", bound=Sequence[int] | npt.NDArray[np.uint32])
+
+_ANNOUNCED = re.compile(r"lookahead ([0-9]{1,4});(.*)", re.DOTALL)
+
+
+def shift_prompt(tokens: _Tokens, extra_keys: Sequence[bytes], lookahead: int) -> tuple[_Tokens, Sequence[bytes]]:
+    """Return the tokens and extra keys to pass to :func:`kvferry.keys.block_keys`."""
+    if not lookahead:
+        return tokens, extra_keys
+    first = tokens[:lookahead]
+    extra_key = b"lookahead" + struct.pack(f"<{len(first)}I", *first)
+    return cast("_Tokens", tokens[lookahead:]), [*extra_keys, extra_key]
+
+
+def join_salt(weights: str, lookahead: int) -> str:
+    """Return the ``key_salt`` from which routers learn how an engine hashes. Sidecars of every release pass it on."""
+    return f"lookahead {lookahead};{weights}" if lookahead else weights
+
+
+def split_salt(salt: str) -> tuple[str, int]:
+    """Return the arguments of :func:`join_salt`."""
+    match = _ANNOUNCED.fullmatch(salt)
+    return (match[2], int(match[1])) if match else (salt, 0)

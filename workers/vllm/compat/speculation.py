@@ -1,0 +1,35 @@
+"""Keeps the KV of an EAGLE or MTP drafter right, which depends on the tokens after its own."""
+
+from __future__ import annotations
+
+from copy import copy
+
+from kvferry.workers.vllm.compat.types import Request, VllmConfig
+
+
+def count_lookahead(engine: VllmConfig) -> int:
+    """Return the number of later tokens on which a token's KV depends."""
+    if hasattr(engine, "num_hash_lookahead_tokens"):
+        return int(engine.num_hash_lookahead_tokens)
+    config = engine.speculative_config
+    if config is None or config.method not in ("eagle", "eagle3", "mtp"):
+        return 0
+    if hasattr(config, "use_gemma4_mtp") and config.use_gemma4_mtp():  # That drafter reads the target's KV.
+        return 0
+    return int(getattr(engine, "num_prefill_lookahead_tokens", 1))
+
+
+def force_token(request: Request, token: int) -> None:
+    """Make a prefill whose output is discarded sample ``token``, unless it has a grammar, which would then fail the request."""
+    if request.use_structured_output:
+        return
+    params = copy(request.sampling_params)  # Samples may share them.
+    params.allowed_token_ids = [token]
+    params.min_tokens = 0
+    params._bad_words_token_ids = None
+    request.sampling_params = params
+
+
+def rewind(request: Request, num_tokens: int) -> None:
+    """Have vLLM compute all but the first ``num_tokens`` tokens of a request whose load has just ended."""
+    request.num_computed_tokens = min(request.num_computed_tokens, num_tokens)
