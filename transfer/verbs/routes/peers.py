@@ -24,6 +24,7 @@ class KnownPeer:
         addresses: The latest list from any of its pools, which arrived at ``listed_at``.
         num_changes: How often a pool's list was seen to change.
         without_surveys: Its pools of releases that have no surveys.
+        idle_state: The addresses and outcomes with which no test was due. Other pools need not look again before ``idle_until``.
     """
 
     lock: threading.RLock = field(default_factory=threading.RLock)
@@ -31,6 +32,8 @@ class KnownPeer:
     addresses: tuple[PortAddress, ...] | None = None
     listed_at: float = -math.inf
     num_changes: int = 0
+    idle_state: object = None
+    idle_until: float = -math.inf
     without_surveys: deque[NodeAddress] = field(default_factory=lambda: deque(maxlen=_MAX_POOLS))
 
 

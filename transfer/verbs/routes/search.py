@@ -34,7 +34,7 @@ _DIAL_SECONDS = 2.0
 _RESPONSE_SECONDS = 6.0
 _STEP_SECONDS = 1.0
 _RELIST_SECONDS = 10.0
-_URGENT_RELIST_SECONDS = 2.0
+_URGENT_RELIST_SECONDS = 4.0
 """How often to ask for the peer's addresses while no route works."""
 _PERSIST_SECONDS = 60.0
 """How long a search that has no working route continues after the last request for one."""
@@ -49,6 +49,14 @@ class Source(NamedTuple):
     gid: Gid
     is_proven: bool
     failed_at: float
+
+
+class _Summary(NamedTuple):
+    """The outcomes of a search's routes as of ``state``. Every link on TCP asks for them once a second."""
+
+    state: object
+    has_working: bool
+    failed: list[Route]
 
 
 class RouteSearch:
@@ -79,6 +87,7 @@ class RouteSearch:
         self._peer_problem = ""
         self._routes: list[Route] = []
         self._routes_key: object = None
+        self._summary = _Summary(None, False, [])
         self._job: Future[None] | None = None
         self._next_step_at = -math.inf
         self._wanted_until = -math.inf
@@ -103,7 +112,9 @@ class RouteSearch:
                 for gid in rank_gids(port, self.peer_ip):
                     key = PortGid(str(port), gid.raw)
                     is_proven = bool(self._table.list_reached(key, destinations))
-                    choices.append(Source(port, gid, is_proven, -math.inf if is_proven else self._table.get_failure_time(key, now)))
+                    choices.append(
+                        Source(port, gid, is_proven, -math.inf if is_proven else self._table.get_failure_time(key, now))
+                    )
                 if choices:
                     sources.append(min(choices, key=self._rank_source))
         return sources
@@ -146,6 +157,8 @@ class RouteSearch:
                 if self._target not in peer.without_surveys:
                     peer.without_surveys.append(self._target)
                 return
+            if self._target in peer.without_surveys:  # It has refused a survey for another reason.
+                peer.without_surveys.remove(self._target)
             peer.listed_at = self._clock.now()
             if self._addresses not in (None, addresses):
                 self._table.start_search(peer.listed_at)
@@ -195,10 +208,11 @@ class RouteSearch:
             if not self._addresses:
                 return f"the peer has no usable RDMA port: {self._peer_problem or 'it has no RDMA device, or does not use any'}"
             routes = self._list_routes()
-            failed = [route for route in routes if self._table.get_outcome(*route).num_failures]
+            failed = self._summarize_outcomes().failed
             if not routes:
-                ours = _summarize(self._adapters.list_addresses(self.peer_ip))
-                why = f"no link layer or address family is on both hosts: {ours} here, {_summarize(self._addresses)} on the peer"
+                ours = _name_families(self._adapters.list_addresses(self.peer_ip))
+                theirs = _name_families(self._addresses)
+                why = f"no link layer or address family is on both hosts: {ours} here, {theirs} on the peer"
             elif failed:
                 source, destination = failed[0]
                 cause = self._table.get_outcome(source, destination).why
@@ -215,7 +229,7 @@ class RouteSearch:
             if not self._is_probe:
                 self._wanted_until = now + _PERSIST_SECONDS
             is_idle = self._job is None or self._job.done()
-            if is_idle and now >= self._next_step_at and (self._table.is_searching or self._is_list_due(now)):
+            if is_idle and now >= self._next_step_at and (self._may_have_tests(now) or self._is_list_due(now)):
                 self._schedule(0.0)
 
     def stop(self) -> None:
@@ -247,7 +261,20 @@ class RouteSearch:
         return self._routes
 
     def _has_working_route(self) -> bool:
-        return any(self._table.get_outcome(*route).is_working for route in self._list_routes())
+        return self._summarize_outcomes().has_working
+
+    def _get_state(self) -> object:
+        return self._table.version, self._adapters.ports, self.peer_ip, self._get_addresses()
+
+    def _summarize_outcomes(self) -> _Summary:
+        if (state := self._get_state()) != self._summary.state:
+            outcomes = {route: self._table.get_outcome(*route) for route in self._list_routes()}
+            failed = [route for route, outcome in outcomes.items() if outcome.num_failures]
+            self._summary = _Summary(state, any(outcome.is_working for outcome in outcomes.values()), failed)
+        return self._summary
+
+    def _may_have_tests(self, now: float) -> bool:
+        return self._table.is_searching and not (now < self._peer.idle_until and self._peer.idle_state == self._get_state())
 
     def _is_list_due(self, now: float) -> bool:
         is_urgent = self._table.is_searching and not self._has_working_route()
@@ -288,8 +315,12 @@ class RouteSearch:
         """Fetch the peer's addresses and test the routes that are due. Return whether there may be more to do at once."""
         now = self._clock.now()
         with self._lock:
-            is_current = self._num_changes == self._peer.num_changes
-            routes = self._table.plan_survey(self._list_routes(), now) if is_current else []
+            routes = []
+            if self._num_changes == self._peer.num_changes and self._may_have_tests(now):
+                routes = self._table.plan_survey(self._list_routes(), now)
+                if not routes:
+                    self._peer.idle_state = self._get_state()
+                    self._peer.idle_until = now + _STEP_SECONDS
             if not (routes or self._is_list_due(now)):
                 return False
         with (
@@ -312,6 +343,9 @@ class RouteSearch:
         return bool(results) or not routes
 
 
-def _summarize(addresses: Sequence[PortAddress]) -> str:
-    kinds = {"InfiniBand" if each.is_infiniband else f"{'link-local ' * each.ip.is_link_local}IPv{each.ip.version}" for each in addresses}
+def _name_families(addresses: Sequence[PortAddress]) -> str:
+    kinds = {
+        "InfiniBand" if each.is_infiniband else f"{'link-local ' * each.ip.is_link_local}IPv{each.ip.version}"
+        for each in addresses
+    }
     return " and ".join(sorted(kinds)) or "no GID"
