@@ -49,23 +49,23 @@ class Stack:
 
     def __init__(self, tensors: Tensors, keys: Sequence[Key], blocks: Sequence[int], depths: Sequence[int]) -> None:
         self.keys = keys
-        self.blocks = np.array(blocks)
+        self.blocks = tuple(blocks)
         self.depths = np.array(depths)
         self.heads = _list_heads(tensors[keys[0]])
         self.values = np.stack([self._join_ranks(tensors[key]) for key in keys])
+        self.num_distinct_heads = len({head.tobytes() for head in self.values[0, 0]})
         self._tensors = tensors
 
     def align(self, other: Tensors) -> Floats | None:
         """Return another sketch's values in the shape of ``values``, or None unless it has them all, and they are finite."""
-        layers = []
-        blocks = set(self.blocks.tolist())
+        blocks = set(self.blocks)
+        heads = _list_heads(other.get(self.keys[0], []))
+        if (columns := self._match_heads(heads)) is None:
+            return None
         for key in self.keys:
-            parts = other.get(key, [])
-            columns = {head: column for column, head in enumerate(_list_heads(parts))}
-            if set(columns) != set(self.heads) or not blocks <= _find_common_blocks(parts):
+            if _list_heads(other.get(key, [])) != heads or not blocks <= _find_common_blocks(other[key]):
                 return None
-            layers.append(self._join_ranks(parts)[:, [columns[head] for head in self.heads]])
-        values = np.stack(layers)
+        values = np.stack([self._join_ranks(other[key]) for key in self.keys])[:, :, columns]
         return values if np.isfinite(values).all() else None
 
     def locate_head(self, layer: int, column: int) -> tuple[Part, int]:
@@ -76,8 +76,21 @@ class Stack:
             column -= part.values.shape[1]
         return part, column
 
+    def _match_heads(self, theirs: Sequence[int]) -> list[int] | None:
+        """Return where each of ``heads`` is among another sketch's."""
+        if set(theirs) == set(self.heads):
+            return [theirs.index(head) for head in self.heads]
+        if not theirs or self._tensors[self.keys[0]][0].is_state:
+            return None
+        # With more ranks than heads, vLLM numbers each replica of a head separately.
+        return [column * len(theirs) // len(self.heads) for column in range(len(self.heads))]
+
     def _join_ranks(self, parts: Sequence[Part]) -> Floats:
-        return np.concatenate([part.values[np.searchsorted(part.blocks, self.blocks)] for part in parts], axis=1)
+        shares = []
+        for part in parts:
+            rows = slice(None) if part.blocks == self.blocks else np.searchsorted(part.blocks, self.blocks)
+            shares.append(part.values[rows])
+        return np.concatenate(shares, axis=1)
 
 
 def group_parts(parts: Sequence[Part]) -> Tensors:
@@ -103,7 +116,7 @@ def build_stacks(served: Tensors, reference: Tensors) -> tuple[list[Stack], list
         others = reference.get(key, [])
         common = _find_common_blocks(served[key] + others)
         if common and set(heads) == set(_list_heads(others)):
-            shapes[key.tensor, key.block_tokens, tuple(heads), tuple(sorted(common))].append(key)
+            shapes[key.tensor, key.block_tokens, tuple(heads), tuple(_list_heads(others)), tuple(sorted(common))].append(key)
         else:
             unmatched.append(key)
     stacks = []

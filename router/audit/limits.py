@@ -19,16 +19,18 @@ from kvferry.router.audit.noise import Noise
 _NUM_EARLY_LAYERS = 3
 
 # Multiples of the noise.
-_EARLY_FACTOR = 1.4
-_DEEP_FACTOR = 3.0
+_EARLY_FACTOR = 1.15
+_DEEP_FACTOR = 2.0
 _LAYER_FACTOR = 2.0
-_PAGE_FACTOR = 4.0
-_MEASURED_PAGE_FACTOR = 2.0
-_SCALE_FACTOR = 0.25
+_PAGE_FACTOR = 5.0
+_MEASURED_PAGE_FACTOR = 1.5
+_UNSTABLE_PAGE_FACTOR = 3.0
+_SCALE_FACTOR = 0.2
 
 _NUM_DEVIATIONS = 4.0
-_MIN_PAGE_LIMIT = 0.15
+_MIN_PAGE_LIMIT = 0.2
 _MAX_PAGE_LIMIT = 0.6  # A foreign page is off by about 1.
+_UNSTABLE_PAGE_NOISE = 0.45  # In such a layer, rounding decides which token a head attends to.
 _MIN_SCALE_LIMIT = 0.02
 
 
@@ -70,18 +72,20 @@ def check_layers(stack: Stack, difference: Difference, noise: Noise) -> Result:
 
 
 def check_pages(stack: Stack, difference: Difference, noise: Noise) -> Result:
-    """Find a single page that is far off. If rounding had moved it, the block's next layer would be off too."""
+    """Find a single page that is far off. If rounding had moved it, the rest of its layer or the next one would be off too."""
     pooled = pool_heads(difference.errors)
     neighbors = np.concatenate((pooled[1:], pooled[-2:-1])) if len(pooled) > 1 else noise.blocks
-    limits = np.clip(_PAGE_FACTOR * np.maximum(noise.blocks, neighbors), _MIN_PAGE_LIMIT, _MAX_PAGE_LIMIT)
-    limits = np.maximum(limits[..., None], _MEASURED_PAGE_FACTOR * np.maximum(noise.pages, noise.blocks[..., None]))
-    scores = difference.errors / limits
+    typical = np.quantile(difference.errors, 0.5, axis=(1, 2), method="lower")
+    limits = np.clip(_PAGE_FACTOR * np.maximum(typical[:, None], neighbors), _MIN_PAGE_LIMIT, _MAX_PAGE_LIMIT)
+    factors = np.where(noise.pages > _UNSTABLE_PAGE_NOISE, _UNSTABLE_PAGE_FACTOR, _MEASURED_PAGE_FACTOR)
+    limits = np.maximum(limits, (factors * noise.pages)[:, None])
+    scores = difference.errors / limits[..., None]
     is_erased = (stack.values[..., -1] == 0) & (difference.errors > _MIN_PAGE_LIMIT)
     scores[is_erased] = np.inf
     return Result(scores, float(limits.max()))
 
 
-def check_scale(stack: Stack, difference: Difference, noise: Noise) -> Result:
+def check_scale(difference: Difference, noise: Noise) -> Result:
     """Find a head whose norms are too large or too small in most layers of a block, as with a wrong quantization scale."""
     limits = np.maximum(_SCALE_FACTOR * noise.blocks, _MIN_SCALE_LIMIT)
     own_scores = difference.gains / limits[..., None]
@@ -91,5 +95,5 @@ def check_scale(stack: Stack, difference: Difference, noise: Noise) -> Result:
 
 def _allow_for_sampling(stack: Stack, num_pooled: int) -> float:
     """Return by what factor the projections may overstate a distance that is pooled over this many layers or blocks."""
-    num_projections = NUM_PROJECTIONS * len(set(stack.heads)) * num_pooled
+    num_projections = NUM_PROJECTIONS * stack.num_distinct_heads * num_pooled
     return 1 + _NUM_DEVIATIONS / math.sqrt(2 * num_projections)

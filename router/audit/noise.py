@@ -15,11 +15,13 @@ from kvferry.common.protocol.sketches import Floats
 from kvferry.router.audit.differences import Stack, measure_difference, pool_heads
 
 # The relative error that one layer adds. The layers' errors are independent, so they grow with the root of the depth.
-ROUNDING_16_BITS = 0.008
-ROUNDING_FP8_KV = 0.018
-ROUNDING_FP8 = 0.033
+ROUNDING_16_BITS = 0.014
+ROUNDING_FP8_KV = 0.03
+ROUNDING_FP8 = 0.055
 
-_FIRST_LAYER_SHARE = 0.25  # The first layer's KV has passed only one product.
+_FIRST_LAYER_SHARE = 0.125  # The first layer's KV has passed only one product.
+_MAX_GROWING_DEPTH = 9  # Later layers add little to a residual stream that has grown.
+_CROSS_INSTANCE_FACTOR = 2.0
 _WIDE_TYPES = ("float16", "float32", "half", "float", "bf16")
 
 
@@ -28,7 +30,7 @@ class Noise(NamedTuple):
 
     Attributes:
         blocks: ``[layers, blocks]``. Some tokens are noisier than others, for example where two experts are almost tied.
-        pages: ``[layers, blocks, heads]``: the largest distance that was measured, or 0.
+        pages: ``[layers]``: the largest distance that was measured for a single page, or 0.
     """
 
     blocks: Floats
@@ -45,17 +47,23 @@ def choose_rounding(details: Mapping[str, str]) -> float:
 
 def predict_noise(stack: Stack, rounding: float) -> Floats:
     """Return the ``[layers, 1]`` errors that the number formats alone explain."""
-    predicted: Floats = rounding * np.sqrt(np.maximum(stack.depths, _FIRST_LAYER_SHARE), dtype=np.float32)
+    predicted: Floats = rounding * np.sqrt(stack.depths.clip(_FIRST_LAYER_SHARE, _MAX_GROWING_DEPTH), dtype=np.float32)
     return predicted[:, None]
 
 
 def estimate_noise(stack: Stack, rounding: float, pairs: Sequence[tuple[Floats, Floats]]) -> Noise:
     """Return the noise between ``pairs`` of recomputations, or the predicted noise where that is larger."""
-    pages = np.zeros(stack.values.shape[:3], np.float32)
+    pages = np.zeros(len(stack.values), np.float32)
     blocks = np.zeros(stack.values.shape[:2], np.float32)
     for pair in pairs:
         errors = measure_difference(*pair).errors
-        pages = np.maximum(pages, errors)
+        pages = np.maximum(pages, errors.max(axis=(1, 2)))
         blocks = np.maximum(blocks, pool_heads(errors))
     layers = np.maximum(np.median(blocks, axis=1, keepdims=True), predict_noise(stack, rounding))
     return Noise(np.maximum(blocks, layers), pages)
+
+
+def widen_noise(stack: Stack, noise: Noise) -> Noise:
+    """Return the most noise that is credible between two instances, given that within each. The first layer gets no more."""
+    factors = np.where(stack.depths > 0, np.float32(_CROSS_INSTANCE_FACTOR), np.float32(1))
+    return Noise(noise.blocks * factors[:, None], noise.pages)

@@ -60,7 +60,8 @@ class Recomputer:
                 again = await self._recompute(target, sketch.tokens, cut)
             except KvferryError:
                 return False
-            await asyncio.to_thread(comparison.add_witness, _drop_draft(again))
+            if not await asyncio.to_thread(comparison.add_witness, _drop_draft(again)):
+                return False
         return True
 
     async def _recompute(self, target: Target, tokens: Sequence[int], cut: int) -> Sketch:

@@ -17,10 +17,10 @@ import numpy as np
 from kvferry.common.protocol.sketches import Floats, Outcome, Part, Verdict, WrongPage
 from kvferry.router.audit.differences import Difference, Stack, build_stacks, group_parts, measure_difference, order_layer
 from kvferry.router.audit.limits import check_blocks, check_layers, check_pages, check_scale, find_early_layers
-from kvferry.router.audit.noise import ROUNDING_FP8, Noise, estimate_noise, predict_noise
+from kvferry.router.audit.noise import ROUNDING_FP8, Noise, estimate_noise, predict_noise, widen_noise
 
-_MAX_WITNESS_SCORE = 1.2
-_MAX_NOISE_FACTOR = 4.0  # times the noise of FP8, in the early layers
+_MAX_STRAY_SCORE = 2.0
+_MAX_NOISE_FACTOR = 3.0  # times the noise of FP8, in the early layers
 
 
 class _Evidence:
@@ -33,10 +33,16 @@ class _Evidence:
         self.blocks = check_blocks(stack, difference, noise)
         self.layers = check_layers(stack, difference, noise)
         self.pages = check_pages(stack, difference, noise)
-        self.scale = check_scale(stack, difference, noise)
+        self.scale = check_scale(difference, noise)
         self.scores = np.max([each.scores for each in (self.blocks, self.layers, self.pages, self.scale)], axis=0)
         excess = noise.blocks / predict_noise(stack, ROUNDING_FP8)
         self.is_too_noisy = np.median(excess[find_early_layers(stack)], axis=0).max() > _MAX_NOISE_FACTOR
+
+    def has_more_than_stray_pages(self) -> bool:
+        """Return whether any test fails, apart from pages somewhat over their limit in a minority of the blocks."""
+        heads = np.quantile(self.pages.scores, 0.5, axis=1, method="lower")
+        scores = (self.blocks.scores, self.layers.scores, self.scale.scores, heads, self.pages.scores / _MAX_STRAY_SCORE)
+        return any(each.max() > 1 for each in scores)
 
     def list_first_pages(self) -> list[WrongPage]:
         """Return the first wrong page of each layer that has one."""
@@ -45,7 +51,7 @@ class _Evidence:
             row, column = np.argwhere(self.scores[layer] > 1)[0]
             part, head = self.stack.locate_head(int(layer), int(column))
             is_zero = not self.stack.values[layer, row, column, -1]
-            pages.append(WrongPage(part, int(self.stack.blocks[row]), head, float(self.errors[layer, row, column]), is_zero))
+            pages.append(WrongPage(part, self.stack.blocks[row], head, float(self.errors[layer, row, column]), is_zero))
         return pages
 
 
@@ -88,25 +94,27 @@ class Comparison:
             references.append(values)
         self._judge()
 
-    def add_witness(self, parts: Sequence[Part]) -> None:
-        """Judge again, with one more recomputation by the witness."""
+    def add_witness(self, parts: Sequence[Part]) -> bool:
+        """Judge again, with one more recomputation by the witness. Return False if its pages have another shape."""
         tensors = group_parts(parts)
         for stack in self._references:
             if (values := stack.align(tensors)) is not None:
                 self._witnesses.setdefault(stack, []).append(values)
-        self.is_witness_wrong = any(self._score_witness(stack) > _MAX_WITNESS_SCORE for stack in self._witnesses)
+        self.is_witness_wrong = any(map(self._does_witness_differ, self._witnesses))
         self._judge()
+        return bool(self._witnesses)
 
     def _abandon(self, reason: str) -> None:
         self.verdict = Verdict(Outcome.UNTESTED, reason=reason)
         self.is_settled = True
 
-    def _score_witness(self, stack: Stack) -> float:
+    def _does_witness_differ(self, stack: Stack) -> bool:
         """Test the witness against the reference, with only the noise within each of the two."""
         references = self._references[stack]
         witnesses = self._witnesses[stack]
         noise = estimate_noise(stack, self._rounding, [*combinations(references, 2), *combinations(witnesses, 2)])
-        return max(float(_Evidence(stack, each, references, noise).scores.max()) for each in witnesses)
+        noise = widen_noise(stack, noise)
+        return any(_Evidence(stack, each, references, noise).has_more_than_stray_pages() for each in witnesses)
 
     def _weigh(self, stack: Stack) -> _Evidence:
         witnesses = [] if self.is_witness_wrong else self._witnesses.get(stack, [])
