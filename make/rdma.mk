@@ -1,6 +1,9 @@
 PACKAGES.test-rdma-vllm := $(PACKAGES.test-rdma) $(PACKAGES.setup-vllm)
 
-.PHONY: test-rdma-vllm
+.PHONY: test-rdma-vllm sim-rails
 
 test-rdma-vllm: setup .venv-vllm-$(CPU_VLLM)/bin/kvferry ## run the device path rdma between two real vLLMs; needs the RDMA hosts A and B
 	KVFERRY_VLLM_PYTHON='$(abspath .venv-vllm-$(CPU_VLLM))/bin/python' $(PYTEST) tests/rdma/test_vllm.py $(ARGS)
+
+sim-rails: setup ## simulate changing RDMA hosts with SEEDS (200) new seeds; SEED=n replays one with its logs
+	$(BIN)/python -m tests.sim.rails $(if $(SEED),--seed $(SEED),--seeds $(SEEDS)) $(ARGS)

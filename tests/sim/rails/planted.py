@@ -1,0 +1,77 @@
+"""Bugs that the simulation must find."""
+
+import math
+from dataclasses import dataclass
+
+from kvferry.transfer.engine import Engine
+from kvferry.transfer.grants import CloseWindow, GrantTable
+from kvferry.transfer.send.link import Link
+from kvferry.transfer.verbs.adapters import Adapters
+from kvferry.transfer.verbs.connection import Adapter
+from kvferry.transfer.verbs.port_choice import PortChoice
+from kvferry.transfer.verbs.routes import search
+from kvferry.transfer.verbs.served import ServedRail
+from tests.sim.rails.pool import CheckedGate
+
+
+@dataclass(frozen=True)
+class Bug:
+    """Replaces an attribute. ``symptom`` is a part of the violation that must result."""
+
+    owner: object
+    name: str
+    replacement: object
+    symptom: str
+
+    def insert(self):
+        assert hasattr(self.owner, self.name)
+        setattr(self.owner, self.name, self.replacement)
+
+
+def _do_nothing(*_):
+    pass
+
+
+def _keep_mtu(adapter, port, refresh=Adapter.refresh):
+    mtu = getattr(adapter, "mtu", None)
+    refresh(adapter, port)
+    adapter.mtu = mtu or adapter.mtu
+
+
+def _list_first_gid(*arguments, rank_gids=search.rank_gids):
+    return rank_gids(*arguments)[:1]
+
+
+def _end_without_quarantine(table, *arguments, end=GrantTable._end):
+    commands = list(end(table, *arguments))
+    for command in tuple(commands):
+        if isinstance(command, CloseWindow):
+            commands += table.quiet(command.grant.grant, command.grant.epoch)
+    return commands
+
+
+def _release_only_live_grants(gate, grant, epoch, quiet=CheckedGate.quiet):
+    if grant not in gate.failed:
+        quiet(gate, grant, epoch)
+
+
+_mailboxes = []
+
+
+def _keep_mailbox(rail):
+    rail._queue.close()
+    _mailboxes.append(rail)
+
+
+PLANTED = {
+    "ports_are_read_once": Bug(Adapters, "update", _do_nothing, "the rule is broken"),
+    "mtu_is_read_once": Bug(Adapter, "refresh", _keep_mtu, "the rule is broken"),
+    "one_gid_is_tried": Bug(search, "rank_gids", _list_first_gid, "the rule is broken"),
+    "quarantine_never_ends": Bug(CheckedGate, "quiet", _release_only_live_grants, "stay quarantined"),
+    "no_quarantine": Bug(GrantTable, "_end", _end_without_quarantine, "a late write landed"),
+    "tcp_is_final": Bug(Engine, "_check_fallback", lambda *_: math.inf, "hand-offs use TCP"),
+    "rails_never_move_back": Bug(PortChoice, "is_back", _do_nothing, "rails use"),
+    "fallback_is_silent": Bug(Link, "detail", "", "without saying why"),
+    "removed_device_stays_open": Bug(Adapters, "_close_retired", _do_nothing, "of removed devices"),
+    "mailbox_stays_registered": Bug(ServedRail, "close", _keep_mailbox, "regions stay registered"),
+}

@@ -1,0 +1,32 @@
+"""Fixed seeds of the simulation of changing RDMA hosts."""
+
+import json
+
+import pytest
+
+from kvferry.transfer import native
+from kvferry.transfer.native import verbs
+from tests.sim.rails.launcher import launch
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(verbs.VerbsLink is None or native.DETAIL != "native core", reason="the native core has no RDMA support"),
+]
+
+
+def simulate(*arguments):
+    done = launch(arguments, capture_output=True, text=True)
+    assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout
+
+
+def test_rdma_returns_and_nothing_leaks():
+    counts = json.loads(simulate("--first=0", "--seeds=50").splitlines()[-1])
+    assert counts["rdma"] > counts["tcp"] > 0
+    assert counts["failed or aborted"] > 0
+
+
+@pytest.mark.extended
+@pytest.mark.timeout(900)
+def test_planted_bugs_are_found():
+    assert "a late write landed" in simulate("--first=0", "--seeds=1000", "--plant=each")
