@@ -2,6 +2,7 @@
 
 Use ``Preloaded(python, *modules)`` as the interpreter of a ``python -m`` command that goes to ``subprocess`` or ``asyncio``. The
 result is a real child of the caller, but /proc shows the command line of the template from which it was forked.
+The command may start with ``ip netns exec NAME``. All network namespaces share one template.
 ``KVFERRY_TEST_PRELOAD=off`` starts every process normally.
 """
 
@@ -19,6 +20,10 @@ import sys
 import threading
 
 _PR_SET_CHILD_SUBREAPER = 36
+_CLONE_NEWNS = 0x20000
+_CLONE_NEWNET = 0x40000000
+_MS_RECURSIVE_SLAVE = 0x84000
+_IN_NAMESPACE = ("ip", "netns", "exec")
 _MAX_TEMPLATES = 5
 _UNSUPPORTED_OPTIONS = ("executable", "preexec_fn", "pass_fds", "shell", "start_new_session", "uid", "gid", "gids")
 _execute_normally = subprocess.Popen._execute_child
@@ -30,17 +35,18 @@ class Preloaded(str):  # noqa: SLOT000
     """The path of an interpreter whose processes start with ``modules`` imported.
 
     Processes share a template only if their environments are equal, apart from the variables that start with one of ``late``.
-    The imports must not read those. ``within`` is the only command prefix under which a template may run.
+    The imports must not read those.
     """
 
-    def __new__(cls, python, *modules, late=(), within=()):
+    def __new__(cls, python, *modules, late=()):
         self = super().__new__(cls, python)
-        self.modules, self.late, self.within = modules, ("PYTEST_CURRENT_TEST", *late), tuple(within)
+        self.modules = modules
+        self.late = ("PYTEST_CURRENT_TEST", *late)
         return self
 
 
-def preload_sidecar(within=()):
-    return Preloaded(sys.executable, "kvferry.cli", "kvferry.kvstore.daemon", within=within)
+def preload_sidecar():
+    return Preloaded(sys.executable, "kvferry.cli", "kvferry.kvstore.daemon")
 
 
 class _Template:
@@ -69,18 +75,22 @@ class _Template:
 def _execute_child(process, command, *others):
     """Replace the step in which Popen forks and executes. Popen still creates the pipes, and signals and reaps the child."""
     python = isinstance(command, list | tuple) and next((each for each in command if isinstance(each, Preloaded)), None)
-    if not python or tuple(command[: len(python.within) + 2]) != (*python.within, python, "-m"):
+    if not python:
+        return _execute_normally(process, command, *others)
+    namespace = command[3] if tuple(command[:3]) == _IN_NAMESPACE else ""
+    prefix = (*_IN_NAMESPACE, namespace) if namespace else ()
+    if tuple(command[: len(prefix) + 2]) != (*prefix, python, "-m"):
         return _execute_normally(process, command, *others)
     options = inspect.signature(_execute_normally).bind(process, command, *others).arguments
     if any(map(options.get, _UNSUPPORTED_OPTIONS)) or os.environ.get("KVFERRY_TEST_PRELOAD") == "off":
         return _execute_normally(process, command, *others)
     environment = dict(options["env"] or os.environ)
     late = {name: environment.pop(name) for name in list(environment) if name.startswith(python.late)}
-    arguments = list(map(str, command[len(python.within) + 2 :]))
-    request = arguments, late, options["process_group"], os.getpriority(os.PRIO_PROCESS, 0)
+    arguments = list(map(str, command[len(prefix) + 2 :]))
+    request = arguments, late, options["process_group"], os.getpriority(os.PRIO_PROCESS, 0), namespace
     pipes = [options[name] for name in ("p2cread", "p2cwrite", "c2pread", "c2pwrite", "errread", "errwrite")]
     fds = [own if fd < 0 else fd for own, fd in enumerate((pipes[0], pipes[3], pipes[5]))]
-    template_command = *python.within, str(python), "-m", __name__, *python.modules
+    template_command = str(python), "-m", __name__, *python.modules
     key = template_command, os.path.realpath(options["cwd"] or "."), frozenset(environment.items())
     with _lock:
         _templates[key] = _templates.pop(key, None) or _Template(*key)
@@ -93,6 +103,17 @@ def _execute_child(process, command, *others):
 def _close_templates():
     while _templates:
         _templates.popitem()[1].close()
+
+
+def _enter_namespace(name):
+    """Join a network namespace and mount its sysfs, as ``ip netns exec`` does."""
+    libc = ctypes.CDLL(None)
+    fd = os.open(f"/var/run/netns/{name}", os.O_RDONLY)
+    assert libc.setns(fd, _CLONE_NEWNET) == 0
+    os.close(fd)
+    assert libc.unshare(_CLONE_NEWNS) == 0
+    assert libc.mount(b"", b"/", None, _MS_RECURSIVE_SLAVE, None) == 0
+    assert libc.mount(name.encode(), b"/sys", b"sysfs", 0, None) == 0
 
 
 def _serve():
@@ -117,7 +138,9 @@ def _serve():
         for own, fd in enumerate(fds):
             os.dup2(fd, own)
             os.close(fd)
-        sys.argv[:], late, group, priority = json.loads(message)
+        sys.argv[:], late, group, priority, namespace = json.loads(message)
+        if namespace:
+            _enter_namespace(namespace)
         os.environ.update(late)
         os.setpriority(os.PRIO_PROCESS, 0, priority)
         if group >= 0:

@@ -61,7 +61,6 @@ T = TypeVar("T")
 LAYOUT = Layout(layers=3, tensors=2, heads=2, head_dim=8, dtype=DType.FLOAT32, block_tokens=4)
 FINGERPRINT = Fingerprint("tiny", "r1", "float32")
 CALL_SECONDS = 90.0
-_LASTING_PREFIXES = [], ["ip", "netns", "exec", "A"], ["ip", "netns", "exec", "B"]  # Other namespaces end with their test.
 _SET = asyncio.Event()
 _SET.set()
 ROOT = FilePath(__file__).parents[2]
@@ -187,9 +186,7 @@ class Daemon(Control):
         self.log = folder / f"{name}.log"
         own = (f"--node={name}", f"--socket-dir={self.socket_dir}", f"--directory={directory}", f"--pool-bytes={pool_bytes}")
         self._command = [*within, sys.executable, "-m", "kvferry.cli", "daemon", *own, *flags]
-        prefix = self._command[: self._command.index(sys.executable)]
-        if prefix in _LASTING_PREFIXES:
-            self._command[len(prefix)] = preload_sidecar(prefix)
+        self._command[self._command.index(sys.executable)] = preload_sidecar()
         self.start()
 
     def start(self) -> None:

@@ -24,7 +24,7 @@ class Rank:
     If it ``has_groups``, the later layers are a window, in which the last has another shape.
     """
 
-    def __init__(self, stack, sidecar, tp_rank=0, tp_size=1, *, is_split=True, has_groups=False):
+    def __init__(self, stack, sidecar, tp_rank=0, tp_size=1, *, is_split=True, has_groups=False, device_path="rdma"):
         shape = {"layers": NUM_LAYERS, "heads": NUM_HEADS, "head_dim": HEAD_DIM, "block_tokens": BLOCK_TOKENS}
         spec = KVSpec("tiny", dtype="float32", tp_rank=tp_rank, tp_size=tp_size, **shape)
         self.device = device = stack.enter_context(contextlib.closing(MemfdDevice()))
@@ -40,7 +40,7 @@ class Rank:
         self.client = stack.enter_context(Client(spec, sidecar.socket_dir, timeout=SECONDS))
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr(direct_cache, "open_device", lambda _: device)
-            self.cache = self.client.register(self._list_groups() if has_groups else self.kv, device_path="rdma")
+            self.cache = self.client.register(self._list_groups() if has_groups else self.kv, device_path=device_path)
         self.fill()
 
     def _list_groups(self):

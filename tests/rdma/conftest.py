@@ -45,7 +45,7 @@ class Guest(pytest.Item):
         command = [
             *(LAUNCHER, "--net=netns", f"--timeout={GUEST_SECONDS}", "--mem=6000", f"--env=PYTHONPATH={ROOT}"),
             *(f"--env={variable}" for variable in GUEST_VARIABLES),
-            f"--env=KVFERRY_VLLM_PYTHON={os.environ.get('KVFERRY_VLLM_PYTHON', '')}",
+            *(f"--env={name}={os.environ.get(name, '')}" for name in ("KVFERRY_VLLM_PYTHON", "KVFERRY_TEST_RELEASE")),
             *("--env=KVFERRY_REQUIRE_CORE=1", "--env=KVFERRY_RDMA_VM=", "--"),
             *(sys.executable, "-m", "pytest", "-p", "no:cacheprovider", "--color=no", "--durations=10", *self.tests),
         ]

@@ -5,12 +5,13 @@ from __future__ import annotations
 import contextlib
 import json
 import subprocess
-import sys
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any
 
 import pytest
+
+from tests.preloading import preload_sidecar
 
 __all__ = ["Host", "railed_hosts", "resources", "two_hosts"]
 
@@ -51,7 +52,7 @@ class Host:
         return subprocess.Popen([*self.command, *command], **{**pipes, **options})
 
     def start_module(self, module: str, *arguments: str, **options: Any) -> subprocess.Popen[str]:
-        return self.start(sys.executable, "-m", module, *arguments, **options)
+        return self.start(preload_sidecar(), "-m", module, *arguments, **options)
 
 
 def two_hosts() -> tuple[Host, Host]:

@@ -1,6 +1,6 @@
 """Runs the daemon command in its arguments, with a memfd standing in for the dma-buf that soft-RoCE cannot register.
 
-As in an engine's image, there is no pyverbs.
+It uses the ctypes binding, unless the first argument is ``--pyverbs``.
 """
 
 import ctypes
@@ -29,7 +29,8 @@ def register_memfd(adapter, fd, offset, nbytes, *, writable=False):
 
 
 if __name__ == "__main__":
-    sys.modules["pyverbs"] = None
+    if sys.argv[1] != "--pyverbs":
+        sys.modules["pyverbs"] = None
     Adapter.register_dma_buf = register_memfd
     sys.argv[1:] = sys.argv[sys.argv.index("daemon") :]
     sys.exit(main())

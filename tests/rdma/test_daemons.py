@@ -19,7 +19,9 @@ from tests.rdma.hosts import Host, resources
 from tests.rdma.pair import LAYOUT, LIMITED, POOL_BYTES, SECONDS, TOKENS, daemons
 
 
-@pytest.mark.parametrize("outage", [0.3, 4.0], ids=["shorter than the device's patience", "longer"])
+@pytest.mark.parametrize(
+    "outage", [0.3, pytest.param(4.0, marks=pytest.mark.extended)], ids=["shorter than the device's patience", "longer"]
+)
 async def test_a_cable_is_pulled_under_a_hand_off_and_put_back(outage: float, tmp_path: Path, hosts: tuple[Host, Host]) -> None:
     """What was under way fails in time, or goes on; then all is as before, without a restart."""
     a, _ = hosts

@@ -12,6 +12,7 @@ import pytest
 
 from kvferry.cli import main
 from kvferry.transfer.verbs.device import Port
+from tests.preloading import preload_sidecar
 from tests.rdma.hosts import Host, resources
 
 REGISTER = """
@@ -92,7 +93,7 @@ def examine_both(hosts: tuple[Host, Host], listening: tuple[str, ...], going: tu
     address = f"{hosts[0].ipv4}:7900"
     flags = ("doctor", "--json", "--port=0", "--pool-bytes=64KiB")
     ends = [
-        host.start(sys.executable, *command, *flags, f"--{flag}={address}")
+        host.start(preload_sidecar(), *command, *flags, f"--{flag}={address}")
         for host, command, flag in zip(hosts, (listening, going), ("listen", "peer"), strict=True)
     ]
     shown = [end.communicate(timeout=120)[0] for end in ends]

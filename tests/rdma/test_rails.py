@@ -76,6 +76,7 @@ async def test_a_hand_off_goes_on_by_the_other_port_and_later_by_both(tmp_path: 
             assert await all_free(pair.target)
 
 
+@pytest.mark.extended  # tests/sim/rails covers it
 @pytest.mark.parametrize("is_cut", [True, False], ids=["cut", "packets are lost"])
 async def test_a_port_that_leads_nowhere_is_done_without(is_cut: bool, tmp_path: Path) -> None:
     with railed_hosts(FAST, FAST) as (hosts, cables):

@@ -1,0 +1,110 @@
+"""RDMA comes back without a restart after a host has changed. Each host both sends and receives."""
+
+import asyncio
+
+import numpy as np
+import pytest
+
+from kvferry.types import Path
+from tests.integration.daemons import all_free, eventually
+from tests.rdma.pair import SECONDS, daemons
+from tests.rdma.recovery.network import HOSTS
+from tests.rdma.recovery.sidecars import RULE_SECONDS, start_sidecars
+
+
+@pytest.mark.extended
+async def test_address_returns_at_another_gid_index(network, tmp_path):
+    rail = network.add_rail()
+    port = rail[1]
+    async with start_sidecars(tmp_path) as sidecars:
+        await sidecars.expect_rdma(rail)
+        gid = port.read_gid(1)
+        port.remove_address(port.address)
+        await sidecars.send_once()
+        port.add_address("10.80.0.2/24")  # It takes the old index, unless a queue pair still holds that.
+        port.add_address(port.address)
+        port.remove_address("10.80.0.2/24")
+        assert port.read_gid(1) != gid
+        await sidecars.expect_rdma(rail)
+
+
+@pytest.mark.extended
+async def test_address_changes(network, tmp_path):
+    rail = network.add_rail()
+    async with start_sidecars(tmp_path) as sidecars:
+        await sidecars.expect_rdma(rail)
+        rail[1].remove_address(rail[1].address)
+        rail[1].add_address("10.79.0.12/24")
+        await sidecars.expect_rdma(rail)
+
+
+@pytest.mark.extended
+async def test_both_mtus_are_lowered(network, tmp_path):
+    rail = network.add_rail()
+    async with start_sidecars(tmp_path) as sidecars:
+        await sidecars.expect_rdma(rail)
+        for port in rail:
+            port.set_link("mtu 1500")
+        await sidecars.expect_rdma(rail)
+
+
+@pytest.mark.extended
+async def test_carrier_arrives_after_the_start(network, tmp_path):
+    rail = network.add_rail()
+    rail[1].set_link("down")
+    async with start_sidecars(tmp_path) as sidecars:
+        await sidecars.expect_tcp_with_warning()
+        rail[1].set_link("up")
+        await sidecars.expect_rdma(rail)
+        assert [await sidecar.get_warning() for sidecar in sidecars] == ["", ""]
+
+
+@pytest.mark.extended
+async def test_devices_appear_after_the_start(network, tmp_path):
+    async with start_sidecars(tmp_path, num_rails=2) as sidecars:
+        await sidecars.send_once()
+        for _ in range(2):
+            network.add_rail()
+            await sidecars.expect_rdma(*network.rails)
+
+
+@pytest.mark.parametrize("host", [0, pytest.param(1, marks=pytest.mark.extended)], ids=["pyverbs", "ctypes"])
+async def test_device_is_deleted_and_created_again(network, tmp_path, host):
+    rail = network.add_rail()
+    async with start_sidecars(tmp_path) as sidecars:
+        await sidecars.expect_rdma(rail)
+        await asyncio.to_thread(rail[host].delete_device)
+        rail[host].create_device()
+        await sidecars.expect_rdma(rail)
+
+
+@pytest.mark.extended
+async def test_one_of_two_devices_is_deleted_and_returns(network, tmp_path):
+    rails = [network.add_rail() for _ in range(2)]
+    async with start_sidecars(tmp_path, num_rails=2) as sidecars:
+        await sidecars.expect_rdma(*rails)
+        await asyncio.to_thread(rails[0][1].delete_device)
+        await sidecars.expect_rdma(rails[1])
+        rails[0][1].create_device()
+        await sidecars.expect_rdma(*rails)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("host", [0, 1], ids=["sender", "receiver"])
+async def test_handoff_takes_the_other_rail_when_a_device_is_deleted_under_it(network, tmp_path, host):
+    rails = [network.add_rail() for _ in range(2)]
+    async with daemons(tmp_path, HOSTS, "allow=rdma,tcp") as pair:
+        await pair.hand_off("before")
+        before = pair.decode.pages().copy()
+        second_half = asyncio.Event()
+        moving = asyncio.create_task(pair.hand_off("cut", second_half, tokens=512))
+
+        async def has_begun():
+            return not np.array_equal(pair.decode.pages(), before)
+
+        await eventually(has_begun, "the first pages arrive", SECONDS)
+        await asyncio.to_thread(rails[0][host].delete_device)
+        second_half.set()
+        report = await asyncio.wait_for(moving, 15)
+        assert report.path is Path.RDMA
+        await eventually(lambda: all_free(pair.target), "no block is quarantined", RULE_SECONDS)

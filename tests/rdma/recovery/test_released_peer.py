@@ -1,0 +1,40 @@
+"""A sidecar of the previous release connects with a current one by RDMA, in both directions.
+
+``KVFERRY_TEST_RELEASE`` may name a checkout of that release whose core is built. Otherwise its Python code, which does the whole
+handshake, runs on the current core.
+"""
+
+import os
+import shutil
+from importlib.util import find_spec
+
+import pytest
+
+from tests import released
+from tests.rdma.recovery.sidecars import start_sidecars
+
+
+@pytest.fixture(scope="module")
+def release(tmp_path_factory):
+    """The command prefix that imports the release."""
+    if not (folder := os.environ.get("KVFERRY_TEST_RELEASE")):
+        folder = tmp_path_factory.mktemp("release") / "tree"
+        released.check_out(folder, "4d4d3033")
+        shutil.copy(find_spec("kvferry.transfer.native._core").origin, folder / "transfer/native")
+    return "env", f"PYTHONPATH={folder}"
+
+
+async def test_every_path_uses_rdma_in_both_directions(network, tmp_path, release):
+    rail = network.add_rail()
+    async with start_sidecars(tmp_path, released=release) as sidecars:
+        await sidecars.expect_rdma(rail)
+
+
+@pytest.mark.extended
+async def test_both_rails_return_after_the_current_host_has_reloaded_a_device(network, tmp_path, release):
+    rails = [network.add_rail() for _ in range(2)]
+    async with start_sidecars(tmp_path, num_rails=2, released=release) as sidecars:
+        await sidecars.expect_rdma(*rails)
+        rails[0][0].delete_device()
+        rails[0][0].create_device()
+        await sidecars.expect_rdma(*rails)

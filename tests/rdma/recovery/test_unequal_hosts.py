@@ -1,0 +1,27 @@
+"""Sidecars find the one route between hosts that differ. Each host both sends and receives."""
+
+import pytest
+
+from tests.rdma.recovery.sidecars import start_sidecars
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("shared", [0, 3])
+async def test_one_host_has_four_isolated_rails_and_the_other_one(network, tmp_path, shared):
+    for number in range(4):
+        network.add_rail(devices=(True, number == shared))
+    async with start_sidecars(tmp_path) as sidecars:
+        await sidecars.expect_rdma(network.rails[shared])
+
+
+async def test_first_address_of_a_port_has_no_route_to_the_peer(network, tmp_path):
+    rail = network.add_rail(addresses=(["10.80.0.1/24", "10.79.0.1/24"], None))
+    async with start_sidecars(tmp_path) as sidecars:
+        await sidecars.expect_rdma(rail)
+
+
+@pytest.mark.extended
+async def test_roce_is_ipv6_and_management_ipv4(network, tmp_path):
+    rail = network.add_rail(addresses=(["fd79::1/64"], ["fd79::2/64"]))
+    async with start_sidecars(tmp_path) as sidecars:
+        await sidecars.expect_rdma(rail)
