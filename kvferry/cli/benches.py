@@ -77,7 +77,7 @@ _BENCHES = {
     "store": _Benchmark(
         "Batch put and get through the Python client.", BenchStoreConfig, ("--against mooncake,mooncake-local,redis",)
     ),
-    "audit": _Benchmark("Faults that the KV audit finds, its false findings and its cost.", BenchAuditConfig, ("--prompts 100",)),
+    "audit": _Benchmark("Faults that the KV audit finds, its false findings and its cost.", BenchAuditConfig, ("--prompts 6",)),
     "weights": _Benchmark(
         "Weight distribution, compared with a gloo broadcast.", BenchWeightsConfig, ("--layers 64 --path shm",)
     ),

@@ -58,10 +58,12 @@ def check_blocks(stack: Stack, difference: Difference, noise: Noise) -> Result:
     early = find_early_layers(stack)
     early_factor = _EARLY_FACTOR * _allow_for_sampling(stack, len(early))
     deep_factor = _DEEP_FACTOR * _allow_for_sampling(stack, len(ratios))
-    scores = np.maximum(ratios[early].mean(axis=0) / early_factor, np.median(ratios, axis=0) / deep_factor)
-    own_scores = difference.errors / (min(early_factor, deep_factor) * noise.blocks[..., None])
+    # A page is blamed only if its block, its layer in that block and the page itself are all over the limit.
+    own_ratios = np.minimum(ratios[..., None], difference.errors / noise.blocks[..., None])
+    early_scores = np.minimum(ratios[early].mean(axis=0)[:, None], own_ratios) / early_factor
+    deep_scores = np.minimum(np.median(ratios, axis=0)[:, None], own_ratios) / deep_factor
     limit = early_factor * noise.blocks[early].mean(axis=0).max()
-    return Result(np.minimum(scores[:, None], own_scores), float(limit))
+    return Result(np.maximum(early_scores, deep_scores), float(limit))
 
 
 def check_layers(stack: Stack, difference: Difference, noise: Noise) -> Result:

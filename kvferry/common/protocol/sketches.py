@@ -20,7 +20,7 @@ __all__ = ["MIN_THRESHOLD", "NUM_PROJECTIONS", "Outcome", "Part", "Verdict", "Wr
 
 NUM_PROJECTIONS = 8
 MIN_THRESHOLD = 0.2
-"""A page with a smaller relative error is never reported."""
+"""A page with a smaller relative error is never reported by :func:`judge`."""
 
 _NOISE_FACTOR = 3.0
 _MAX_THRESHOLD = 0.6  # Beyond this, foreign pages would pass.
@@ -163,6 +163,8 @@ def measure_max_error(sketch: Sequence[Part], reference: Sequence[Part]) -> floa
 
 def judge(served: Sequence[Part], references: Sequence[Sequence[Part]], noise: float, num_reused: int) -> Verdict:
     """Compare a served prompt with its recomputations. A page is wrong only if it differs from all of them.
+
+    All layers have one threshold here, which suits only 16-bit dense models. Routers use :mod:`kvferry.router.audit.rule`.
 
     Args:
         noise: The largest error to expect between two recomputations.

@@ -1,0 +1,23 @@
+"""``kvferry bench audit``, on the model that needs no download."""
+
+import json
+
+import pytest
+import torch
+
+from kvferry.bench.audit.arithmetic import round_to_fp8
+from kvferry.cli import main
+
+
+def test_fp8_is_rounded_as_torch_does():
+    values = torch.arange(-(1 << 15), 1 << 15).short().view(torch.bfloat16).nan_to_num()
+    assert torch.equal(round_to_fp8(values), values.clamp(-448, 448).to(torch.float8_e4m3fn).bfloat16())
+
+
+@pytest.mark.extended
+def test_hybrid_has_no_false_alarm_and_no_missed_fault(capsys):
+    assert main(["bench", "audit", "--model=random-hybrid", "--precision=fp8-kv", "--prompts=1", "--json"]) == 0
+    result = json.loads(capsys.readouterr().out)
+    assert result["honest"] == {"right": 12}
+    assert result["max_honest_error"] > 0.02
+    assert [each["found"] for each in result["faults"].values()] == [2] * 7

@@ -1,0 +1,110 @@
+"""The rule that tells a fault from rounding, on generated sketches."""
+
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from kvferry.common.protocol.sketches import Outcome
+from kvferry.router.audit.noise import ROUNDING_16_BITS, ROUNDING_FP8, ROUNDING_FP8_KV, choose_rounding
+from kvferry.router.audit.rule import Comparison
+from tests.fakes.noisy_kv import FP8, compute, draw_kv, shift, split
+
+KV = draw_kv(0, (24, 4, 8))
+
+
+def judge(served, references, witnesses=(), rounding=ROUNDING_FP8):
+    comparison = Comparison(served, rounding, 1 << 20)
+    for add, sketches in ((comparison.add_reference, references), (comparison.add_witness, witnesses)):
+        for parts in sketches:
+            if not comparison.is_settled:
+                add(parts)
+    return comparison.verdict
+
+
+def recompute(kv, seeds, level=1.0):
+    return (split(compute(kv, seed, level)) for seed in seeds)
+
+
+@pytest.mark.parametrize(("shape", "count"), [((24, 2, 8), 20), ((61, 2, 1), 20), ((61, 256, 1), 4), ((80, 256, 8), 1)])
+@pytest.mark.parametrize("rounding", [ROUNDING_FP8, ROUNDING_16_BITS], ids=["predicted", "four times as predicted"])
+def test_healthy_kv_is_right_at_any_size(shape, count, rounding):
+    for seed in range(0, 5 * count, 5):
+        kv = draw_kv(seed, shape)
+        references = recompute(kv, (seed + 1, seed + 2))
+        verdict = judge(split(compute(kv, seed)), references, recompute(kv, (seed + 3, seed + 4)), rounding)
+        assert (verdict.outcome, verdict.num_recomputed) == (Outcome.RIGHT, np.prod(shape))
+
+
+def test_noise_is_measured_between_instances_that_repeat_themselves_exactly():
+    kv = draw_kv(0, (24, 16, 1))
+    served, reference, witness = (compute(kv, seed, 0.4) for seed in range(3))
+    references = [split(reference)] * 2
+    assert judge(split(served), references, rounding=ROUNDING_16_BITS).outcome is Outcome.WRONG
+    replicated = split(witness.repeat(4, axis=2), 4)
+    assert judge(split(served), references, [replicated], ROUNDING_16_BITS).outcome is Outcome.RIGHT
+
+
+@pytest.mark.parametrize("is_repeated", [False, True], ids=["once", "also by the witness"])
+@pytest.mark.parametrize(
+    ("pages", "damage", "place"),
+    [
+        pytest.param(np.s_[17, :, 5], draw_kv(9, KV.shape[:3]), (17, 0, 1), id="foreign head"),
+        pytest.param(np.s_[12:, 2], draw_kv(9, KV.shape[:3]), (12, 2, 0), id="foreign block in the second stage"),
+        pytest.param(np.s_[23, 3, 6], KV * 0, (23, 3, 1), id="zeros"),
+        pytest.param(np.s_[9, 1, 0], KV * np.nan, (9, 1, 0), id="NaN"),
+        pytest.param(np.s_[1:, 2], shift(KV, 0.3, 9), (1, 2, 0), id="stale block"),
+        pytest.param(np.s_[:, :, 4:], KV * 1.08, (0, 0, 1), id="scale on one rank"),
+        pytest.param(np.s_[:], shift(KV, 0.08, 9), (0, 0, 0), id="other weights"),
+    ],
+)
+def test_fault_is_located_in_fp8_noise(pages, damage, place, is_repeated):
+    served = compute(KV, 0)
+    served[pages] = damage[pages]
+    witnesses = [split(served)] * 2 if is_repeated else recompute(KV, (3, 4))
+    page = judge(split(served, 2), recompute(KV, (1, 2)), witnesses).first
+    assert (page.part.layer, page.block, page.part.rank) == (f"layer {place[0]}", *place[1:])
+
+
+def test_state_that_is_off_by_one_token_is_found():
+    states = draw_kv(0, (48, 1, 1))
+    references = [split(compute(states, seed), tensor="state 1") for seed in (1, 2)]
+    served = compute(states, 0)
+    assert judge(split(served, tensor="state 1"), references).outcome is Outcome.RIGHT
+    assert judge(split(shift(served, 0.15, 9), tensor="state 1"), references).outcome is Outcome.WRONG
+
+
+@pytest.mark.parametrize(("factor", "outcome"), [(0.5, Outcome.RIGHT), (1.3, Outcome.WRONG)])
+def test_verdict_states_its_sensitivity(factor, outcome):
+    references = [split(KV)] * 2
+    limits = judge(split(KV), references)
+    block, page, scaled = (KV.copy() for _ in range(3))
+    block[:, 1, :, 0] += factor * limits.min_block_fault
+    page[20, 1, 3, 0] += factor * limits.min_page_fault
+    scaled *= 1 + factor * limits.min_scale_fault
+    assert [judge(split(each), references).outcome for each in (block, page, scaled)] == [outcome] * 3
+
+
+def test_one_faulty_recomputation_is_no_finding():
+    faulty = KV.copy()
+    faulty[10, 1] = 0
+    assert judge(split(KV), [split(faulty)]).outcome is Outcome.UNTESTED
+    assert judge(split(KV), [split(faulty), split(KV)]).outcome is Outcome.RIGHT
+
+
+def test_erratic_engine_is_not_tested():
+    assert "too much noise" in judge(split(compute(KV, 0, 6)), recompute(KV, (1, 2), 6)).reason
+    assert "NaNs" in judge(split(KV * np.nan), [split(KV * np.nan)]).reason
+
+
+def test_only_common_pages_count_as_compared():
+    sampled = [replace(part, blocks=part.blocks[1::2], values=part.values[1::2]) for part in split(KV)]
+    verdict = judge(split(KV), [sampled + split(KV, tensor="state 0")])
+    assert (verdict.num_recomputed, verdict.max_error, verdict.skipped) == (24 * 2 * 8, 0, ("state 0 of some layers",))
+    assert judge(split(KV), [split(KV, tensor="keys")]).outcome is Outcome.UNTESTED
+
+
+def test_number_formats_set_the_least_noise():
+    assert choose_rounding({"dtype": "torch.bfloat16", "cache_dtype": "auto"}) == ROUNDING_16_BITS
+    assert choose_rounding({"dtype": "bfloat16", "kv_cache_dtype": "fp8_e4m3"}) == ROUNDING_FP8_KV
+    assert choose_rounding(FP8) == choose_rounding({"dtype": "auto"}) == ROUNDING_FP8
