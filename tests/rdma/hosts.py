@@ -7,6 +7,7 @@ import json
 import subprocess
 from collections.abc import Iterator
 from dataclasses import dataclass
+from ipaddress import IPv6Address
 from typing import Any
 
 import pytest
@@ -40,6 +41,12 @@ class Host:
         """Address them to nobody, by this cable."""
         nobody = ("lladdr", "02:00:00:00:00:99", "dev", self.netdev, "nud", "permanent")
         subprocess.run(["ip", "-n", self.name, "neighbour", "replace", peer, *nobody], check=True)
+
+    def find_ipv4_gid(self) -> int:
+        """Return the GID index of ``ipv4``, on a host with one device."""
+        gid = IPv6Address(f"::ffff:{self.ipv4}").packed.hex(":", 2)
+        search = f"grep -l {gid} /sys/class/infiniband/*/ports/1/gids/?"
+        return int(subprocess.check_output([*self.command, "sh", "-c", search], text=True).rpartition("/")[2])
 
     def set_ipv6(self) -> None:
         """One that routers would pass on; it goes with the cable."""
@@ -92,6 +99,8 @@ def _cable(names: tuple[str, str], cable: int, mtu: int) -> tuple[Host, Host]:
     _run("ip", "link", "add", one.netdev, *next(ends), "type", "veth", "peer", "name", other.netdev, *next(ends))
     for host in (one, other):
         _run("ip", "-n", host.name, "address", "add", f"{host.ipv4}/24", "dev", host.netdev)
+        # A link-local address would be a way around lose_packets_to().
+        _run("ip", "-n", host.name, "link", "set", host.netdev, "addrgenmode", "none")
         _run("ip", "-n", host.name, "link", "set", host.netdev, "up")
     return one, other
 

@@ -32,6 +32,7 @@ def sidecars(tmp_path_factory, hosts):
         flags = f"--listen={host.ipv4}:0", f"--data-listen={host.ipv4}:0", "--path=rdma", f"--rdma-timeout={ACK_TIMEOUT}"
         within = *host.command, sys.executable, "-m", "tests.rdma.memfd_daemon"
         flags += f"--rdma-protection={protection}", "--rdma-queue-depth=2048"
+        flags += (f"--rdma-gid-index={host.find_ipv4_gid()}",)  # The sidecars would bypass a Cable over IPv6.
         started.append(Daemon(name, folder, "", *flags, pool_bytes=POOL_BYTES, within=within))
     yield started
     for sidecar in started:
