@@ -59,15 +59,16 @@ def agents(tmp_path_factory):
     copy = shutil.copytree(model, tmp_path_factory.mktemp("copy") / "llama")
     differences = (f"--model-path={copy}", "--max-total-tokens=8192", "--incremental-streaming-output")
     with Servers(tmp_path_factory.mktemp("run"), model) as servers:
-        router = servers.start_router("router")
-        prefill = servers.start_instance("prefill", "prefill", *AGENT_FLAGS, router=router)
+        router = servers.start_router("router", f"--admin-key={ADMIN_KEY}")
+        options = {"router": router, **servers.audit_options}
+        prefill = servers.start_instance("prefill", "prefill", *AGENT_FLAGS, **options)
         decodes = [
-            servers.start_instance("d0", "decode", *AGENT_FLAGS, router=router),
-            servers.start_instance("d1", "decode", *AGENT_FLAGS, *differences, router=router, overlaps=True),
+            servers.start_instance("d0", "decode", *AGENT_FLAGS, **options),
+            servers.start_instance("d1", "decode", *AGENT_FLAGS, *differences, overlaps=True, **options),
         ]
         for server in (prefill, *decodes, router):
             server.wait()
-        yield SimpleNamespace(prefill=prefill, decodes=decodes, router=router, model=model)
+        yield SimpleNamespace(prefill=prefill, decodes=decodes, router=router, model=model, servers=servers)
 
 
 @pytest.fixture(scope="session")

@@ -9,6 +9,8 @@ import_module("tests.sglang.imports")
 import_module("kvferry.workers.features.journal").open_journal()  # The plug-in was loaded before this process was forked.
 import_module("cpu_patches").patch_nixl()
 import_module("sglang.srt.managers.scheduler").TEST_RETRACT = "SGLANG_TEST_RETRACT" in os.environ
+if "--speculative-algorithm=EAGLE" in sys.argv:
+    import_module("cpu_speculation").install()
 if "KVFERRY_TEST_FAULT" in os.environ:
     import_module("tests.sglang.planted").install()
 del sys.modules["sglang.launch_server"]  # runpy warns about a module that is already imported.

@@ -2,12 +2,14 @@
 
 import json
 import os
+from itertools import chain
 from pathlib import Path
 
 import torch
 from sglang.srt.plugins.hook_registry import HookRegistry, HookType
 
 _BLOCK = 16
+_METADATA = {"first token": "output_ids", "token counts": "cached_tokens", "draft inputs": "output_hidden_states"}
 _ended = set()
 
 
@@ -15,6 +17,12 @@ def _read_fault(when):
     path = Path(os.environ["KVFERRY_TEST_FAULT"])
     fault = json.loads(path.read_text()) if path.exists() else {}
     return fault if fault.get("when") == when and fault["id"] not in _ended else None
+
+
+@torch.inference_mode()
+def _flip_bit(tensor):
+    """Change the lowest bit of the first value."""
+    tensor[(0,) * tensor.ndim][None].view(torch.uint8)[0] ^= 1
 
 
 @torch.inference_mode()
@@ -27,9 +35,14 @@ def _damage(scheduler, request, fault):
         return
     if len(request.origin_input_ids) < start + _BLOCK:
         return
-    if fault["kind"] == "zeroed":
+    if fault["kind"] == "draft bit":
+        slot = requests.req_to_token[request.kv.req_pool_idx, start]
+        _flip_bit(scheduler.draft_worker.primary_draft_kv_pool.k_buffer[layer][int(slot)])
+        return
+    if fault["kind"] in ("zeroed", "state bit"):
         states = pool.mamba_pool.mamba_cache.temporal[pool.mamba_pool.mamba_layer_ids.index(layer)]
-        states[requests.req_index_to_mamba_index_mapping[request.kv.req_pool_idx]] = 0
+        state = states[int(requests.req_index_to_mamba_index_mapping[request.kv.req_pool_idx])]
+        state.zero_() if fault["kind"] == "zeroed" else _flip_bit(state)
         return
     slots = requests.req_to_token[request.kv.req_pool_idx].long()
     if hasattr(pool, "layers_mapping"):
@@ -40,6 +53,13 @@ def _damage(scheduler, request, fault):
         layer = pool.model_layer_ids.index(layer)
     block, before = slots[start : start + _BLOCK], slots[start - _BLOCK : start]
     buffers = (pool.kv_buffer,) if hasattr(pool, "kv_lora_rank") else (pool.k_buffer, pool.v_buffer)
+    if fault["kind"] == "bit":
+        _flip_bit(buffers[-1][layer][int(block[3])])
+        return
+    if fault["kind"] == "scaled":
+        for tensor in chain.from_iterable(buffers):
+            tensor[slots[: len(request.origin_input_ids)]] *= 1.08
+        return
     for tensor in (each[layer] for each in buffers):
         wrong = {
             "foreign": tensor[before],
@@ -49,9 +69,13 @@ def _damage(scheduler, request, fault):
         tensor[block] = wrong[fault["kind"]]
 
 
-def _after_handoff(_, queue, decode_req):
-    if fault := _read_fault("received"):
+def _receive(commit, queue, decode_req):
+    fault = _read_fault("received") or (decode_req.req.output_ids and _read_fault("resumed"))
+    if fault and fault["kind"] in _METADATA:
+        _flip_bit(getattr(queue.metadata_buffers, _METADATA[fault["kind"]])[decode_req.metadata_buffer_index])
+    elif fault:
         _damage(queue.scheduler, decode_req.req, fault)
+    commit(queue, decode_req)
 
 
 def _before_storing(scheduler, batch, *_, **__):
@@ -63,6 +87,9 @@ def _run_with_other_weights(run, scheduler, batch, *args, **kwargs):
     """A fault of the prefill instance ends with a hit in the store, so that only the store's KV differs from a recomputation."""
     if any(each.cached_tokens_storage for each in batch.reqs) and (fault := _read_fault("stale") or _read_fault("computed")):
         _ended.add(fault["id"])
+    for request in batch.reqs if (fault := _read_fault("loaded")) else ():
+        if request.cached_tokens_storage:
+            _damage(scheduler, request, fault)
     named = scheduler.tp_worker.model_runner.model.named_parameters() if _read_fault("stale") else ()
     changed = [weight.data.neg_() for name, weight in named if "layers.1.input_layernorm" in name]
     try:
@@ -74,7 +101,7 @@ def _run_with_other_weights(run, scheduler, batch, *args, **kwargs):
 
 def install():
     package = "sglang.srt.disaggregation"
-    HookRegistry.register(f"{package}.decode.DecodeTransferQueue._commit_transfer_to_req", _after_handoff, HookType.AFTER)
+    HookRegistry.register(f"{package}.decode.DecodeTransferQueue._commit_transfer_to_req", _receive, HookType.AROUND)
     target = f"{package}.prefill.SchedulerDisaggregationPrefillMixin.process_batch_result_disagg_prefill"
     HookRegistry.register(target, _before_storing, HookType.BEFORE)
     HookRegistry.register("sglang.srt.managers.scheduler.Scheduler.run_batch", _run_with_other_weights, HookType.AROUND)

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import httpx
 
+from tests import healthy_fleets
 from tests.fakes import verify
 from tests.preloading import Preloaded, preload_sidecar
 
@@ -166,7 +167,26 @@ class Servers(contextlib.ExitStack):
             name, *(f"--disaggregation-{flag}={value}" for flag, value in flags.items()), *arguments, port=port, **options
         )
         server.sidecar, server.bootstrap_port = sidecar, bootstrap_port
+        server.mode = mode
+        server.router = router
         return server
+
+    def verify_fleet(self, *instances):
+        """With ``--verify-fleets``, run ``kvferry verify`` on these instances, and end the test. They get a router if need be."""
+        if not healthy_fleets.IS_ON:
+            return
+        urls = [f"--{each.mode}={each.wait().url}" for each in instances]
+        with Servers(self.directory, self.model) as own:
+            router = instances[0].router
+            if not all(each.router for each in instances):
+                router = own.start_router("verifying", "--engine=sglang", *urls)
+
+            def count_ready():
+                return sum(each["state"] == "ready" for each in verify.call(router.url, "ListInstances")["instances"])
+
+            router.wait()
+            wait_until(lambda: count_ready() >= len(instances), "the router has found all instances")
+            verify.verify_fleet(router.url)
 
     def start_sidecar(self, name, *arguments):
         """Start a sidecar. The result has its ``socket_dir``."""
@@ -199,6 +219,8 @@ class Servers(contextlib.ExitStack):
         """Start kvferry's router. The result has the address of its ``directory``."""
         port, directory = next(ports), f"127.0.0.1:{next(ports)}"
         command = [PRELOADED_ROUTER, "-m", "kvferry.cli", "router", f"--port={port}", f"--directory-listen={directory}"]
+        if healthy_fleets.IS_ON:
+            command.append(f"--admin-key={verify.ADMIN_KEY}")
         router = self.start(name, [*command, *arguments], port, ready_path="/ready")
         router.directory = directory
         return router

@@ -1,23 +1,27 @@
 """Sketches a prompt in the pools of ``state_pools``. Runs in SGLang's environment.
 
-The oracle is what a hand-off moves: SGLang's payload of each entry. Sketches must be equal after those items are copied to
-other places of another pool, and must differ once one buffer's items are not.
+The oracle is what a hand-off moves: SGLang's payload of each entry. Sketches and digests must be equal after those items are
+copied to other places of another pool. Sketches must differ once one buffer's items are not, and digests after one flipped bit.
 """
 
 import random
 from types import SimpleNamespace
+from unittest import mock
 
 import numpy as np
 import torch
 from sglang.srt.disaggregation import utils
 
-from kvferry.common.protocol.sketches import Outcome, judge
-from kvferry.workers.sglang.rows import view_rows
-from kvferry.workers.sglang.sketcher import Prompt, Sketcher
+from kvferry.common.protocol.audits import HANDOFF, Engine, Sketch, join_replies
+from kvferry.common.protocol.copies import compare_copy
+from kvferry.common.protocol.sketches import Outcome
+from kvferry.workers.audit.jobs import Job
+from kvferry.workers.sglang.audit import layers
+from kvferry.workers.sglang.audit.rows import view_rows
+from kvferry.workers.sglang.audit.sketcher import Prompt, Sketcher
 from tests.sglang import state_pools
 
 WINDOW = 20
-UNAUDITED = ("draft_ring", "corrector_ring", "request_row")
 
 
 class Placed:
@@ -47,14 +51,23 @@ class Placed:
                 return items.view(-1, buffer.origin.tensor[0, 0].nbytes), utils.dsa_tail_slot_rows(payload)[0]
             case "c128_state":
                 return items, pool.request_state_transfer_indices(self.row, self.num_tokens)
+            case "draft_ring" | "corrector_ring":
+                return items, buffer.origin.holders[0].transfer_rows(self.row, self.num_tokens)
             case "swa_ring":
                 return items, self.row * pool.unified_swa_ring_size + positions % pool.unified_swa_ring_size
             case "swa" | "block_scale_swa":
                 return items, self.window_pages[positions[0] // self.rank.args.page_size :]
-        return items, {"mamba": [self.state_slot], "qsa_pending": [self.row]}.get(kind, self.pages)
+        return items, {"mamba": [self.state_slot], "qsa_pending": [self.row], "request_row": [self.row]}.get(kind, self.pages)
 
-    def sketch(self):
-        return list(self.sketcher.sketch(self.prompt))
+    def read(self, *, is_running=True, has_parts=True):
+        capture = self.sketcher.capture(self.prompt, is_running=is_running)
+        job = Job(0, "cpu")
+        job.digest(self.sketcher.list_rows(capture))
+        job.sketch(self.sketcher.list_pages(capture) if has_parts else ())
+        job.finish()
+        assert not job.obstacle
+        header = Sketch(Engine(16, 1, 1, 1), tokens=tuple(self.prompt.tokens), num_loaded=self.num_tokens, source=HANDOFF)
+        return join_replies([header.encode() | {"records": job.records}])
 
 
 def _fill(buffer, values):
@@ -67,25 +80,61 @@ def _fill(buffer, values):
         items[:, holder.kv_layout.row_addressing(holder.page_size)[1] :].bitwise_and_(3).add_(126)
 
 
-def check_sketches(sender, receiver):
-    source, target, copies = Placed(sender, 0), Placed(receiver, 1), []
-    for ours, theirs in zip(sender.registered, receiver.registered, strict=True):
+def _hand_off(source, target):
+    """Copy a prompt, and return the kind, the buffer, its items and the prompt's among them for each of the target's buffers."""
+    copies = []
+    for ours, theirs in zip(source.rank.registered, target.rank.registered, strict=True):
         for sent, buffer in zip(ours.buffers, theirs.buffers, strict=True):
-            if ours.kind not in UNAUDITED and not buffer.origin.is_draft and buffer.origin.tensor.dtype is not torch.int64:
-                (items, rows), (target_items, target_rows) = source.view(ours.kind, sent), target.view(ours.kind, buffer)
-                copies.append((ours.kind, buffer, target_items, torch.as_tensor(target_rows).long(), items[np.asarray(rows)]))
-    for *_, items, rows, data in copies:
+            source_items, source_rows = source.view(ours.kind, sent)
+            items, rows = target.view(ours.kind, buffer)
+            rows = torch.as_tensor(rows).long()
+            items[rows] = source_items[np.asarray(source_rows)]
+            copies.append((ours.kind, buffer, items, rows))
+    return copies
+
+
+def _list_changed_layers(parts, expected):
+    return {part.layer for part, other in zip(parts, expected, strict=True) if not np.array_equal(part.values, other.values)}
+
+
+def check_sketches(sender, receiver):
+    source = Placed(sender, 0)
+    target = Placed(receiver, 1)
+    copies = _hand_off(source, target)
+    expected = source.read(is_running=False)
+    assert len({(part.layer, part.tensor) for part in expected.parts}) == len(expected.parts), "parts must have distinct names"
+    assert not source.sketcher.skipped
+    assert not _list_changed_layers(target.read().parts, expected.parts)
+    assert (verdict := compare_copy(target.read(has_parts=False), [expected])).outcome is Outcome.RIGHT, verdict
+    parts = list(source.sketcher.sketch(source.prompt))
+    for kind, buffer, items, rows in copies:
+        origin = buffer.origin
+        data = items[rows]
+        item = rows[-1 if kind in ("swa", "block_scale_swa") else 0]  # A window does not reach the start of its first page.
+        items[item, 0] ^= 1
+        verdict = compare_copy(target.read(has_parts=False), [expected])
+        assert verdict.outcome is Outcome.WRONG, (kind, origin.field)
+        if not origin.is_draft and origin.tensor.dtype is not torch.int64:
+            assert verdict.first.part.layer == f"layer {buffer.layer}", (kind, origin.field)
+            items[rows] = 0
+            changed = _list_changed_layers(target.sketcher.sketch(target.prompt), parts)
+            assert changed == {f"layer {buffer.layer}"}, (kind, origin.field)
         items[rows] = data
-    expected = source.sketch()
-    assert len({(part.layer, part.tensor) for part in expected}) == len(expected), "parts must have distinct names"
-    verdict = judge(target.sketch(), [expected], 0, 0)
-    assert (verdict.outcome, verdict.max_error) == (Outcome.RIGHT, 0), verdict
-    for kind, buffer, items, rows, data in copies:
-        items[rows] = 0
-        verdict = judge(target.sketch(), [expected], 0, 0)
-        assert verdict.outcome is Outcome.WRONG, (kind, buffer.origin.field)
-        assert verdict.first.part.layer == f"layer {buffer.layer}", (kind, buffer.origin.field)
-        items[rows] = data
+
+
+def check_unknown_format(build_rank):
+    """Pages that cannot be decoded are still digested, also the incomplete last one, and are named as skipped."""
+    with mock.patch.object(layers, "find_format", return_value=None):
+        source, target = (Placed(build_rank(0, 1, state_pools.make_window(1)), seed) for seed in range(2))
+    copies = _hand_off(source, target)
+    expected = source.read(is_running=False)
+    assert source.sketcher.skipped == ("MHATokenToKVPool.k_buffer", "MHATokenToKVPool.v_buffer")
+    assert compare_copy(target.read(), [expected]).outcome is Outcome.RIGHT
+    for *_, items, rows in copies[0], copies[-1]:
+        for row in rows:
+            items[row, 0] ^= 1
+            assert compare_copy(target.read(), [expected]).outcome is Outcome.WRONG
+            items[row, 0] ^= 1
 
 
 def check_formats(build_rank):

@@ -61,10 +61,17 @@ def rig(servers, model):
     old, new, root = Adapter(model, 1), Adapter(model, 2), servers.directory
     flags = ("--lora-backend=torch_native", "--lora-paths")
     paths = (f"{name}={old.write(root / name)}" for name in ("fixed", "ad"))
-    prefill = servers.start_instance("prefill", "prefill", *flags, *paths, has_store=True)
+    router = servers.start_router("router")
+    prefill = servers.start_instance("prefill", "prefill", *flags, *paths, has_store=True, router=router)
     decode = servers.start_instance(
-        "decode", "decode", "--disaggregation-decode-enable-radix-cache", *flags, f"fixed={old.write(root / 'copy')}"
+        "decode",
+        "decode",
+        "--disaggregation-decode-enable-radix-cache",
+        *flags,
+        f"fixed={old.write(root / 'copy')}",
+        router=router,
     )
+    servers.verify_fleet(prefill, decode)
     return SimpleNamespace(prefill=prefill.wait(), decode=decode.wait(), pair=Pair(prefill, decode), old=old, new=new, root=root)
 
 
@@ -78,6 +85,7 @@ def count_hits(rig, name, adapter, prompt):
     return num_hits
 
 
+@pytest.mark.healthy_fleet
 def test_restart_on_replaced_files_does_not_hit_older_kv(rig):
     prompt, directory = make_prompt("restart"), rig.root / "ad"
     load(rig.decode, "ad", rig.root / "copy")

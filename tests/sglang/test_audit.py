@@ -25,6 +25,7 @@ def pair(servers):
     options = {"router": router, **servers.audit_options}
     prefill = servers.start_instance("prefill", "prefill", "--chunked-prefill-size=128", has_store=True, tp_size=2, **options)
     decode = servers.start_instance("decode", "decode", **options)
+    servers.verify_fleet(prefill, decode)
     return SimpleNamespace(prefill=prefill.wait(), decode=decode.wait(), router=router.wait(), url=router.url)
 
 
@@ -45,16 +46,47 @@ def run_audited(pair, send, outcome):
 
 
 @pytest.mark.sglang_ci
+@pytest.mark.healthy_fleet
 def test_verify_passes_with_experts_and_data_parallelism_and_locates_a_fault(moe):
+    moe.servers.verify_fleet(moe.prefill, moe.decode)
     check_passes(moe.router.url, CHECKS)
     with moe.servers.planting(when="received", kind="foreign", layer=1, block=2):
         assert get_place(audit(moe.router.url, PAIR, draw("moe", 70))) == ("decode", 0, "layer 1", 2, "hand-off")
+
+
+@pytest.mark.sglang_ci
+@pytest.mark.parametrize(
+    ("kind", "place"), [("scaled", ("layer 0", 0)), ("bit", ("layer 1", 2)), ("token counts", ("metadata", 4))]
+)
+def test_smallest_damage_to_a_handoff_is_located(moe, kind, place):
+    with moe.servers.planting(when="received", kind=kind, layer=1, block=2):
+        assert get_place(audit(moe.router.url, PAIR, draw(kind, 70))) == ("decode", 0, *place, "hand-off")
+
+
+@pytest.mark.sglang_ci
+def test_another_first_token_is_found(moe):
+    with moe.servers.planting(when="received", kind="first token"):
+        answer = audit(moe.router.url, PAIR, draw("first token", 20))
+    assert answer["outcome"] == "wrong"
+    assert "first token" in str(answer["finding"])
+
+
+@pytest.mark.sglang_ci
+def test_verify_passes_for_a_move_and_a_failover(agents):
+    check_passes(agents.router.url, ("move", "failover"), select("move", "failover"))
+
+
+@pytest.mark.parametrize("check", ["move", "failover"])
+def test_verify_locates_a_flipped_bit_in_a_resumed_request(agents, check):
+    with agents.servers.planting(when="resumed", kind="bit", layer=1, block=0):
+        assert {place[1:] for place in find_faults(agents.router.url, check)} == {(0, "layer 1", 0, "hand-off")}
 
 
 def list_stored(pair):
     return {each["key"] for each in call(pair.url, "ListPrefixes", page_size=500)["prefixes"]}
 
 
+@pytest.mark.healthy_fleet
 def test_verify_passes_and_cleans_up(pair):
     before = list_stored(pair)
     check_passes(pair.url, CHECKS)
@@ -72,8 +104,9 @@ def test_verify_locates_a_wrong_handoff(servers, pair, kind):
     [
         ({"when": "computed", "kind": "foreign", "layer": 2, "block": 3, "rank": 1}, (1, "layer 2", 3)),
         ({"when": "stale"}, (0, "layer 1", 0)),
+        ({"when": "loaded", "kind": "bit", "layer": 2, "block": 3, "rank": 1}, (1, "layer 2", 3)),
     ],
-    ids=["valid-checksum", "stale-weights"],
+    ids=["valid-checksum", "stale-weights", "flipped-bit"],
 )
 def test_verify_locates_wrong_kv_in_the_store(servers, pair, fault, place):
     with servers.planting(**fault):
@@ -100,6 +133,7 @@ def test_continuous_audit_evicts_wrong_kv_from_the_store(servers, pair):
     run_audited(pair, lambda: pair.router.generate(prompt, 2), "right")
 
 
+@pytest.mark.healthy_fleet
 def test_windows_are_evicted_with_their_prefix(tmp_path):
     prompt = draw("window", 325)
 
@@ -114,6 +148,7 @@ def test_windows_are_evicted_with_their_prefix(tmp_path):
         options = {"router": router, **servers.audit_options}
         prefill = servers.start_instance("prefill", "prefill", has_store=True, disk=tiers, **options)
         decode = servers.start_instance("decode", "decode", **options)
+        servers.verify_fleet(prefill, decode)
         pair = SimpleNamespace(prefill=prefill.wait(), decode=decode.wait(), router=router.wait())
 
         with servers.planting(when="computed", kind="foreign", layer=1, block=18):  # That layer has a window.
@@ -153,6 +188,7 @@ def test_continuous_audit_suspends_a_pair_with_a_wrong_handoff(servers, pair):
     assert "The pair is suspended" in event["message"]
 
 
+@pytest.mark.healthy_fleet
 def test_latent_is_audited_on_each_rank(tmp_path):
     model = tiny_deepseek(tmp_path / "model")
     config = json.loads((model / "config.json").read_text())
@@ -163,6 +199,7 @@ def test_latent_is_audited_on_each_rank(tmp_path):
         options = {"router": router, **servers.audit_options}
         prefill = servers.start_instance("prefill", "prefill", "--page-size=1", **options)
         decode = servers.start_instance("decode", "decode", "--page-size=1", tp_size=2, **options)
+        servers.verify_fleet(prefill, decode)
         for server in (prefill, decode, router):
             server.wait()
         check_passes(router.url, ("hand-off", "speed", "load"))

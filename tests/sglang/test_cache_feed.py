@@ -50,11 +50,13 @@ def test_late_router_with_a_store_and_kv_events(moe, servers):
 
 @pytest.mark.slow
 @pytest.mark.extended
+@pytest.mark.healthy_fleet
 def test_default_page_size_with_two_api_servers_and_no_kv_events(servers):
     flags = "--page-size=1", "--dp-size=2", "--tokenizer-worker-num=2"
     prefill = servers.start_instance("prefill", "prefill", *flags, SGLANG_CPU_OMP_THREADS_BIND="0|1")
     flags = "--page-size=1", "--disaggregation-decode-enable-radix-cache"
     decode = servers.start_instance("decode", "decode", *flags, SGLANG_UNIFIED_RADIX_TREE_CORE_BACKEND="python")
+    servers.verify_fleet(prefill, decode)
     router = start_router(servers, "early", prefill.wait(), decode.wait())
     check_late_router(servers, router, prefill, decode, 1)
 

@@ -45,6 +45,7 @@ def direct(servers):
     other = servers.start_instance("other", "prefill", "--chunked-prefill-size=128", **NIXL)
     options = NIXL | {eager: "0", f"{eager}_TIMEOUT": "0.1"}
     decode = servers.start_instance("decode", "decode", "--disaggregation-decode-enable-radix-cache", tp_size=2, **options)
+    servers.verify_fleet(prefill, other, decode)
     expected, refill = (read_tokens(single.wait().generate(prompts)) for prompts in (PROMPTS[:8], REFILL))
     prefix, long = read_tokens(single.generate(PROMPTS[-2])), read_tokens(single.generate(PROMPTS[4], 40))
     single.kill()
@@ -119,6 +120,7 @@ def aborted_mid_read(direct):
 
 
 @pytest.mark.parametrize("source", ["prefill", "other"], ids=["tp2", "tp1-chunked"])
+@pytest.mark.healthy_fleet
 def test_tokens_equal_a_single_server_and_the_path_is_nixl(direct, source):
     prefill = getattr(direct, source)
     sent, by_nixl = count_sent_bytes(prefill), count_nixl_bytes(prefill)

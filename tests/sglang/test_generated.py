@@ -5,11 +5,11 @@ import subprocess
 
 import pytest
 
-from tests.sglang.servers import CPU_ENVIRONMENT, PYTHON
+from tests.sglang.servers import CPU_ENVIRONMENT, PRELOADED
 
 
 def simulate(*flags):
-    command = [PYTHON, "-m", "tests.sim.sglang", "--first=12", *flags]
+    command = [PRELOADED, "-m", "tests.sim.sglang", "--first=12", *flags]
     process = subprocess.run(command, env=os.environ | CPU_ENVIRONMENT, capture_output=True, text=True, check=False)
     assert process.returncode == 0, process.stdout + process.stderr[-3000:]
     return process.stdout
@@ -17,12 +17,14 @@ def simulate(*flags):
 
 @pytest.mark.sglang_ci
 def test_seeds_pass_with_fp8_context_parallelism_and_a_store():
-    assert "'early loaded prefix'" in simulate("--seeds=3", "--family=stored_replicas")
+    output = simulate("--seeds=3", "--family=stored_replicas")
+    assert "'early loaded prefix'" in output
+    assert "'audit right'" in output
 
 
 @pytest.mark.extended
 @pytest.mark.timeout(3600)
 def test_seeds_pass_in_all_families_and_find_the_planted_bugs():
     output = simulate("--seeds=30", "--planted")
-    assert output.count("found by seed") == 15
+    assert output.count("found by seed") == 16
     assert "'moved'" in output

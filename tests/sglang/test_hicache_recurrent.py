@@ -1,10 +1,11 @@
-"""Qwen3.5's recurrent states hit the store at another tensor-parallel size."""
+"""Qwen3.5's recurrent states hit the store at another tensor-parallel size, and are audited there."""
 
 import random
 
 import numpy as np
 import pytest
 
+from tests.fakes.verify import ADMIN_KEY, check_passes, find_faults
 from tests.sglang.checks import flush
 from tests.sglang.servers import Servers, build_hicache_arguments
 from tests.tiny_models import tiny_qwen3_5
@@ -40,3 +41,18 @@ def test_states_of_one_rank_hit_on_two(tmp_path):
         found = generate(servers.start_sglang("wide", *flags, tp_size=2, **ENVIRONMENT).wait(), prompt)
     assert (found[0], found[2]) == (tokens, NUM_STORED)
     np.testing.assert_allclose(found[1], logprobs, atol=1e-3)
+
+
+@pytest.mark.healthy_fleet
+def test_verify_passes_with_stored_states_and_finds_a_flipped_bit(tmp_path):
+    with Servers(tmp_path, tiny_qwen3_5(tmp_path / "qwen3_5")) as servers:
+        router = servers.start_router("router", f"--admin-key={ADMIN_KEY}")
+        flags = *FLAGS, "--chunked-prefill-size=128"
+        options = {"router": router, **ENVIRONMENT, **servers.audit_options}
+        disk = f"--disk-dir={tmp_path / 'disk'}", "--disk-bytes=64MiB"
+        prefill = servers.start_instance("prefill", "prefill", *flags, has_store=True, disk=disk, **options)
+        decode = servers.start_instance("decode", "decode", *flags, **options)
+        servers.verify_fleet(prefill.wait(), decode.wait())
+        check_passes(router.wait().url, ("hand-off", "speed", "memory", "disk", "load"))
+        with servers.planting(when="loaded", kind="state bit", layer=2, block=0):
+            assert find_faults(router.url, "disk") == {("prefill-0", 0, "layer 2", 20, "store")}

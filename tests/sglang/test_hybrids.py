@@ -151,8 +151,10 @@ async def test_window_moves_to_another_instance_unless_it_has_slid_too_far(gemma
     eager.kill()
 
 
+@pytest.mark.healthy_fleet
 def test_windows_cross_tensor_parallel_sizes_and_are_audited(gemma, wide):
     decode = gemma.start_instance("decode-tp2", "decode", CHECKSUMS, "--disaggregation-decode-enable-radix-cache", tp_size=2)
+    gemma.verify_fleet(gemma.prefill, wide, gemma.decode)
     for pair in (wide, gemma.decode), (gemma.prefill, decode), (wide, decode):
         check_pair(gemma, *pair)
     check_passes(gemma.router.wait().url, ("hand-off", "speed", "memory", "disk", "peer", "load"))
@@ -161,9 +163,11 @@ def test_windows_cross_tensor_parallel_sizes_and_are_audited(gemma, wide):
     assert get_place(answer) == ("decode", 0, "layer 1", 10, "hand-off")
 
 
+@pytest.mark.healthy_fleet
 def test_windows_take_a_direct_path(gemma):
     prefill = gemma.start_instance("nixl-prefill", "prefill", "--chunked-prefill-size=128", **NIXL)
     decode = gemma.start_instance("nixl-decode", "decode", overlaps=True, **NIXL)
+    gemma.verify_fleet(prefill, decode)
     check_pair(gemma, prefill, decode)
     sent, by_nixl = count_sent_bytes(prefill), count_nixl_bytes(prefill)
     assert read_tokens(Pair(prefill, decode).generate(PROMPTS[0], cache_salt="alone")) == gemma.tokens[0]

@@ -21,13 +21,15 @@ def find_sidecar(server):
     return pid, Path(read_command(pid).partition("--socket-dir=")[2].partition("\0")[0])
 
 
+@pytest.mark.healthy_fleet
 def test_servers_run_and_clean_up_their_own_sidecars(servers, model):
     router = servers.start_router("router")
-    options = {"is_managed": True, "KVFERRY_STAGING_BYTES": "4MiB"}
+    options = {"is_managed": True, "router": router, "KVFERRY_STAGING_BYTES": "4MiB"}
     prefill = servers.start_instance(
         "prefill", "prefill", tp_size=2, KVFERRY_SIDECAR=json.dumps({"directory": router.directory}), **options
     )
     decode = servers.start_instance("decode", "decode", KVFERRY_SIDECAR="true", KVFERRY_DIRECTORY=router.directory, **options)
+    servers.verify_fleet(prefill, decode)
     for server in (prefill, decode, router):
         server.wait()
     prompts = PROMPTS[4:7]

@@ -33,26 +33,32 @@ def test_two_prefill_ranks_to_one_decode_rank(fleet, servers, tp_size):
     check_pair(fleet, prefill, fleet.decode)
 
 
+@pytest.mark.healthy_fleet
 def test_tp1_to_tp2_sends_only_what_decode_has_not_cached(fleet, servers):
     decode = servers.start_instance("decode", "decode", "--disaggregation-decode-enable-radix-cache", tp_size=2)
+    servers.verify_fleet(fleet.prefill, fleet.decode, decode)
     check_pair(fleet, fleet.prefill, decode)
     sent = count_sent_bytes(fleet.prefill)
     assert generate_all(Pair(fleet.prefill, decode), PROMPTS[-2:]) == fleet.expected[-2:]  # Prefixes of the first prompt.
     assert count_sent_bytes(fleet.prefill) - sent == 2 * PAGE_BYTES
 
 
+@pytest.mark.healthy_fleet
 def test_dp_attention_on_both_sides(servers):
     flags, options = ("--attn-dp-size=2",), {"tp_size": 2}
     servers.model = tiny_qwen3(servers.directory / "qwen3")
     prefill, decode = (servers.start_instance(mode, mode, *flags, **options) for mode in ("prefill", "decode"))
+    servers.verify_fleet(prefill, decode)
     Reference(servers.model, PROMPTS[1:8]).check_pair(prefill, decode)
 
 
+@pytest.mark.healthy_fleet
 def test_later_decode_stage_receives_its_layers_and_is_audited(model, servers):
     router = servers.start_router("router", f"--admin-key={ADMIN_KEY}")
     options = {"router": router, **servers.audit_options}
     prefill = servers.start_instance("prefill", "prefill", "--chunked-prefill-size=128", **options)
     decode = servers.start_instance("decode", "decode", pp_size=2, **options)
+    servers.verify_fleet(prefill, decode)
     Reference(model, PROMPTS[:8]).check_pair(prefill, decode)
     check_passes(router.wait().url, ("hand-off", "speed", "load"))
     with servers.planting(when="received", kind="foreign", layer=2, block=1, rank=1):
@@ -66,6 +72,7 @@ def test_later_decode_stage_receives_its_layers_and_is_audited(model, servers):
     )
 
 
+@pytest.mark.healthy_fleet
 def test_mla_latent_is_sent_once_from_tp2_with_one_token_per_page(servers, tmp_path):
     servers.model = tiny_deepseek(tmp_path)
     config = json.loads((tmp_path / "config.json").read_text())
@@ -74,6 +81,7 @@ def test_mla_latent_is_sent_once_from_tp2_with_one_token_per_page(servers, tmp_p
     single = servers.start_sglang("single", "--page-size=1")
     prefill = servers.start_instance("prefill", "prefill", "--page-size=1", tp_size=2)
     decode = servers.start_instance("decode", "decode", "--page-size=1")
+    servers.verify_fleet(prefill, decode)
     expected = read_tokens(single.wait().generate(PROMPTS[1:8]))
     assert generate_all(Pair(prefill.wait(), decode.wait()), PROMPTS[1:8]) == expected
     assert_idle(prefill, decode)

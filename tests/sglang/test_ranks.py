@@ -53,6 +53,7 @@ def test_named_rank_gives_the_same_tokens_with_any_placement(moe, servers):
 
 @pytest.mark.slow
 @pytest.mark.extended
+@pytest.mark.healthy_fleet
 def test_conversations_stay_on_their_ranks(servers):
     router, options = servers.start_router("router", f"--admin-key={ADMIN_KEY}"), {"SGLANG_CPU_OMP_THREADS_BIND": "0|1"}
     events = json.dumps({"publisher": "zmq", "endpoint": f"tcp://*:{next(ports)}"})
@@ -61,6 +62,7 @@ def test_conversations_stay_on_their_ranks(servers):
         "prefill", "prefill", "--dp-size=2", f"--kv-events-config={events}", router=router, **options
     )
     decode = servers.start_instance("decode", "decode", "--dp-size=2", router=router, **options)
+    servers.verify_fleet(prefill, decode)
     for server in (prefill, decode, router):
         server.wait()
     rng, decode_ranks = random.Random(0), set()

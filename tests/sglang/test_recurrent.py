@@ -124,16 +124,20 @@ def test_verify_passes_and_reports_a_zeroed_state(qwen):
     assert {(*place[:3], place[4]) for place in faults} == {("decode-0", 0, "layer 2", "hand-off")}
 
 
+@pytest.mark.healthy_fleet
 def test_states_are_staged_to_two_ranks_and_audited_there(qwen, add_decode):
     decode = add_decode("wide", tp_size=2)
+    qwen.verify_fleet(qwen.prefill, qwen.decode, decode)
     qwen.reference.check_pair(qwen.prefill, decode)
     assert audit(qwen.router.wait().url, ("prefill", "wide"), PROMPTS[0])["outcome"] == "right"
     with qwen.planting(when="received", kind="zeroed", layer=2, block=0, rank=1):
         assert get_place(audit(qwen.router.url, ("prefill", "wide"), PROMPTS[-1])) == ("wide", 1, "layer 2", 9, "hand-off")
 
 
+@pytest.mark.healthy_fleet
 def test_each_decode_stage_compares_the_checksum_of_its_own_layers(qwen, add_decode):
     decode = add_decode("deep", pp_size=2)
+    qwen.verify_fleet(qwen.prefill, decode)
     qwen.reference.check_pair(qwen.prefill, decode)
     sent, received = (set(re.findall(r"KV checksum (\d+)", each.log.read_text())) for each in (qwen.prefill, decode))
     assert len(sent & received) >= 2 * len(PROMPTS)

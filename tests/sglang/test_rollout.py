@@ -274,8 +274,10 @@ async def check_abort(rollout, cause, stream, rid):
     assert_idle(*decodes)
 
 
+@pytest.mark.healthy_fleet
 async def test_requests_leave_several_api_servers_after_sigterm(agents, extra):
     source = extra.start_instance("several", "decode", *AGENT_FLAGS, "--tokenizer-worker-num=2", overlaps=True)
+    extra.verify_fleet(agents.prefill, source, *agents.decodes)
     async with Rollout((agents.prefill, source), (agents.prefill, agents.decodes[0])) as rollout:
         await check_abort(rollout, "move and return", stream=True, rid="mine-5")
         expected = await take_turn(rollout, 1)

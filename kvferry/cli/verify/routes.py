@@ -71,7 +71,7 @@ def _plan_store_jobs(session: Session, partners: dict[Endpoint, Endpoint]) -> It
                 route = [reader, partners[reader]] if reader in partners else [reader]
                 label = f"{writer} → {reader}" if check is Check.PEER else str(reader)
                 run = partial(_check_store, session, check, label, Endpoint(str(writer), rank), route)
-                yield Job(check, label, run, num_prompts=2 * len(_list_tails(check)))
+                yield Job(check, label, run, num_prompts=2 * len(_list_tails(check, instance)))
 
 
 def _can_seed(session: Session, name: str, model: str) -> bool:
@@ -95,11 +95,13 @@ async def _check_pair(session: Session, route: str, pair: Sequence[Endpoint], le
     return [judge_route(Check.HANDOFF.value, route, answers, missed), judge_speed(route, arrived, port_rate)]
 
 
-def _list_tails(check: Check) -> tuple[int, ...]:
+def _list_tails(check: Check, instance: pb.Instance) -> tuple[int, ...]:
     """Return how far behind the stored blocks each request ends. Only the first must be a hit.
 
     If a connector shortens the second, the stored recurrent state is one token ahead and must not be used.
     """
+    if instance.engine == "sglang":  # Its request extends the stored prompt, and is never shortened.
+        return (MAX_LOOKAHEAD_TOKENS,)
     return (MAX_LOOKAHEAD_TOKENS, 1) if check is Check.MEMORY else (MAX_LOOKAHEAD_TOKENS,)
 
 
@@ -113,11 +115,11 @@ async def _check_store(session: Session, check: Check, label: str, writer: Endpo
     min_tokens = _MIN_SGLANG_HIT_TOKENS if instance.engine == "sglang" else 2 * block
     wanted = max(_OBJECT_TOKENS, RUN_BLOCKS * block) if check is Check.OBJECT else min_tokens
     stored_tail = max(MAX_LOOKAHEAD_TOKENS, block // 4)
-    num_blocks = min(-(-wanted // block), (find_max_length(engines) - stored_tail) // block)
+    num_blocks = min(-(-wanted // block), (find_max_length(engines) - stored_tail - 1) // block)
     if num_blocks < (RUN_BLOCKS if check is Check.OBJECT else 1):
         return [Row(check.value, label, NOT_TESTED, "the model's context is too short for such a hit")]
     answers: list[pb.AuditPromptResponse] = []
-    for tail in _list_tails(check):
+    for tail in _list_tails(check, instance):
         stored = session.draw_tokens(reader, num_blocks * block + stored_tail)
         written = await session.audit(instance.model, [writer], stored, keeps_sketch=True)
         kept = written.kept if written.HasField("kept") else None
@@ -126,6 +128,8 @@ async def _check_store(session: Session, check: Check, label: str, writer: Endpo
         if missed := await _isolate(session, check, writer.name, stored, num_blocks):
             return [judge_route(check.value, label, answers, missed)]
         prompt = stored[: num_blocks * block + tail]
+        if instance.engine == "sglang":  # With one token per page, it stores a recurrent state only at the prompt's very end.
+            prompt = stored + session.draw_tokens(reader, 1)
         answers.append(await session.audit(instance.model, route, prompt, skips_cache=True, writer=kept))
     return [judge_route(check.value, label, answers, "" if was_loaded(answers[0], reader, "store") else _NOT_READ)]
 
@@ -137,7 +141,7 @@ async def _isolate(session: Session, check: Check, name: str, tokens: Sequence[i
         if not await session.wait_for_tier(name, tokens, tier):
             return f"the prompt did not reach the {tier} tier" + "; --disk-write back delays that" * (tier == "disk")
     if check in (Check.DISK, Check.OBJECT):
-        await session.evict(model, tokens, "host" if check is Check.DISK else "", name)
+        await session.evict_whole(name, tokens, "host" if check is Check.DISK else "")
     if has_objects and check in (Check.DISK, Check.PEER):
         await session.evict(model, tokens, "object", name)
     if check is Check.PEER:

@@ -91,6 +91,7 @@ class Session:
         keeps_sketch: bool = False,
         writer: pb.KeptSketch | None = None,
         max_output_tokens: int = 0,
+        next_turn: Sequence[int] = (),
         interruption: tuple[str, Endpoint] | None = None,
     ) -> pb.AuditPromptResponse:
         """Serve a prompt on ``route``, or wherever the router places it if that is empty. AuditPromptRequest has the options."""
@@ -108,11 +109,14 @@ class Session:
             keep_sketch=keeps_sketch,
             writer=writer,
             max_output_tokens=max_output_tokens,
+            next_turn_token_ids=next_turn,
         )
         if interruption:
             request.interruption, destination = interruption
             request.destination.CopyFrom(_encode_endpoint(destination))
         answer = await self.calls.audit(request)
+        if answer.output_token_ids:
+            self._sent[model, (*tokens, *answer.output_token_ids, *next_turn)] = None
         self.num_answered += 1
         self.progress.count_prompt()
         if answer.outcome == "untested" and not (abort_after or answer.HasField("kept") or self.is_interrupted):
@@ -126,14 +130,32 @@ class Session:
 
     async def wait_for_tier(self, name: str, tokens: Sequence[int], tier: str) -> bool:
         """Return True once a tier of an instance has the prompt and has stopped growing, or False if it never does."""
-        deadline, previous = time.monotonic() + _WAIT_SECONDS, 0
+        instance = self.instances[name]
+        # SGLang writes a prompt in batches, between which the tier does not grow.
+        is_batched = instance.engine == "sglang" and tier != "object"
+        deadline = time.monotonic() + _WAIT_SECONDS
+        previous = 0
         while time.monotonic() < deadline:
-            count = await self._count_blocks(self.instances[name].model, tokens, tier, name)
-            if count == previous > 0:
+            matches = await self._locate(instance.model, tokens, name)
+            count = _count_in_tier(matches, tier)
+            if count == previous > 0 and not (is_batched and count < matches[0].num_blocks):
                 return True
             previous = count
             await asyncio.sleep(_POLL_SECONDS)
-        return False
+        return is_batched and previous > 0  # A hybrid model's last pages are not stored without a state.
+
+    async def evict_whole(self, name: str, tokens: Sequence[int], tier: str) -> None:
+        """Evict a prompt from an instance. With SGLang, each eviction removes only its last batch."""
+        instance = self.instances[name]
+        if instance.engine != "sglang":
+            await self.evict(instance.model, tokens, tier, name)
+            return
+        while tokens and (matches := await self._locate(instance.model, tokens, name)):
+            num_blocks = _count_in_tier(matches, tier) if tier else matches[0].num_cached_blocks
+            tokens = _cut_to_blocks(tokens, matches[0], num_blocks)
+            if tokens:
+                await self.evict(instance.model, tokens, tier, name)
+            tokens = tokens[:-1]
 
     async def evict(self, model: str, tokens: Sequence[int], tier: str = "", name: str = "") -> None:
         """Evict a prompt if it is stored, waiting for requests and writes that still use it."""
@@ -189,7 +211,7 @@ class Session:
 
         async def keep_stored(model: str, tokens: Sequence[int]) -> Sequence[int]:
             matches = await self._locate(model, tokens) if tokens else ()
-            return tokens[: max(map(_find_stored_end, matches), default=0)]
+            return max((_cut_to_blocks(tokens, each, _find_stored_end(each)) for each in matches), key=len, default=())
 
         models = self._list_sglang_models()
         # All ends are found first, because evicting a common prefix leaves gaps, which take more calls.
@@ -203,8 +225,7 @@ class Session:
         return {each.model for each in self.instances.values() if each.engine == "sglang"}
 
     async def _count_blocks(self, model: str, tokens: Sequence[int], tier: str, name: str = "") -> int:
-        matches = await self._locate(model, tokens, name)
-        return sum(each.num_blocks for match in matches for each in match.tiers if each.tier == tier)
+        return _count_in_tier(await self._locate(model, tokens, name), tier)
 
     async def _locate(self, model: str, tokens: Sequence[int], name: str = "") -> Sequence[pb.PrefixMatch]:
         request = pb.LocatePrefixRequest(prefix=self._query(model, tokens), instance=name)
@@ -218,7 +239,17 @@ def _encode_endpoint(endpoint: Endpoint) -> pb.AuditedInstance:
     return pb.AuditedInstance(name=endpoint.name, dp_rank=endpoint.dp_rank)
 
 
+def _count_in_tier(matches: Sequence[pb.PrefixMatch], tier: str) -> int:
+    return sum(each.num_blocks for match in matches for each in match.tiers if each.tier == tier)
+
+
+def _cut_to_blocks(tokens: Sequence[int], match: pb.PrefixMatch, num_blocks: int) -> Sequence[int]:
+    """Return the tokens that name the first blocks of their ``match``. With EAGLE, that takes the next one too."""
+    has_next = len(tokens) > match.num_blocks * match.block_tokens
+    return tokens[: num_blocks * match.block_tokens + has_next] if num_blocks else ()
+
+
 def _find_stored_end(match: pb.PrefixMatch) -> int:
-    """Return a number of tokens after which a store has no block of the prompt."""
+    """Return a number of blocks after which a store has none of the prompt."""
     has_gap = any(each.num_blocks > match.num_cached_blocks for each in match.tiers if each.tier in ("host", "disk"))
-    return (match.num_blocks if has_gap else match.num_cached_blocks) * match.block_tokens
+    return match.num_blocks if has_gap else match.num_cached_blocks

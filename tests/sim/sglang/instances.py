@@ -95,6 +95,7 @@ def _take_control(connection, violations, frozen_from):
     from sglang.srt.managers.scheduler_components.output_sender import SenderWrapper
     from sglang.srt.runtime_context import get_parallel, get_serving
 
+    from kvferry.common.protocol.audits import PARAM
     from kvferry.workers.engine_check import intercept
     from kvferry.workers.sglang.compat import moves
     from kvferry.workers.sglang.tracker import TRAIL_KEY
@@ -109,7 +110,9 @@ def _take_control(connection, violations, frozen_from):
         if sender.socket is None:
             return
         if isinstance(output, BatchTokenIDOutput):
-            reports = (unwrap_from_pickle(output.customized_info) or {}).get(TRAIL_KEY, ())
+            custom = unwrap_from_pickle(output.customized_info) or {}
+            outputs.extend(("sketch", [], each[0]) for each in custom.get(PARAM, ()) if each and each[0])
+            reports = custom.get(TRAIL_KEY, ())
             outputs.extend(("report", name, each[-1]) for name, each in zip(output.rids, reports, strict=False) if each)
             rows = enumerate(zip(output.rids, output.finished_reasons, strict=True))
             outputs.extend((name, list(row_output_ids(output, index)), reason) for index, (name, reason) in rows)

@@ -99,6 +99,12 @@ PLANTED = {
     "load_not_awaited": Bug("stored", _LOADS, lambda *_: [], re.compile("reads wrong KV")),
     "loaded_prefix_sent_late": Bug("stored", _LOADS, lambda *_: None, re.compile("has not offered")),
     "window_freed_early": Bug("direct", _ABORT, _skip_later_holds, re.compile("is freed while")),
+    "audited_pages_freed": Bug(
+        "plain",
+        "kvferry.workers.sglang.compat.audit_holds:Holds._release",
+        lambda _original, _holds, release, req, **options: release(req, **options),
+        re.compile("the audit does not compare"),
+    ),
 }
 
 

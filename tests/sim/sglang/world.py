@@ -19,6 +19,7 @@ from sglang.srt.managers import io_struct as io
 from sglang.srt.sampling.sampling_params import SamplingParams
 
 from kvferry.common.options import parse
+from kvferry.common.protocol.audits import Action
 from kvferry.common.protocol.trails import Computation, Offer, Output
 from kvferry.config import DaemonConfig
 from kvferry.kvstore.daemon.main import serve
@@ -26,6 +27,7 @@ from kvferry.workers.sglang.compat import moves
 from kvferry.workers.sglang.constants import EARLIER_OUTPUT, MOVE, OFFER
 from kvferry.workers.sglang.tracker import TRAIL_KEY, Report
 from tests.sglang.servers import build_hicache_arguments
+from tests.sim.sglang import audits
 from tests.sim.sglang.instances import Instance
 from tests.sim.sglang.model import continue_prompt
 from tests.sim.sglang.plan import CROWDING_TOKENS, DECODE, FREEZES, PREFILL, SIDES, Plan, Request, add_stalled_request
@@ -63,6 +65,7 @@ class Flight:
         self.earlier = None
         self.num_earlier = 0
         self.obstacle = None
+        self.original = None  # the flight that it continues
         self.resumption, self.is_ordered, self.may_fail = resumption, False, bool(request.aborts)
         if len(request.arrivals) == 1 and not resumption:
             self.may_fail = True
@@ -89,10 +92,12 @@ class Flight:
             if self.versions[self.num_earlier + 1] != self.earlier.weights.split()[-1]:
                 yield f"{self.name} continues with other weights"
 
-    def build_input(self):
+    def build_input(self, *, is_audited=False):
         sampling = SamplingParams(max_new_tokens=self.request.num_tokens, temperature=0, ignore_eos=True)
         sampling.normalize(None)
         sampling.custom_params = {TRAIL_KEY: msgspec.json.encode(self.earlier).decode(), **(self.resumption or {})}
+        if is_audited:
+            sampling.custom_params |= audits.build_order(Action.SKETCH, self)
         return io.TokenizedGenerateReqInput(
             **dict.fromkeys(("input_text", "input_embeds", "mm_inputs", "token_type_ids", "token_ids_logprob")),
             bootstrap_host="127.0.0.1",
@@ -128,6 +133,7 @@ class World(ExitStack):
         self._unflushed = DECODE if self._has_decode_stages else None
         self._is_direct = family.device_path != "staged"
         self._holds_first_token = "first_decode" in family.decode
+        self._can_audit = "index_head_dim" not in family.both  # The symbolic model does not write an indexer's real layout.
         model = family.write_model(directory / "model")
         for side in SIDES:
             flags = [
@@ -139,6 +145,7 @@ class World(ExitStack):
                 "KVFERRY_SOCKET_DIR": str(directory / side),
                 "KVFERRY_DEVICE_PATH": family.device_path,
                 "KVFERRY_STAGING_BYTES": "1MiB" if "--page-size=64" in family.both else "256KiB",
+                "KVFERRY_AUDIT_KEY": audits.KEY,
                 "UCX_TLS": "tcp",
                 "UCX_NET_DEVICES": "lo",
                 "SGLANG_CPU_OMP_THREADS_BIND": "0|0|0|0",
@@ -160,6 +167,10 @@ class World(ExitStack):
         try:
             violations = self._recover() if self._needs_recovery else []
             flights, found = self._play(add_stalled_request(plan) if self._is_direct else plan)
+            if self._is_audited(plan) and not found:
+                has_restart = any(operation == "restart" for _, operation, _ in plan.events)
+                may_have_gaps = self._was_short or self._was_updated or has_restart
+                found += audits.check_audits(self._instances, flights, self.counts, may_have_gaps=may_have_gaps)
         except AssertionError as error:
             return [str(error)]
         self._needs_recovery = self._has_long_freeze or any(operation == "restart" for _, operation, _ in plan.events)
@@ -183,6 +194,9 @@ class World(ExitStack):
                 found.append(f"{flight.name} failed without a fault: {flight.ends}")
             self.counts["failed" if flight.has_failed else "moved" if flight.resumption else "served"] += 1
         return violations + found
+
+    def _is_audited(self, plan):
+        return self._can_audit and plan.seed % 2 == 1
 
     def _recover(self):
         """Repeat a request until it succeeds. Ranks must first attach to their sidecars, and publish their addresses."""
@@ -243,7 +257,7 @@ class World(ExitStack):
             yield io.AbortReq(rid=self._withdrawals.pop(), abort_message=moves._MARK)
         for flight in flights:
             if flight.request.arrivals.get(side) == tick:
-                yield flight.build_input()
+                yield flight.build_input(is_audited=self._is_audited(plan))
             update_after = flight.request.update_after
             if side == DECODE and update_after and len(flight.tokens) >= update_after and not self._was_updated:
                 self._was_updated = True
@@ -292,6 +306,7 @@ class World(ExitStack):
         flights[new.name], new.may_fail = new, offer.is_suspended and move.num_behind
         new.num_earlier = len(old.tokens) - move.num_behind
         new.earlier = _build_computation(old.reports[new.num_earlier], move.obstacle)
+        new.original = old
         new.obstacle = move.obstacle
         if move.obstacle:
             self.counts[move.obstacle] += 1

@@ -117,11 +117,25 @@ class StageGather(Generic[T]):
         return self._values.pop(number, [])
 
 
-def locate_prompt(scheduler: Any, request: Any) -> tuple[Any, int, int]:
-    """Return the slots of a prompt's tokens, the request's row, and the slot of its recurrent states or 0."""
-    requests, row = scheduler.req_to_token_pool, int(request.kv.req_pool_idx)
+def locate_prompt(scheduler: Any, request: Any, num_tokens: int | None = None) -> tuple[Any, int, Any]:
+    """Return a view of the slots of a request's prompt or first tokens, its row, and the slot of its recurrent states or 0."""
+    requests = scheduler.req_to_token_pool
+    row = int(request.kv.req_pool_idx)
     states = getattr(requests, "req_index_to_mamba_index_mapping", None)
-    return requests.req_to_token[row, : len(request.origin_input_ids)].long(), row, 0 if states is None else int(states[row])
+    return requests.req_to_token[row, : num_tokens or len(request.origin_input_ids)], row, 0 if states is None else states[row]
+
+
+def has_sent_other_pages(scheduler: Any, request: Any) -> bool:
+    """Return whether the radix cache has replaced pages that a pipeline stage may have sent already."""
+    return request in getattr(scheduler, "disagg_prefill_deferred_frees", ())
+
+
+def describe_precision(scheduler: Any) -> dict[str, str]:
+    """Return the types that SGLang has chosen where :func:`describe_settings` may say "auto"."""
+    model = scheduler.model_config
+    cache_dtype = getattr(scheduler.token_to_kv_pool_allocator.get_kvcache(), "dtype", None)
+    chosen = {"dtype": model.dtype, "kv_cache_dtype": cache_dtype, "quantization": model.quantization}
+    return {name: str(value).removeprefix("torch.") for name, value in chosen.items() if value is not None}
 
 
 def get_chunk_tokens() -> int:

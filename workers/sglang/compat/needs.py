@@ -223,11 +223,32 @@ AUDIT = _list_needs(
     "to audit KV",
     {
         _SCHEDULER: "_add_request_to_queue process_batch_result_disagg_prefill(batch) _get_new_prebuilt_batch "
-        "attn_tp_cpu_group req_to_token_pool max_req_input_len sliding_window_size",
-        _REQUEST: "customized_info skip_radix_cache_insert cached_tokens cached_tokens_storage priority",
+        "attn_tp_cpu_group req_to_token_pool max_req_input_len sliding_window_size process_input_requests(recv_reqs) "
+        "request_lists request_retirer update_running_batch(batch) spec_algorithm enable_hicache_storage",
+        _REQUEST: "customized_info skip_radix_cache_insert cached_tokens cached_tokens_storage priority pending_bootstrap "
+        "metadata_buffer_index return_sampling_mask sampling_logprobs_mode",
+        "managers.scheduler_components.request_retirer:RequestRetirer.": "release(req) retract(req)",
+        "managers.scheduler_components.request_list:": "KeyedReqList(kind) ListKind.HISPARSE_STAGING move(items,dst)",
+        "disaggregation.decode:": "DecodeTransferQueue._commit_transfer_to_req(decode_req)",
+        "disaggregation.utils:MetadataBuffers.": "set_buf(req) get_customized_info cached_tokens output_token_logprobs_val "
+        "output_token_logprobs_idx output_top_logprobs_val output_top_logprobs_idx output_token_sampling_mask_len "
+        "output_token_sampling_mask_idx output_token_sampling_logprobs output_topk_p output_topk_index output_hidden_states "
+        "output_dsa_topk_indices",
         "mem_cache.utils:": "storage_namespace_seed(extra_key,cache_salt)",
         "runtime_context:": "get_schedule",
         "distributed.parallel_state:GroupCoordinator.": "send_object(async_send,tag) recv_object(tag)",
+    },
+)
+
+STORED_STATE_AUDIT = _list_needs(
+    "to audit recurrent states in the store",
+    {
+        _SCHEDULER: "run_batch(batch) forward_stream forward_stream_ctx schedule_stream",
+        "managers.": "req:ReqKvInfo.mamba_pool_idx schedule_batch:ScheduleBatch.prefix_lens",
+        "mem_cache.": "kv.decl:STATE_PART unified_cache.component_type:ComponentType.MAMBA "
+        "unified_radix_cache:UnifiedRadixCache.checkpoint(req) "
+        "unified_cache.unified_tree_core:UnifiedTreeCore.get_component_device_value",
+        "model_executor.model_runner:": "ModelRunner._maybe_execute_deferred_mamba_cow_and_clear",
     },
 )
 

@@ -20,6 +20,7 @@ from kvferry.errors import KvferryError, ProtocolError, StaleGrantError
 from kvferry.workers.client.jobs import Job
 from kvferry.workers.device.pages import Indices
 from kvferry.workers.features import check_needs, report_off
+from kvferry.workers.sglang.audit.scheduler import audit_move
 from kvferry.workers.sglang.compat import moves as compat
 from kvferry.workers.sglang.compat import needs
 from kvferry.workers.sglang.compat.audit import gather
@@ -103,6 +104,8 @@ class Moves:
         while self._senders:
             states = compat.agree(self._scheduler, [sender.poll() for sender in self._senders.values()])
             for request, state in zip([*self._senders], states, strict=True):
+                if state == KVPoll.Success:
+                    audit_move(request, self._senders[request].num_tokens)
                 if state in (KVPoll.Success, KVPoll.Failed):
                     self._end(request)
             if not is_last:
@@ -152,6 +155,7 @@ class _Sender(Transfer):
         self._manager, self._queue, self._name, self._request = manager, queue, name, request
         self._expected = manager.watch(manager.cache.expect(name, timeout=_OFFER_SECONDS))
         self._job: Job[Any] = self._expected
+        self.num_tokens = 0  # whose KV the receiver has after the transfer
 
     @property
     def name(self) -> str:
@@ -180,6 +184,7 @@ class _Sender(Transfer):
     def _send(self, note: _Note) -> bool:
         """Start the transfer, or return False if other ranks hold the same KV and send it."""
         manager = self._manager
+        self.num_tokens = note.end
         pairing = manager.pair(self._name, manager.sizes, Position(note.pp_size, 1, note.tp_size))
         if not (num_receivers := pairing.count_receivers(manager.position)):
             return False

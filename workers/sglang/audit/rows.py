@@ -1,4 +1,4 @@
-"""Reads the rows of SGLang's buffers as floats. A row is one token's, or in a compressed cache that of several tokens.
+"""Reads the rows of SGLang's buffers as bytes or floats. A row is one token's, or in a compressed cache that of several tokens.
 
 Quantized values are multiplied by their scales, because rounding can move a scale by a whole power of two.
 """
@@ -38,8 +38,32 @@ class Rows(NamedTuple):
     read: Callable[[torch.Tensor], torch.Tensor]
 
 
+class Format(NamedTuple):
+    """Like :class:`Rows`, in two steps.
+
+    Attributes:
+        gather: Copies the rows with these numbers, as the bytes ``[rows, num_heads, head_bytes]`` of their values and scales.
+        decode: Converts such bytes to floats. It is None if their encoding is unknown.
+    """
+
+    name: str
+    per_item: int
+    num_heads: int
+    head_bytes: int
+    gather: Callable[[torch.Tensor], torch.Tensor]
+    decode: Callable[[torch.Tensor], torch.Tensor] | None
+
+
 def view_rows(buffer: Buffer) -> Rows:
-    """Raises ConfigError if the buffer's format is unknown. Subclasses rearrange pages, so a pool's class must match exactly."""
+    """Raises ConfigError if the buffer's format is unknown."""
+    found = find_format(buffer)
+    if found is None or (decode := found.decode) is None:
+        raise ConfigError(f"the audit does not know the format of {buffer.origin.field}")
+    return Rows(found.name, found.per_item, lambda numbers: decode(found.gather(numbers)))
+
+
+def find_format(buffer: Buffer) -> Format | None:
+    """Subclasses rearrange pages, so a pool's class must match exactly."""
     tensor, field, holder = buffer.origin.tensor, buffer.origin.field, buffer.origin.holders[-1]
     kind = type(holder).__name__
     name = {"k_buffer": "keys", "v_buffer": "values"}.get(field, "latent")
@@ -64,26 +88,32 @@ def view_rows(buffer: Buffer) -> Rows:
         if not pool.use_fp4_indexer and pool.index_head_dim == _INDEX_DIM:
             addressing = _INDEX_DIM, pool.index_page_size * _INDEX_DIM, 4
             return _view_paged("index keys", buffer, pool.index_page_size, addressing, (_INDEX_DIM, 4), _decode_index)
-    raise ConfigError(f"the audit does not know the format of {kind}.{field}")
+    return None
 
 
-def _view_plain(name: str, buffer: Buffer, num_heads: int, decode: Callable[[torch.Tensor], torch.Tensor]) -> Rows:
+def _view_plain(name: str, buffer: Buffer, num_heads: int, decode: Callable[[torch.Tensor], torch.Tensor]) -> Format:
     tensor = buffer.origin.tensor
     rows = buffer.items.view(-1, num_heads, tensor.shape[-1] * tensor.itemsize)
-    return Rows(name, len(rows) // len(buffer.items), lambda numbers: decode(rows[numbers]))
+    return Format(name, len(rows) // len(buffer.items), num_heads, rows.shape[2], partial(rows.index_select, 0), decode)
 
 
-def _view_block_scaled(name: str, buffer: Buffer) -> Rows:
-    pool, values = buffer.origin.holders[-1], _view_plain(name, buffer, buffer.origin.tensor.shape[1], partial(_convert, _FP8))
+def _view_block_scaled(name: str, buffer: Buffer) -> Format:
+    pool = buffer.origin.holders[-1]
+    values = _view_plain(name, buffer, buffer.origin.tensor.shape[1], partial(_convert, _FP8))
     scales = (pool.k_scale_buffer if name == "keys" else pool.v_scale_buffer)[buffer.origin.position].view(torch.uint8)
+    size = values.head_bytes
 
-    def read(numbers: torch.Tensor) -> torch.Tensor:
+    def gather(numbers: torch.Tensor) -> torch.Tensor:
         if not pool.mxfp8_sf_interleaved:
-            return _scale(values.read(numbers), scales[numbers])
-        within, stride = numbers % pool.page_size, scales.shape[2]
-        return _scale(values.read(numbers), scales[numbers // pool.page_size, :, within % stride, within // stride])
+            return torch.cat((values.gather(numbers), scales[numbers]), -1)
+        within = numbers % pool.page_size
+        stride = scales.shape[2]
+        return torch.cat((values.gather(numbers), scales[numbers // pool.page_size, :, within % stride, within // stride]), -1)
 
-    return values._replace(read=read)
+    def decode(rows: torch.Tensor) -> torch.Tensor:
+        return _scale(_convert(_FP8, rows[..., :size]), rows[..., size:])
+
+    return values._replace(head_bytes=size + scales.shape[-1], gather=gather, decode=decode)
 
 
 def _view_paged(
@@ -93,17 +123,20 @@ def _view_paged(
     addressing: tuple[int, int, int],
     sizes: tuple[int, int],
     decode: Callable[[torch.Tensor, torch.Tensor], torch.Tensor],
-) -> Rows:
+) -> Format:
     """``addressing`` has the stride of a page's values, and the start and stride of its scales. ``sizes`` are a row's bytes."""
     pages, (stride, scale_start, scale_stride) = buffer.items.view(-1, buffer.origin.tensor.shape[1]), addressing
     values = pages.unfold(1, sizes[0], stride)
     scales = pages[:, scale_start:].unfold(1, sizes[1], scale_stride)
 
-    def read(numbers: torch.Tensor) -> torch.Tensor:
+    def gather(numbers: torch.Tensor) -> torch.Tensor:
         place = numbers // page_rows, numbers % page_rows
-        return decode(values[place], scales[place])[:, None]
+        return torch.cat((values[place], scales[place]), -1)[:, None]
 
-    return Rows(name, page_rows * len(pages) // len(buffer.items), read)
+    def decode_rows(rows: torch.Tensor) -> torch.Tensor:
+        return decode(*torch.split(rows[:, 0], list(sizes), -1))[:, None]
+
+    return Format(name, page_rows * len(pages) // len(buffer.items), 1, sum(sizes), gather, decode_rows)
 
 
 def _convert(dtype: Any, data: torch.Tensor) -> torch.Tensor:

@@ -1,0 +1,79 @@
+"""EAGLE on real SGLang: a drafter's KV is handed off, stored under keys that cover the next token, found and audited."""
+
+import json
+import random
+from types import SimpleNamespace
+
+import pytest
+import torch
+from safetensors.torch import load_file, save_file
+
+from tests.fakes.verify import ADMIN_KEY, audit, call, check_passes, count_stored, get_place
+from tests.sglang.checks import PROMPTS, flush
+from tests.sglang.reference import Reference
+from tests.sglang.servers import PAGE_SIZE, wait_until
+from tests.tiny_models import tiny_llama
+
+PAIR = ("prefill", "decode")
+
+
+def write_drafter(directory):
+    tiny_llama(directory, seed=1, num_hidden_layers=1)
+    config = json.loads((directory / "config.json").read_text())
+    (directory / "config.json").write_text(json.dumps(config | {"architectures": ["LlamaForCausalLMEagle"]}))
+    saved = load_file(directory / "model.safetensors")
+    weights = {name.removeprefix("model."): each.clone() for name, each in saved.items() if "layers" in name}
+    del weights["layers.0.input_layernorm.weight"]
+    size = config["hidden_size"]
+    weights["fc.weight"] = torch.randn(size, 2 * size, generator=torch.Generator().manual_seed(0)) / 8
+    weights["fc.bias"] = torch.zeros(size)
+    save_file(weights, directory / "model.safetensors")
+    return directory
+
+
+@pytest.fixture(scope="module")
+def eagle(servers):
+    settings = {"algorithm": "EAGLE", "num-steps": 1, "eagle-topk": 1, "num-draft-tokens": 2}
+    settings["draft-model-path"] = write_drafter(servers.directory / "drafter")
+    flags = [f"--speculative-{name}={value}" for name, value in settings.items()]
+    disk = f"--disk-dir={servers.directory / 'disk'}", "--disk-bytes=64MiB"
+    router = servers.start_router("router", f"--admin-key={ADMIN_KEY}")
+    options = {"router": router, **servers.audit_options}
+    prefill = servers.start_instance(
+        "prefill", "prefill", *flags, "--chunked-prefill-size=128", has_store=True, disk=disk, **options
+    )
+    decode = servers.start_instance("decode", "decode", *flags, **options)
+    servers.verify_fleet(prefill, decode)
+    return SimpleNamespace(prefill=prefill.wait(), decode=decode.wait(), router=router.wait(), url=router.url)
+
+
+def draw(seed, length):
+    return random.Random(seed).choices(range(256), k=length)
+
+
+def test_tokens_are_those_of_the_target_model(eagle, model):
+    Reference(model, PROMPTS[4:7]).check_pair(eagle.prefill, eagle.decode)
+
+
+@pytest.mark.healthy_fleet
+def test_verify_passes(eagle):
+    check_passes(eagle.url, ("hand-off", "speed", "memory", "disk", "load"))
+
+
+def test_stored_pages_cover_the_next_token_and_operators_find_them(eagle):
+    prompt = draw("stored", 20 * PAGE_SIZE + 5)
+    branch = [*prompt[: 20 * PAGE_SIZE], prompt[20 * PAGE_SIZE] ^ 1, 7, 7]
+    eagle.prefill.generate(prompt, 1).raise_for_status()
+    wait_until(lambda: count_stored(eagle.url, prompt) == 2 * 20, "the prompt is in memory and on disk", 30)
+    assert count_stored(eagle.url, branch) == 2 * 19
+    for tokens, num_pages in (prompt, 20), (branch, 19):
+        flush(eagle.prefill)
+        assert eagle.prefill.generate(tokens, 1).json()["meta_info"]["cached_tokens"] == num_pages * PAGE_SIZE
+    call(eagle.url, "EvictPrefix", prefix={"token_ids": prompt})
+    assert count_stored(eagle.url, prompt) < 2 * 20
+
+
+@pytest.mark.parametrize(("kind", "layer"), [("draft bit", "draft layer 0"), ("draft inputs", "metadata")])
+def test_audit_finds_damage_to_what_only_the_drafter_reads(servers, eagle, kind, layer):
+    with servers.planting(when="received", kind=kind, layer=0, block=2):
+        assert get_place(audit(eagle.url, PAIR, draw(kind, 48))) == ("decode", 0, layer, 2, "hand-off")

@@ -1,0 +1,249 @@
+"""Finds a prompt's part of each buffer that SGLang hands off.
+
+Instances of different parallel sizes compare their results, so layers and heads are numbered across ranks.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import Counter
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+import numpy as np
+import torch
+
+from kvferry.errors import ConfigError
+from kvferry.workers.audit.device import upload
+from kvferry.workers.client import CacheArray
+from kvferry.workers.sglang.audit.rows import Format, find_format
+from kvferry.workers.sglang.buffers import Buffer, Entry
+from kvferry.workers.sglang.groups import Geometry, describe_arrays
+
+_WINDOWS = ("swa", "block_scale_swa")
+_PAGED = ("kv", "dsa", "block_scale", "minimax_dense_kv", "minimax_index_k", "qsa_compressed", *_WINDOWS)
+_DRAFT_RINGS = ("draft_ring", "corrector_ring")
+_GROUPS = {"keys": "attention", "values": "attention", "latent": "attention"}
+
+
+class Prompt(NamedTuple):
+    """Where a request has its prompt: the slot of each token, its row in the request pool, and the slot of its states."""
+
+    tokens: Sequence[int]
+    slots: torch.Tensor
+    row: int
+    state_slot: int | torch.Tensor
+
+
+class Address(NamedTuple):
+    """How a buffer with a row for every ``ratio`` tokens is indexed.
+
+    Attributes:
+        find_first: Returns the first token that a prompt of this length is certain to have there.
+        locate: Returns the rows of the tokens at these positions.
+        is_window: Whether pages are freed as the request goes on.
+        is_ring: Whether rows are overwritten as it goes on. Only hand-offs are certain to copy those.
+    """
+
+    ratio: int
+    find_first: Callable[[int], int]
+    locate: Callable[[Prompt, torch.Tensor], torch.Tensor]
+    is_window: bool = False
+    is_ring: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class TokenLayer:
+    """A buffer with rows of tokens. ``group`` names its kind of KV for users."""
+
+    group: str
+    layer: str
+    name: str
+    first_head: int
+    format: Format
+    address: Address
+    is_draft: bool
+
+
+@dataclass(frozen=True, slots=True)
+class StateLayer:
+    """A buffer with the state after a prompt's last token.
+
+    Attributes:
+        locate: Returns the prompt's items of the array.
+        dtype: The type of its values, or None if they are not compared with a recomputation.
+    """
+
+    group: str
+    layer: str
+    name: str
+    described: CacheArray
+    locate: Callable[[Prompt], torch.Tensor]
+    dtype: torch.dtype | None = None
+    is_stored: bool = False
+
+
+class Layers:
+    """The buffers of a rank's ``entries``, whose sliding window has ``window`` tokens.
+
+    Attributes:
+        skipped: The target model's KV whose values cannot be decoded. Its bytes are still digested.
+
+    Raises:
+        ConfigError: It is unknown where a buffer has a prompt.
+    """
+
+    def __init__(self, entries: Sequence[Entry], geometry: Geometry, window: int, tp_rank: int) -> None:
+        self.tokens: list[TokenLayer] = []
+        self.states: list[StateLayer] = []
+        self.skipped: set[str] = set()
+        self._geometry = geometry
+        self._window = window
+        self._tp_rank = tp_rank
+        self._num_named = Counter[tuple[str, str]]()
+        self._addresses: dict[object, Address] = {}
+        for entry in entries:
+            for buffer, described in zip(entry.buffers, describe_arrays(entry, geometry), strict=True):
+                self._add(entry, buffer, described)
+        # Every tensor-parallel size divides this number, and it does not depend on that size.
+        self._num_state_heads = math.gcd(*(size for each in self.states if each.dtype for size in each.described.tp_sizes))
+
+    def split_state(self, state: StateLayer, items: torch.Tensor) -> tuple[int, torch.Tensor]:
+        """Return the first head and ``[heads, bytes]``. A head stands for an equal share of each section that ranks divide."""
+        sizes = state.described.tp_sizes
+        if not sizes:
+            return 0 if state.described.is_replicated else self._tp_rank, items.reshape(1, -1)
+        tp_size = self._geometry.tp_size
+        num_heads = math.gcd(self._num_state_heads, *sizes) // tp_size
+        sections = torch.split(items[0], [size // tp_size for size in sizes], 1)
+        heads = [torch.unflatten(each, 1, (num_heads, -1)).transpose(0, 1).flatten(1) for each in sections]
+        return self._tp_rank * num_heads, torch.cat(heads, 1)
+
+    def _add(self, entry: Entry, buffer: Buffer, described: CacheArray) -> None:
+        kind = entry.kind
+        origin = buffer.origin
+        if kind == "swa" and getattr(origin.holders[0], "request_window", None) is not None:
+            return  # SGLang rebuilds a replayed window.
+        if kind.startswith("block_scale") and type(origin.holders[-1]).__name__ == "MHATokenToKVPoolMXFP8":
+            return  # These scales are read with their values.
+        if kind == "mamba":
+            self._add_recurrent(buffer, described)
+        elif kind in _DRAFT_RINGS:
+            self._add_items("draft ring", buffer, described, _locate_with(origin.holders[0].transfer_rows))
+        elif kind == "request_row" or (kind == "qsa_pending" and _has_integers(buffer)):
+            self._add_items("request state", buffer, described, _locate_with(lambda row, _: [row]))
+        elif kind == "c128_state" and origin.holders[-2].online:
+            self.skipped.add("compressor state")
+            self._add_items("compressor state", buffer, described, _locate_with(origin.pool.request_state_transfer_indices))
+        elif found := find_format(buffer):
+            self._add_tokens(entry, buffer, described, found)
+        elif kind in _PAGED:
+            self._add_pages(entry, buffer, described)
+        else:
+            raise ConfigError(f"the audit does not know the format of {type(origin.holders[-1]).__name__}.{origin.field}")
+
+    def _add_recurrent(self, buffer: Buffer, described: CacheArray) -> None:
+        origin = buffer.origin
+        has_values = not (origin.is_draft or _has_integers(buffer))
+        group = "draft recurrent state" if origin.is_draft else "recurrent state"
+        layer, name = self._name(buffer, described, "state" if has_values else origin.field)
+        dtype = origin.tensor.dtype if has_values else None
+        self.states.append(StateLayer(group, layer, name, described, _locate_state, dtype, is_stored=has_values))
+
+    def _add_items(self, group: str, buffer: Buffer, described: CacheArray, locate: Callable[[Prompt], torch.Tensor]) -> None:
+        described = CacheArray(buffer.items, is_replicated=described.is_replicated)
+        self.states.append(StateLayer(group, *self._name(buffer, described, group), described, locate))
+
+    def _add_pages(self, entry: Entry, buffer: Buffer, described: CacheArray) -> None:
+        """Digest pages of an unknown format whole. The last one changes with the next token, like a state."""
+        name = buffer.origin.field
+        if not buffer.origin.is_draft:
+            self.skipped.add(f"{type(buffer.origin.holders[-1]).__name__}.{name}")
+        described = CacheArray(buffer.items, is_replicated=described.is_replicated)
+        pages = buffer.items[:, None]
+        self._add_tokens(entry, buffer, described, Format(name, 1, 1, pages.shape[2], lambda numbers: pages[numbers], None))
+        locate = self.tokens[-1].address.locate
+
+        def locate_last(prompt: Prompt) -> torch.Tensor:
+            return locate(prompt, prompt.slots.new_full((1,), len(prompt.tokens) - 1))
+
+        self._add_items("last page", buffer, described, locate_last)
+
+    def _add_tokens(self, entry: Entry, buffer: Buffer, described: CacheArray, found: Format) -> None:
+        is_draft = buffer.origin.is_draft
+        if buffer.layer is None and not is_draft:
+            raise ConfigError(f"the audit does not know the layers of {entry.kind} state")
+        group = _GROUPS.get(found.name, found.name)
+        name = found.name
+        if entry.kind in (*_WINDOWS, "swa_ring"):
+            group = f"window {group}"
+            name = "window latent" if name == "latent" else name  # The layer may have a compressed one too.
+        if buffer.origin.field == "kv_score":
+            group = f"inputs of {buffer.origin.holders[-2].ratio}-token compressors"
+        group = f"draft {group}" if is_draft else group
+        tp_size = self._geometry.tp_size
+        num_heads = described.tp_sizes[0] if described.tp_sizes else tp_size * found.num_heads
+        first_head = 0 if described.is_replicated else self._tp_rank * num_heads // tp_size
+        address = self._find_address(entry, buffer, found.per_item)
+        address = self._addresses.setdefault((id(entry), group, found.per_item), address)  # Layers can then share their rows.
+        self.tokens.append(TokenLayer(group, *self._name(buffer, described, name), first_head, found, address, is_draft))
+
+    def _name(self, buffer: Buffer, described: CacheArray, name: str) -> tuple[str, str]:
+        """Return the names of a buffer's layer and tensor. Instances of all releases match their sketches by these."""
+        layer = "all layers" if buffer.layer is None else f"layer {buffer.layer}"
+        if buffer.origin.is_draft:
+            layer = f"draft layer {buffer.origin.position}"
+        number = self._num_named[layer, name]
+        self._num_named[layer, name] += 1
+        if number or name == "state":
+            name += f" {number}"
+        if not (described.is_replicated or described.tp_sizes) and self._geometry.tp_size > 1:
+            name += f" at TP size {self._geometry.tp_size}"  # No rank of another size has the same part.
+        return layer, name
+
+    def _find_address(self, entry: Entry, buffer: Buffer, per_item: int) -> Address:
+        kind = entry.kind
+        holders = buffer.origin.holders
+        pool = buffer.origin.pool
+        ratio = max(1, self._geometry.page_size // per_item)
+
+        def in_window(num_tokens: int) -> int:
+            return max(0, num_tokens - self._window)
+
+        def pending(size: int) -> Callable[[int], int]:
+            return lambda num_tokens: num_tokens - num_tokens % size
+
+        def in_ring(size: int) -> Callable[..., Any]:
+            return lambda prompt, positions: prompt.row * size + positions % size
+
+        def in_window_pool(prompt: Prompt, positions: torch.Tensor) -> Any:
+            return holders[0].translate_loc_from_full_to_swa(prompt.slots[positions].long()).long()
+
+        def in_state_pool(prompt: Prompt, positions: torch.Tensor) -> Any:
+            return holders[-2].translate_from_swa_loc_to_state_loc(in_window_pool(prompt, positions))
+
+        if buffer.origin.field == "kv_score":
+            locate = in_state_pool if kind == "swa" else in_ring(holders[-2].ring_size)
+            return Address(1, pending(holders[-2].ratio), locate, is_ring=True)
+        if kind in ("dsa_tail", "qsa_pending"):
+            size = pool.index_kpool if kind == "dsa_tail" else pool.qsa_compress_ratio
+            return Address(1, pending(size), in_ring(per_item), is_ring=True)
+        if kind == "swa_ring":
+            return Address(1, in_window, in_ring(pool.unified_swa_ring_size), is_ring=True)
+        if kind in _WINDOWS:
+            return Address(ratio, in_window, lambda *place: in_window_pool(*place) // ratio, is_window=True)
+        return Address(ratio, lambda _: 0, lambda prompt, positions: prompt.slots[positions] // ratio)
+
+
+def _has_integers(buffer: Buffer) -> bool:
+    return buffer.origin.tensor.dtype in (torch.int32, torch.int64)
+
+
+def _locate_state(prompt: Prompt) -> torch.Tensor:
+    return torch.as_tensor(prompt.state_slot, device=prompt.slots.device).reshape(1)
+
+
+def _locate_with(list_items: Callable[[int, int], Any]) -> Callable[[Prompt], torch.Tensor]:
+    """``list_items`` takes a request's row and its number of tokens."""
+    return lambda prompt: upload(np.asarray(list_items(prompt.row, len(prompt.tokens)), np.int64), prompt.slots.device)

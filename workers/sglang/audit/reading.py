@@ -1,0 +1,81 @@
+"""One rank's audit of one prompt, from the moment that its KV is complete until a router has collected the results."""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
+from itertools import chain
+from typing import NamedTuple
+
+import numpy as np
+import torch
+
+from kvferry.common.protocol.audits import Order, Sketch
+from kvferry.workers.audit.device import Download, upload
+from kvferry.workers.audit.digests import Rows
+from kvferry.workers.audit.jobs import Job
+from kvferry.workers.audit.replies import Reply, take_records
+from kvferry.workers.sglang.audit.layers import Prompt
+
+
+class Share(NamedTuple):
+    """What some ranks contribute to one reply."""
+
+    obstacle: str = ""
+    records: Sequence[str] = ()
+    has_more: bool = False
+    skipped: tuple[str, ...] = ()
+
+
+def join_shares(shares: Sequence[Share]) -> Share:
+    if obstacle := max(each.obstacle for each in shares):
+        return Share(obstacle)
+    records = list(chain.from_iterable(each.records for each in shares))
+    skipped = set(chain.from_iterable(each.skipped for each in shares))
+    return Share("", records, any(each.has_more for each in shares), tuple(sorted(skipped)))
+
+
+class Reading:
+    """``header`` is the sketch without its tokens, parts and digests."""
+
+    def __init__(self, header: Sketch, prompt: Prompt, rank: int) -> None:
+        self.header = header
+        self.job = Job(rank, prompt.slots.device)
+        self.reply = Reply(prompt.tokens)
+        self._prompt = prompt
+        self._num_replaced: Download | None = None
+
+    def watch_slots(self) -> None:
+        """Notice if the radix cache replaces received pages by those of a concurrent request. It does so before the job runs."""
+        self.job.digest(self._compare_slots(self._prompt.slots.clone()))
+
+    def digest_metadata(self, fields: Mapping[str, bytes]) -> None:
+        """Digest what a hand-off carries besides the KV."""
+        self.job.digest(map(self._describe_field, fields, fields.values()))
+
+    def abandon(self, why: str) -> None:
+        """Stop reading, because the pages are about to be reused."""
+        if not self.job.is_done:
+            self.job.abort(why)
+
+    def take_share(self, order: Order, num_ranks: int) -> Share:
+        job = self.job
+        if not order.wants_digests:  # Such a router collects only once.
+            job.finish()
+        if job.is_done and self._num_replaced is not None:
+            num_cached = max(self.header.num_cached, int(self._num_replaced.wait()[0]))
+            self.header = replace(self.header, num_cached=num_cached, num_loaded=len(self._prompt.tokens) - num_cached)
+        records = take_records(job.records, order, num_ranks)
+        return Share(self.header.obstacle or job.obstacle, records, bool(job.records) or not job.is_done, self.header.skipped)
+
+    def _compare_slots(self, received: torch.Tensor) -> Iterator[Rows]:
+        ends = torch.arange(1, len(received) + 1, device=received.device)
+        self._num_replaced = Download((ends * (received != self._prompt.slots)).max())
+        yield from ()
+
+    def _describe_field(self, name: str, content: bytes) -> Rows:
+        digest = np.frombuffer(bytearray(hashlib.sha256(content).digest()), np.uint8)
+        row = upload(digest, self._prompt.slots.device).view(1, 1, -1)
+        last = range(len(self._prompt.tokens))[-1:]
+        return Rows(name, "metadata", (name,), 0, 1, last, len(digest), lambda *_: row, is_state=True, is_stored=False)

@@ -1,0 +1,264 @@
+"""Follows the routers' orders in an SGLang scheduler. All its ranks see the same requests, and make the same decisions."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterable
+from copy import copy
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import Any
+
+import torch
+
+from kvferry.common.protocol.audits import HANDOFF, PARAM, Action, Engine, Order, Sketch
+from kvferry.common.protocol.digest import hash_values
+from kvferry.common.protocol.features import OptionalFeature
+from kvferry.errors import ConfigError
+from kvferry.types import Role
+from kvferry.workers.audit.availability import report_missing_key
+from kvferry.workers.audit.host import describe_host, find_port_rate
+from kvferry.workers.audit.keeper import NOT_KEPT, WEIGHTS_CHANGED, Keeper
+from kvferry.workers.audit.orders import read_order
+from kvferry.workers.audit.replies import Reply
+from kvferry.workers.features import check_needs, report_off
+from kvferry.workers.sglang.audit.reading import Reading, Share, join_shares
+from kvferry.workers.sglang.audit.sketcher import Capture, Prompt, Sketcher
+from kvferry.workers.sglang.compat import needs
+from kvferry.workers.sglang.compat.runtime import gather_stages, get_parallel
+from kvferry.workers.sglang.identity import get_identity
+from kvferry.workers.sglang.pools import check_options, view_entries
+
+# A hit in the store ends at one of a prompt's last states, each of which takes megabytes of device memory.
+_MAX_CACHED_STATES = 2
+_UNREADABLE = "the KV pool cannot be read"
+
+
+def install_audit(queue: Any, args: Any) -> None:
+    """Follow the routers' orders, if the model's whole state can be sketched. ``args`` are SGLang's ``KVArgs``."""
+    if not check_needs(OptionalFeature.AUDITS, (*needs.STATES, *needs.AUDIT)):
+        return
+    parallel, sketcher, obstacle = get_parallel(), None, ""
+    window = queue.scheduler.sliding_window_size or getattr(queue.token_to_kv_pool, "sliding_window", 0)
+    try:
+        check_options(queue)
+        rank = parallel.pp_rank * parallel.attn_tp_size + parallel.attn_tp_rank
+        sketcher = Sketcher(*view_entries(queue, args), window, parallel.attn_tp_rank, rank)
+    except Exception as error:  # noqa: BLE001 - A pool that only the audit misreads must not stop the engine.
+        obstacle = error.what if isinstance(error, ConfigError) else f"{_UNREADABLE}: {error!r}"
+    if (obstacle := max(gather_stages(obstacle))) or sketcher is None:
+        report_off(OptionalFeature.AUDITS, obstacle, is_expected=not obstacle.startswith(_UNREADABLE))
+        return
+    stores_states = any(gather_stages(sketcher.has_stored_states)) and queue.scheduler.enable_hicache_storage
+    if not stores_states or check_needs(OptionalFeature.AUDITS, needs.STORED_STATE_AUDIT):
+        report_missing_key()
+        _Audits(queue, sketcher)
+
+
+def audit_move(request: Any, num_tokens: int) -> None:
+    """If a request is audited, read its first tokens again, which all ranks have just sent to another decode instance."""
+    if audited := _get_audit(request):
+        audited.read(request, num_tokens)
+
+
+@dataclass(slots=True)
+class _Audited:
+    """A request to sketch.
+
+    Attributes:
+        num_updates: The number of weight updates before it arrived.
+        read: Starts to read the KV of its first tokens.
+        metadata: That of its hand-off.
+        states: Its recurrent states that came from the store or go there.
+        obstacle: Why those two could not be read, if so.
+    """
+
+    order: Order
+    num_updates: int
+    read: Callable[[Any, int], None]
+    arrived: float = field(default_factory=time.monotonic)
+    metadata: dict[str, bytes] = field(default_factory=dict)
+    states: list[Capture] = field(default_factory=list)
+    obstacle: str = ""
+    reading: Reading | None = None
+
+
+def _get_audit(request: Any) -> _Audited | None:
+    return getattr(request, "kvferry_audit", None)
+
+
+def _awaits_digests(request: Any) -> bool:
+    """Return whether the request's KV may be compared with a copy or a source, and has not been read yet."""
+    audited = _get_audit(request)
+    return audited is not None and audited.reading is None and _needs_digests(audited.order)
+
+
+def _needs_digests(order: Order) -> bool:
+    return order.wants_digests and not order.action.is_background
+
+
+class _Audits:
+    def __init__(self, queue: Any, sketcher: Sketcher) -> None:
+        from kvferry.workers.sglang.compat import audit, audit_copies, audit_holds
+
+        scheduler = queue.scheduler
+        self._compat = audit
+        self._scheduler = scheduler
+        self._sketcher = sketcher
+        self._role = Role(scheduler.disaggregation_mode.value)
+        self._identity = get_identity()
+        self._engine = self._describe_engine()
+        self._stages: audit.StageGather[Share] = audit.StageGather()
+        self._kept: Keeper[Reading] = Keeper()
+        self._holds = audit_holds.Holds(scheduler)
+        self._read_metadata = partial(audit_copies.read_metadata, queue)
+        audit.observe_prompts(scheduler, self._role, self._add_request, self._serve_complete)
+        audit_copies.observe_metadata(queue, self._role, self._note_metadata)
+        if self._role.prefills and sketcher.has_stored_states and scheduler.enable_hicache_storage:
+            audit_copies.observe_stored_states(scheduler, _awaits_digests, self._note_state)
+
+    def _add_request(self, request: Any) -> None:
+        self._kept.expire()
+        params = request.sampling_params.custom_params
+        if (order := read_order(params)) is None:
+            return
+        request.sampling_params = copy(request.sampling_params)  # SGLang passes the original on to the next pipeline stage.
+        request.sampling_params.custom_params = {name: value for name, value in params.items() if name != PARAM}
+        if params[PARAM].get("room") != str(request.bootstrap_room):
+            return
+        if order.action.is_background:
+            self._compat.lower_priority(request)
+        if order.action in (Action.RECOMPUTE, Action.COLLECT):
+            request.skip_radix_cache_insert = True  # That also keeps it out of the store.
+        if order.action is Action.RELOAD:
+            self._compat.hide_from_radix_cache(request, order.id)
+        if order.action is Action.COLLECT:
+            self._start_reply(request, order)
+        elif order.action.is_sketched:
+            request.kvferry_audit = _Audited(order, self._identity.num_updates, self._read)
+
+    def _start_reply(self, request: Any, order: Order) -> None:
+        parallel = get_parallel()
+        reading = self._kept.get(order.id)
+        share = reading.take_share(order, parallel.attn_tp_size * parallel.pp_size) if reading else Share(NOT_KEPT)
+        number = self._stages.start(join_shares(self._compat.gather(self._scheduler, share)))
+        request.kvferry_reply = partial(self._finish_reply, order, reading, number)
+
+    def _finish_reply(self, order: Order, reading: Reading | None, number: int, request: Any) -> None:
+        """Later pipeline stages do not learn which reply is the last, so their readings stay until they expire."""
+        if not (stages := self._stages.finish(number)):
+            return
+        share = join_shares(stages)
+        if reading is None or share.obstacle:
+            fields = Reply().encode(order, Sketch(self._engine, share.obstacle), (), has_more=False)
+        else:
+            fields = reading.reply.encode(order, replace(reading.header, skipped=share.skipped), share.records, share.has_more)
+        if "has_more" not in fields:
+            self._kept.take(order.id)
+        request.customized_info = {PARAM: [fields]}
+
+    def _serve_complete(self, requests: Iterable[Any]) -> None:
+        for request in requests:
+            if (reply := getattr(request, "kvferry_reply", None)) is not None:
+                request.kvferry_reply = None
+                reply(request)
+            self._read_if_complete(request)
+
+    def _read_if_complete(self, request: Any) -> None:
+        audited = _get_audit(request)
+        if audited is None or audited.reading is not None or not (request.output_ids and request.kv.holds_kv):
+            return
+        if self._role.prefills and request.pending_bootstrap:  # SGLang may yet discard such a prefill.
+            return
+        self._read(request, len(request.origin_input_ids) + len(request.output_ids) - 1)
+
+    def _note_metadata(self, request: Any, index: int) -> None:
+        if _awaits_digests(request):
+            try:
+                request.kvferry_audit.metadata = self._read_metadata(request, index)
+            except Exception as error:  # noqa: BLE001 - An audit must not end the engine.
+                request.kvferry_audit.obstacle = f"a rank could not read the metadata: {type(error).__name__}"
+        if self._role.prefills:
+            self._read_if_complete(request)
+
+    def _note_state(self, request: Any, num_tokens: int, slot: torch.Tensor, is_arrival: bool) -> None:
+        audited = request.kvferry_audit
+        loaded = [each for each in audited.states if each.is_arrival]
+        cached = [each for each in audited.states if not each.is_arrival]
+        audited.states = loaded + cached[1 - _MAX_CACHED_STATES :]
+        try:
+            prompt = self._locate(request, num_tokens)._replace(state_slot=slot)
+            audited.states.append(self._sketcher.capture_stored_states(prompt, is_arrival=is_arrival))
+        except Exception as error:  # noqa: BLE001 - The device may have no memory left.
+            audited.obstacle = f"a rank could not read a recurrent state: {type(error).__name__}"
+
+    def _read(self, request: Any, num_tokens: int) -> None:
+        audited = request.kvferry_audit
+        prompt = self._locate(request, num_tokens)
+        reading = Reading(self._describe_request(request, audited, num_tokens), prompt, self._sketcher.rank)
+        if not reading.header.obstacle:
+            try:
+                self._plan_job(request, audited, reading, prompt)
+            except Exception as error:  # noqa: BLE001 - The device may have no memory left.
+                reading.job.fail(error)
+        audited.reading = reading
+        audited.metadata = {}
+        audited.states = []
+        self._kept.put(audited.order.id, reading)
+        self._holds.add(request, reading)
+
+    def _plan_job(self, request: Any, audited: _Audited, reading: Reading, prompt: Prompt) -> None:
+        sketcher = self._sketcher
+        num_locked = request.kv.cache_protected_len if self._role.prefills else len(prompt.tokens)
+        capture = sketcher.capture(prompt, is_running=self._role.decodes, num_locked=num_locked)
+        if self._role.decodes and audited.reading is None:
+            reading.watch_slots()
+        if _needs_digests(audited.order):
+            for each in (*audited.states, capture):
+                reading.job.digest(sketcher.list_rows(each))
+            reading.digest_metadata(audited.metadata)
+        reading.job.sketch(sketcher.list_pages(capture))
+
+    def _locate(self, request: Any, num_tokens: int) -> Prompt:
+        tokens = request.origin_input_ids[:num_tokens]
+        tokens.extend(request.output_ids[: num_tokens - len(tokens)])
+        return Prompt(tokens, *self._compat.locate_prompt(self._scheduler, request, num_tokens))
+
+    def _describe_request(self, request: Any, audited: _Audited, num_tokens: int) -> Sketch:
+        identity = self._identity
+        inputs = (request.multimodal_inputs, request.input_embeds, request.positional_embed_overrides)
+        if any(each is not None for each in inputs) or getattr(request, "bidir_prefix_len", -1) >= 0:
+            return Sketch(self._engine, "the prompt has media or embeddings")
+        if identity.weight_version is None or identity.num_updates != audited.num_updates:
+            return Sketch(self._engine, WEIGHTS_CHANGED)
+        if audited.reading is not None:  # It has moved, and its receiver has another room.
+            return replace(audited.reading.header, output_tokens=(), is_first_token_received=False, transfer_id="")
+        if self._role.prefills:
+            num_loaded = request.cached_tokens_storage
+            num_cached = request.cached_tokens - num_loaded
+        else:
+            num_cached = request.kv.cache_protected_len
+            num_loaded = num_tokens - num_cached
+        adapter = request.kvferry_adapter
+        return Sketch(
+            self._engine,
+            audited.obstacle,
+            weights=hash_values(identity.weight_version, adapter and adapter.digest),
+            num_cached=num_cached,
+            num_loaded=num_loaded,
+            source="store" if self._role.prefills else HANDOFF,
+            wait_seconds=time.monotonic() - audited.arrived,
+            output_tokens=(request.output_ids[-1],),
+            is_first_token_received=self._role.decodes and bool(audited.metadata),
+            transfer_id=str(request.bootstrap_room),
+            is_repeated=self._compat.has_sent_other_pages(self._scheduler, request),
+            skipped=self._sketcher.skipped,
+        )
+
+    def _describe_engine(self) -> Engine:
+        model = self._scheduler.model_config
+        max_tokens = self._scheduler.max_req_input_len
+        details = describe_host() | {"architecture": ", ".join(model.hf_config.architectures)}
+        details |= self._compat.describe_settings() | self._compat.describe_precision(self._scheduler)
+        chunk_tokens = self._compat.get_chunk_tokens() or max_tokens
+        return Engine(self._sketcher.block_tokens, chunk_tokens, max_tokens, model.vocab_size, find_port_rate(), details)

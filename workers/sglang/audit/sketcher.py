@@ -1,0 +1,195 @@
+"""Says what to digest and what to project of one rank's part of a prompt.
+
+Digests cover all that a hand-off or the store copies. Projections leave out a drafter's KV, which depends on sampled tokens.
+Their blocks do not depend on the page size unless that is large.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from functools import cache, partial
+from typing import NamedTuple
+
+import numpy as np
+import torch
+
+from kvferry.common.protocol.sketches import Part
+from kvferry.workers.audit.device import upload
+from kvferry.workers.audit.digests import Rows
+from kvferry.workers.audit.jobs import Pages
+from kvferry.workers.audit.projection import choose_blocks, derive_seed, project
+from kvferry.workers.sglang.audit.layers import Address, Layers, Prompt, StateLayer, TokenLayer
+from kvferry.workers.sglang.buffers import Entry
+from kvferry.workers.sglang.groups import Geometry
+
+__all__ = ["Prompt", "Sketcher"]
+
+_MIN_BLOCK_TOKENS = 16
+_NUM_REWRITTEN_DRAFT_ROWS = 16  # A drafter with several MTP layers computes its last few rows again.
+
+
+@dataclass(frozen=True, slots=True)
+class _Span:
+    """Some ``rows`` of a prompt in one layer. They are read from ``copy`` if there is one, and otherwise from the pool."""
+
+    layer: TokenLayer
+    rows: range
+    copy: torch.Tensor | None = None
+
+    def read(self, prompt: Prompt, rows: torch.Tensor) -> torch.Tensor:
+        if self.copy is not None:
+            return self.copy.index_select(0, rows - self.rows.start)
+        address = self.layer.address
+        return self.layer.format.gather(address.locate(prompt, rows * address.ratio))
+
+    def read_range(self, prompt: Prompt, start: int, stop: int) -> torch.Tensor:
+        return self.read(prompt, torch.arange(start, stop, device=prompt.slots.device))
+
+
+class Capture(NamedTuple):
+    """A prompt's KV at one moment, with copies of whatever later steps may change."""
+
+    prompt: Prompt
+    spans: Sequence[_Span]
+    states: Sequence[tuple[StateLayer, torch.Tensor]]
+    is_arrival: bool = False
+
+
+class Sketcher:
+    """Reads a model's ``entries``, whose sliding window has ``window`` tokens. ``rank`` names it in findings.
+
+    Attributes:
+        skipped: The target model's KV that has digests, but no projections.
+
+    Raises:
+        ConfigError: It is unknown where a buffer has a prompt.
+    """
+
+    def __init__(self, entries: Sequence[Entry], geometry: Geometry, window: int, tp_rank: int, rank: int) -> None:
+        self._layers = Layers(entries, geometry, window, tp_rank)
+        self._page_size = geometry.page_size
+        self.block_tokens = max(geometry.page_size, _MIN_BLOCK_TOKENS)
+        self.rank = rank
+        self.skipped = tuple(sorted(self._layers.skipped))
+        self.has_stored_states = any(each.is_stored for each in self._layers.states)
+
+    def capture(self, prompt: Prompt, *, is_running: bool, num_locked: int = 0) -> Capture:
+        """Take a prompt's KV, without waiting for the device.
+
+        Args:
+            is_running: Whether the request goes on to decode.
+            num_locked: Its tokens in the radix cache. The window behind them stays allocated too, and goes to the store.
+        """
+
+        @cache
+        def locate(address: Address, rows: range) -> torch.Tensor:
+            return address.locate(prompt, torch.arange(rows.start, rows.stop, device=prompt.slots.device) * address.ratio)
+
+        num_tokens = len(prompt.tokens)
+        window_end = num_locked if 0 <= num_tokens - num_locked <= self._page_size else num_tokens
+        spans = []
+        for layer in self._layers.tokens:
+            address = layer.address
+            first = address.find_first(window_end if address.is_window else num_tokens)
+            rows = range(first // address.ratio, num_tokens // address.ratio)
+            volatile = _select_volatile(layer, rows) if is_running else range(0)
+            if stable := rows[: len(rows) - len(volatile)]:
+                spans.append(_Span(layer, stable))
+            if volatile:
+                spans.append(_Span(layer, volatile, layer.format.gather(locate(address, volatile))))
+        return Capture(prompt, spans, _copy_states(prompt, self._layers.states))
+
+    def capture_stored_states(self, prompt: Prompt, *, is_arrival: bool) -> Capture:
+        """Take the recurrent states that go to the store, or have arrived from it."""
+        stored = [each for each in self._layers.states if each.is_stored]
+        return Capture(prompt, (), _copy_states(prompt, stored), is_arrival)
+
+    def list_rows(self, capture: Capture) -> Iterator[Rows]:
+        """Yield what to digest."""
+        for span in capture.spans:
+            layer = span.layer
+            yield Rows(
+                layer.group,
+                layer.layer,
+                (layer.name,),
+                layer.first_head,
+                layer.format.num_heads,
+                span.rows,
+                layer.format.head_bytes,
+                partial(span.read_range, capture.prompt),
+                row_tokens=layer.address.ratio,
+                is_stored=not layer.address.is_ring,
+            )
+        for state, items in capture.states:
+            first_head, heads = self._layers.split_state(state, items)
+            yield Rows(
+                state.group,
+                state.layer,
+                (state.name,),
+                first_head,
+                len(heads),
+                range(len(capture.prompt.tokens))[-1:],
+                heads.shape[1],
+                partial(_read_only_row, heads),
+                is_state=True,
+                is_arrival=capture.is_arrival,
+                is_stored=state.is_stored,
+            )
+
+    def list_pages(self, capture: Capture) -> Iterator[Pages]:
+        """Yield what to project."""
+        prompt = capture.prompt
+        seed = derive_seed(prompt.tokens)
+        for span in capture.spans:
+            yield from self._sample_blocks(span, prompt, seed)
+        blocks = ((len(prompt.tokens) - 1) // self.block_tokens,)
+        for state, items in capture.states:
+            if state.dtype is not None:
+                first_head, heads = self._layers.split_state(state, items)
+                values = heads.view(state.dtype)[:, None]
+                read = partial(_read_only_row, values)
+                yield Pages(state.layer, (state.name,), first_head, self.block_tokens, blocks, values.numel(), read)
+
+    def sketch(self, prompt: Prompt) -> Iterator[Part]:
+        """Yield all projections at once. This waits for the device."""
+        for each in self.list_pages(self.capture(prompt, is_running=False)):
+            values = project(each.read(0, len(each.blocks)))[:, :, 0].cpu().numpy()
+            yield Part(each.layer, each.tensors[0], self.rank, each.first_head, each.block_tokens, each.blocks, values)
+
+    def _sample_blocks(self, span: _Span, prompt: Prompt, seed: int) -> Iterator[Pages]:
+        layer = span.layer
+        decode = layer.format.decode
+        if decode is None or layer.is_draft:
+            return
+        size = self.block_tokens // layer.address.ratio
+        first = layer.address.find_first(len(prompt.tokens)) // layer.address.ratio
+        if first >= span.rows.stop:
+            return
+        blocks = choose_blocks(range(first // size, -(-span.rows.stop // size)), seed)
+
+        def read(start: int, stop: int) -> torch.Tensor:
+            rows = upload(np.array(blocks[start:stop])[:, None] * size + np.arange(size), prompt.slots.device)
+            valid = rows.clamp(first, span.rows.stop - 1)
+            values = torch.unflatten(decode(span.read(prompt, valid.flatten())), 0, rows.shape)
+            values.masked_fill_((rows != valid)[..., None, None], 0)
+            return values.transpose(1, 2).flatten(2)[:, :, None]
+
+        max_elements = size * layer.format.num_heads * layer.format.head_bytes
+        yield Pages(layer.layer, (layer.name,), layer.first_head, self.block_tokens, blocks, max_elements, read)
+
+
+def _select_volatile(layer: TokenLayer, rows: range) -> range:
+    """Return the last of ``rows``, which a request frees or overwrites while it decodes."""
+    if layer.address.is_window or layer.address.is_ring:
+        return rows
+    return rows[-_NUM_REWRITTEN_DRAFT_ROWS:] if layer.is_draft else range(0)
+
+
+def _copy_states(prompt: Prompt, states: Sequence[StateLayer]) -> list[tuple[StateLayer, torch.Tensor]]:
+    items = {locate: locate(prompt) for locate in {each.locate for each in states}}
+    return [(each, each.described.array.index_select(0, items[each.locate])) for each in states if len(items[each.locate])]
+
+
+def _read_only_row(row: torch.Tensor, *_: int) -> torch.Tensor:
+    return row[None]

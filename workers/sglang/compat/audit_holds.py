@@ -1,0 +1,91 @@
+"""Patches a scheduler to keep a request's pages until an audit has read them, which takes many steps for a long prompt.
+
+All ranks must free pages at the same point. Tensor-parallel ranks agree on it. Pipeline stages and context-parallel ranks have no
+cheap way to, so there the audit reads whatever is left when the request ends.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from sglang.srt.managers.scheduler_components.request_list import KeyedReqList, ListKind, move
+
+from kvferry.workers.audit.jobs import advance
+from kvferry.workers.engine_check import intercept
+from kvferry.workers.sglang.audit.reading import Reading
+from kvferry.workers.sglang.compat.runtime import get_parallel, reduce_to_min
+from kvferry.workers.sglang.compat.steps import lacks_memory, run_before_step
+
+# Any other message may need an idle scheduler, as a flush or a weight update does.
+_ROUTINE_MESSAGES = ("Tokenized", "BatchTokenized", "Abort", "Get")
+_FREED = "the instance needed the request's memory before the audit had read it"
+
+
+class Holds:
+    """Advances the readings in each iteration of ``scheduler``. All its attention ranks must add the same requests."""
+
+    def __init__(self, scheduler: Any) -> None:
+        parallel = get_parallel()
+        self._scheduler = scheduler
+        self._can_hold = parallel.pp_size == parallel.attn_cp_size == 1
+        self._must_drain = False
+        self._readings: dict[Any, Reading] = {}
+        self._releases: dict[Any, Callable[[], None]] = {}
+        # SGLang would report KV that no list has as a leak. This kind is free, because the audit does not run with HiSparse.
+        self._held = KeyedReqList(ListKind.HISPARSE_STAGING)
+        intercept(scheduler, "request_lists", self._list_requests)
+        intercept(scheduler, "process_input_requests", self._process)
+        intercept(scheduler.request_retirer, "release", self._release)
+        intercept(scheduler.request_retirer, "retract", self._retract)
+        run_before_step(scheduler, self._free_memory)
+
+    def add(self, request: Any, reading: Reading) -> None:
+        self._readings[request] = reading
+
+    def _list_requests(self, original: Callable[[], dict[Any, Any]]) -> dict[Any, Any]:
+        return original() | {self._held.kind: self._held} if self._releases else original()
+
+    def _process(self, original: Callable[[list[Any]], None], /, inputs: list[Any]) -> None:
+        if self._readings:
+            self._must_drain = not all(type(each).__name__.startswith(_ROUTINE_MESSAGES) for each in inputs)
+            self._advance()
+        original(inputs)
+        self._must_drain = False
+
+    def _advance(self) -> None:
+        for request in [each for each in self._readings if not each.kv.holds_kv]:
+            self._readings[request].abandon(_FREED)
+            self._end(request)
+        advance(each.job for each in self._readings.values())
+        held = list(self._releases)
+        votes = [int(self._must_drain or self._readings[each].job.is_done) for each in held]
+        for request, is_due in zip(held, reduce_to_min(self._scheduler, votes), strict=True):
+            if is_due:
+                self._end(request)
+
+    def _release(self, original: Callable[..., None], /, req: Any, **options: Any) -> None:
+        if req not in self._readings or self._must_drain or not self._can_hold:
+            self._end(req)
+            original(req, **options)
+        elif req not in self._releases:
+            self._releases[req] = partial(original, req, **options)
+            move([req], self._held)
+
+    def _retract(self, original: Callable[..., Any], /, req: Any, **options: Any) -> Any:
+        self._end(req)  # SGLang itself is about to wait for a copy of all this KV.
+        return original(req, **options)
+
+    def _free_memory(self, batch: Any) -> None:
+        """SGLang cannot retract a request that has ended, and would retract or abort a running one instead."""
+        if self._releases and lacks_memory(batch):
+            for request in list(self._releases):
+                self._readings[request].abandon(_FREED)
+                self._end(request)
+
+    def _end(self, request: Any) -> None:
+        if reading := self._readings.pop(request, None):
+            reading.job.finish()
+        if release := self._releases.pop(request, None):
+            release()
