@@ -335,6 +335,7 @@ class AuditPromptRequest(_message.Message):
     MAX_OUTPUT_TOKENS_FIELD_NUMBER: _builtins.int
     INTERRUPTION_FIELD_NUMBER: _builtins.int
     DESTINATION_FIELD_NUMBER: _builtins.int
+    NEXT_TURN_TOKEN_IDS_FIELD_NUMBER: _builtins.int
     model: _builtins.str
     tenant: _builtins.str
     skip_engine_cache: _builtins.bool
@@ -363,6 +364,10 @@ class AuditPromptRequest(_message.Message):
 
     @_builtins.property
     def destination(self) -> Global___AuditedInstance: ...
+    @_builtins.property
+    def next_turn_token_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
+        """If set, a second turn follows and is audited too: the prompt, its output and these tokens."""
+
     def __init__(
         self,
         *,
@@ -378,10 +383,11 @@ class AuditPromptRequest(_message.Message):
         max_output_tokens: _builtins.int = ...,
         interruption: _builtins.str = ...,
         destination: Global___AuditedInstance | None = ...,
+        next_turn_token_ids: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["destination", b"destination", "writer", b"writer"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["abort_after_seconds", b"abort_after_seconds", "destination", b"destination", "instances", b"instances", "interruption", b"interruption", "keep_sketch", b"keep_sketch", "max_output_tokens", b"max_output_tokens", "model", b"model", "report_coverage", b"report_coverage", "skip_engine_cache", b"skip_engine_cache", "tenant", b"tenant", "token_ids", b"token_ids", "writer", b"writer"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["abort_after_seconds", b"abort_after_seconds", "destination", b"destination", "instances", b"instances", "interruption", b"interruption", "keep_sketch", b"keep_sketch", "max_output_tokens", b"max_output_tokens", "model", b"model", "next_turn_token_ids", b"next_turn_token_ids", "report_coverage", b"report_coverage", "skip_engine_cache", b"skip_engine_cache", "tenant", b"tenant", "token_ids", b"token_ids", "writer", b"writer"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -450,6 +456,7 @@ class AuditPromptResponse(_message.Message):
     COVERAGE_FIELD_NUMBER: _builtins.int
     KEPT_FIELD_NUMBER: _builtins.int
     OUTPUT_TOKEN_IDS_FIELD_NUMBER: _builtins.int
+    IS_UNSUPPORTED_FIELD_NUMBER: _builtins.int
     outcome: _builtins.str
     """"right", "wrong" or "untested"."""
     reason: _builtins.str
@@ -464,6 +471,8 @@ class AuditPromptResponse(_message.Message):
     """The time from the end of prefill until the KV had arrived. Without a report, the decode instance's wait for it."""
     seconds: _builtins.float
     """The time that the request took."""
+    is_unsupported: _builtins.bool
+    """The outcome is "untested" because the engine returns no token IDs, which that turn or failover needs."""
     @_builtins.property
     def finding(self) -> Global___AuditFinding: ...
     @_builtins.property
@@ -495,10 +504,11 @@ class AuditPromptResponse(_message.Message):
         coverage: Global___AuditCoverage | None = ...,
         kept: Global___KeptSketch | None = ...,
         output_token_ids: _abc.Iterable[_builtins.int] | None = ...,
+        is_unsupported: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["coverage", b"coverage", "engine", b"engine", "finding", b"finding", "kept", b"kept"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["added_seconds", b"added_seconds", "bytes", b"bytes", "coverage", b"coverage", "engine", b"engine", "finding", b"finding", "kept", b"kept", "max_error", b"max_error", "origins", b"origins", "outcome", b"outcome", "output_token_ids", b"output_token_ids", "path", b"path", "reason", b"reason", "seconds", b"seconds", "transfer_seconds", b"transfer_seconds"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["added_seconds", b"added_seconds", "bytes", b"bytes", "coverage", b"coverage", "engine", b"engine", "finding", b"finding", "is_unsupported", b"is_unsupported", "kept", b"kept", "max_error", b"max_error", "origins", b"origins", "outcome", b"outcome", "output_token_ids", b"output_token_ids", "path", b"path", "reason", b"reason", "seconds", b"seconds", "transfer_seconds", b"transfer_seconds"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -655,6 +665,7 @@ class EngineDescription(_message.Message):
     RESUME_OBSTACLE_FIELD_NUMBER: _builtins.int
     AUDITS_RESUMED_FIELD_NUMBER: _builtins.int
     FEATURES_OFF_FIELD_NUMBER: _builtins.int
+    HAS_TRAILS_FIELD_NUMBER: _builtins.int
     block_tokens: _builtins.int
     """The fewest tokens that end on a block boundary in all layers."""
     chunk_tokens: _builtins.int
@@ -664,9 +675,11 @@ class EngineDescription(_message.Message):
     port_bytes_per_second: _builtins.float
     """Of the fastest active RDMA port of its host, or 0."""
     resume_obstacle: _builtins.str
-    """Why the router cannot move its requests or fail them over by their trails, if it cannot."""
+    """Why the router neither moves requests nor fails them over, if that is so."""
     audits_resumed: _builtins.bool
-    """Whether it sketches a request that it continues."""
+    """Whether it sketches a request that it continues from a trail."""
+    has_trails: _builtins.bool
+    """Without trails, its requests cannot move, and only plain text fails over."""
     @_builtins.property
     def details(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Versions, hardware and settings."""
@@ -691,10 +704,11 @@ class EngineDescription(_message.Message):
         resume_obstacle: _builtins.str = ...,
         audits_resumed: _builtins.bool = ...,
         features_off: _abc.Iterable[Global___FeatureOff] | None = ...,
+        has_trails: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["audits_resumed", b"audits_resumed", "block_tokens", b"block_tokens", "chunk_tokens", b"chunk_tokens", "details", b"details", "features_off", b"features_off", "max_tokens", b"max_tokens", "num_dp_ranks", b"num_dp_ranks", "partners", b"partners", "port_bytes_per_second", b"port_bytes_per_second", "resume_obstacle", b"resume_obstacle", "vocab_size", b"vocab_size"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["audits_resumed", b"audits_resumed", "block_tokens", b"block_tokens", "chunk_tokens", b"chunk_tokens", "details", b"details", "features_off", b"features_off", "has_trails", b"has_trails", "max_tokens", b"max_tokens", "num_dp_ranks", b"num_dp_ranks", "partners", b"partners", "port_bytes_per_second", b"port_bytes_per_second", "resume_obstacle", b"resume_obstacle", "vocab_size", b"vocab_size"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

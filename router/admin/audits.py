@@ -10,7 +10,7 @@ from dataclasses import asdict
 from typing import Any
 
 from kvferry.common.protocol.audits import Action
-from kvferry.common.protocol.sketches import Outcome
+from kvferry.common.protocol.sketches import Outcome, combine_verdicts
 from kvferry.common.redact import redact
 from kvferry.errors import InvalidRequestError, KvferryError, NotFoundError, NoWorkersError
 from kvferry.proto import admin_pb2 as pb
@@ -18,7 +18,7 @@ from kvferry.proto.codec.coverage import encode_coverage
 from kvferry.router.api.tenants import Tenant
 from kvferry.router.audit.auditor import Audit, Auditor, Served
 from kvferry.router.audit.engines import CALL_SECONDS, Target, build_body
-from kvferry.router.audit.prompts import Rehearsal, build_pair, create_request, name_ranks
+from kvferry.router.audit.prompts import NoTokenIdsError, Rehearsal, build_pair, create_request, name_ranks
 from kvferry.router.backends.proxy.backend import ProxyBackend
 from kvferry.router.backends.proxy.bodies import parse
 from kvferry.router.fleet.instances import Pair
@@ -37,6 +37,7 @@ async def audit_prompt(auditor: Auditor, request: pb.AuditPromptRequest) -> pb.A
         await call.run()
     except KvferryError as error:
         call.response.reason = redact(f"{error.what}: {error.why}".removesuffix(": "))
+        call.response.is_unsupported = isinstance(error, NoTokenIdsError)
     return call.response
 
 
@@ -65,7 +66,7 @@ class _Call:
             self.response.kept.CopyFrom(pb.KeptSketch(instance=request.instances[0], id=await self._serve_alone()))
             self.response.reason = "the sketch was kept"
         elif request.abort_after_seconds:
-            await self._serve_on_pair()
+            await self._serve_on_pair(self._build_body())
             self.response.reason = "the request was aborted"
         else:
             await self._audit()
@@ -86,12 +87,27 @@ class _Call:
             sketch = await self._targets[0].collect(await self._serve_alone())
             audit.served = [Served(self._targets[0], sketch)]
         else:
-            audit.served = await self._serve_on_pair()
+            audit.served = await self._serve_on_pair(self._build_body())
         # Stored KV can be wrong for the instance that loads it, and yet suit the decode instance, whose weights have written it.
         await self._auditor.check(audit, judges_prefill=request.skip_engine_cache)
+        if request.next_turn_token_ids and audit.verdict.outcome is Outcome.RIGHT:
+            audit = await self._audit_next_turn(audit)
         _fill_response(self.response, audit)
         if request.report_coverage:
             self.response.coverage.CopyFrom(encode_coverage(audit.verdict))
+
+    async def _audit_next_turn(self, first: Audit) -> Audit:
+        """Either instance of the ``first`` turn may have stored KV that the next one loads."""
+        request = self._request
+        if not self.response.output_token_ids:
+            raise NoTokenIdsError("the decode instance returns no token IDs")
+        tokens = (*request.token_ids, *self.response.output_token_ids, *request.next_turn_token_ids)
+        served = await self._serve_on_pair(build_body(tokens, request.model, self._tenant.vllm_salt, _NUM_OUTPUT_TOKENS))
+        audit = Audit(self._tenant.name, served, earlier=[each.sketch for each in first.served])
+        # A decode instance that has kept the first turn receives none of what the prefill instance has reused.
+        await self._auditor.check(audit, judges_prefill=True)
+        audit.verdict = combine_verdicts([audit.verdict, first.verdict])
+        return audit
 
     def _build_body(self) -> dict[str, Any]:
         request = self._request
@@ -104,21 +120,21 @@ class _Call:
     async def _serve_alone(self) -> str:
         return await self._targets[0].run(self._action, self._request.token_ids, self._tenant.vllm_salt)
 
-    async def _serve_on_pair(self) -> list[Served]:
+    async def _serve_on_pair(self, body: dict[str, Any]) -> list[Served]:
         """Run the prompt as a client's request would run, record its timing and output, and return its sketches."""
         auditor = self._auditor
         response = self.response
         pair = build_pair(*self._targets) if self._targets else None
         mark = auditor.create_mark(self._action, pair, name_ranks(*self._targets))
         backend = auditor.find_backend(pair.prefill.name) if pair else _find_serving(auditor, self._request.model)
-        request = create_request(backend, self._build_body(), mark)
+        request = create_request(backend, body, mark)
         started = backend.cluster.clock.now()
         max_seconds = self._request.abort_after_seconds or None
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(max_seconds), contextlib.aclosing(request.run.pieces()) as outputs:
-                body = b"".join([each async for each in outputs])
-            if self._request.max_output_tokens:
-                response.output_token_ids.extend(_read_output(body))
+                answer = b"".join([each async for each in outputs])
+            if "return_token_ids" in body:
+                response.output_token_ids.extend(_read_output(answer))
         response.seconds = backend.cluster.clock.now() - started
         served = await auditor.collect(request, mark)
         if report := request.run.report:
@@ -167,6 +183,9 @@ def _validate(request: pb.AuditPromptRequest, targets: list[Target]) -> None:
     if request.max_output_tokens and (len(targets) == 1 or request.max_output_tokens < _NUM_OUTPUT_TOKENS):
         what = f"max_output_tokens: must be at least {_NUM_OUTPUT_TOKENS}, and needs a pair"
         raise InvalidRequestError(what, field="max_output_tokens")
+    if request.next_turn_token_ids and (request.interruption or not request.max_output_tokens):
+        what = "next_turn_token_ids: needs max_output_tokens, and allows no interruption"
+        raise InvalidRequestError(what, field="next_turn_token_ids")
 
 
 def _validate_interruption(request: pb.AuditPromptRequest, targets: list[Target], destination: Target | None) -> None:
@@ -199,11 +218,10 @@ async def _describe(auditor: Auditor, target: Target) -> pb.EngineDescription:
             description.partners.append(record.instance.label)
         for each in record.features_off if record.instance.name == instance.name else ():
             description.features_off.add(feature=each.feature, reason=each.reason, expected=each.expected)
+    description.has_trails = instance.can_resume
     description.audits_resumed = instance.can_prove
     if not backend.max_failovers:
         description.resume_obstacle = "the router has --max-failovers 0"
-    elif not instance.can_resume:
-        description.resume_obstacle = f"{instance.label} records no trails"
     return description
 
 

@@ -29,6 +29,10 @@ from kvferry.router.request.move import Move
 _NUM_TOKENS_BEFORE_INTERRUPTION = 6
 
 
+class NoTokenIdsError(ProtocolError):
+    """The engine ignores ``return_token_ids``."""
+
+
 def create_request(backend: ProxyBackend[Any], body: Mapping[str, Any], mark: Mark) -> ProxyRequest[Any]:
     """Return a request for ``/v1/completions`` with the router's own key for the engines."""
     key = next(iter(backend.monitors.values())).client.key
@@ -104,9 +108,9 @@ class Rehearsal:
         return await moving if moving else None
 
     def _count_output(self) -> int:
-        if self._request.trail is None or not self._request.trail.is_started:
-            raise ProtocolError("the stream has no trail", why=self._request.find_failover_obstacle() or "--max-failovers is 0")
-        return self._request.trail.read_last().num_output_tokens
+        if self._request.journal and not self._request.journal.is_started:
+            raise NoTokenIdsError("the decode instance streams no token IDs")
+        return len(self._request.list_output())
 
     def _is_due(self) -> bool:
         return self._run.destination is None and self._count_output() >= _NUM_TOKENS_BEFORE_INTERRUPTION
@@ -118,13 +122,13 @@ class Rehearsal:
         self._run.rehearse(pair)
 
     async def _collect(self, source: Target) -> list[Served]:
-        if self._run.pair is not self._run.destination or self._request.trail is None:
+        if self._run.pair is not self._run.destination:
             raise NoWorkersError("the request ended before it could continue elsewhere")
         targets = [self._destination] if source.monitor is self._destination.monitor else [source, self._destination]
         served = [Served(each, await each.collect(self._order.id)) for each in targets]
         sketch = served[-1].sketch
         prompt = self._request.call.body["prompt"]
-        streamed = (*prompt, *self._request.trail.list_tokens())
+        streamed = (*prompt, *self._request.list_output())
         has_output = len(sketch.tokens) > len(prompt) and sketch.tokens == streamed[: len(sketch.tokens)]
         if not sketch.obstacle and not has_output:
             raise ProtocolError(f"{self._destination.name} has sketched other tokens than those of the stream")

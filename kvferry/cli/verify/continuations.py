@@ -36,7 +36,7 @@ def plan_continuations(session: Session, pairs: Sequence[Pair]) -> Iterator[Job]
         for pair in starts:
             if check is Check.TURN:
                 label = f"{pair[0]} → {pair[1]}"
-                yield Job(check, label, partial(_check_turn, session, label, pair), num_prompts=2)
+                yield Job(check, label, partial(_check_turn, session, label, pair), num_prompts=1)
             else:
                 yield _plan_interruption(session, check, pair, arrivals)
 
@@ -50,7 +50,7 @@ def _choose_starts(session: Session, pairs: Sequence[Pair]) -> list[Pair]:
 
     def rank(pair: Pair) -> tuple[bool, int, int]:
         prefill, decode = pair
-        return bool(session.engines[prefill.name].resume_obstacle), uses[prefill.name], -decode.dp_rank
+        return not session.engines[prefill.name].has_trails, uses[prefill.name], -decode.dp_rank
 
     starts = []
     for candidates in options.values():
@@ -62,16 +62,21 @@ def _choose_starts(session: Session, pairs: Sequence[Pair]) -> list[Pair]:
 def _plan_interruption(session: Session, check: Check, pair: Pair, arrivals: Counter[str]) -> Job:
     """Choose the destination with the fewest ``arrivals`` so far. A failover returns to its own instance if there is no other."""
     prefill, source = (each.name for each in pair)
-    for name in (source, prefill) if session.instances[source].engine == "sglang" else (source,):
-        if obstacle := session.engines[name].resume_obstacle:
-            is_fault = any(not each.expected for each in _list_off(session, name, OptionalFeature.FAILOVER))
-            return _plan_row(check, source, NOT_TESTED if is_fault else SKIPPED, obstacle)
+    if obstacle := session.engines[source].resume_obstacle:
+        return _plan_row(check, source, SKIPPED, obstacle)
+    has_trails = session.engines[source].has_trails
+    if check is Check.MOVE and not has_trails:
+        is_fault = any(not each.expected for each in _list_off(session, source, OptionalFeature.FAILOVER))
+        return _plan_row(check, source, NOT_TESTED if is_fault else SKIPPED, "it records no trails")
+    if has_trails and session.instances[source].engine == "sglang" and not session.engines[prefill].has_trails:
+        return _plan_row(check, source, SKIPPED, "its prefill instances cannot continue a trail")
     decodes = {*session.engines[prefill].partners} & session.engines.keys()
     if session.instances[prefill].role == "both":
         decodes.add(prefill)
     if check is Check.MOVE:
         decodes.discard(source)
-    able = [name for name in decodes if session.engines[name].audits_resumed and not session.engines[name].resume_obstacle]
+    # Without a trail, a stream continues as a longer prompt, which any instance can sketch.
+    able = [name for name in decodes if session.engines[name].audits_resumed or not has_trails]
     if not able:
         why = "it needs a destination with trails and a current kvferry" if decodes else "there is no other decode instance"
         return _plan_row(check, source, SKIPPED, why)
@@ -107,21 +112,16 @@ async def _check_turn(session: Session, label: str, pair: Pair) -> list[Row]:
     """Send a prompt, and then the same with its answer and a new question."""
     model = session.instances[pair[1].name].model
     prompt, _ = _draw_prompt(session, pair)
-    first = await session.audit(model, pair, prompt, max_output_tokens=_NUM_ANSWER_TOKENS)
-    if first.outcome != "right":
-        return [judge_route(Check.TURN.value, label, [first])]
-    if not first.output_token_ids:
-        return [Row(Check.TURN.value, label, SKIPPED, "the decode instance does not support return_token_ids")]
-    prompt += first.output_token_ids
-    prompt += session.draw_tokens(pair[0].name, _NUM_QUESTION_TOKENS)
-    second = await session.audit(model, pair, prompt)
-    row = judge_route(Check.TURN.value, label, [first, second])
+    question = session.draw_tokens(pair[0].name, _NUM_QUESTION_TOKENS)
+    answer = await session.audit(model, pair, prompt, max_output_tokens=_NUM_ANSWER_TOKENS, next_turn=question)
+    row = judge_route(Check.TURN.value, label, [answer])
     if row.outcome != RIGHT:
         return [row]
-    num_reused = max(map(_count_reused, second.origins))
+    num_reused = max(map(_count_reused, answer.origins))
     if not num_reused:
         return [Row(row.check, label, SKIPPED, "neither instance reused KV of the first turn", row.num_prompts)]
-    return [replace(row, detail=f"{num_reused} of {len(prompt)} tokens reused, {row.detail}")]
+    num_tokens = len(prompt) + len(answer.output_token_ids) + len(question)
+    return [replace(row, detail=f"{num_reused} of {num_tokens} tokens reused, {row.detail}")]
 
 
 def _count_reused(origin: pb.KvOrigin) -> int:

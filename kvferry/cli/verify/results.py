@@ -132,6 +132,8 @@ def judge_route(check: str, route: str, answers: Sequence[pb.AuditPromptResponse
     coverage = _list_fields(encode_coverage(verdict)) | {"not_compared": list(verdict.skipped)}
     if wrong := next((each for each in answers if each.outcome == "wrong"), None):
         return Row(check, route, WRONG, wrong.reason, len(answers), max_error, _list_fields(wrong.finding), coverage)
+    if unsupported := next((each for each in answers if each.is_unsupported), None):
+        return Row(check, route, SKIPPED, unsupported.reason)
     if why := next((each.reason for each in answers if each.outcome != "right"), missed):
         if "timed out" in why:
             why = f"{why.rstrip('.')}. If the engines are only slow, raise the router's --idle-timeout and --stall-timeout."

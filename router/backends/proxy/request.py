@@ -184,6 +184,13 @@ class ProxyRequest(ABC, Generic[B]):
         if self.trail:
             self.trail.is_resumed = True
 
+    def list_output(self) -> list[int]:
+        """Return the recorded tokens of a stream with one sequence."""
+        if self.trail:
+            return self.trail.list_tokens()
+        transcript = self._read_transcript()
+        return transcript.tokens if transcript else []
+
     def count_tokens(self) -> None:
         """Fill in the run's token counts from the token IDs, for streams that report no usage."""
         run = self.run

@@ -3,7 +3,7 @@
 import asyncio
 import json
 import signal
-from itertools import takewhile
+from itertools import cycle, takewhile
 from types import SimpleNamespace
 
 import pytest
@@ -15,7 +15,7 @@ from kvferry.cli.verify import session as session_module
 from kvferry.cli.verify.report import build_report, render_html, render_json
 from kvferry.cli.verify.results import Row, choose_pairs, judge_speed
 from kvferry.cli.verify.session import Session
-from kvferry.errors import PeerUnavailableError
+from kvferry.errors import InvalidRequestError, PeerUnavailableError
 from kvferry.proto import admin_pb2 as pb
 
 
@@ -184,3 +184,37 @@ def test_progress_is_shown_while_a_route_runs(router, tmp_path, monkeypatch, cap
     assert router.verify(tmp_path)[0] == 0
     output = capsys.readouterr().out
     assert f" 1 of {len(router.lengths)} prompts so far; running hand-off" in output
+
+
+@pytest.mark.parametrize("num_released", [3, 4])
+def test_audits_go_to_a_current_router_if_one_of_four_is(router, tmp_path, monkeypatch, num_released):
+    numbers = cycle(range(4))
+
+    async def send(_, method, request):
+        is_released = next(numbers) < num_released
+        if method == "AuditPrompt" and is_released and request.report_coverage:
+            raise InvalidRequestError("the body is not a valid AuditPromptRequest")
+        response = await router.send(method, request)
+        if method == "AuditPrompt" and not is_released:
+            response.coverage.num_exact_tokens = 1
+        return response
+
+    monkeypatch.setattr(RouterApi, "send", send)
+    status, rows = router.verify(tmp_path)
+    assert (status, {"not compared" in row["detail"] for row in rows}) == (0, {num_released == 4})
+
+
+def test_route_starts_over_with_new_prompts_if_its_router_stops(router, tmp_path, monkeypatch):
+    prompts = []
+
+    async def send(_, method, request):
+        response = await router.send(method, request)
+        if method == "AuditPrompt" and request.token_ids and not request.abort_after_seconds:
+            prompts.append(tuple(request.token_ids))
+            if len(prompts) == 2:
+                raise PeerUnavailableError("cannot reach a router")
+        return response
+
+    monkeypatch.setattr(RouterApi, "send", send)
+    assert (router.verify(tmp_path)[0], router.stored) == (0, set())
+    assert len(set(prompts)) == len(prompts)
