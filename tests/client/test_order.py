@@ -218,10 +218,11 @@ def test_late_erase_spares_later_puts_but_not_restored_blocks(join, monkeypatch)
 @pytest.mark.parametrize("absent", ["peer", "local rank"])
 def test_old_copy_stays_dead_after_its_replacement_has_left_the_log(join, connect, open_mooncake, monkeypatch, absent):
     monkeypatch.setattr("kvferry.kvstore.daemon.order.state._LOG_CAPACITY", 16)
+    monkeypatch.setattr("kvferry.kvstore.daemon.order.service._FLUSH_SECONDS", 60.0)
     here = join("a")
     holder = join("b") if absent == "peer" else here
     with connect(None, holder, local_rank=1, **SMALL) as client, closing(open_mooncake(holder, local_rank=1)) as store:
-        client.put_value("key", OLD)
+        client.put_values(["key", "unchanged"], [OLD, OLD])
         store.put("immutable", OLD)
     holder.stop()
     if holder is here:
@@ -234,7 +235,7 @@ def test_old_copy_stays_dead_after_its_replacement_has_left_the_log(join, connec
     here.start()
     if holder is not here:
         holder.start()
-    connect(None, holder, local_rank=1, **SMALL).get_value("absent")
+        assert connect(None, holder, local_rank=1, **SMALL).get_value("unchanged") == OLD
     store = open_mooncake(here, local_rank=1)
     wait_until(lambda: store.get("immutable") == OLD)
     assert connect(None, here, local_rank=1, **SMALL).get_value("key") is None

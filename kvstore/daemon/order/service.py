@@ -26,6 +26,7 @@ from kvferry.kvstore.directory import Directory
 from kvferry.kvstore.order.floors import KEPT, Floor, Scope
 from kvferry.kvstore.order.messages import Erase, Erasure, RemovedValues, RemoveValues
 from kvferry.kvstore.value_heads import VALUES_MODEL
+from kvferry.layout import CROSS_LAYER
 from kvferry.proto.codec import rpc
 from kvferry.proto.codec.channels import Channels
 from kvferry.types import NodeAddress
@@ -37,6 +38,7 @@ _OPEN_SECONDS = 3.0
 _DISK_SECONDS = 10.0
 _FLUSH_SECONDS = 2.0
 _RETRY_SECONDS = 0.5
+_POLL_SECONDS = 0.02
 _RESULT_SECONDS = 60.0
 _SLICE = 256
 _DISK_BATCH_BYTES = 4096 * KEY_BYTES  # Each batch syncs the index.
@@ -125,6 +127,8 @@ class OrderService:
         version = order.floors.version
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_FLUSH_SECONDS / 2):
+                while any(map(_is_disk_behind, self._pools)):  # noqa: ASYNC110 - each pool has its own sweeper
+                    await asyncio.sleep(_POLL_SECONDS)
                 if await wait_for_tier(order, "disk", order.floors):
                     swept_version = version
         await self._storage.save_last(swept_version)
@@ -179,6 +183,14 @@ def _may_have_values(peer: Peer) -> bool:
     return any(
         info.worker.fingerprint.model.startswith(VALUES_MODEL) if info.worker else "#store" in info.control for info in peer.pools
     )
+
+
+def _is_disk_behind(node: CachePool) -> bool:
+    """Return whether a working disk has yet to apply this sidecar's changes, which would cast doubt on it once forgotten."""
+    store = node.store_or_none
+    if store is None or store.layout.order != CROSS_LAYER or node.disk is None or not node.disk.is_whole:
+        return False
+    return node.gate.update_disk_gaps(store).applied < node.order.last_recorded
 
 
 def _holds_values(node: CachePool) -> bool:

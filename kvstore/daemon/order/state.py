@@ -32,6 +32,7 @@ class Order:
         deletes: The latest deletes, which include the first half of a replace. Puts cannot push them out of this log.
         late: Changes that are older than what those logs have forgotten or lost. They are neither saved nor relayed.
         version: Rises with every change.
+        last_recorded: The stamp of the latest put or delete of this run.
         lost_until: A crash may have lost the records of this sidecar's puts up to this stamp.
         disk_gaps: What each format of each pool's disk has missed.
         erased_at: For a floor's scope, the monotonic time up to which blocks that were copied into memory are dead.
@@ -50,6 +51,7 @@ class Order:
         self.version = 0
         self.late = ChangeLog(_LOG_CAPACITY)
         self.lease = PutLease()
+        self.last_recorded = 0
         self.lost_until = 0
         self.disk_gaps: dict[str, DiskGaps] = {}
         self.issued_by: dict[Scope, float] = {}
@@ -94,6 +96,7 @@ class Order:
     def record(self, log: ChangeLog, head: BlockKey, stamp: int, origin: int) -> None:
         """Record a put or delete that a pool is about to acknowledge. ``stamp`` must be fresh from the clock."""
         log.append(head, stamp, origin)
+        self.last_recorded = stamp
         if self.storage is not None:
             self.storage.recent.add(head, stamp, is_delete=log is self.deletes)
         self.notify()

@@ -202,6 +202,7 @@ class Storage:
         disks = [copy for copy in self._copies.values() if copy.is_ours]
         for copy in disks:
             self._update_lease(copy)
+            copy.summary = None
             copy.changed.set()
         self.hurry()
         await self._wait_until(lambda: all(copy.error or copy.summary == self._summarize() for copy in disks), _RETRY_SECONDS)
@@ -395,7 +396,8 @@ def _read_directory(directory: Path) -> tuple[SavedState | None, tuple[Rows, Row
     if data and state is None:
         log.warning("ignoring a corrupt record of erases: %s", logs.shown(path=directory / STATE_FILE))
     if state is not None and state.is_swept and state.floors:
-        redate_records(directory, dict(state.floors), state.stamp, (directory / STATE_FILE).stat().st_mtime_ns)
+        with contextlib.suppress(OSError):  # The floors of a read-only drive must still be loaded.
+            redate_records(directory, dict(state.floors), state.stamp, (directory / STATE_FILE).stat().st_mtime_ns)
     return state, files.decode_records(files.read_file(directory / LOG_FILE))
 
 
