@@ -2,9 +2,9 @@
 
 import math
 from dataclasses import dataclass
+from types import SimpleNamespace
 
 from kvferry.transfer.engine import Engine
-from kvferry.transfer.grants import CloseWindow, GrantTable
 from kvferry.transfer.send.link import Link
 from kvferry.transfer.verbs.adapters import Adapters
 from kvferry.transfer.verbs.connection import Adapter
@@ -42,12 +42,14 @@ def _list_first_gid(*arguments, rank_gids=search.rank_gids):
     return rank_gids(*arguments)[:1]
 
 
-def _end_without_quarantine(table, *arguments, end=GrantTable._end):
-    commands = list(end(table, *arguments))
-    for command in tuple(commands):
-        if isinstance(command, CloseWindow):
-            commands += table.quiet(command.grant.grant, command.grant.epoch)
-    return commands
+def _skip_quarantine(gate, regions, *arguments, initialize=CheckedGate.__init__):
+    def close_window(grant):
+        regions.endpoint.close_window(grant)
+        return True
+
+    initialize(gate, regions, *arguments)
+    gate._endpoint = SimpleNamespace(open_window=regions.endpoint.open_window, close_window=close_window)
+    gate.quiet = _do_nothing
 
 
 def _release_only_live_grants(gate, grant, epoch, quiet=CheckedGate.quiet):
@@ -68,7 +70,7 @@ PLANTED = {
     "mtu_is_read_once": Bug(Adapter, "refresh", _keep_mtu, "the rule is broken"),
     "one_gid_is_tried": Bug(search, "rank_gids", _list_first_gid, "the rule is broken"),
     "quarantine_never_ends": Bug(CheckedGate, "quiet", _release_only_live_grants, "stay quarantined"),
-    "no_quarantine": Bug(GrantTable, "_end", _end_without_quarantine, "a late write landed"),
+    "no_quarantine": Bug(CheckedGate, "__init__", _skip_quarantine, "a late write landed"),
     "tcp_is_final": Bug(Engine, "_check_fallback", lambda *_: math.inf, "hand-offs use TCP"),
     "rails_never_move_back": Bug(PortChoice, "is_back", _do_nothing, "rails use"),
     "fallback_is_silent": Bug(Link, "detail", "", "without saying why"),

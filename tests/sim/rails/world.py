@@ -4,6 +4,7 @@ The rule: whenever ``ib_write_bw`` could connect the hosts, hand-offs use RDMA w
 ports as it has streams. Until then they use TCP and say why.
 """
 
+import ctypes
 import logging
 import threading
 import time
@@ -39,7 +40,7 @@ class _ErrorRecorder(logging.Handler):
 
 class World:
     def __init__(self, seed):
-        STANDIN.sim_start(seed, _MAX_RUN_SECONDS)
+        ctypes.CDLL(None).sim_start(seed, _MAX_RUN_SECONDS)  # It blocks, so it must not hold the GIL.
         self.random = random = Random(seed)
         self.counts = Counter()
         self.fabric = Fabric(random)
