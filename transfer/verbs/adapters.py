@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import errno
 import logging
 import threading
 import weakref
@@ -350,6 +351,16 @@ class Adapters:
         log.log(logging.INFO if port.active else logging.WARNING, "RDMA port changed %s", _describe(adapter))
         return True
 
+    def _check_removal(self, opened: _Opened) -> None:
+        """Retire an adapter whose device is gone without waiting for a scan, so that the next attempt takes another port."""
+        if self.is_following and self._changing.acquire(blocking=False):  # close() holds it while it waits for this caller.
+            try:
+                if opened in self._opened and self._refresh(opened):
+                    self._publish([opened.adapter.port])
+            finally:
+                self._changing.release()
+        self.request_scan()
+
     def _try_open(self, port: Port, now: float) -> None:
         try:
             with translate_errors(f"{port} cannot be set up"), contextlib.ExitStack() as cleanup:
@@ -426,6 +437,10 @@ class Adapters:
             opened.num_users += 1
         try:
             yield way
+        except KvferryError as error:
+            if getattr(error.__cause__, "error_code", None) in (errno.EIO, errno.ENODEV):
+                self._check_removal(opened)
+            raise
         finally:
             with self._lock:
                 opened.num_users -= 1

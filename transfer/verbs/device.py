@@ -240,9 +240,10 @@ def _read_port(device: Path, number: int, root: Path, networks: dict[str, list[I
 def _read_gids(port: Path, link_layer: LinkLayer, networks: dict[str, list[IPNetwork]], local: set[IPAddress]) -> Iterator[Gid]:
     last_used = 0
     is_shared = False
+    has_local = False
     names = os.listdir(port / "gids") if (port / "gids").exists() else []  # noqa: PTH208 - a thousand Paths are slow
     for index in sorted(map(int, names)):
-        if index > last_used + _MAX_GID_GAP and not is_shared:
+        if index > last_used + _MAX_GID_GAP and has_local and not is_shared:
             return
         if (text := _read(f"{port}/gids/{index}")) in _UNUSED_GIDS:
             continue
@@ -252,7 +253,8 @@ def _read_gids(port: Path, link_layer: LinkLayer, networks: dict[str, list[IPNet
         is_known = link_layer is LinkLayer.ETHERNET and any(own.version == address.version for own in local)
         is_local = address in local or not is_known
         last_used = index
-        is_shared |= not is_local
+        has_local |= is_local
+        is_shared |= not (is_local or address.is_link_local)  # No interface needs to have a port's default GID.
         netdev = _read(port / "gid_attrs/ndevs" / str(index)) if is_local else ""
         if link_layer is LinkLayer.INFINIBAND:
             kind = GidKind.INFINIBAND

@@ -25,7 +25,7 @@ log = logging.getLogger(__name__)
 
 _CHECK_SECONDS = 2.0
 _SCAN_SECONDS = 60.0
-_REQUESTED_SCAN_SECONDS = 5.0
+_REQUESTED_SCAN_SECONDS = 10.0
 _SETTLE_SECONDS = 0.05
 """Events come in bursts, and the kernel updates a GID table shortly after it has announced an address."""
 _PAUSE_PER_SCAN_SECOND = 10

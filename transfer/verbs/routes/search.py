@@ -142,9 +142,12 @@ class RouteSearch:
                 return queue
             # The peer rotates through its ports by these counts, so they must outlive the link.
             num_failures = self._table.get_attempts(source).num_failures & _MAX_COUNT
+        failed = [each for each, outcome in outcomes.items() if outcome.num_failures]
+        if {each.port for each in failed} == {each.port for each in outcomes}:  # The best hope is then what has worked before.
+            failed = [each for each in failed if not outcomes[each].has_worked]
         return replace(
             queue,
-            excluded=tuple(each for each, outcome in outcomes.items() if outcome.num_failures),
+            excluded=tuple(failed),
             num_failures=max(queue.num_failures, num_failures),
             num_link_failures=max(queue.num_link_failures, num_failures),
         )
