@@ -154,17 +154,19 @@ class Auditor:
                 _note_finding(audit, served, copies[index])
         verdicts = list(copies.values())
         if audit.finding is None:
-            last_copy = copies.get(len(audit.served) - 1)
-            is_exact = last_copy is not None and not last_copy.skipped
+            exact = {index for index, copy in copies.items() if not copy.skipped}
             recomputer = Recomputer(audit.tenant)
-            verdicts += await self._check_source(audit, recomputer, judges_prefill=judges_prefill, is_exact=is_exact)
+            verdicts += await self._check_source(audit, recomputer, exact, judges_prefill=judges_prefill)
             audit.num_computed += recomputer.num_computed
         audit.verdict = combine_verdicts(verdicts)
 
-    async def _check_source(self, audit: Audit, recomputer: Recomputer, *, judges_prefill: bool, is_exact: bool) -> list[Verdict]:
-        """Return the recomputations' verdicts. ``is_exact`` says that all which the last instance loaded equals its source."""
+    async def _check_source(
+        self, audit: Audit, recomputer: Recomputer, exact: set[int], *, judges_prefill: bool
+    ) -> list[Verdict]:
+        """Return the recomputations' verdicts. ``exact`` has the indices of the instances whose copies were wholly compared."""
         first = audit.served[0]
         last = audit.served[-1]
+        is_exact = len(audit.served) - 1 in exact
         if is_exact and not last.sketch.parts:
             return [Verdict(Outcome.RIGHT, skipped=("a recomputation (the number format is unknown)",))]
         verdict = await self._compare(audit, recomputer, last)
@@ -172,7 +174,7 @@ class Auditor:
         if first is not last and (verdict.first or judges_prefill):
             earlier = await self._compare(audit, recomputer, first)
             _note_finding(audit, first, earlier)
-            verdicts.insert(0, earlier)
+            verdicts.insert(0, earlier if 0 in exact else _require_complete(earlier))
         _note_finding(audit, last, verdict)
         if audit.wants_second_opinion and verdict.outcome is Outcome.RIGHT and last.target.is_sglang:
             verdicts += await self._consult_peer(audit, recomputer)

@@ -52,13 +52,13 @@ class Recomputer:
             await asyncio.to_thread(comparison.add_reference, _drop_draft(again))
 
     async def _add_witness(self, comparison: Comparison, sketch: Sketch, target: Target, cuts: Sequence[int]) -> bool:
-        """Return False if the witness fails. Its weights are not checked, because their identity depends on the sharding."""
+        """Return False if the witness cannot be audited. Its weights are not checked, because their ID depends on sharding."""
         for cut in cuts:
             if comparison.is_settled:
                 break
             try:
                 again = await self._recompute(target, sketch.tokens, cut)
-            except KvferryError:
+            except ProtocolError:  # If it is only busy or unreachable, the difference stays unconfirmed.
                 return False
             if not await asyncio.to_thread(comparison.add_witness, _drop_draft(again)):
                 return False

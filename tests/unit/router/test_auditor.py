@@ -1,0 +1,65 @@
+"""Which instances the auditor consults, and what it concludes if they fail or disagree."""
+
+from types import SimpleNamespace
+
+import pytest
+
+from kvferry.common.protocol.audits import Engine, Sketch
+from kvferry.errors import DeadlineExceededError, ProtocolError
+from kvferry.router.audit.auditor import Audit, Auditor, Served
+from tests.fakes.noisy_kv import draw_kv, shift, split
+
+KV = draw_kv(0, (4, 2, 4))
+OTHER_KV = shift(KV, 0.1, 1)
+
+
+def sketch(kv, num_loaded=0, **details):
+    engine = Engine(16, 64, 256, 1000, details={"dtype": "bfloat16", **details})
+    return Sketch(engine, tokens=tuple(range(32)), num_loaded=num_loaded, source="hand-off", parts=tuple(split(kv)))
+
+
+class FakeTarget:
+    """An instance whose recomputations all give ``result``, or raise it."""
+
+    def __init__(self, name, result, is_sglang=False):
+        self.name = name
+        self.is_sglang = is_sglang
+        self.monitor = SimpleNamespace(instance=SimpleNamespace(name=name, role=SimpleNamespace(prefills=name != "decode")))
+        self._result = result
+
+    async def run(self, action, tokens, salt):
+        if isinstance(self._result, Exception):
+            raise self._result
+
+    async def collect(self, id_):
+        return self._result
+
+
+async def check(*served, **options):
+    audit = Audit("tenant", list(served), **options)
+    await Auditor([], lambda: "key").check(audit)
+    return audit
+
+
+@pytest.mark.parametrize(("error", "outcome"), [(DeadlineExceededError("busy"), "untested"), (ProtocolError("no key"), "wrong")])
+async def test_finding_needs_the_witness_unless_that_cannot_be_audited(error, outcome):
+    decode = Served(FakeTarget("decode", sketch(KV)), sketch(OTHER_KV, 32))
+    audit = await check(Served(FakeTarget("prefill", error), sketch(OTHER_KV)), decode)
+    assert (audit.verdict.outcome, bool(audit.finding)) == (outcome, outcome == "wrong")
+
+
+@pytest.mark.parametrize("wants_second_opinion", [False, True])
+async def test_sglang_prefill_instance_that_agrees_only_with_itself(wants_second_opinion):
+    prefill = Served(FakeTarget("prefill", sketch(OTHER_KV), is_sglang=True), sketch(OTHER_KV))
+    decode = Served(FakeTarget("decode", AssertionError(), is_sglang=True), sketch(OTHER_KV, 32))
+    peer = FakeTarget("peer", sketch(KV), is_sglang=True)
+    audit = await check(prefill, decode, reference=peer, wants_second_opinion=wants_second_opinion)
+    assert ("prefill and peer compute different KV" in str(audit.finding)) == wants_second_opinion
+
+
+async def test_released_engine_is_not_judged_by_its_draft_layer():
+    served = KV.copy()
+    served[-1] = OTHER_KV[0]
+    audit = await check(Served(FakeTarget("decode", sketch(KV, method="eagle")), sketch(served, 32, method="eagle")))
+    assert (audit.verdict.outcome, audit.verdict.num_recomputed, audit.num_computed) == ("right", 3 * 2 * 4, 32)
+    assert "not compared: the bits from the hand-off" in audit.verdict.describe_coverage()
