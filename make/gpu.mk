@@ -3,7 +3,7 @@ CUDA_VLLM := 0.36.0
 CUDA_VENV := .venv-cuda
 CUDA_STANDIN := $(CUDA_VENV)/standin/libcuda.so.1
 
-.PHONY: test-cuda bench-gpu bench-steps bench-drain bench-audit bench-descriptors
+.PHONY: test-cuda bench-gpu bench-steps bench-drain bench-audit bench-audit-steps bench-descriptors
 
 test-cuda: setup $(CUDA_STANDIN) ## run the GPU code on CUDA builds of torch and vLLM, over a stand-in driver; needs no GPU
 	LD_PRELOAD='$(abspath $(CUDA_STANDIN))' VLLM_NO_USAGE_STATS=1 $(CUDA_VENV)/bin/python -m pytest -q --require-passed tests/cuda $(ARGS)
@@ -34,6 +34,9 @@ bench-steps: setup-vllm ## compare the CPU time of a decode step with kvferry an
 
 bench-drain: setup-vllm ## measure how long a real vLLM with long streams takes to drain
 	KVFERRY_VLLM_PYTHON='$(abspath $(VLLM_VENV))/bin/python' $(BIN)/python -m tests.vllm.bench_drain $(ARGS)
+
+bench-audit-steps: setup $(CUDA_STANDIN) ## measure how long an audit of 100k tokens at TP8 delays an engine step; needs no GPU
+	LD_PRELOAD='$(abspath $(CUDA_STANDIN))' $(CUDA_VENV)/bin/python -m tests.cuda.bench_audit $(ARGS)
 
 bench-audit: setup-vllm ## measure what the continuous audit costs on real vLLM
 	KVFERRY_VLLM_PYTHON='$(abspath $(VLLM_VENV))/bin/python' $(BIN)/python -m tests.vllm.bench_audit $(ARGS)

@@ -24,7 +24,7 @@ CALL_SECONDS = 120.0
 
 _MIN_POLL_SECONDS = 0.02
 _MAX_POLL_SECONDS = 1.0
-_FULL_REPLY_BYTES = 1 << 19  # After a shorter reply, the ranks have yet to produce the rest.
+_FULL_REPLY_BYTES = 1 << 18  # After a shorter reply, the ranks have yet to produce the rest.
 
 # SGLang's health checks use this name. A decode instance then skips the hand-off, and connects to nothing.
 _NO_PREFILL_HOST = "2.2.2.2"

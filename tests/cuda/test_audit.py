@@ -1,23 +1,22 @@
-"""Sketches of GPU caches that a staged hand-off has filled."""
+"""Digests and sketches of GPU caches that a staged hand-off has filled."""
 
 # ruff: noqa: F811 - pytest passes the imported fixtures as arguments
 
 import ctypes
-from types import SimpleNamespace
-from unittest import mock
 
 import pytest
 import torch
-from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves, tree_map
 
-from kvferry.common.protocol.sketches import Outcome, judge
-from kvferry.workers.vllm.audit import rank
-from kvferry.workers.vllm.audit.messages import SketchTask
+from kvferry.common.protocol.audits import KEY_VARIABLE
+from kvferry.common.protocol.copies import compare_copy
+from kvferry.common.protocol.sketches import Outcome, measure_max_error
 from tests.client.conftest import connect, random_kv, start_sidecar  # noqa: F401 - fixtures
+from tests.cuda.audit_rig import KernelObserver, complete_downloads, count_waits
 from tests.cuda.conftest import GPU, count
+from tests.fakes.audited_engine import AuditedEngine, FullAttentionSpec
 
-SENT, RECEIVED = (2, 3, 4), (5, 0, 1)
+SENT, RECEIVED = (2, 3, 4), (5, 2, 1)
 
 
 def view_on_host(value):
@@ -31,38 +30,38 @@ def view_on_host(value):
     return memory.as_strided(value.shape, value.stride(), value.storage_offset())
 
 
-class KernelsOnHost(TorchDispatchMode):
+class KernelsOnHost(KernelObserver):
     """Launches each operator through CUDA, which checks its devices, and then computes its result on the CPU."""
 
-    def __torch_dispatch__(self, operator, _, args=(), kwargs=None):
-        result = operator(*args, **kwargs or {})
-        if not operator.is_view:
-            computed = operator(*tree_map(view_on_host, args), **tree_map(view_on_host, kwargs or {}))
-            for output, values in zip(tree_leaves(result), tree_leaves(computed), strict=True):
-                if isinstance(output, torch.Tensor):
-                    view_on_host(output).copy_(values)
-        return result
+    def observe(self, operator, args, kwargs, result):
+        torch.cuda.synchronize()
+        if not any(isinstance(each, torch.Tensor) and each.is_cuda for each in tree_leaves((args, result))):
+            return
+        computed = operator(*tree_map(view_on_host, args), **tree_map(view_on_host, kwargs))
+        for output, values in zip(tree_leaves(result), tree_leaves(computed), strict=True):
+            if isinstance(output, torch.Tensor):
+                view_on_host(output).copy_(values.clone())
 
 
-def sketch(kv, table):
+def sketch(kv, table, **options):
     """Return vLLM's sketch of a prompt whose last block lacks one token. ``kv`` has each layer's keys and values."""
     block_tokens = kv.shape[3]
-    spec = SimpleNamespace(state_content_bytes=None, num_head_slots=None, kv_quant_mode=SimpleNamespace(name="NONE"))
-    layer = mock.Mock(**{"get_attn_backend().get_name.return_value": "FLASH_ATTN"})
-    engine = mock.MagicMock(speculative_config=None)
-    engine.compilation_config.static_forward_context.__getitem__.return_value = layer
-    sketcher = rank.RankSketcher(engine, None, {}, SimpleNamespace(rank=0), None)
-    task = SketchTask("id", 1, len(table) * block_tokens - 1, 0, (table,))
-    blocks, parts = SimpleNamespace(block_tokens=block_tokens, window=0, chunk=0), []
     with KernelsOnHost():
-        for number, (keys, values) in enumerate(kv):
-            name, cache = f"layer {number}", torch.cat((keys, values), -1).transpose(1, 2).contiguous()
-            parts += sketcher._sketch_pages(task, name, SimpleNamespace(specs={name: spec}), blocks, cache[:, None], table)
-    return parts
+        caches = [torch.cat((keys, values), -1).transpose(1, 2).contiguous() for keys, values in kv]
+    engine = AuditedEngine([(FullAttentionSpec(block_size=block_tokens), caches)])
+    with KernelsOnHost():
+        engine.serve(list(range(len(table) * block_tokens - 1)), [table], **options)
+        while engine.scheduler.is_busy:
+            num_waits = count_waits()
+            engine.step()
+            assert count_waits() == num_waits
+            complete_downloads(engine)
+        return engine.collect()
 
 
 @pytest.mark.parametrize("is_misplaced", [False, True])
-def test_staged_handoff_is_audited_on_the_device(connect, in_vllm, is_misplaced):
+def test_staged_handoff_is_audited_on_the_device(connect, in_vllm, is_misplaced, monkeypatch):
+    monkeypatch.setenv(KEY_VARIABLE, "key")
     sent, before = (torch.from_numpy(random_kv(6, 4, seed=seed)) for seed in (1, 2))
     source, target = sent.to(GPU), before.to(GPU)
     sender, receiver = connect().register(source), connect().register(target)
@@ -73,9 +72,12 @@ def test_staged_handoff_is_audited_on_the_device(connect, in_vllm, is_misplaced)
     outgoing.result()
     assert (bool(count("pinned copy")), count("kernel")) == (True, 0)
 
-    verdict = judge(sketch(target, RECEIVED), [sketch(sent, SENT)], 0, 100)
+    copy = sketch(target, RECEIVED, num_loaded=3 * sent.shape[3] - 2)
+    original = sketch(sent, SENT)
     assert count("kernel")
+    verdict = compare_copy(copy, [original])
+    assert (measure_max_error(copy.parts, original.parts) > 0) == is_misplaced
     if is_misplaced:
         assert (verdict.outcome, verdict.first.part.layer, verdict.first.block) == (Outcome.WRONG, "layer 1", 1)
     else:
-        assert (verdict.outcome, verdict.max_error) == (Outcome.RIGHT, 0)
+        assert verdict.outcome is Outcome.RIGHT

@@ -14,10 +14,11 @@ from pathlib import Path
 from statistics import median
 from types import SimpleNamespace
 
+import torch
+
 from kvferry.config import UpConfig
 from kvferry.workers.models import resolve_model
-from kvferry.workers.vllm.audit.rank import RankSketcher
-from kvferry.workers.vllm.audit.scheduler import AuditScheduler
+from tests.fakes.audited_engine import AuditedEngine, FullAttentionSpec
 from tests.fakes.verify import ADMIN_KEY
 from tests.fakes.vllm import router_process
 from tests.process_table import list_descendants
@@ -32,7 +33,9 @@ RECOMMENDED_RATE = 0.005
 
 def time_hooks():
     """Return the seconds that the engine's hooks take for a request without an order, and for a step."""
-    scheduler, sketcher = AuditScheduler(None, None, None, None, 1), RankSketcher(None, None, {}, None, None)
+    engine = AuditedEngine([(FullAttentionSpec(block_size=16), [torch.zeros(2, 1, 16, 8)])])
+    scheduler = engine.scheduler
+    sketcher = engine.rank
     request = SimpleNamespace(request_id="id", kv_transfer_params={"do_remote_decode": True})
 
     def serve():

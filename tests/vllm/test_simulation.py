@@ -34,8 +34,8 @@ def test_planted_bugs_are_found():
     assert sum(int(seed) < 200 for seed in seeds) >= 10
 
 
-def test_audits_find_nothing_wrong_in_any_cache_family():
+def test_audits_find_exactly_the_damage_in_each_cache_family():
     command = PYTHON, "-m", "tests.sim.vllm.audits", "0", "100"
     result = subprocess.run(command, env=os.environ | ENVIRONMENT, capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stdout + result.stderr
-    assert all(source in result.stdout for source in ("hand-off", "store", "engine cache"))
+    assert all(source in result.stdout for source in ("hand-off right", "hand-off wrong", "store right", "store wrong"))

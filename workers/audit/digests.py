@@ -18,7 +18,7 @@ import torch
 from kvferry.common.protocol.page_digests import MIN_SPAN_TOKENS, Digests, Kind
 from kvferry.workers.audit.device import Download, upload
 
-_SEGMENT_HASHES = 1 << 15  # Bounds the size of a record, and thus the time to encode it.
+_SEGMENT_HASHES = 1 << 14  # Bounds the size of a record, and thus the time to encode it.
 _MAX_SPANS = 32
 _NUM_LAST_SPANS = 16
 

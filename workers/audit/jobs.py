@@ -1,7 +1,7 @@
 """Spreads a rank's work for audits over the engine's steps.
 
 A long prompt has gigabytes of KV on each rank. Each step thus launches only a few batches of kernels, and encodes only a few
-results that have reached the host. Work is counted in units of roughly 0.1 ms instead of timed, so that all ranks keep pace.
+results that have reached the host. Work is counted in units of roughly 0.2 ms instead of timed, so that all ranks keep pace.
 """
 
 from __future__ import annotations
@@ -26,10 +26,11 @@ from kvferry.workers.audit.digests import Rows, Segment, list_segments, split_al
 
 log = logging.getLogger(__name__)
 
-STEP_UNITS = 12.0
+STEP_UNITS = 8.0
 _ENCODED_BYTES_PER_UNIT = 16 << 10
 _LAYER_UNITS = 0.25  # to describe a layer
-_SEGMENT_UNITS = 3.0
+_SEGMENT_UNITS = 4.0
+_CHOSEN_BLOCKS_PER_UNIT = 32
 
 
 class _Limits(NamedTuple):
@@ -100,7 +101,7 @@ class Job:
     def run(self, units: float) -> float:
         """Work until ``units`` are used or only the device is awaited, and return how many are left."""
         try:
-            with torch.inference_mode():
+            with torch.inference_mode():  # Sums that one step has created in this mode can be updated only in it.
                 return self._run(units)
         except Exception as error:  # noqa: BLE001 - An audit must not end the engine, which may have no device memory left.
             self.fail(error)
@@ -155,12 +156,16 @@ class Job:
         yield 1
 
     def _sketch(self, layers: Iterable[Pages]) -> Iterator[float]:
+        blocks: tuple[int, ...] = ()
         for layer in layers:
+            if layer.blocks != blocks:  # Choosing them was work too.
+                blocks = layer.blocks
+                yield len(blocks) / _CHOSEN_BLOCKS_PER_UNIT
             block_bytes = 4 * layer.block_elements
             batches = []
             for batch in split_aligned(range(len(layer.blocks)), self._limits.batch_bytes // block_bytes):
                 batches.append(projection.project(layer.read(batch.start, batch.stop)))
-                yield max(2, len(batch) * block_bytes / self._limits.unit_bytes)
+                yield max(3, len(batch) * block_bytes / self._limits.unit_bytes)
             if batches:
                 values = torch.cat(batches)
                 units = len(layer.tensors) / 2 + values.nbytes / _ENCODED_BYTES_PER_UNIT

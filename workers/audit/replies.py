@@ -12,7 +12,7 @@ import numpy as np
 from kvferry.common.protocol.audits import Order, Sketch
 from kvferry.common.protocol.page_digests import encode_integers
 
-_REPLY_BYTES = 1 << 20
+_REPLY_BYTES = 1 << 19
 _REPLY_TOKENS = 1 << 14
 
 

@@ -10,6 +10,7 @@ import re
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from itertools import chain
 from typing import NamedTuple
 
 import numpy as np
@@ -150,6 +151,7 @@ class _Comparison:
         ends = np.minimum(starts + kind.row_tokens, self._loaded.stop)
         is_equal = np.zeros(len(rows), bool)
         is_doubtful = (starts < self._loaded.start) | (not self._knows_sources)
+        is_ambiguous = np.zeros_like(is_equal)  # The sources differ, and a row's layers may come from several of them.
         expected = np.zeros_like(values)
         witnesses = np.full(len(rows), -1)  # For each row, the index in `originals` of a replica that it must equal.
         originals: list[Replica] = []
@@ -163,12 +165,15 @@ class _Comparison:
                 is_equal |= is_possible & is_known & (sums == values)
                 is_certain = is_writer & is_known & is_final
                 is_doubtful |= is_writer & ~is_certain
-                if not (self._is_handoff and len(theirs) == num_replicas):  # A row's layers may come from several of them.
-                    is_doubtful |= is_certain & (witnesses >= 0) & (sums != expected)
+                if not (self._is_handoff and len(theirs) == num_replicas):
+                    is_ambiguous |= is_certain & (witnesses >= 0) & (sums != expected)
                 expected[is_certain] = sums[is_certain]
                 witnesses[is_certain] = len(originals)
                 originals.append(original)
         is_wrong = is_held & (witnesses >= 0) & ~is_equal & ~is_doubtful
+        if rows and is_wrong[-1] and is_ambiguous[-1]:  # Replicas of a ring or a last block differ in their unused bytes.
+            is_ambiguous[-1] = not _has_foreign_layer(replica, originals, rows[-1])
+        is_wrong &= ~is_ambiguous
         is_compared = is_wrong | (is_held & is_equal)
         blocks = starts // self._copy.engine.block_tokens
         self._num_pages[kind.group] += len(np.unique(blocks[is_compared])) * len(replica.names)
@@ -212,6 +217,15 @@ class _Comparison:
 def _count_common(ours: Sequence[int], theirs: Sequence[int]) -> int:
     pairs = enumerate(zip(ours, theirs, strict=False))
     return next((index for index, (one, other) in pairs if one != other), min(len(ours), len(theirs)))
+
+
+def _has_foreign_layer(copy: Replica, originals: Sequence[Replica], row: int) -> bool:
+    """Return whether a row is known to differ from all ``originals`` in one and the same layer."""
+    found = [each.find(row) for each in (copy, *originals)]
+    if not all({row, row + 1} <= set(each.edges) for each in chain.from_iterable(found)):
+        return False
+    ours, *theirs = (_sum_rows(each, copy.head, range(row, row + 1)) for each in found)
+    return any(all((ours[name] - each[name]) % 2**32 for each in theirs) for name in ours)
 
 
 def _locate(difference: _Difference, block_tokens: int) -> WrongPage:

@@ -107,6 +107,20 @@ cudaError_t cudaFree(void* address) {
     return cudaSuccess;
 }
 
+cudaError_t cudaHostAlloc(void** address, size_t size, unsigned) {
+    CallInContext call(__func__);
+    *address = mmap(nullptr, size, PROT_READ | PROT_WRITE, MAP_PRIVATE | MAP_ANONYMOUS, -1, 0);
+    if (*address == MAP_FAILED) return cudaErrorMemoryAllocation;
+    machine.pinned_memory.add(uintptr_t(*address), size, thread.device);
+    return cudaSuccess;
+}
+
+cudaError_t cudaFreeHost(void* address) {
+    CallInContext call(__func__);
+    if (size_t size = machine.pinned_memory.remove(uintptr_t(address))) munmap(address, size);
+    return cudaSuccess;
+}
+
 cudaError_t cudaHostRegister(void* address, size_t size, unsigned) {
     CallInContext call(__func__);
     if (!machine.admit_unsafe_call()) return cudaErrorStreamCaptureUnsupported;

@@ -23,6 +23,7 @@ if not _ENVIRONMENT.items() <= os.environ.items():
     os.execve(sys.executable, sys.orig_argv, os.environ | _ENVIRONMENT)  # noqa: S606
 
 from tests.sim.vllm import early_scenarios, lookahead_scenarios  # noqa: E402, F401 - they add to SCENARIOS
+from tests.sim.vllm.audits import runs as audited_runs  # noqa: E402
 from tests.sim.vllm.plan import FAMILIES, draw_plan  # noqa: E402
 from tests.sim.vllm.planted import EXPOSED_BY, PLANTED, plant  # noqa: E402
 from tests.sim.vllm.scenarios import SCENARIOS  # noqa: E402
@@ -105,6 +106,7 @@ def main():
     parser.add_argument("--family", choices=FAMILIES, help="use only this kind of KV cache")
     parser.add_argument("--plant", choices=[*PLANTED, "each"], help="plant this bug, or check that the seeds find each")
     parser.add_argument("--scenarios", action="store_true", help="run the fixed scenarios before the seeds")
+    parser.add_argument("--audited", type=int, default=0, help="also run this many seeds with audits and damaged copies")
     options = parser.parse_args()
     seeds = range(options.first, options.first + options.seeds)
     run(0)  # This imports the rest of vLLM, which the collector then need not visit again.
@@ -114,7 +116,10 @@ def main():
         return bool(find_planted(seeds))
     with plant(options.plant) if options.plant else nullcontext():
         if options.seed is None:
-            return bool((play_scenarios() if options.scenarios else 0) + search(seeds, options.family))
+            num_broken = (play_scenarios() if options.scenarios else 0) + search(seeds, options.family)
+            if options.audited:
+                num_broken += audited_runs.search(range(options.first, options.first + options.audited))
+            return bool(num_broken)
         world = World(draw_plan(options.seed, options.family), is_traced=True).run()
         print(*world.trace, world.plan, *world.violations, sep="\n")
         return bool(world.violations)

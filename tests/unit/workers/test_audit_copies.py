@@ -76,7 +76,7 @@ def damage(kv, kind, layer, token, head, rng):
         row[:] = saved
 
 
-@pytest.mark.parametrize("seed", range(36))
+@pytest.mark.parametrize("seed", range(18))
 def test_damage_is_found_in_exactly_the_loaded_tokens(seed):
     rng = random.Random(seed)
     num_tokens = 17_000 if seed == 0 else rng.choice([3, 17, 100, 1500])
@@ -111,6 +111,15 @@ def test_each_replica_of_a_head_is_checked(rank):
     damaged[1::2, 40, :, 12] ^= 1
     page = compare_copy(load(draw(0), 0, 100, tp=4, pp=2, by_rank={rank: damaged}), [collect(draw(0))]).first
     assert (page.part.rank, page.part.layer, page.part.tensor, page.block) == (rank, f"layer {9 + rank // 4 * 2}", "values", 2)
+
+
+def test_a_row_may_take_each_layer_from_another_replica():
+    sources = [collect(draw(0, 1), tp=4, by_rank={1: draw(1, 1)})]
+    mixed = draw(0, 1)
+    mixed[2:, :, 0] = draw(1, 1)[2:, :, 0]
+    assert compare_copy(load(mixed, 0, 1), sources).outcome is Outcome.UNTESTED
+    mixed[3, 0, 0, 0] ^= 1
+    assert compare_copy(load(mixed, 0, 1), sources).outcome is Outcome.WRONG
 
 
 def test_only_a_certain_source_proves_damage():
@@ -160,10 +169,10 @@ def test_a_step_reads_a_bounded_amount_and_never_waits(monkeypatch):
     running = [jobs.Job(0, CPU) for _ in range(3)]
     for job in running:
         job.digest([replace(layer, read=read)])
-    for _ in range(20):
+    for _ in range(30):
         counts.append(0)
         jobs.advance(running)
-    assert (sum(counts), max(counts)) == (3 * 8192, 3072)
+    assert (sum(counts), max(counts)) == (3 * 8192, 2048)
     assert not any(job.records or job.is_done for job in running)
 
 

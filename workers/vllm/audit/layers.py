@@ -60,7 +60,7 @@ class SpanPages:
         return self._upload(self.span.blocks)
 
     def _upload(self, ids: Sequence[int]) -> torch.Tensor:
-        return upload(np.array(ids, np.int64), self.layers[0].cache.device)
+        return upload(np.fromiter(ids, np.int64, len(ids)), self.layers[0].cache.device)
 
 
 class Layer:

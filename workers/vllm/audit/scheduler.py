@@ -68,6 +68,14 @@ class _Audit:
     is_first_token_received: bool = False
     is_repeated: bool = False
     reply: Reply | None = None
+    tokens: Sequence[int] = ()
+    seed: int = 0
+
+    def copy_prompt(self) -> None:
+        """Update ``tokens`` and ``seed``. A connector may shorten the prompt until its first step."""
+        if len(self.tokens) != self.length and compat.has_token_prompt(self.request):
+            self.tokens = copy_tokens(self.request, self.length)
+            self.seed = derive_seed(self.tokens)
 
     @property
     def length(self) -> int:
@@ -175,6 +183,7 @@ class AuditScheduler:
         while self._responses:  # vLLM has cached their last recurrent states when it freed them.
             self._digest_response(self._responses.pop(), [()] * len(self._groups.members))
         for req_id, audit in self._running.items():
+            audit.copy_prompt()  # as early as possible, because the step that completes the prompt has the most work
             if req_id in step.num_scheduled_tokens and not (audit.is_settled or audit.results.obstacle):
                 self._follow(audit, step)
             audit.has_waited = True
@@ -233,8 +242,7 @@ class AuditScheduler:
             spans: list[Span] = list(blocks.list_sketched(audit.length, audit.num_scheduled))
             if audit.order.wants_digests and not audit.order.action.is_background:
                 spans += blocks.list_prompt(audit.length, is_handed_off=audit.is_handed_off)
-            seed = derive_seed(copy_tokens(request, audit.length))
-            self._tasks.start(audit.results, spans, seed, get_adapter(request), is_urgent=not audit.order.wants_digests)
+            self._tasks.start(audit.results, spans, audit.seed, get_adapter(request), is_urgent=not audit.order.wants_digests)
 
     def _begin(self, audit: _Audit, tables: Sequence[Sequence[int]]) -> None:
         """Record what a request has before its first step."""
@@ -276,7 +284,8 @@ class AuditScheduler:
         elif not (results.pending or results.has_records):
             self._tasks.cancel(results, _UNREADABLE)
         if audit.reply is None:
-            audit.reply = Reply(copy_tokens(audit.request, audit.length) if compat.has_token_prompt(audit.request) else ())
+            audit.copy_prompt()
+            audit.reply = Reply(audit.tokens)
         records = take_records(results.records, order)
         header = self._describe_request(audit, self._description)
         has_more = bool(results.pending or results.records or audit in self._responses)

@@ -11,7 +11,6 @@ from kvferry.common.protocol.page_digests import MIN_SPAN_TOKENS
 from kvferry.workers.vllm.audit.messages import Purpose, Span
 from kvferry.workers.vllm.groups import Group, Groups
 
-_NULL_BLOCK = 0  # vLLM's placeholder for a block that a request does not need
 _NUM_TAIL_UNITS = 2  # The store keeps windows and states at the last two boundaries, which a lookahead may move back by one.
 
 
@@ -102,10 +101,11 @@ class RequestBlocks:
         size = self.groups.members[number].block_tokens
         position = tokens.start // size
         blocks = list(self.tables[number][position : -(-tokens.stop // size)])
-        if purpose is Purpose.DIGEST and _NULL_BLOCK in blocks:  # Like the store, look for those that have left their window.
+        has_gaps = not all(blocks)  # Block 0 is vLLM's placeholder for one that a request does not need.
+        if purpose is Purpose.DIGEST and has_gaps:  # Like the store, look for those that have left their window.
             for index in range(max(0, -(-self.num_reused // size) - position), len(blocks)):
                 blocks[index] = blocks[index] or self.find_cached((position + index + 1) * size, number)
-        for is_present, run in groupby(blocks, bool) if _NULL_BLOCK in blocks else [(bool(blocks), iter(blocks))]:
+        for is_present, run in groupby(blocks, bool) if has_gaps else [(bool(blocks), iter(blocks))]:
             ids = tuple(run)
             if is_present:
                 present = range(max(tokens.start, position * size), min(tokens.stop, (position + len(ids)) * size))

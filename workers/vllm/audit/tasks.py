@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import count
 
 from kvferry.workers.audit.keeper import WEIGHTS_CHANGED
@@ -66,13 +66,15 @@ class Tasks:
         if not spans or results.obstacle:
             return
         blocks: list[KVCacheBlock] = []
-        for ids in dict.fromkeys(span.blocks for span in spans if not (span.is_volatile or is_urgent)):
+        held: dict[tuple[int, ...], tuple[int, ...]] = {}  # Spans with equal blocks share them, so they are pickled once.
+        shared = [span if span.is_volatile else replace(span, blocks=held.setdefault(span.blocks, span.blocks)) for span in spans]
+        for ids in () if is_urgent else held:
             blocks += map(self._pool.blocks.__getitem__, ids)
         self._pool.touch(blocks)
         number = next(self._numbers)
         results.pending.add(number)
         self._pending[number] = _Pending(results, blocks, self._num_ranks)
-        self._unsent.append(SketchTask(number, tuple(spans), seed, adapter, is_urgent))
+        self._unsent.append(SketchTask(number, tuple(shared), seed, adapter, is_urgent))
 
     def take_unsent(self) -> tuple[SketchTask, ...]:
         tasks = tuple(self._unsent)

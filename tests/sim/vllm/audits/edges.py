@@ -64,12 +64,12 @@ def replace_audit_edges(world):
     patches = (
         mock.patch.dict(os.environ, {KEY_VARIABLE: KEY}),
         mock.patch.object(keeper, "_MAX_SKETCHES", 1000),
-        mock.patch.object(jobs, "STEP_UNITS", random.choice((12, 50, 200))),
+        mock.patch.object(jobs, "STEP_UNITS", random.choice((jobs.STEP_UNITS, 50, 200))),
         mock.patch.object(replies, "_REPLY_BYTES", random.choice((1 << 14, 1 << 20))),
         mock.patch.object(scheduler, "describe_host", dict),
         mock.patch.object(scheduler, "find_port_rate", float),
-        mock.patch.object(compat, "describe_settings", lambda _: {}),
-        mock.patch.object(layers, "has_plain_pages", lambda _: has_plain_pages),
+        mock.patch.object(compat, "describe_settings", return_value={}),
+        mock.patch.object(layers, "has_plain_pages", return_value=has_plain_pages),
         mock.patch.object(rank, "advance", None),
         wrap(compat, "find_decoder", _decode_first_words),
         # Hashes are not reasonable numbers, but their mantissas are.

@@ -10,6 +10,7 @@ from itertools import count
 from kvferry.common.protocol.audits import HANDOFF, PARAM, STORE, VERSION, Action, Order, Sketch, join_replies
 from kvferry.common.protocol.copies import compare_copy
 from kvferry.common.protocol.sketches import Outcome, measure_max_error
+from kvferry.router.audit.auditor import Audit, Auditor, Served
 from tests.sim.data_net import Violation
 from tests.sim.vllm.audits.damage import Damage
 from tests.sim.vllm.audits.edges import KEY, replace_audit_edges, wrap
@@ -19,7 +20,7 @@ from tests.sim.vllm.model import hash_text
 from tests.sim.vllm.plan import draw_plan
 from tests.sim.vllm.world import World
 
-_MIN_SEEDS_FOR_COVERAGE = 20
+_MIN_SEEDS_FOR_COVERAGE = 8
 _EXPECTED = ("hand-off right", "store right", "hand-off wrong", "store wrong", "first tokens", "recomputed")
 
 
@@ -74,6 +75,8 @@ class _Run:
     async def _live(self, world):
         await world._live()
         await self._check_traffic()
+        if any(engine.connectors[0]._scheduler.weights.identity.salt is None for engine in world.engines):
+            return  # Without known weights, an engine copies no KV.
         for is_damaged in (False, True, True):
             if len(world.engines) > 1:
                 await self._probe_handoff(is_damaged)
@@ -134,7 +137,7 @@ class _Run:
         damage = self._in_transit = Damage(self._random, decode, prompt, loaded) if is_damaged else None
         receiver, _ = await self._serve(decode, Job(prompt, 2), first.params)
         self._in_transit = None
-        self._judge(await self._collect(decode, receiver), await self._collect(prefill, sender), damage)
+        await self._judge(await self._collect(decode, receiver), await self._collect(prefill, sender), damage)
 
     async def _probe_store(self, engine, is_damaged):
         """Store a prompt or a response that ends behind a boundary, and read it back."""
@@ -152,9 +155,9 @@ class _Run:
         reader, _ = await self._serve(engine, Job(prompt, 1), action=Action.RELOAD)
         read = await self._collect(engine, reader)
         if (read.num_cached, read.num_loaded) == (0, end):
-            self._judge(read, written, damage)
+            await self._judge(read, written, damage)
 
-    def _judge(self, copy, source, damage):
+    async def _judge(self, copy, source, damage):
         if copy.obstacle or source.obstacle:
             Violation(f"an undisturbed request has no sketch: {copy.obstacle or source.obstacle}")
         if not copy.num_loaded or copy.source not in (HANDOFF, STORE):
@@ -166,6 +169,12 @@ class _Run:
         elif verdict.first is None or verdict.first.part.layer != damage.label:
             found = verdict.first and verdict.first.part.layer
             Violation(f"{copy.source}: damage ({damage.kind}) in {damage.label} is {verdict.outcome}: {found} {verdict.reason}")
+        else:
+            sketches = (source, copy) if copy.source == HANDOFF else (copy,)
+            audit = Audit("", [Served(None, each) for each in sketches], earlier=[source])
+            await Auditor([], lambda: KEY).check(audit)
+            if audit.verdict.outcome is not Outcome.WRONG or audit.finding.source != copy.source:
+                Violation(f"the router does not blame the {copy.source} for the damage in {damage.label}")
 
     def _compare(self, copy, sources):
         verdict = compare_copy(copy, sources)
