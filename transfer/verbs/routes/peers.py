@@ -8,7 +8,7 @@ from collections import deque
 from dataclasses import dataclass, field
 
 from kvferry.handoff import DataEndpoint
-from kvferry.transfer.verbs.address import PortAddress
+from kvferry.transfer.verbs.address import MAX_TRIALS, PortAddress
 from kvferry.transfer.verbs.routes.table import RouteTable
 from kvferry.types import NodeAddress
 
@@ -24,6 +24,7 @@ class KnownPeer:
         addresses: The latest list from any of its pools, which arrived at ``listed_at``.
         num_changes: How often a pool's list was seen to change.
         without_surveys: Its pools of releases that have no surveys.
+        max_trials: The size of its surveys, which shrinks while it is too slow to respond to them.
         idle_state: The addresses and outcomes with which no test was due. Other pools need not look again before ``idle_until``.
     """
 
@@ -32,6 +33,7 @@ class KnownPeer:
     addresses: tuple[PortAddress, ...] | None = None
     listed_at: float = -math.inf
     num_changes: int = 0
+    max_trials: int = MAX_TRIALS
     idle_state: object = None
     idle_until: float = -math.inf
     without_surveys: deque[NodeAddress] = field(default_factory=lambda: deque(maxlen=_MAX_POOLS))

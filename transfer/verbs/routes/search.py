@@ -21,7 +21,7 @@ from kvferry.transfer.protocol.wire import Hello, Identity
 from kvferry.transfer.send.connect import dial, greet
 from kvferry.transfer.setup_threads import SURVEYS
 from kvferry.transfer.verbs.adapters import Adapters
-from kvferry.transfer.verbs.address import PortAddress, PortGid, QueueAddress
+from kvferry.transfer.verbs.address import MAX_TRIALS, PortAddress, PortGid, QueueAddress
 from kvferry.transfer.verbs.device import Gid, IPAddress, Port
 from kvferry.transfer.verbs.gid import rank_gids
 from kvferry.transfer.verbs.routes.survey import Survey
@@ -33,6 +33,7 @@ log = logging.getLogger(__name__)
 _DIAL_SECONDS = 2.0
 _RESPONSE_SECONDS = 6.0
 _STEP_SECONDS = 1.0
+_MIN_TRIALS = 16
 _RELIST_SECONDS = 10.0
 _URGENT_RELIST_SECONDS = 4.0
 """How often to ask for the peer's addresses while no route works."""
@@ -298,6 +299,7 @@ class RouteSearch:
         except (KvferryError, OSError) as error:
             log.debug("cannot survey the RDMA routes %s", shown(peer=self._target, error=error))
             self.stop()
+            self._peer.max_trials = max(_MIN_TRIALS, self._peer.max_trials // 2)
             self._next_step_at = self._clock.now() + _STEP_SECONDS
         except Exception:  # No caller can report the error.
             log.exception("unexpected error while surveying RDMA routes %s", shown(peer=self._target))
@@ -320,7 +322,7 @@ class RouteSearch:
         with self._lock:
             routes = []
             if self._num_changes == self._peer.num_changes and self._may_have_tests(now):
-                routes = self._table.plan_survey(self._list_routes(), now)
+                routes = self._table.plan_survey(self._list_routes(), now, self._peer.max_trials)
                 if not routes:
                     self._peer.idle_state = self._get_state()
                     self._peer.idle_until = now + _STEP_SECONDS
@@ -337,6 +339,8 @@ class RouteSearch:
             self._peer_problem = welcome.port_problem
             self.record_addresses(welcome.addresses)
             results = survey.finish(welcome.survey)
+        if results and self._clock.now() - now < _RESPONSE_SECONDS / 2:
+            self._peer.max_trials = min(MAX_TRIALS, 2 * self._peer.max_trials)
         now = self._clock.now()
         with self._lock:
             for route, why in results.items():

@@ -19,8 +19,8 @@ Route = tuple[PortGid, PortGid]
 _MIN_RETEST_SECONDS = 0.5
 _MAX_RETEST_SECONDS = 6.0
 _FORGET_SECONDS = 600.0
-_NUM_LIKELY = 32
-"""The places in each survey that go to the likeliest routes. The others go to those that have waited longest."""
+_LIKELY_SHARE = 1 / 4
+"""The part of each survey that goes to the likeliest routes. The rest goes to those that have waited longest."""
 # A peer without surveys is tested by connecting, which blocks one of its handshake threads and logs a warning there.
 _MIN_REDIAL_SECONDS = 4.0
 _MAX_REDIAL_SECONDS = 120.0
@@ -117,7 +117,7 @@ class RouteTable:
         limit = _MAX_KNOWN_REDIAL_SECONDS if attempts.has_worked else _MAX_REDIAL_SECONDS
         return now >= attempts.tested_at + compute_delay(attempts.num_failures, _MIN_REDIAL_SECONDS, limit)
 
-    def plan_survey(self, routes: Sequence[Route], now: float) -> list[Route]:
+    def plan_survey(self, routes: Sequence[Route], now: float, max_trials: int = MAX_TRIALS) -> list[Route]:
         """Return the routes to test now. ``routes`` is the result of :func:`list_routes`."""
         if not self.is_searching:
             return []
@@ -138,12 +138,12 @@ class RouteTable:
                 is_due = source in sources and age >= _FORGET_SECONDS
             if is_due:
                 due.append((source, destination))
-        likeliest = set(routes[:_NUM_LIKELY])
+        likeliest = set(routes[: int(max_trials * _LIKELY_SHARE)])
 
         def order(route: Route) -> tuple[bool, float]:
             return route not in likeliest, self.get_outcome(*route).tested_at
 
-        return sorted(due, key=order)[:MAX_TRIALS]
+        return sorted(due, key=order)[:max_trials]
 
     def _record_failure(self, source: PortGid, destination: PortGid, why: str, now: float) -> None:
         self.version += 1
