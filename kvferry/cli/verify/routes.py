@@ -31,6 +31,7 @@ NUM_LOAD_PROMPTS = 9
 
 _MIN_SGLANG_HIT_TOKENS = 320  # HiCache does not fetch fewer than 256 by default.
 _OBJECT_TOKENS = 4096  # A sidecar reads objects only if that is faster than computing them.
+_STORED_TOKENS = (1, 512, _OBJECT_TOKENS)
 _DIRECTORY_SECONDS = 2.5  # Sidecars report new blocks to the directory every second.
 _NUM_ABORTS = NUM_LOAD_PROMPTS // 3
 _MAX_ABORT_SECONDS = 0.2
@@ -106,14 +107,25 @@ def _list_tails(check: Check, instance: pb.Instance) -> tuple[int, ...]:
 
 
 async def _check_store(session: Session, check: Check, label: str, writer: Endpoint, route: Sequence[Endpoint]) -> list[Row]:
-    """Store a prompt, leave it only where ``check`` says, and read it with a request that ends just behind a block.
+    """Try longer prompts until one is read. A sidecar skips a read that saves little time, and gives up on a slow one."""
+    for num_tokens in _STORED_TOKENS:
+        rows = await _read_stored(session, check, label, writer, route, num_tokens)
+        if rows[0].detail != _NOT_READ:
+            break
+    return rows
+
+
+async def _read_stored(
+    session: Session, check: Check, label: str, writer: Endpoint, route: Sequence[Endpoint], num_tokens: int
+) -> list[Row]:
+    """Store a prompt of at least ``num_tokens``, leave it only where ``check`` says, and read it with a similar request.
 
     That request is handed off if the reader has a partner, because connectors then shorten some prompts.
     """
     reader, engines = route[0].name, [session.engines[each.name] for each in (writer, *route)]
     instance, block = session.instances[reader], max(each.block_tokens for each in engines[:2])
     min_tokens = _MIN_SGLANG_HIT_TOKENS if instance.engine == "sglang" else 2 * block
-    wanted = max(_OBJECT_TOKENS, RUN_BLOCKS * block) if check is Check.OBJECT else min_tokens
+    wanted = max(_OBJECT_TOKENS, RUN_BLOCKS * block) if check is Check.OBJECT else max(min_tokens, num_tokens)
     stored_tail = max(MAX_LOOKAHEAD_TOKENS, block // 4)
     num_blocks = min(-(-wanted // block), (find_max_length(engines) - stored_tail - 1) // block)
     if num_blocks < (RUN_BLOCKS if check is Check.OBJECT else 1):

@@ -84,6 +84,26 @@ async def test_clean_up_finds_the_batches_behind_a_common_prefix():
     assert (await session.clean_up(), batches) == ("", [])
 
 
+@pytest.mark.parametrize(("min_read_tokens", "outcome"), [(100, "right"), (5000, "not tested")])
+async def test_tier_is_tried_with_longer_prompts_and_compared_with_their_writers(monkeypatch, min_read_tokens, outcome):
+    async def call(request, response):
+        if isinstance(request, pb.LocatePrefixRequest):
+            return response(matches=[{"tiers": [{"tier": "host", "num_blocks": 1}]}])
+        id_ = str(request.token_ids[:16])
+        if request.keep_sketch:
+            return response(outcome="untested", kept={"id": id_}, coverage={})
+        assert request.writer.id == id_
+        origin = {"instance": "a", "source": "store", "num_loaded_tokens": int(len(request.token_ids) >= min_read_tokens)}
+        return response(outcome="right", origins=[origin], coverage={})
+
+    monkeypatch.setattr(session_module, "_POLL_SECONDS", 0)
+    session = Session(SimpleNamespace(call=call))
+    session.instances = {"a": pb.Instance(engine="vllm", tiers=[pb.TierUsage(tier="host")])}
+    session.engines = {"a": pb.EngineDescription(block_tokens=16, max_tokens=8192, vocab_size=1000, num_dp_ranks=1)}
+    [job] = routes.plan_jobs(session)
+    assert [row.outcome for row in await job.run()] == [outcome]
+
+
 class FakeRouter:
     """Two pairs with one prefill instance. ``stored`` has the first blocks of the prompts that were served."""
 
