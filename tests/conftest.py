@@ -10,7 +10,7 @@ from hypothesis import HealthCheck, settings
 
 from tests.conformance import devices
 
-pytest_plugins = ["tests.healthy_fleets", "tests.skip_guards", "tests.suites", "tests.timeouts"]
+pytest_plugins = ["tests.healthy_fleets_plugin", "tests.skip_guards", "tests.suites", "tests.timeouts"]
 
 _DEFAULT_SEED = 1
 _UVLOOP_PATHS = ("tests/integration/test_router_", "tests/unit/router/")
