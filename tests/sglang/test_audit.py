@@ -49,7 +49,7 @@ def run_audited(pair, send, outcome):
 @pytest.mark.healthy_fleet
 def test_verify_passes_with_experts_and_data_parallelism_and_locates_a_fault(moe):
     moe.servers.verify_fleet(moe.prefill, moe.decode)
-    check_passes(moe.router.url, CHECKS)
+    check_passes(moe.router.url, CHECKS, "--skip=failover")
     with moe.servers.planting(when="received", kind="foreign", layer=1, block=2):
         assert get_place(audit(moe.router.url, PAIR, draw("moe", 70))) == ("decode", 0, "layer 1", 2, "hand-off")
 

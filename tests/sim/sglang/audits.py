@@ -43,7 +43,6 @@ def check_audits(instances, flights, counts, *, may_have_gaps):
         obstacle = sketch.obstacle or source.obstacle
         if verdict.outcome is Outcome.WRONG:
             yield f"the audit blames {flight.name}: {verdict.reason}"
-        # The source of a move reads its prompt again, when its states and windows are no longer those that it received.
-        is_promised = not (may_have_gaps or flight.has_failed or flight.is_ordered) and (sketch.num_loaded or obstacle)
+        is_promised = not (may_have_gaps or flight.has_failed) and (sketch.num_loaded or obstacle)
         if is_promised and verdict.outcome is Outcome.UNTESTED:
             yield f"the audit does not compare {flight.name}: {obstacle or verdict.reason}"

@@ -231,8 +231,9 @@ class _Audits:
             return Sketch(self._engine, "the prompt has media or embeddings")
         if identity.weight_version is None or identity.num_updates != audited.num_updates:
             return Sketch(self._engine, WEIGHTS_CHANGED)
-        if audited.reading is not None:  # It has moved, and its receiver has another room.
-            return replace(audited.reading.header, output_tokens=(), is_first_token_received=False, transfer_id="")
+        if audited.reading is not None:  # It has moved, and is now only the source of a request with another room.
+            earlier = audited.reading.header
+            return Sketch(self._engine, weights=earlier.weights, num_cached=num_tokens, skipped=earlier.skipped)
         if self._role.prefills:
             num_loaded = request.cached_tokens_storage
             num_cached = request.cached_tokens - num_loaded
