@@ -25,6 +25,10 @@ test-deploy-sglang: setup-sglang ## serve requests with the chart's SGLang pods;
 sim-sglang: setup-sglang ## simulate hand-offs under SGLang's schedulers with SEEDS (200) new seeds; SEED=n replays one with its trace
 	$(SGLANG_RUN) $(BIN)/python -m tests.sglang sim $(if $(SEED),--seed $(SEED),--seeds $(SEEDS)) $(ARGS)
 
+.PHONY: bench-audit-sglang
+bench-audit-sglang: setup-sglang ## measure how long an audit of 100,000 tokens delays the steps of an SGLang scheduler
+	$(SGLANG_RUN) $(BIN)/python -m tests.sglang bench-audit
+
 # The namespace has no network, so the default model is downloaded first.
 bench-sglang: setup-sglang ## run `kvferry bench sglang` on the CPU, in a private network namespace
 	$(if $(findstring --model,$(ARGS)),,$(BIN)/python -c 'from kvferry import config; from kvferry.workers import models; models.resolve_model(config.UpConfig().model)')
