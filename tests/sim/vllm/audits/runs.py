@@ -20,8 +20,8 @@ from tests.sim.vllm.model import hash_text
 from tests.sim.vllm.plan import draw_plan
 from tests.sim.vllm.world import World
 
-_MIN_SEEDS_FOR_COVERAGE = 8
-_EXPECTED = ("hand-off right", "store right", "hand-off wrong", "store wrong", "first tokens", "recomputed")
+# The fewest seeds among which each comparison must occur. Only some cache families hand off a first token.
+_MIN_SEEDS = {"hand-off right": 8, "store right": 8, "hand-off wrong": 8, "store wrong": 8, "recomputed": 8, "first tokens": 24}
 
 
 @dataclass
@@ -202,4 +202,7 @@ def search(seeds):
         gc.collect(0)
     gc.enable()
     print(f"{num_broken} of {len(seeds)} audited seeds fail; comparisons: {dict(sorted(counts.items()))}")
-    return num_broken + (len(seeds) >= _MIN_SEEDS_FOR_COVERAGE and not all(counts[each] for each in _EXPECTED))
+    missing = [name for name, min_seeds in _MIN_SEEDS.items() if len(seeds) >= min_seeds and not counts[name]]
+    if missing:
+        print(f"these seeds lack some comparisons: {', '.join(missing)}")
+    return num_broken + len(missing)
