@@ -164,11 +164,10 @@ async def start_sidecars(folder, *, num_rails=1, released=()):
             daemons.append(daemon)
         clients = contextlib.ExitStack()
         stack.push_async_callback(asyncio.to_thread, clients.close)
-        for daemon in daemons:
-            await daemon.ready(directory)
         sidecars = Sidecars([await asyncio.to_thread(Sidecar, daemon, clients) for daemon in daemons])
         for sidecar in sidecars:
             stack.push_async_callback(sidecar.close)
+            await sidecar.daemon.ready(directory)
         yield sidecars
         for daemon in daemons:
             assert daemon.process.poll() is None

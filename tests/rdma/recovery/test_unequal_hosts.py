@@ -22,6 +22,7 @@ async def test_first_address_of_a_port_has_no_route_to_the_peer(network, tmp_pat
 
 @pytest.mark.extended
 async def test_roce_is_ipv6_and_management_ipv4(network, tmp_path):
-    rail = network.add_rail(addresses=(["fd79::1/64"], ["fd79::2/64"]))
+    # The kernel cannot resolve a GID without a link-local address to solicit it from.
+    rail = network.add_rail(addresses=(["fe80::1/64", "fd79::1/64"], ["fe80::2/64", "fd79::2/64"]))
     async with start_sidecars(tmp_path) as sidecars:
         await sidecars.expect_rdma(rail)
