@@ -11,7 +11,7 @@ ARG MICROMAMBA_IMAGE=docker.io/mambaorg/micromamba:2
 
 FROM scratch AS source
 COPY pyproject.toml setup.py constraints.txt README.md LICENSE /
-COPY scripts/build-wheel scripts/install-tool scripts/version.py /scripts/
+COPY scripts/build-wheel scripts/install-engine-rdma scripts/install-pyverbs scripts/install-tool scripts/version.py /scripts/
 COPY kvferry /kvferry
 COPY proto /proto
 COPY kvstore /kvstore
@@ -72,22 +72,22 @@ RUN /src/scripts/build-wheel python3 /dist
 # vLLM with the connector. It keeps the base image's user and entry point, and also runs as user 10001.
 FROM ${VLLM_IMAGE} AS vllm
 ARG FASTOKENS
-RUN [ -d /etc/libibverbs.d ] || { apt-get update && apt-get install --yes --no-install-recommends ibverbs-providers && rm -rf /var/lib/apt/lists/*; }
+RUN --mount=from=source,source=/scripts,target=/mnt/scripts /mnt/scripts/install-engine-rdma
 RUN --mount=from=build-wheel,source=/dist,target=/dist \
     uv pip install --no-cache --python "$(command -v python3)" --break-system-packages "$(ls /dist/kvferry-*.whl)[object]" "${FASTOKENS}" \
  && KVFERRY_REQUIRE_CORE=1 python3 -c 'import kvferry.workers.session.attachment' \
- && python3 -c 'from kvferry.transfer.verbs.binding import choose_binding; choose_binding()' \
+ && python3 -c 'from kvferry.transfer.verbs.binding import choose_binding; print("pyverbs:", choose_binding()[1])' \
  && kvferry drain --help >/dev/null \
  && install --directory --owner 10001 --group 10001 /var/cache/engine
 
 # SGLang with the transfer and HiCache backends, likewise.
 FROM ${SGLANG_IMAGE} AS sglang
 ARG FASTOKENS
-RUN [ -d /etc/libibverbs.d ] || { apt-get update && apt-get install --yes --no-install-recommends ibverbs-providers && rm -rf /var/lib/apt/lists/*; }
+RUN --mount=from=source,source=/scripts,target=/mnt/scripts /mnt/scripts/install-engine-rdma
 RUN --mount=from=build-wheel,source=/dist,target=/dist \
     python3 -m pip install --no-cache-dir --break-system-packages /dist/kvferry-*.whl "${FASTOKENS}" \
  && KVFERRY_REQUIRE_CORE=1 python3 -c 'import kvferry.workers.client' \
- && python3 -c 'from kvferry.transfer.verbs.binding import choose_binding; choose_binding()' \
+ && python3 -c 'from kvferry.transfer.verbs.binding import choose_binding; print("pyverbs:", choose_binding()[1])' \
  && kvferry drain --help >/dev/null \
  && install --directory --owner 10001 --group 10001 /var/cache/engine
 

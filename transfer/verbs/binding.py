@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import importlib
 import importlib.util
+import shlex
 import sys
 from collections.abc import Sequence
 from importlib.machinery import PathFinder
@@ -52,14 +53,25 @@ def choose_binding() -> tuple[Any, str]:
     else:
         # A wheel's copy of libibverbs cannot load the system's providers, and is not the one that the native core calls.
         if not folder.with_name("pyverbs.libs").exists():
-            return _Pyverbs(), f"loaded from {folder}"
+            return _Pyverbs(), f"in use, loaded from {folder}"
         why = "pyverbs has its own copy of libibverbs"
     try:
         abi.load_library()
     except (OSError, AttributeError) as error:
         hint = "Run `apt-get install ibverbs-providers` or `dnf install libibverbs`. kvferry needs rdma-core 34 or later."
         raise ConfigError("cannot load libibverbs", why=str(error), hint=hint) from error
-    return objects, f"not needed: kvferry calls libibverbs directly ({why})"
+    return objects, f"not in use, so kvferry calls libibverbs through ctypes ({why})"
+
+
+def explain_installation() -> str:
+    """Return how to get pyverbs for this Python, or "" if it is in use. Raises like :func:`choose_binding`."""
+    if choose_binding()[0] is not objects:
+        return ""
+    return (
+        f"If Python 3.{sys.version_info.minor} is the distribution's version, run `apt-get install python3-pyverbs` or "
+        f"`dnf install python3-pyverbs`. Otherwise run `scripts/install-pyverbs {shlex.quote(sys.executable)}` "
+        "in kvferry's source. First uninstall any pyverbs that pip has installed."
+    )
 
 
 def load(folders: Sequence[str] = _FOLDERS) -> ModuleType:

@@ -12,7 +12,7 @@ from kvferry.cli.checks.row import Row, State, missing, shown_bytes
 from kvferry.config.rdma_settings import DEFAULT_RDMA, RdmaSettings
 from kvferry.errors import ConfigError, KvferryError
 from kvferry.transfer.native.verbs import require_core
-from kvferry.transfer.verbs.binding import choose_binding
+from kvferry.transfer.verbs.binding import choose_binding, explain_installation
 from kvferry.transfer.verbs.connection import Adapter
 from kvferry.transfer.verbs.device import Gid, GidKind, LinkLayer, Port, discover
 from kvferry.transfer.verbs.faults import translate_errors
@@ -53,7 +53,7 @@ def _check_all(ports: tuple[Port, ...], pool_bytes: int, needed: bool, root: Pat
             "To test with soft-RoCE: modprobe rdma_rxe; rdma link add rxe0 type rxe netdev INTERFACE"
         )
         why = "no RDMA device found; transfers between hosts will use TCP"
-        return [Row(what, State.MISSING, why, hint if needed else "", needed)]
+        return [_check_pyverbs(), Row(what, State.MISSING, why, hint if needed else "", needed)]
     core = _check_core()
     port_rows = {port: _check_port(port) for port in ports}
     usable = [str(port) for port, row in port_rows.items() if row.state is not State.MISSING]
@@ -81,7 +81,7 @@ def _check_pyverbs() -> Row:
         _, description = choose_binding()
     except ConfigError as error:
         return missing("pyverbs", error)
-    return Row("pyverbs", State.OK, description)
+    return Row("pyverbs", State.OK, description, explain_installation())
 
 
 def _check_locked_memory(pool_bytes: int, num_ports: int, needed: bool, root: Path) -> Row:

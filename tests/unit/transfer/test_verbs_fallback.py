@@ -143,6 +143,19 @@ def test_libibverbs_is_called_directly_where_pyverbs_is_unusable(fault, verbs, t
         allowed_ports(PathPolicy.parse("rdma"), MEMORY)
 
 
+def test_doctor_names_the_binding_and_how_to_get_pyverbs_even_without_a_device(verbs, monkeypatch):
+    def check():
+        return next(row for row in rdma.examine(0, False) if row.what == "pyverbs")
+
+    verbs.discover.return_value = ()
+    assert check().why.startswith("in use")
+    assert not check().hint
+    monkeypatch.setitem(sys.modules, "pyverbs.device", None)
+    assert "ctypes" in check().why
+    assert "apt-get install python3-pyverbs" in check().hint
+    assert "scripts/install-pyverbs" in check().hint
+
+
 def test_device_is_closed_if_opening_fails_halfway(verbs):
     verbs.pd.PD.side_effect = RdmaError()
     assert allowed_ports(PathPolicy.AUTO, MEMORY) == ()
