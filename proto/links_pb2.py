@@ -25,7 +25,7 @@ _sym_db = _symbol_database.Default()
 from kvferry.proto import types_pb2 as kvferry_dot_proto_dot_types__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19kvferry/proto/links.proto\x12\nkvferry.v1\x1a\x19kvferry/proto/types.proto\"\x92\x01\n\x12ReportLinksRequest\x12\r\n\x05\x61\x66ter\x18\x01 \x01(\x04\x12&\n\x06orders\x18\x02 \x03(\x0b\x32\x16.kvferry.v1.ProbeOrder\x12.\n\ravoided_rails\x18\x03 \x03(\x0b\x32\x17.kvferry.v1.AvoidedRail\x12\x15\n\ravoid_seconds\x18\x04 \x01(\x01\")\n\x0b\x41voidedRail\x12\x0c\n\x04rail\x18\x01 \x01(\t\x12\x0c\n\x04peer\x18\x02 \x01(\t\"j\n\nProbeOrder\x12\x0c\n\x04peer\x18\x01 \x01(\t\x12\x0f\n\x07\x63ontrol\x18\x02 \x01(\t\x12\x18\n\x10interval_seconds\x18\x03 \x01(\x01\x12\x15\n\rlease_seconds\x18\x04 \x01(\x01\x12\x0c\n\x04rail\x18\x05 \x01(\t\"\x90\x01\n\x13ReportLinksResponse\x12\x0e\n\x06\x63ursor\x18\x01 \x01(\x04\x12\'\n\x06probes\x18\x02 \x03(\x0b\x32\x17.kvferry.v1.ProbeResult\x12+\n\ttransfers\x18\x03 \x03(\x0b\x32\x18.kvferry.v1.SentTransfer\x12\x13\n\x0bnum_pending\x18\x04 \x01(\r\"\xdb\x02\n\x0bProbeResult\x12\x0c\n\x04peer\x18\x01 \x01(\t\x12\x0c\n\x04path\x18\x02 \x01(\t\x12\x0c\n\x04rail\x18\x03 \x01(\t\x12\x11\n\tpeer_rail\x18\x04 \x01(\t\x12\x18\n\x10\x62ytes_per_second\x18\x05 \x01(\x01\x12\x17\n\x0flatency_seconds\x18\x06 \x01(\x01\x12\x1e\n\x16\x63ross_bytes_per_second\x18\x07 \x01(\x01\x12\x37\n\x08\x63ounters\x18\x08 \x03(\x0b\x32%.kvferry.v1.ProbeResult.CountersEntry\x12\r\n\x05\x65rror\x18\t \x01(\t\x12\x13\n\x0b\x61ge_seconds\x18\n \x01(\x01\x12\x13\n\x0bunreachable\x18\x0b \x01(\x08\x12\x19\n\x11\x63pu_wait_fraction\x18\x0c \x01(\x01\x1a/\n\rCountersEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\"o\n\x0cSentTransfer\x12\x0c\n\x04peer\x18\x01 \x01(\t\x12\x0c\n\x04path\x18\x02 \x01(\t\x12\r\n\x05\x62ytes\x18\x03 \x01(\x04\x12\x0f\n\x07seconds\x18\x04 \x01(\x01\x12\x0e\n\x06\x66\x61iled\x18\x05 \x01(\x08\x12\x13\n\x0b\x61ge_seconds\x18\x06 \x01(\x01\"\x12\n\x10OpenProbeRequest\"\x8a\x01\n\x11OpenProbeResponse\x12\'\n\x06target\x18\x01 \x01(\x0b\x32\x17.kvferry.v1.NodeAddress\x12*\n\x08\x65ndpoint\x18\x02 \x01(\x0b\x32\x18.kvferry.v1.DataEndpoint\x12\x0e\n\x06window\x18\x03 \x01(\x04\x12\x10\n\x08has_rdma\x18\x04 \x01(\x08\"N\n\x11\x43loseProbeRequest\x12\x0e\n\x06window\x18\x01 \x01(\x04\x12\x0c\n\x04path\x18\x02 \x01(\t\x12\x0c\n\x04rail\x18\x03 \x01(\t\x12\r\n\x05\x62ytes\x18\x04 \x01(\x04\"\xa5\x01\n\x12\x43loseProbeResponse\x12\x1e\n\x16\x63ross_bytes_per_second\x18\x01 \x01(\x01\x12>\n\x08\x63ounters\x18\x02 \x03(\x0b\x32,.kvferry.v1.CloseProbeResponse.CountersEntry\x1a/\n\rCountersEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\x32\xf4\x01\n\x0bLinkService\x12N\n\x0bReportLinks\x12\x1e.kvferry.v1.ReportLinksRequest\x1a\x1f.kvferry.v1.ReportLinksResponse\x12H\n\tOpenProbe\x12\x1c.kvferry.v1.OpenProbeRequest\x1a\x1d.kvferry.v1.OpenProbeResponse\x12K\n\nCloseProbe\x12\x1d.kvferry.v1.CloseProbeRequest\x1a\x1e.kvferry.v1.CloseProbeResponseb\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x19kvferry/proto/links.proto\x12\nkvferry.v1\x1a\x19kvferry/proto/types.proto\"\xa9\x01\n\x12ReportLinksRequest\x12\r\n\x05\x61\x66ter\x18\x01 \x01(\x04\x12&\n\x06orders\x18\x02 \x03(\x0b\x32\x16.kvferry.v1.ProbeOrder\x12.\n\ravoided_rails\x18\x03 \x03(\x0b\x32\x17.kvferry.v1.AvoidedRail\x12\x15\n\ravoid_seconds\x18\x04 \x01(\x01\x12\x15\n\rskips_traffic\x18\x05 \x01(\x08\")\n\x0b\x41voidedRail\x12\x0c\n\x04rail\x18\x01 \x01(\t\x12\x0c\n\x04peer\x18\x02 \x01(\t\"j\n\nProbeOrder\x12\x0c\n\x04peer\x18\x01 \x01(\t\x12\x0f\n\x07\x63ontrol\x18\x02 \x01(\t\x12\x18\n\x10interval_seconds\x18\x03 \x01(\x01\x12\x15\n\rlease_seconds\x18\x04 \x01(\x01\x12\x0c\n\x04rail\x18\x05 \x01(\t\"\xba\x01\n\x13ReportLinksResponse\x12\x0e\n\x06\x63ursor\x18\x01 \x01(\x04\x12\'\n\x06probes\x18\x02 \x03(\x0b\x32\x17.kvferry.v1.ProbeResult\x12+\n\ttransfers\x18\x03 \x03(\x0b\x32\x18.kvferry.v1.SentTransfer\x12\x13\n\x0bnum_pending\x18\x04 \x01(\r\x12(\n\x07traffic\x18\x05 \x03(\x0b\x32\x17.kvferry.v1.RailTraffic\"w\n\x0bRailTraffic\x12\x0c\n\x04peer\x18\x01 \x01(\t\x12\x0c\n\x04rail\x18\x02 \x01(\t\x12\x11\n\tpeer_rail\x18\x03 \x01(\t\x12\x18\n\x10\x62ytes_per_second\x18\x04 \x01(\x01\x12\x1f\n\x17\x61\x63tive_bytes_per_second\x18\x05 \x01(\x01\"\x82\x01\n\x08PortLoad\x12\x1d\n\x15sent_bytes_per_second\x18\x01 \x01(\x01\x12!\n\x19received_bytes_per_second\x18\x02 \x01(\x01\x12\x15\n\rloss_fraction\x18\x03 \x01(\x01\x12\x1d\n\x15line_bytes_per_second\x18\x04 \x01(\x01\"\xb3\x03\n\x0bProbeResult\x12\x0c\n\x04peer\x18\x01 \x01(\t\x12\x0c\n\x04path\x18\x02 \x01(\t\x12\x0c\n\x04rail\x18\x03 \x01(\t\x12\x11\n\tpeer_rail\x18\x04 \x01(\t\x12\x18\n\x10\x62ytes_per_second\x18\x05 \x01(\x01\x12\x17\n\x0flatency_seconds\x18\x06 \x01(\x01\x12\x1e\n\x16\x63ross_bytes_per_second\x18\x07 \x01(\x01\x12\x37\n\x08\x63ounters\x18\x08 \x03(\x0b\x32%.kvferry.v1.ProbeResult.CountersEntry\x12\r\n\x05\x65rror\x18\t \x01(\t\x12\x13\n\x0b\x61ge_seconds\x18\n \x01(\x01\x12\x13\n\x0bunreachable\x18\x0b \x01(\x08\x12\x19\n\x11\x63pu_wait_fraction\x18\x0c \x01(\x01\x12)\n\x0bsender_load\x18\r \x01(\x0b\x32\x14.kvferry.v1.PortLoad\x12+\n\rreceiver_load\x18\x0e \x01(\x0b\x32\x14.kvferry.v1.PortLoad\x1a/\n\rCountersEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\"o\n\x0cSentTransfer\x12\x0c\n\x04peer\x18\x01 \x01(\t\x12\x0c\n\x04path\x18\x02 \x01(\t\x12\r\n\x05\x62ytes\x18\x03 \x01(\x04\x12\x0f\n\x07seconds\x18\x04 \x01(\x01\x12\x0e\n\x06\x66\x61iled\x18\x05 \x01(\x08\x12\x13\n\x0b\x61ge_seconds\x18\x06 \x01(\x01\"\x12\n\x10OpenProbeRequest\"\x99\x01\n\x11OpenProbeResponse\x12\'\n\x06target\x18\x01 \x01(\x0b\x32\x17.kvferry.v1.NodeAddress\x12*\n\x08\x65ndpoint\x18\x02 \x01(\x0b\x32\x18.kvferry.v1.DataEndpoint\x12\x0e\n\x06window\x18\x03 \x01(\x04\x12\x10\n\x08has_rdma\x18\x04 \x01(\x08\x12\r\n\x05ports\x18\x05 \x03(\t\"N\n\x11\x43loseProbeRequest\x12\x0e\n\x06window\x18\x01 \x01(\x04\x12\x0c\n\x04path\x18\x02 \x01(\t\x12\x0c\n\x04rail\x18\x03 \x01(\t\x12\r\n\x05\x62ytes\x18\x04 \x01(\x04\"\xe4\x01\n\x12\x43loseProbeResponse\x12\x1e\n\x16\x63ross_bytes_per_second\x18\x01 \x01(\x01\x12>\n\x08\x63ounters\x18\x02 \x03(\x0b\x32,.kvferry.v1.CloseProbeResponse.CountersEntry\x12\x19\n\x11\x63pu_wait_fraction\x18\x03 \x01(\x01\x12\"\n\x04load\x18\x04 \x01(\x0b\x32\x14.kvferry.v1.PortLoad\x1a/\n\rCountersEntry\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\r\n\x05value\x18\x02 \x01(\x04:\x02\x38\x01\x32\xf4\x01\n\x0bLinkService\x12N\n\x0bReportLinks\x12\x1e.kvferry.v1.ReportLinksRequest\x1a\x1f.kvferry.v1.ReportLinksResponse\x12H\n\tOpenProbe\x12\x1c.kvferry.v1.OpenProbeRequest\x1a\x1d.kvferry.v1.OpenProbeResponse\x12K\n\nCloseProbe\x12\x1d.kvferry.v1.CloseProbeRequest\x1a\x1e.kvferry.v1.CloseProbeResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -37,29 +37,33 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_CLOSEPROBERESPONSE_COUNTERSENTRY']._loaded_options = None
   _globals['_CLOSEPROBERESPONSE_COUNTERSENTRY']._serialized_options = b'8\001'
   _globals['_REPORTLINKSREQUEST']._serialized_start=69
-  _globals['_REPORTLINKSREQUEST']._serialized_end=215
-  _globals['_AVOIDEDRAIL']._serialized_start=217
-  _globals['_AVOIDEDRAIL']._serialized_end=258
-  _globals['_PROBEORDER']._serialized_start=260
-  _globals['_PROBEORDER']._serialized_end=366
-  _globals['_REPORTLINKSRESPONSE']._serialized_start=369
-  _globals['_REPORTLINKSRESPONSE']._serialized_end=513
-  _globals['_PROBERESULT']._serialized_start=516
-  _globals['_PROBERESULT']._serialized_end=863
-  _globals['_PROBERESULT_COUNTERSENTRY']._serialized_start=816
-  _globals['_PROBERESULT_COUNTERSENTRY']._serialized_end=863
-  _globals['_SENTTRANSFER']._serialized_start=865
-  _globals['_SENTTRANSFER']._serialized_end=976
-  _globals['_OPENPROBEREQUEST']._serialized_start=978
-  _globals['_OPENPROBEREQUEST']._serialized_end=996
-  _globals['_OPENPROBERESPONSE']._serialized_start=999
-  _globals['_OPENPROBERESPONSE']._serialized_end=1137
-  _globals['_CLOSEPROBEREQUEST']._serialized_start=1139
-  _globals['_CLOSEPROBEREQUEST']._serialized_end=1217
-  _globals['_CLOSEPROBERESPONSE']._serialized_start=1220
-  _globals['_CLOSEPROBERESPONSE']._serialized_end=1385
-  _globals['_CLOSEPROBERESPONSE_COUNTERSENTRY']._serialized_start=816
-  _globals['_CLOSEPROBERESPONSE_COUNTERSENTRY']._serialized_end=863
-  _globals['_LINKSERVICE']._serialized_start=1388
-  _globals['_LINKSERVICE']._serialized_end=1632
+  _globals['_REPORTLINKSREQUEST']._serialized_end=238
+  _globals['_AVOIDEDRAIL']._serialized_start=240
+  _globals['_AVOIDEDRAIL']._serialized_end=281
+  _globals['_PROBEORDER']._serialized_start=283
+  _globals['_PROBEORDER']._serialized_end=389
+  _globals['_REPORTLINKSRESPONSE']._serialized_start=392
+  _globals['_REPORTLINKSRESPONSE']._serialized_end=578
+  _globals['_RAILTRAFFIC']._serialized_start=580
+  _globals['_RAILTRAFFIC']._serialized_end=699
+  _globals['_PORTLOAD']._serialized_start=702
+  _globals['_PORTLOAD']._serialized_end=832
+  _globals['_PROBERESULT']._serialized_start=835
+  _globals['_PROBERESULT']._serialized_end=1270
+  _globals['_PROBERESULT_COUNTERSENTRY']._serialized_start=1223
+  _globals['_PROBERESULT_COUNTERSENTRY']._serialized_end=1270
+  _globals['_SENTTRANSFER']._serialized_start=1272
+  _globals['_SENTTRANSFER']._serialized_end=1383
+  _globals['_OPENPROBEREQUEST']._serialized_start=1385
+  _globals['_OPENPROBEREQUEST']._serialized_end=1403
+  _globals['_OPENPROBERESPONSE']._serialized_start=1406
+  _globals['_OPENPROBERESPONSE']._serialized_end=1559
+  _globals['_CLOSEPROBEREQUEST']._serialized_start=1561
+  _globals['_CLOSEPROBEREQUEST']._serialized_end=1639
+  _globals['_CLOSEPROBERESPONSE']._serialized_start=1642
+  _globals['_CLOSEPROBERESPONSE']._serialized_end=1870
+  _globals['_CLOSEPROBERESPONSE_COUNTERSENTRY']._serialized_start=1223
+  _globals['_CLOSEPROBERESPONSE_COUNTERSENTRY']._serialized_end=1270
+  _globals['_LINKSERVICE']._serialized_start=1873
+  _globals['_LINKSERVICE']._serialized_end=2117
 # @@protoc_insertion_point(module_scope)

@@ -27,9 +27,12 @@ class ReportLinksRequest(_message.Message):
     ORDERS_FIELD_NUMBER: _builtins.int
     AVOIDED_RAILS_FIELD_NUMBER: _builtins.int
     AVOID_SECONDS_FIELD_NUMBER: _builtins.int
+    SKIPS_TRAFFIC_FIELD_NUMBER: _builtins.int
     after: _builtins.int
     """The cursor of the previous response from this incarnation."""
     avoid_seconds: _builtins.float
+    skips_traffic: _builtins.bool
+    """Leave `traffic` out of the response."""
     @_builtins.property
     def orders(self) -> _containers.RepeatedCompositeFieldContainer[Global___ProbeOrder]:
         """At most 64."""
@@ -45,10 +48,11 @@ class ReportLinksRequest(_message.Message):
         orders: _abc.Iterable[Global___ProbeOrder] | None = ...,
         avoided_rails: _abc.Iterable[Global___AvoidedRail] | None = ...,
         avoid_seconds: _builtins.float = ...,
+        skips_traffic: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "avoid_seconds", b"avoid_seconds", "avoided_rails", b"avoided_rails", "orders", b"orders"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after", b"after", "avoid_seconds", b"avoid_seconds", "avoided_rails", b"avoided_rails", "orders", b"orders", "skips_traffic", b"skips_traffic"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -120,6 +124,7 @@ class ReportLinksResponse(_message.Message):
     PROBES_FIELD_NUMBER: _builtins.int
     TRANSFERS_FIELD_NUMBER: _builtins.int
     NUM_PENDING_FIELD_NUMBER: _builtins.int
+    TRAFFIC_FIELD_NUMBER: _builtins.int
     cursor: _builtins.int
     num_pending: _builtins.int
     """Orders without an interval that are not done yet."""
@@ -129,6 +134,10 @@ class ReportLinksResponse(_message.Message):
 
     @_builtins.property
     def transfers(self) -> _containers.RepeatedCompositeFieldContainer[Global___SentTransfer]: ...
+    @_builtins.property
+    def traffic(self) -> _containers.RepeatedCompositeFieldContainer[Global___RailTraffic]:
+        """The busiest RDMA rails of the last two seconds."""
+
     def __init__(
         self,
         *,
@@ -136,14 +145,81 @@ class ReportLinksResponse(_message.Message):
         probes: _abc.Iterable[Global___ProbeResult] | None = ...,
         transfers: _abc.Iterable[Global___SentTransfer] | None = ...,
         num_pending: _builtins.int = ...,
+        traffic: _abc.Iterable[Global___RailTraffic] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["cursor", b"cursor", "num_pending", b"num_pending", "probes", b"probes", "transfers", b"transfers"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cursor", b"cursor", "num_pending", b"num_pending", "probes", b"probes", "traffic", b"traffic", "transfers", b"transfers"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___ReportLinksResponse: _TypeAlias = ReportLinksResponse  # noqa: Y015
+
+@_typing.final
+class RailTraffic(_message.Message):
+    """The KV that one RDMA port has sent to one port of a peer sidecar."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    PEER_FIELD_NUMBER: _builtins.int
+    RAIL_FIELD_NUMBER: _builtins.int
+    PEER_RAIL_FIELD_NUMBER: _builtins.int
+    BYTES_PER_SECOND_FIELD_NUMBER: _builtins.int
+    ACTIVE_BYTES_PER_SECOND_FIELD_NUMBER: _builtins.int
+    peer: _builtins.str
+    rail: _builtins.str
+    peer_rail: _builtins.str
+    bytes_per_second: _builtins.float
+    active_bytes_per_second: _builtins.float
+    """The rate of one queue pair while it had data in flight."""
+    def __init__(
+        self,
+        *,
+        peer: _builtins.str = ...,
+        rail: _builtins.str = ...,
+        peer_rail: _builtins.str = ...,
+        bytes_per_second: _builtins.float = ...,
+        active_bytes_per_second: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["active_bytes_per_second", b"active_bytes_per_second", "bytes_per_second", b"bytes_per_second", "peer", b"peer", "peer_rail", b"peer_rail", "rail", b"rail"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___RailTraffic: _TypeAlias = RailTraffic  # noqa: Y015
+
+@_typing.final
+class PortLoad(_message.Message):
+    """What an RDMA port carried during a probe, apart from that probe."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SENT_BYTES_PER_SECOND_FIELD_NUMBER: _builtins.int
+    RECEIVED_BYTES_PER_SECOND_FIELD_NUMBER: _builtins.int
+    LOSS_FRACTION_FIELD_NUMBER: _builtins.int
+    LINE_BYTES_PER_SECOND_FIELD_NUMBER: _builtins.int
+    sent_bytes_per_second: _builtins.float
+    received_bytes_per_second: _builtins.float
+    loss_fraction: _builtins.float
+    """Sequence errors per packet in the probe's direction, including its own."""
+    line_bytes_per_second: _builtins.float
+    """The port's nominal rate."""
+    def __init__(
+        self,
+        *,
+        sent_bytes_per_second: _builtins.float = ...,
+        received_bytes_per_second: _builtins.float = ...,
+        loss_fraction: _builtins.float = ...,
+        line_bytes_per_second: _builtins.float = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["line_bytes_per_second", b"line_bytes_per_second", "loss_fraction", b"loss_fraction", "received_bytes_per_second", b"received_bytes_per_second", "sent_bytes_per_second", b"sent_bytes_per_second"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PortLoad: _TypeAlias = PortLoad  # noqa: Y015
 
 @_typing.final
 class ProbeResult(_message.Message):
@@ -181,6 +257,8 @@ class ProbeResult(_message.Message):
     AGE_SECONDS_FIELD_NUMBER: _builtins.int
     UNREACHABLE_FIELD_NUMBER: _builtins.int
     CPU_WAIT_FRACTION_FIELD_NUMBER: _builtins.int
+    SENDER_LOAD_FIELD_NUMBER: _builtins.int
+    RECEIVER_LOAD_FIELD_NUMBER: _builtins.int
     peer: _builtins.str
     path: _builtins.str
     """"rdma", "tcp" or "shm". Empty if the probe could not start."""
@@ -196,11 +274,15 @@ class ProbeResult(_message.Message):
     unreachable: _builtins.bool
     """The probe could not start because the peer's control port did not respond."""
     cpu_wait_fraction: _builtins.float
-    """The fraction of the probe for which its thread was waiting for a CPU."""
+    """The fraction of the probe for which the more starved of its two hosts lacked a CPU."""
     @_builtins.property
     def counters(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """Recent increases of both ports' error and congestion counters."""
 
+    @_builtins.property
+    def sender_load(self) -> Global___PortLoad: ...
+    @_builtins.property
+    def receiver_load(self) -> Global___PortLoad: ...
     def __init__(
         self,
         *,
@@ -216,10 +298,12 @@ class ProbeResult(_message.Message):
         age_seconds: _builtins.float = ...,
         unreachable: _builtins.bool = ...,
         cpu_wait_fraction: _builtins.float = ...,
+        sender_load: Global___PortLoad | None = ...,
+        receiver_load: Global___PortLoad | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["receiver_load", b"receiver_load", "sender_load", b"sender_load"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_seconds", b"age_seconds", "bytes_per_second", b"bytes_per_second", "counters", b"counters", "cpu_wait_fraction", b"cpu_wait_fraction", "cross_bytes_per_second", b"cross_bytes_per_second", "error", b"error", "latency_seconds", b"latency_seconds", "path", b"path", "peer", b"peer", "peer_rail", b"peer_rail", "rail", b"rail", "unreachable", b"unreachable"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["age_seconds", b"age_seconds", "bytes_per_second", b"bytes_per_second", "counters", b"counters", "cpu_wait_fraction", b"cpu_wait_fraction", "cross_bytes_per_second", b"cross_bytes_per_second", "error", b"error", "latency_seconds", b"latency_seconds", "path", b"path", "peer", b"peer", "peer_rail", b"peer_rail", "rail", b"rail", "receiver_load", b"receiver_load", "sender_load", b"sender_load", "unreachable", b"unreachable"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -242,6 +326,7 @@ class SentTransfer(_message.Message):
     seconds: _builtins.float
     """Time with data in flight."""
     failed: _builtins.bool
+    """It failed, or one of its rails failed or nearly stopped."""
     age_seconds: _builtins.float
     def __init__(
         self,
@@ -284,12 +369,17 @@ class OpenProbeResponse(_message.Message):
     ENDPOINT_FIELD_NUMBER: _builtins.int
     WINDOW_FIELD_NUMBER: _builtins.int
     HAS_RDMA_FIELD_NUMBER: _builtins.int
+    PORTS_FIELD_NUMBER: _builtins.int
     window: _builtins.int
     has_rdma: _builtins.bool
     @_builtins.property
     def target(self) -> _types_pb2.NodeAddress: ...
     @_builtins.property
     def endpoint(self) -> _types_pb2.DataEndpoint: ...
+    @_builtins.property
+    def ports(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """The RDMA ports that are up."""
+
     def __init__(
         self,
         *,
@@ -297,10 +387,11 @@ class OpenProbeResponse(_message.Message):
         endpoint: _types_pb2.DataEndpoint | None = ...,
         window: _builtins.int = ...,
         has_rdma: _builtins.bool = ...,
+        ports: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["endpoint", b"endpoint", "target", b"target"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["endpoint", b"endpoint", "has_rdma", b"has_rdma", "target", b"target", "window", b"window"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["endpoint", b"endpoint", "has_rdma", b"has_rdma", "ports", b"ports", "target", b"target", "window", b"window"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -361,18 +452,25 @@ class CloseProbeResponse(_message.Message):
 
     CROSS_BYTES_PER_SECOND_FIELD_NUMBER: _builtins.int
     COUNTERS_FIELD_NUMBER: _builtins.int
+    CPU_WAIT_FRACTION_FIELD_NUMBER: _builtins.int
+    LOAD_FIELD_NUMBER: _builtins.int
     cross_bytes_per_second: _builtins.float
+    cpu_wait_fraction: _builtins.float
     @_builtins.property
     def counters(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]: ...
+    @_builtins.property
+    def load(self) -> Global___PortLoad: ...
     def __init__(
         self,
         *,
         cross_bytes_per_second: _builtins.float = ...,
         counters: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        cpu_wait_fraction: _builtins.float = ...,
+        load: Global___PortLoad | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["load", b"load"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["counters", b"counters", "cross_bytes_per_second", b"cross_bytes_per_second"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["counters", b"counters", "cpu_wait_fraction", b"cpu_wait_fraction", "cross_bytes_per_second", b"cross_bytes_per_second", "load", b"load"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

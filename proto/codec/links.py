@@ -12,9 +12,11 @@ from kvferry.common.protocol.links import (
     CloseProbe,
     LinkReport,
     PortActivity,
+    PortLoad,
     Probe,
     ProbeGrant,
     ProbeOrder,
+    RailTraffic,
     ReportLinks,
     SentTransfer,
 )
@@ -45,13 +47,15 @@ def _limit(values: Any, max_length: int, name: str) -> Any:
 
 
 def _read_fields(message: Any) -> dict[str, Any]:
-    """Return the fields of a message that has no nested messages. Raises ValueError if one is out of bounds."""
+    """Return the fields of a message that has no repeated ones. Raises ValueError if one is out of bounds."""
     fields = {name: getattr(message, name) for name in message.DESCRIPTOR.fields_by_name}
     for name, value in fields.items():
         if isinstance(value, float):
             _read_number(value, name)
         elif isinstance(value, str):
             _limit(value, _MAX_CHARS, name)
+        elif isinstance(value, pb.PortLoad):
+            fields[name] = PortLoad(**_read_fields(value)) if message.HasField(name) else None
         elif name == "counters":
             fields[name] = {_limit(key, _MAX_CHARS, name): value[key] for key in _limit(value, _MAX_COUNTERS, name)}
     return fields
@@ -63,6 +67,7 @@ def _read_poll(message: pb.ReportLinksRequest) -> ReportLinks:
         tuple(ProbeOrder(**_read_fields(each)) for each in _limit(message.orders, MAX_ORDERS, "orders")),
         tuple(AvoidedRail(**_read_fields(each)) for each in _limit(message.avoided_rails, MAX_ORDERS, "avoided_rails")),
         _read_number(message.avoid_seconds, "avoid_seconds"),
+        message.skips_traffic,
     )
 
 
@@ -72,12 +77,14 @@ def _read_report(message: pb.ReportLinksResponse) -> LinkReport:
         tuple(Probe(**_read_fields(each)) for each in _limit(message.probes, _MAX_OBSERVATIONS, "probes")),
         tuple(SentTransfer(**_read_fields(each)) for each in _limit(message.transfers, _MAX_OBSERVATIONS, "transfers")),
         message.num_pending,
+        tuple(RailTraffic(**_read_fields(each)) for each in _limit(message.traffic, _MAX_OBSERVATIONS, "traffic")),
     )
 
 
 def _read_grant(message: pb.OpenProbeResponse) -> ProbeGrant:
+    ports = tuple(_limit(each, _MAX_CHARS, "ports") for each in _limit(message.ports, _MAX_OBSERVATIONS, "ports"))
     return ProbeGrant(
-        shared.ADDRESS.read(message.target), shared.ENDPOINT.read(message.endpoint), message.window, message.has_rdma
+        shared.ADDRESS.read(message.target), shared.ENDPOINT.read(message.endpoint), message.window, message.has_rdma, ports
     )
 
 

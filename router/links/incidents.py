@@ -148,7 +148,7 @@ class Incidents:
         witnesses, waiting = dict.fromkeys(slow), set()
         for link in slow:
             for other in matrix.list_adjacent(link):
-                if other.is_witness(link.slow_since):
+                if other.is_witness(link.slow_since) and not _is_masked(other, link):
                     witnesses[other] = None
                 elif now - link.slow_since < _WITNESS_SECONDS * (1 + other.is_unsettled):
                     waiting.add(link)
@@ -205,6 +205,11 @@ class Incidents:
         incident.evidence = (extent, *map(_describe, examples), *(diagnosis.evidence if diagnosis else ()))
 
 
+def _is_masked(other: LinkSeries, slow: LinkSeries) -> bool:
+    """Return whether a healthy link gets so little from a busy port that it could have the slow link's fault too."""
+    return not other.is_unsettled and other.shared_rate is not None and other.shared_rate < 2 * slow.last.bytes_per_second
+
+
 def _blame(link: LinkSeries, scope: Scope) -> Culprit:
     sender = None if scope in (Scope.RECEIVER, Scope.FABRIC) else link.sender
     return Culprit(scope, link.sender.path, sender, None if scope in (Scope.SENDER, Scope.FABRIC) else link.receiver)
@@ -220,4 +225,6 @@ def _describe(link: LinkSeries) -> str:
         f"{format_rate(probe.bytes_per_second)} beside {format_rate(probe.cross_bytes_per_second)} of other traffic; "
         f"{'its baseline' if link.has_baseline else 'the fleet median'} is {format_rate(link.expected)}"
     )
+    if link.shared_rate is not None and link.is_still_slow:
+        result += f"; on the busy port, its transfers and probes reach at most {format_rate(link.shared_rate)}"
     return f"{_name(link.sender)} → {_name(link.receiver)}: {result}"

@@ -8,6 +8,7 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from statistics import median_high
 
 from kvferry.common.protocol.links import Probe
+from kvferry.router.links.busy_ports import RecentTraffic
 from kvferry.router.links.polish import MIN_PEERS, End
 from kvferry.router.links.series import LinkSeries
 
@@ -19,6 +20,9 @@ _MAX_PEERS = 32
 _MAX_SKIPPED_PEERS = 32
 # A restarted directory lists nothing at first, so the links of an unlisted sidecar are kept for a while.
 _UNLISTED_SECONDS = 60.0
+
+_Kind = tuple[str, float, int | None]
+"""What makes links comparable: the data path, the nominal rate, and the rail's position on its host or None for any."""
 
 
 def order_ring(names: Iterable[str]) -> list[str]:
@@ -39,6 +43,20 @@ def sample_peers(hosts: Mapping[str, str], num_peers: int) -> dict[str, list[str
     return peers
 
 
+def _get_line_rate(probe: Probe) -> float:
+    return min(load.line_bytes_per_second if load else 0.0 for load in (probe.sender_load, probe.receiver_load))
+
+
+def _corroborate(links: Collection[LinkSeries]) -> None:
+    """Declare a port's links degraded if all have just failed or been far too slow, and a repeat has confirmed that."""
+    pairs = {(link.sender.sidecar, link.receiver.sidecar) for link in links}
+    counts = [link.num_severe for link in links]
+    min_repeats = 2 if any(link.is_doubtful for link in links) else 1
+    if len(pairs) >= MIN_PEERS and all(counts) and sum(counts) >= len(links) + min_repeats:
+        for link in links:
+            link.is_degraded = True
+
+
 class LinkMatrix:
     """All probed links, indexed by both ends.
 
@@ -52,9 +70,11 @@ class LinkMatrix:
         self.unsettled: dict[LinkSeries, None] = {}
         self.to_repeat: dict[LinkSeries, None] = {}
         self.num_links: Counter[str] = Counter()
+        self.traffic = RecentTraffic()
         self._from: dict[str, dict[tuple[str, str, str], LinkSeries]] = {}
         self._to: dict[str, dict[LinkSeries, None]] = {}
-        self._fleet_rates: dict[str, float] = {}
+        self._line_rates: dict[LinkSeries, float] = {}
+        self._fleet_rates: dict[_Kind, float] = {}
 
     def __iter__(self) -> Iterator[LinkSeries]:
         return (link for links in self._from.values() for link in links.values())
@@ -84,7 +104,11 @@ class LinkMatrix:
     def add(self, sender: str, probe: Probe, now: float) -> None:
         """Record a probe. It is dropped if its link is new and the matrix is full."""
         key, receiver = (probe.peer, probe.path, probe.rail), End(probe.peer, probe.path, probe.peer_rail)
-        if (link := self._from.get(sender, {}).get(key)) is None:
+        link = self._from.get(sender, {}).get(key)
+        if link and link.receiver != receiver and 0 < _get_line_rate(probe) != self._line_rates.get(link):
+            self._remove(link)  # It now leads to a port of another speed.
+            link = None
+        if link is None:
             if len(self.list_from(sender)) >= _MAX_LINKS_PER_SENDER or self.num_links.total() >= _MAX_LINKS:
                 return
             link = self._from.setdefault(sender, {})[key] = LinkSeries(End(sender, probe.path, probe.rail), receiver, probe)
@@ -92,7 +116,14 @@ class LinkMatrix:
             self.num_links[probe.path] += 1
         elif probe.peer_rail:  # A probe that cannot connect does not learn the peer's port.
             link.receiver = receiver
-        link.add(probe, now - probe.age_seconds, self._fleet_rates.get(probe.path, 0.0))
+        if line_rate := _get_line_rate(probe):
+            self._line_rates[link] = line_rate
+        at = now - probe.age_seconds
+        fleet_rate = 0.0 if link.has_baseline else self._find_fleet_rate(link)
+        link.add(probe, at, fleet_rate, self.traffic.describe(link.sender, link.receiver, at) if probe.sender_load else None)
+        if link.num_severe:
+            _corroborate(self.list_row(link.sender))
+            _corroborate(self.list_column(link.receiver))
         for links, belongs in ((self.unsettled, link.is_unsettled), (self.to_repeat, link.needs_repeat)):
             if belongs:
                 links[link] = None
@@ -101,14 +132,39 @@ class LinkMatrix:
 
     def sweep(self, sidecars: Collection[str], max_age_seconds: float, now: float) -> None:
         """Forget links that are no longer probed, and update the fleet's median rates. This visits every link."""
-        rates = defaultdict(list)
         for link in list(self):
             is_listed = link.sender.sidecar in sidecars and link.receiver.sidecar in sidecars
             if now - link.probed_at > (max_age_seconds if is_listed else _UNLISTED_SECONDS):
                 self._remove(link)
-            elif rate := link.usual_rate:
-                rates[link.sender.path].append(rate)
-        self._fleet_rates = {path: median_high(each) for path, each in rates.items() if len(each) >= MIN_PEERS}
+        self._fleet_rates = self._compute_fleet_rates()
+
+    def _compute_fleet_rates(self) -> dict[_Kind, float]:
+        rates = defaultdict(list)
+        senders = defaultdict(set)
+        for sender, links in self._from.items():
+            ends = self._list_ends(sender)
+            for link in links.values():
+                if rate := link.usual_rate:
+                    for kind in self._list_kinds(link, ends):
+                        rates[kind].append(rate)
+                        senders[kind].add(sender)
+        # A rail that is slow on most hosts is built that way, but that takes several hosts to tell.
+        return {
+            kind: median_high(each)
+            for kind, each in rates.items()
+            if len(each if kind[-1] is None else senders[kind]) >= MIN_PEERS
+        }
+
+    def _find_fleet_rate(self, link: LinkSeries) -> float:
+        same_rail, any_rail = self._list_kinds(link, self._list_ends(link.sender.sidecar))
+        return self._fleet_rates.get(same_rail) or self._fleet_rates.get(any_rail, 0.0)
+
+    def _list_ends(self, sidecar: str) -> list[End]:
+        return sorted({link.sender for link in self.list_from(sidecar)})
+
+    def _list_kinds(self, link: LinkSeries, ends: list[End]) -> tuple[_Kind, _Kind]:
+        line_rate = self._line_rates.get(link, 0.0)
+        return (link.sender.path, line_rate, ends.index(link.sender)), (link.sender.path, line_rate, None)
 
     def _remove(self, link: LinkSeries) -> None:
         (sender, path, rail), receiver = link.sender, link.receiver.sidecar
@@ -117,6 +173,7 @@ class LinkMatrix:
             del self._from[sender]
         if not self._to[receiver]:
             del self._to[receiver]
+        self._line_rates.pop(link, None)
         self.unsettled.pop(link, None)
         self.to_repeat.pop(link, None)
         self.num_links[path] -= 1

@@ -49,12 +49,13 @@ class LinkMonitor:
                 try:
                     self.refresh_nodes()
                     await asyncio.sleep(0)  # In a large fleet, both steps take milliseconds.
-                    polls = self._tick()
+                    self._detect()
+                    polls = self.tracker.take_polls(self.clock.now())
                 except Exception:  # Monitoring must not end the router.
                     log.exception("internal error in link monitoring")
                     polls = []
                 if polls:
-                    _ = tasks.create_task(gather_paced(lambda each: self._poll(*each), polls))
+                    _ = tasks.create_task(self._poll_all(polls))
                 await asyncio.sleep(TICK_SECONDS)
 
     def refresh_nodes(self) -> None:
@@ -80,14 +81,21 @@ class LinkMonitor:
         errors |= dict.fromkeys(list_unfinished(), f"its probes did not finish in {_MEASURE_SECONDS:g} s")
         return errors | {name: each.error for name, each in sidecars.items() if each.error}
 
-    def _tick(self) -> list[tuple[PolledSidecar, ReportLinks]]:
+    def _detect(self) -> None:
         health = self.tracker.health
         incidents = self.tracker.update(self.clock.now())
         if self.tracker.health != health:
             self.on_health(self.tracker.health)
         for incident in incidents:
             self.on_incident(incident)
-        return self.tracker.take_polls(self.clock.now())
+
+    async def _poll_all(self, polls: list[tuple[PolledSidecar, ReportLinks]]) -> None:
+        await gather_paced(lambda each: self._poll(*each), polls)
+        try:
+            if self.tracker.matrix.unsettled:  # An incident need not wait for the next tick.
+                self._detect()
+        except Exception:
+            log.exception("internal error in link monitoring")
 
     async def _poll(self, sidecar: PolledSidecar, request: ReportLinks) -> None:
         result: LinkReport | KvferryError

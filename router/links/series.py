@@ -4,54 +4,38 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass, field
-from statistics import median, median_high, median_low
+from itertools import takewhile
+from operator import attrgetter
+from statistics import median, median_high
 from typing import NamedTuple
 
 from kvferry.common.protocol.links import Probe
+from kvferry.router.links.busy_ports import Transfers
+from kvferry.router.links.comparison import MAX_SLOW_RATIO, Comparison, Conditions, diagnose
 from kvferry.router.links.polish import End
-from kvferry.transfer.fabric.diagnosis import Cause, Diagnosis, Signal, classify
 
 __all__ = ["LinkSeries", "diagnose"]
 
 _MIN_BASELINE, _MAX_BASELINE = 3, 15
 # A probe is slow below half of the prediction. On a noisy link it must also be three standard deviations below it.
-_MAX_SLOW_RATIO, _MIN_SLOW_RATIO, _NUM_SIGMAS = 0.5, 0.25, 3
+_MIN_SLOW_RATIO = 0.25
+_NUM_SIGMAS = 3
 _SIGMAS_PER_MAD = 1.4826
 _HYSTERESIS = 1.2
 _WINDOW, _NUM_SLOW_TO_DEGRADE, _NUM_GOOD_TO_CLEAR = 5, 3, 2
 # Bursts of other traffic can mask a fault in several probes. A port that stays busy for longer is left to the routine probes.
 _MAX_REPEATS = 3
-# Nothing predicts a probe's share of a port once other traffic takes this much of it.
-_BUSY_FRACTION = 0.5
-# A probe that fails after waiting this much for a CPU says nothing about the link.
-_STARVED_FRACTION = 0.3
-# A flapping port runs at full speed between flaps, and TCP between timeouts, so these faults count as fixed ratios at best.
-_MIN_RATIO, _FLAPPING_RATIO, _LOSSY_RATIO = 0.01, 0.1, 0.2
-# Retransmissions are a fault above this fraction and this multiple of the link's usual one, unless other traffic fills queues.
-_LOSS_FRACTION, _LOSS_MULTIPLE, _MIN_RETRANSMITS, _QUIET_FRACTION = 0.03, 3, 5, 0.35
+_MIN_RATIO = 0.01
 # A link that has always been slower than the fleet is eventually taken to be built that way.
 _ACCEPT_SECONDS = 3600.0
-_SIGNALS = {signal.value: signal for signal in Signal}
-
-
-def diagnose(probe: Probe) -> Diagnosis:
-    """Classify a probe's counters, skipping those that only a newer sidecar knows."""
-    counts = {_SIGNALS[name]: count for name, count in probe.counters.items() if name in _SIGNALS}
-    if _compute_loss(probe) > _LOSS_FRACTION:  # A probe builds a queue of its own, which must not hide the loss.
-        counts.pop(Signal.QUEUED_PACKETS, None)
-    return classify(counts)
-
-
-def _compute_loss(probe: Probe) -> float:
-    """Return the retransmitted fraction of a TCP probe. RDMA's counters cover a whole port, not one link."""
-    num_lost, num_sent = (probe.counters.get(each.value, 0) for each in (Signal.RETRANSMITS, Signal.SENT_PACKETS))
-    return num_lost / num_sent if probe.path == "tcp" and num_sent >= num_lost >= _MIN_RETRANSMITS else 0.0
 
 
 class _Verdict(NamedTuple):
     at: float
     ratio: float
     is_slow: bool
+    is_severe: bool
+    is_doubtful: bool
 
 
 @dataclass(slots=True, eq=False)
@@ -63,6 +47,7 @@ class LinkSeries:
         slow_since: Time of the first probe of the current slow period.
         last_slow: The latest slow probe.
         is_busy: The latest probe was inconclusive because of other traffic or a lack of CPU.
+        shared_rate: What the link got from a busy port, if its latest verdict rests on that port's transfers.
     """
 
     sender: End
@@ -74,9 +59,10 @@ class LinkSeries:
     last_slow: Probe | None = None
     is_degraded: bool = False
     is_busy: bool = False
+    shared_rate: float | None = None
     _num_excused: int = 0
+    _usual: list[Conditions] = field(default_factory=list)
     _rates: list[float] = field(default_factory=list)
-    _losses: list[float] = field(default_factory=list)
     _verdicts: list[_Verdict] = field(default_factory=list)
 
     @property
@@ -104,7 +90,21 @@ class LinkSeries:
     @property
     def is_persistent(self) -> bool:
         """Whether its probes justify an incident without support from other links."""
-        return sum(each.is_slow for each in self._verdicts) > _NUM_SLOW_TO_DEGRADE
+        return self._num_slow > _NUM_SLOW_TO_DEGRADE
+
+    @property
+    def num_severe(self) -> int:
+        """The number of probes in a row, up to the latest, that failed or were far too slow."""
+        return len(list(takewhile(attrgetter("is_severe"), reversed(self._verdicts))))
+
+    @property
+    def is_doubtful(self) -> bool:
+        """Whether its hosts were overloaded during the latest conclusive probe."""
+        return bool(self._verdicts) and self._verdicts[-1].is_doubtful
+
+    @property
+    def _num_slow(self) -> int:
+        return sum(each.is_slow and not each.is_doubtful for each in self._verdicts)
 
     @property
     def ratio(self) -> float:
@@ -123,47 +123,47 @@ class LinkSeries:
             return self.is_still_slow or sum(each.is_slow for each in self._verdicts[-2:]) == 2
         return sum(each.at >= since for each in self._verdicts) >= _NUM_GOOD_TO_CLEAR
 
-    def add(self, probe: Probe, at: float, fleet_rate: float) -> None:
+    def add(self, probe: Probe, at: float, fleet_rate: float, transfers: Transfers | None = None) -> None:
         """Judge a probe. ``fleet_rate`` is the median of comparable links, or 0 if there are too few."""
         self.last, self.probed_at, rate = probe, at, probe.bytes_per_second
         if rate and not self.has_baseline and at - self.slow_since > _ACCEPT_SECONDS:
             self._rates.append(rate)
         self.expected = self.usual_rate if self.has_baseline else fleet_rate or self.usual_rate
-        ratio = 1.0 if probe.path == "shm" else self._compare(probe)  # Shared memory measures the CPU, not a network.
         threshold = self._compute_threshold()
+        outcome = Comparison(probe, transfers or Transfers(), self.expected, self._usual).judge(threshold)
+        ratio = outcome.ratio
         self.is_busy, is_slow = ratio is None, ratio is not None and ratio < threshold
         is_excused = not is_slow and probe.path != "shm" and rate < threshold * self.expected
-        self._num_excused = self._num_excused + 1 if is_excused else 0
+        # Repeats would only add to the load of an overloaded host.
+        self._num_excused = self._num_excused + 1 if is_excused and not outcome.is_doubtful else 0
+        if outcome.is_starved and not self.is_degraded:
+            self._retract_slow_verdict()
         if ratio is None:
             return
-        self._verdicts = [*self._verdicts[1 - _WINDOW :], _Verdict(at, max(ratio, _MIN_RATIO), is_slow)]
+        self.shared_rate = outcome.shared_rate
+        verdict = _Verdict(at, max(ratio, _MIN_RATIO), is_slow, outcome.is_severe, outcome.is_doubtful)
+        self._verdicts = [*self._verdicts[1 - _WINDOW :], verdict]
         if is_slow:
             self.last_slow, self.slow_since = probe, min(self.slow_since, at)
-            self.is_degraded |= sum(each.is_slow for each in self._verdicts) >= _NUM_SLOW_TO_DEGRADE
+            self.is_degraded |= self._num_slow >= _NUM_SLOW_TO_DEGRADE
         elif not any(each.is_slow for each in self._verdicts[-(_WINDOW if self.is_degraded else _NUM_GOOD_TO_CLEAR) :]):
             self.is_degraded, self.slow_since, self.last_slow = False, math.inf, None
             # The baseline describes an idle link. Other traffic can explain a lower rate, but is no evidence for a higher one.
             idle_rate = max(rate, min(rate + probe.cross_bytes_per_second, self.expected))
             self._rates = [*self._rates[1 - _MAX_BASELINE :], idle_rate]
-            self._losses = [*self._losses[1 - _WINDOW :], _compute_loss(probe)]
+            self._usual = [*self._usual[1 - _WINDOW :], Conditions.of(probe)]
 
-    def _compare(self, probe: Probe) -> float | None:
-        """Return the probe's rate relative to the bandwidth that other traffic left, or None if that is inconclusive."""
-        if probe.counters and diagnose(probe).cause is Cause.FLAPPING:
-            return _FLAPPING_RATIO
-        if not self.expected:
-            return 0.0
-        share, cross = probe.bytes_per_second / self.expected, probe.cross_bytes_per_second / self.expected
-        if self._losses and _compute_loss(probe) > max(_LOSS_FRACTION, _LOSS_MULTIPLE * median_low(self._losses)):
-            return min(share, _LOSSY_RATIO) if cross < _QUIET_FRACTION else None
-        if cross >= _BUSY_FRACTION:
-            return 1.0 if share >= _MAX_SLOW_RATIO else None
-        ratio, waited = share / (1 - cross), probe.cpu_wait_fraction
-        is_starved = waited > _STARVED_FRACTION if probe.error else _MAX_SLOW_RATIO * (1 - waited) <= ratio < _MAX_SLOW_RATIO
-        return None if is_starved else ratio
+    def _retract_slow_verdict(self) -> None:
+        """Cancel one slow probe for a starved one. Otherwise the few whose starvation was underestimated would add up."""
+        slow = [each for each in self._verdicts if each.is_slow]
+        if slow:
+            self._verdicts.remove(slow[0])
+        if len(slow) <= 1:
+            self.slow_since = math.inf
+            self.last_slow = None
 
     def _compute_threshold(self) -> float:
         logs = [math.log(rate / self.expected) for rate in self._rates if rate] if self.has_baseline and self.expected else []
         sigma = _SIGMAS_PER_MAD * median(map(abs, logs)) if logs else 0.0
-        threshold = min(max(math.exp(-_NUM_SIGMAS * sigma), _MIN_SLOW_RATIO), _MAX_SLOW_RATIO)
+        threshold = min(max(math.exp(-_NUM_SIGMAS * sigma), _MIN_SLOW_RATIO), MAX_SLOW_RATIO)
         return threshold * _HYSTERESIS if self.is_degraded else threshold

@@ -5,7 +5,7 @@ from __future__ import annotations
 import heapq
 import math
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import islice
 from operator import attrgetter
@@ -13,6 +13,7 @@ from operator import attrgetter
 from kvferry.common.protocol.links import MAX_ORDERS, AvoidedRail, LinkReport, Probe, ProbeOrder, ReportLinks
 from kvferry.errors import KvferryError, ProtocolError
 from kvferry.node import NodeInfo
+from kvferry.router.links.busy_ports import FRESH_SECONDS
 from kvferry.router.links.health import LinkHealth
 from kvferry.router.links.incidents import Incident, Incidents
 from kvferry.router.links.matrix import LinkMatrix, sample_peers
@@ -30,11 +31,15 @@ _MIN_ROUTINE_POLLS = 16
 _ROUTINE_TICKS = 10
 # The probe interval grows with the fleet, so that the rate of results at a router does not.
 _INTERVAL_SECONDS_PER_SIDECAR = 0.1
-_SUSPECT_INTERVAL, _WITNESS_INTERVAL, _CHRONIC_INTERVAL = 1.5, 3.0, 10.0
+_SUSPECT_INTERVAL = 1.5
+_CHRONIC_INTERVAL = 10.0
 _CHRONIC_SECONDS = 60.0
 _MAX_FOLLOWED_LINKS = 256
 # Slow transfers cause at most one probe per sender in this time.
 _TRIGGER_SECONDS = 5.0
+_STALL_SECONDS = 1.0
+# The longest that a prober waits for its peer.
+_CONTROL_SECONDS = 3.0
 _MIN_LEASE_SECONDS = 10.0
 _UNSUPPORTED_SECONDS = 3600.0
 _MIN_RETENTION_SECONDS = 300.0
@@ -46,6 +51,8 @@ class PolledSidecar:
 
     Attributes:
         requested: Peers to probe once, which the next poll orders.
+        stalled_at: When it last responded late to a poll.
+        watched: Peers that it probes by itself if their RDMA transfers are slow.
         error: Why the last poll failed.
         peer_error: Why a probe last failed to start.
     """
@@ -63,6 +70,8 @@ class PolledSidecar:
     error: str = ""
     peer_error: str = ""
     peer_failed_at: float = -math.inf
+    stalled_at: float = -math.inf
+    watched: set[str] = field(default_factory=set)
 
 
 class LinkTracker:
@@ -109,8 +118,10 @@ class LinkTracker:
         """Run detection and steering. Return the incidents that opened or closed."""
         if now - self._swept_at >= self._poll_seconds:
             self._sweep(now)
+        self.matrix.traffic.expire(now)
         for sender, receiver in self._traffic.take_slow(now):
-            self._trigger(sender, receiver, now)
+            if sender in self.sidecars and receiver not in self.sidecars[sender].watched:
+                self._trigger(sender, receiver, now)
         changed = self.incidents.update(now) if self._interval else []  # Without probes, nothing would be readmitted.
         if self.steers:
             self.health = compute_health(self.matrix, self.incidents.list_open())
@@ -137,6 +148,10 @@ class LinkTracker:
             sidecar.error = str(result) if sidecar.is_supported else "its kvferry version does not support link probes"
             return
         sidecar.cursor, sidecar.num_pending, sidecar.responded_at, sidecar.error = result.cursor, result.num_pending, now, ""
+        if now - sidecar.polled_at > _STALL_SECONDS:
+            sidecar.stalled_at = now
+        self.matrix.traffic.add(sidecar.name, result.traffic, now)
+        sidecar.watched = {route.peer for route in result.traffic}.intersection(self._peers.get(sidecar.name, ()))
         for probe in result.probes:
             if probe.peer in self.sidecars and probe.path:
                 self.matrix.add(sidecar.name, probe, now)
@@ -157,6 +172,8 @@ class LinkTracker:
         The first failure always counts, because that gets the peer polled on every tick.
         """
         peer = self.sidecars[probe.peer]
+        if peer.stalled_at >= now - probe.age_seconds - _CONTROL_SECONDS:  # A starved peer keeps the router waiting too.
+            return
         is_alive = peer.responded_at >= now - probe.age_seconds - TICK_SECONDS
         for link in self.matrix.list_from(sender):
             if link.receiver.sidecar == peer.name and not peer.error and (is_alive or not link.is_unsettled):
@@ -193,15 +210,17 @@ class LinkTracker:
             plans.setdefault(link.receiver.sidecar, set())
             if not is_chronic and not self.incidents.is_reported(link):
                 for other in self.matrix.list_adjacent(link):
-                    if not other.is_witness(link.slow_since):
-                        plans[other.sender.sidecar].add((_WITNESS_INTERVAL, other.receiver.sidecar, other.sender.rail))
+                    # Second probes of healthy links matter only once there is something to attribute.
+                    is_unknown = other.probed_at < link.slow_since or (other.is_busy and link.num_severe > 1)
+                    if is_unknown or (link.is_degraded and not other.is_witness(link.slow_since)):
+                        plans[other.sender.sidecar].add((_SUSPECT_INTERVAL, other.receiver.sidecar, other.sender.rail))
         # Repeats take only the polls that slow links leave, and end when the routine probe is due.
         repeats = (link for link in self.matrix.to_repeat if not link.is_unsettled and now - link.probed_at < self._interval)
         for link in islice(repeats, max(0, _MAX_URGENT_POLLS - len(plans))):
             plans[link.sender.sidecar].add((_SUSPECT_INTERVAL, link.receiver.sidecar, link.sender.rail))
         return plans
 
-    def _start_poll(self, sidecar: PolledSidecar, follow_ups: Iterable[tuple[float, str, str]], now: float) -> ReportLinks:
+    def _start_poll(self, sidecar: PolledSidecar, follow_ups: Collection[tuple[float, str, str]], now: float) -> ReportLinks:
         lease = max(_MIN_LEASE_SECONDS, 3 * self._poll_seconds)
         wanted = [
             *((peer, self.interval_seconds, lease, "") for peer in self._peers.get(sidecar.name, ())),
@@ -213,6 +232,9 @@ class LinkTracker:
             for peer, interval, seconds, rail in wanted
             if peer in self.sidecars
         )
+        # In a large fleet, a routine poll's probes are too old to compare with the present traffic.
+        skips_traffic = not follow_ups and now - sidecar.polled_at > FRESH_SECONDS
         sidecar.num_pending += len(sidecar.requested)
         sidecar.is_polling, sidecar.polled_at, sidecar.requested = True, now, set()
-        return ReportLinks(sidecar.cursor, tuple(islice(orders, MAX_ORDERS)), self.avoided_rails.get(sidecar.name, ()), lease)
+        avoided = self.avoided_rails.get(sidecar.name, ())
+        return ReportLinks(sidecar.cursor, tuple(islice(orders, MAX_ORDERS)), avoided, lease, skips_traffic)

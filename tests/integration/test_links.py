@@ -31,7 +31,7 @@ RAILS = ["127.0.0.2", "127.0.0.3"]
 
 @pytest.fixture(autouse=True)
 def _patient_probes(monkeypatch):
-    for name in ("measure._CONNECT_SECONDS", "measure._WRITE_SECONDS", "prober._RPC_SECONDS", "prober._GRANT_SECONDS"):
+    for name in ("measurement._CONNECT_SECONDS", "measurement._WRITE_SECONDS", "prober._RPC_SECONDS", "prober._GRANT_SECONDS"):
         monkeypatch.setattr(f"kvferry.kvstore.daemon.links.{name}", 20)
     monkeypatch.setattr("kvferry.router.links.monitor.TICK_SECONDS", 0.1)
 
@@ -140,6 +140,7 @@ async def test_vllm_requests_avoid_a_degraded_sender_but_are_served_if_all_links
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 async def test_a_released_sidecar_is_named_and_the_others_are_probed(tmp_path, capsys):
     async with admin_api(tmp_path) as admin:
         daemon = Daemon("old", tmp_path, admin.sidecars.target, within=released.check_out(tmp_path / "released"))

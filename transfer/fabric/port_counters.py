@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from pathlib import Path
 
 from kvferry.transfer.fabric import netlink
@@ -57,7 +57,8 @@ _NAMES = {
 class PortCounters:
     """The counters of the port whose ``folder`` is, for example, /sys/class/infiniband/mlx5_0/ports/1."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, signals: Collection[Signal] = tuple(Signal)) -> None:
+        self._wanted = signals
         self._folder = folder
         self._signals: dict[str, Signal] = {}
         self._last: dict[str, int] = {}
@@ -65,7 +66,7 @@ class PortCounters:
     def read_deltas(self) -> Counter[Signal]:
         """Return the increases since the previous call, or zeros on the first. Unsupported counters are absent."""
         read = open_counters(self._folder)
-        self._signals = self._signals or _find_counters(read)
+        self._signals = self._signals or _find_counters(read, self._wanted)
         deltas: Counter[Signal] = Counter()
         for name, signal in self._signals.items():
             if (value := read(name)) is not None:
@@ -88,13 +89,13 @@ def shows_counters(folder: Path) -> bool:
     return any((folder / group).is_dir() for group in _GROUPS)
 
 
-def _find_counters(read: Reader) -> dict[str, Signal]:
+def _find_counters(read: Reader, wanted: Collection[Signal]) -> dict[str, Signal]:
     def find(name: str) -> str | None:
         return next((each for group in _GROUPS if read(each := f"{group}/{name}") is not None), None)
 
     signals: dict[str, Signal] = {}
     for signal, alternatives in _NAMES.items():
-        for names in alternatives:
+        for names in alternatives if signal in wanted else ():
             if found := [each for name in names.split("+") if (each := find(name))]:
                 signals |= dict.fromkeys(found, signal)
                 break

@@ -61,6 +61,22 @@ class ReportLinks:
     orders: tuple[ProbeOrder, ...] = ()
     avoided_rails: tuple[AvoidedRail, ...] = ()
     avoid_seconds: float = 0.0
+    skips_traffic: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class PortLoad:
+    """What an RDMA port carried during a probe, apart from that probe.
+
+    Attributes:
+        loss_fraction: Sequence errors per packet in the probe's direction, including its own.
+        line_bytes_per_second: The port's nominal rate.
+    """
+
+    sent_bytes_per_second: float = 0.0
+    received_bytes_per_second: float = 0.0
+    loss_fraction: float = 0.0
+    line_bytes_per_second: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,8 +88,9 @@ class Probe:
         unreachable: It could not start because the peer's control port did not respond.
         latency_seconds: Round-trip time of a small write.
         cross_bytes_per_second: Other traffic during the probe, in the busiest direction of the two ports.
-        cpu_wait_fraction: The fraction of the probe for which its thread was waiting for a CPU.
+        cpu_wait_fraction: The fraction of the probe for which the more starved of its two hosts lacked a CPU.
         counters: Recent increases of both ports' error and congestion counters.
+        sender_load: None over TCP and from earlier releases, as is ``receiver_load``.
     """
 
     peer: str
@@ -88,6 +105,23 @@ class Probe:
     unreachable: bool = False
     cpu_wait_fraction: float = 0.0
     age_seconds: float = 0.0
+    sender_load: PortLoad | None = None
+    receiver_load: PortLoad | None = None
+
+
+@dataclass(frozen=True, slots=True)
+class RailTraffic:
+    """The KV that one RDMA port has sent to one port of the sidecar ``peer`` in the last two seconds.
+
+    Attributes:
+        active_bytes_per_second: The rate of one queue pair while it had data in flight.
+    """
+
+    peer: str
+    rail: str
+    peer_rail: str
+    bytes_per_second: float
+    active_bytes_per_second: float
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,16 +144,18 @@ class LinkReport:
     probes: tuple[Probe, ...] = ()
     transfers: tuple[SentTransfer, ...] = ()
     num_pending: int = 0
+    traffic: tuple[RailTraffic, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
 class ProbeGrant:
-    """Permission to write to a sidecar's scratch buffer for a few seconds."""
+    """Permission to write to a sidecar's scratch buffer for a few seconds. Earlier releases do not list their ``ports``."""
 
     target: NodeAddress
     endpoint: DataEndpoint
     window: int
     has_rdma: bool
+    ports: tuple[str, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,6 +174,8 @@ class PortActivity:
 
     cross_bytes_per_second: float = 0.0
     counters: Mapping[str, int] = field(default_factory=dict)
+    cpu_wait_fraction: float = 0.0
+    load: PortLoad | None = None
 
 
 def format_rate(bytes_per_second: float) -> str:

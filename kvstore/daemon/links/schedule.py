@@ -14,6 +14,12 @@ __all__ = ["ProbeSchedule"]
 _MAX_HISTORY = 1024
 # An order that could not be carried out for this long after its lease is dropped.
 _GRACE_SECONDS = 60.0
+# Transfers trigger one probe in this time on average. A rail that has failed or nearly stopped may borrow from later periods.
+_TRIGGER_SECONDS = 3.0
+_MAX_BORROWED_SECONDS = 12.0
+SEVERE_RATIO = 0.25
+# While a router follows up on a rail, further triggers add nothing.
+_FRESH_SECONDS = 1.0
 
 
 class ProbeSchedule:
@@ -23,6 +29,8 @@ class ProbeSchedule:
         self._name = name
         self._orders: dict[ProbeOrder, float] = {}  # The values are the ends of the leases.
         self._probed_at: dict[tuple[str, str], float] = {}
+        self._triggers: dict[ProbeOrder, float] = {}  # The values are the rails' fractions of their usual rates.
+        self._next_trigger_at = -math.inf
 
     def __len__(self) -> int:
         return len(self._orders)
@@ -32,6 +40,34 @@ class ProbeSchedule:
             key = replace(order, lease_seconds=0.0)
             if key in self._orders or len(self._orders) < 2 * MAX_ORDERS:
                 self._orders[key] = max(self._orders.get(key, now), now + order.lease_seconds)
+
+    def list_peers(self) -> list[str]:
+        return list(dict.fromkeys(order.peer for order in self._orders))
+
+    def trigger(self, peer: str, rail: str, ratio: float) -> bool:
+        """Request a probe of a rail that reached ``ratio`` of its usual rate. Return False if no order names the peer."""
+        control = next((order.control for order in reversed(self._orders) if order.peer == peer), None)
+        if control is None:
+            return False
+        order = ProbeOrder(peer, control, rail=rail)
+        self._triggers[order] = min(ratio, self._triggers.get(order, ratio))
+        return True
+
+    def take_next(self, now: float) -> ProbeOrder | None:
+        """Return the order to carry out now. Probes of single suspect rails go first, unless another is overdue."""
+        due = self.list_due(now)
+        if not self._orders:
+            self._triggers.clear()
+        triggered = [order for order in self._triggers if now - self._get_probed_at(order) >= _FRESH_SECONDS]
+        if worst := min(triggered, key=self._triggers.__getitem__, default=None):
+            credit = _MAX_BORROWED_SECONDS if self._triggers[worst] < SEVERE_RATIO else 0.0
+            if now + credit >= self._next_trigger_at and not any(order.rail for order in due):
+                self._next_trigger_at = max(self._next_trigger_at, now) + _TRIGGER_SECONDS
+                return worst
+        return min(due, key=lambda order: self._can_wait(order, now), default=None)
+
+    def _can_wait(self, order: ProbeOrder, now: float) -> bool:
+        return not order.rail and now - self._get_probed_at(order) < 2 * (order.interval_seconds or _MAX_BORROWED_SECONDS)
 
     def list_due(self, now: float) -> list[ProbeOrder]:
         """Drop finished orders and return those that are due, least recently probed first."""
@@ -43,6 +79,9 @@ class ProbeSchedule:
         return sum(not order.interval_seconds for order in self.list_due(now))
 
     def mark_done(self, order: ProbeOrder, now: float) -> None:
+        for trigger in list(self._triggers):
+            if trigger.peer == order.peer and order.rail in ("", trigger.rail):
+                del self._triggers[trigger]
         self._probed_at.pop((order.peer, order.rail), None)
         self._probed_at[order.peer, order.rail] = now
         if len(self._probed_at) > _MAX_HISTORY:

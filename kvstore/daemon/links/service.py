@@ -18,8 +18,10 @@ from kvferry.common.waiting import wait_for_event
 from kvferry.config import DaemonConfig
 from kvferry.errors import DeadlineExceededError, KvferryError, PeerUnavailableError
 from kvferry.handoff import HandoffReport
+from kvferry.kvstore.daemon.links.pairings import Pairings
 from kvferry.kvstore.daemon.links.prober import Prober, describe_error
-from kvferry.kvstore.daemon.links.schedule import ProbeSchedule
+from kvferry.kvstore.daemon.links.schedule import SEVERE_RATIO, ProbeSchedule
+from kvferry.kvstore.daemon.links.traffic import SAMPLE_SECONDS, Totals, TrafficWatch, find_sidecar
 from kvferry.kvstore.daemon.pools.memory import PoolMemory
 from kvferry.proto.codec import links, rpc
 from kvferry.proto.codec.channels import Channels
@@ -27,7 +29,7 @@ from kvferry.transfer.transport import TrafficClass
 from kvferry.transfer.transports.tcp_rails import TcpRails
 from kvferry.transfer.verbs.device import Port
 from kvferry.transfer.verbs.selection import rank_route
-from kvferry.types import is_probe
+from kvferry.types import Path, is_probe
 
 __all__ = ["LinkService"]
 
@@ -50,7 +52,10 @@ class LinkService:
         self.tcp_rails = TcpRails(name_list(config.data_from))
         self.memories: list[PoolMemory] = []
         self._schedule = ProbeSchedule(config.node)
-        self._polled = asyncio.Event()
+        self._traffic = TrafficWatch()
+        self._port_names: set[str] = set()
+        self._has_work = asyncio.Event()
+        self._has_orders = asyncio.Event()
         self._cursor = 0
         self._probes: deque[tuple[int, float, Probe]] = deque(maxlen=_MAX_PROBES)
         self._transfers: deque[tuple[int, float, SentTransfer]] = deque(maxlen=_MAX_TRANSFERS)
@@ -76,31 +81,69 @@ class LinkService:
         if failed or not (error or traffic is TrafficClass.BACKGROUND or is_probe(report.request)):
             sent = SentTransfer(report.target.node, report.path.value, report.bytes, report.transfer_seconds, failed)
             self._append(self._transfers, sent)
+        if failed and self._schedule.trigger(find_sidecar(report.target.node), "", 0.0):
+            self._has_work.set()
 
     async def run(self, prober: Prober) -> None:
         """Probe one rail at a time until cancelled."""
+        async with asyncio.TaskGroup() as tasks:
+            _ = tasks.create_task(self._watch_traffic(prober.pairings))
+            await self._run_orders(prober)
+
+    async def _watch_traffic(self, pairings: Pairings) -> None:
+        while True:
+            await self._has_orders.wait()
+            try:
+                self._sample_traffic(pairings)
+            except Exception:  # Monitoring must not end the sidecar.
+                log.exception("internal error in link monitoring")
+            await asyncio.sleep(SAMPLE_SECONDS)
+            if not self._schedule:
+                self._has_orders.clear()
+                self._traffic = TrafficWatch()
+
+    def _sample_traffic(self, pairings: Pairings) -> None:
+        """Have the rails probed whose transfers have failed or slowed down, or whose port has gone down."""
+        now = time.monotonic()
+        uses = [memory.adapters.uses for memory in self.memories]
+        slow = self._traffic.sample([Totals(each.traffic(), each.failures()) for each in uses], now)
+        for route in self._traffic.list_recent():
+            if pairings.get_peer_port(route.peer, route.rail) is None:
+                pairings.record(route.peer, route.rail, route.peer_rail, now)
+        port_names = set(map(str, self.memories[0].ports))
+        for port in self._port_names - port_names:
+            slow |= {(peer, port, ""): 0.0 for peer in self._schedule.list_peers()}
+        self._port_names = port_names
+        for (peer, rail, _), ratio in slow.items():
+            if self._schedule.trigger(peer, rail, ratio):
+                self._has_work.set()
+            elif ratio < SEVERE_RATIO:  # Only a router knows how many sidecars already probe that peer.
+                self._append(self._transfers, SentTransfer(peer, Path.RDMA.value, 0, 0.0, failed=True))
+
+    async def _run_orders(self, prober: Prober) -> None:
         channels = Channels(SystemClock(), _IDLE_CHANNEL_SECONDS)
         try:
             while True:
-                self._polled.clear()
+                self._has_work.clear()
                 self._steer()
                 await channels.close_idle(())
-                if due := self._schedule.list_due(time.monotonic()):
-                    await self._carry_out(due[0], prober, channels)
+                if order := self._schedule.take_next(time.monotonic()):
+                    await self._carry_out(order, prober, channels)
                     continue
-                await wait_for_event(self._polled, _CHECK_SECONDS if self._schedule or self._leases else _IDLE_CHANNEL_SECONDS)
+                await wait_for_event(self._has_work, _CHECK_SECONDS if self._schedule or self._leases else _IDLE_CHANNEL_SECONDS)
         finally:
             await channels.close()
 
     async def _carry_out(self, order: ProbeOrder, prober: Prober, channels: Channels) -> None:
-        try:
-            async for probe in prober.probe(order, channels.to(order.control)):
-                self._append(self._probes, probe)
-        except KvferryError as error:
-            probe = Probe(order.peer, "", error=describe_error(error), unreachable=isinstance(error, _NETWORK_ERRORS))
-            self._append(self._probes, probe)
-        except Exception:  # Monitoring must not end the sidecar.
-            log.exception("internal error in a link probe: %s", logs.shown(peer=order.peer))
+        with prober.meter.watch() as read_starvation:
+            try:
+                async for probe in prober.probe(order, channels.to(order.control)):
+                    self._append(self._probes, probe)
+            except KvferryError as error:
+                probe = Probe(order.peer, "", error=describe_error(error), unreachable=isinstance(error, _NETWORK_ERRORS))
+                self._append(self._probes, replace(probe, cpu_wait_fraction=read_starvation().total))
+            except Exception:  # Monitoring must not end the sidecar.
+                log.exception("internal error in a link probe: %s", logs.shown(peer=order.peer))
         self._schedule.mark_done(order, time.monotonic())
         await asyncio.sleep(_CHECK_SECONDS / 20)  # An order that fails at once must not spin.
 
@@ -113,9 +156,11 @@ class LinkService:
             if rail in self._leases or len(self._leases) < 2 * MAX_ORDERS:
                 self._leases[rail] = now + min(request.avoid_seconds, _MAX_LEASE_SECONDS)
         if request.orders or request.avoided_rails:
-            self._polled.set()
+            self._has_work.set()
+            self._has_orders.set()
         probes, transfers = _list_after(self._probes, request.after, now), _list_after(self._transfers, request.after, now)
-        return LinkReport(self._cursor, probes, transfers, self._schedule.count_pending(now))
+        traffic = () if request.skips_traffic else self._traffic.list_recent()
+        return LinkReport(self._cursor, probes, transfers, self._schedule.count_pending(now), traffic)
 
     def _append(self, entries: deque[tuple[int, float, T]], observation: T) -> None:
         self._cursor += 1

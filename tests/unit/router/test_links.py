@@ -35,7 +35,7 @@ def count_probes(fabric, sender, receiver):
     return sum(each.peer == receiver for each in fabric.probes[sender])
 
 
-@pytest.mark.parametrize("seed", range(1000, 1005))
+@pytest.mark.parametrize("seed", [1000])
 @pytest.mark.parametrize("culprit", [("sender", "a", None), ("receiver", None, "b"), ("path", "a", "b")])
 def test_a_fault_is_attributed_avoided_and_readmitted(culprit, seed):
     fabric = plant({(*culprit[1:], None): 0.25}, seed=seed)
@@ -95,6 +95,7 @@ def test_a_port_that_stays_busy_returns_to_routine_probes():
     assert count_probes(fabric.run(300), "a", "b") - num_before == 300 / 15
 
 
+@pytest.mark.slow
 def test_repeats_on_a_busy_fleet_do_not_delay_an_incident():
     def measure_delay(effects):
         fabric = plant(effects | {("n7", None, None): {"bytes_per_second": RATE / 5, "cross_bytes_per_second": 0}}, names, 0)

@@ -1,0 +1,222 @@
+"""Times writes over one rail into a peer's scratch buffer. This blocks, for a few seconds at most.
+
+Five small writes give the round-trip time. The writes then grow until one has 16 MiB or lasts 20 ms, or up to 100 ms if latency
+or CPU waits would distort that, and the median of three such writes is the bandwidth. One is enough if it
+confirms the usual rate.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import itertools
+import math
+import secrets
+import socket
+import time
+from collections import Counter
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field, replace
+from pathlib import Path as FilePath
+from statistics import fmean
+from typing import NamedTuple
+
+import numpy as np
+
+from kvferry.clock import SystemClock
+from kvferry.common.protocol.links import ProbeGrant
+from kvferry.common.refusals import Refusals
+from kvferry.errors import KvferryError, Where
+from kvferry.handoff import DataEndpoint
+from kvferry.keys import Fingerprint
+from kvferry.kvstore.arena import create_arena
+from kvferry.kvstore.daemon.links.port_activity import read_cpu_wait
+from kvferry.kvstore.daemon.links.starvation import Starvation, StarvationMeter
+from kvferry.layout import DType, Layout
+from kvferry.transfer.fabric.diagnosis import Signal
+from kvferry.transfer.fabric.tcp_info import TcpConnections
+from kvferry.transfer.native.status import Status
+from kvferry.transfer.protocol.wire import Identity
+from kvferry.transfer.receiver import Receiver
+from kvferry.transfer.regions import Regions
+from kvferry.transfer.transport import Batch, Op, Scope, TransportLink, error_of
+from kvferry.transfer.transports.shm import ShmTransport
+from kvferry.transfer.transports.tcp import TcpOptions, TcpTransport
+from kvferry.transfer.transports.verbs import RdmaTransport
+from kvferry.transfer.verbs.device import Port
+from kvferry.types import Epoch, GrantId, NodeAddress, NodeId, Path
+
+# Long enough for one retransmission of a SYN.
+_CONNECT_SECONDS = 1.5
+_WRITE_SECONDS = 1.0
+_NUM_PINGS, _PING_BYTES = 5, 64
+_MIN_ROUND_BYTES, _MAX_GROWTH = 64 << 10, 4
+_NUM_ROUNDS, _ROUND_SECONDS = 3, 0.04
+_DELAY_MULTIPLE = 4
+_CONFIRMING_RATIO = 0.8
+_STARVED_FRACTION = 0.5
+# After this time, one round is enough, so a slow link is loaded no longer than a fast one.
+_BUDGET_SECONDS = 0.3
+# Peers rely on these four values, which let sidecars of any model probe each other.
+SCRATCH_BYTES = 16 << 20
+EPOCH = Epoch(1)
+_LAYOUT = Layout(layers=1, tensors=2, heads=1, head_dim=128, dtype=DType("float32"), block_tokens=16, blocks=1024)
+_FINGERPRINT = Fingerprint(model="link-probe", revision="1", dtype="float32", quantization="none", rope="none")
+
+
+class _IgnoringGate:
+    """No one reads what a probe has written."""
+
+    def arrived(self, *args: object, **kwargs: object) -> None:
+        pass
+
+    vouched = quiet = peer_failed = arrived
+
+
+class Scratch:
+    """The buffer that probes read and write. It has its own endpoint and registrations, so a probe cannot address any pool.
+
+    It serves the data plane as the node ``NODE.probe``. Construction pins memory, so run it off the event loop.
+    """
+
+    def __init__(self, address: NodeAddress, endpoint: DataEndpoint, ports: Sequence[Port], refusals: Refusals) -> None:
+        address, unix = replace(address, node=NodeId(f"{address.node}.probe")), FilePath(endpoint.unix).with_name("probe.sock")
+        self.identity = Identity(address, _LAYOUT, _FINGERPRINT)
+        self.endpoint = replace(endpoint, unix=str(unix))
+        with contextlib.ExitStack() as stack:
+            # Reserved huge pages are sized for the pools, which may still have to grow.
+            arena = stack.enter_context(contextlib.closing(create_arena(SCRATCH_BYTES, None, huge_pages=False)))
+            self.regions = stack.enter_context(contextlib.closing(Regions(ports=ports)))
+            self._region = self.regions.register(arena.array, arena.fd, readable=False)
+            self.receiver = Receiver(address, _FINGERPRINT, _LAYOUT, self.regions, _IgnoringGate(), unix, None, refusals)
+            stack.callback(self.receiver.close)
+            self.close = stack.pop_all().close
+
+    def open_window(self) -> int:
+        """Allow writes to the whole buffer, and return the ID to pass to ``regions.endpoint.close_window``."""
+        window = secrets.randbits(62) + 1
+        self.regions.endpoint.open_window(
+            window, EPOCH, self._region, np.array([0], np.uint64), np.array([SCRATCH_BYTES], np.uint64)
+        )
+        return window
+
+
+@dataclass(slots=True)
+class Measurement:
+    """The result of :func:`measure`. ``bytes`` counts acknowledged writes, and ``counters`` come from TCP_INFO."""
+
+    peer_rail: str = ""
+    local_address: str = ""
+    latency_seconds: float = 0.0
+    bytes_per_second: float = 0.0
+    bytes: int = 0
+    cpu_wait_fraction: float = 0.0
+    counters: Counter[Signal] = field(default_factory=Counter)
+    error: KvferryError | None = None
+
+
+def measure(
+    scratch: Scratch, grant: ProbeGrant, path: Path, rail: str, meter: StarvationMeter | None = None, usual_rate: float = math.inf
+) -> Measurement:
+    """Connect one stream or queue pair, measure it and disconnect, so that probes hold no resources in between."""
+    result, connections = Measurement(), TcpConnections()
+
+    def watch(peer: str, sock: socket.socket) -> None:
+        result.local_address = sock.getsockname()[0]
+        connections.add(peer, sock)
+
+    local, remote = (scratch.identity, scratch.regions), (grant.endpoint, grant.target, _CONNECT_SECONDS)
+    read_starvation = _start_interval(meter)
+    link: TransportLink
+    try:
+        if path is Path.RDMA:
+            link = rdma = RdmaTransport(*local, 1, SystemClock()).connect_rail(*remote, rail)
+            result.peer_rail = rdma.peer_port
+        elif path is Path.TCP:
+            link = TcpTransport(*local, TcpOptions(1, (rail,), on_connect=watch), SystemClock()).connect(*remote)
+        else:
+            link = ShmTransport(*local).connect(*remote)
+        try:
+            _time_writes(link, grant.window, result, meter, usual_rate)
+        finally:
+            try:
+                result.counters = sum((each.deltas for each in connections.sample()), Counter())
+            finally:
+                link.end()
+    except KvferryError as error:
+        result.error = error
+        # If the handshake works and a single packet then gets no answer, a long run queue is no explanation.
+        is_silent = "RDMA device is unreachable" in error.what
+        starvation = read_starvation()
+        result.cpu_wait_fraction = starvation.stalled if is_silent else starvation.total
+    return result
+
+
+def _start_interval(meter: StarvationMeter | None) -> Callable[[], Starvation]:
+    """Return a function that gives the starvation of this thread or its host since this call."""
+    read_host = meter.start_interval() if meter else Starvation
+    waited = read_cpu_wait()
+    started = time.monotonic()
+
+    def read() -> Starvation:
+        elapsed = time.monotonic() - started
+        own_fraction = min(1.0, (read_cpu_wait() - waited) / elapsed)
+        host = read_host()
+        return Starvation(max(own_fraction, host.stalled), max(own_fraction, host.total))
+
+    return read
+
+
+def _time_writes(link: TransportLink, window: int, result: Measurement, meter: StarvationMeter | None, usual_rate: float) -> None:
+    ids, origin = itertools.count(1), np.zeros(1, np.uint64)
+
+    def write(nbytes: int) -> float:
+        # A batch's own deadline would close the connection before its counters are read.
+        link.submit(Batch(next(ids), Op.WRITE, origin, origin, np.array([nbytes], np.uint64), Scope(GrantId(window), EPOCH)))
+        deadline = time.monotonic() + _WRITE_SECONDS
+        while not (done := link.poll(max(0.0, deadline - time.monotonic()))):
+            if time.monotonic() >= deadline:
+                raise error_of(Status.DEADLINE, Where())
+        if done[0].status != Status.OK:
+            raise error_of(done[0].status, Where())
+        result.bytes += nbytes
+        return max(done[0].seconds, 1e-9)
+
+    pings = [write(_PING_BYTES)]
+    while len(pings) < _NUM_PINGS and sum(pings) < _ROUND_SECONDS:
+        pings.append(write(_PING_BYTES))
+    result.latency_seconds = min(pings)
+    result.bytes_per_second, result.cpu_wait_fraction = _time_rounds(write, fmean(pings), meter, usual_rate)
+
+
+class _Round(NamedTuple):
+    bytes_per_second: float
+    cpu_wait_fraction: float
+
+
+def _time_rounds(write: Callable[[int], float], latency: float, meter: StarvationMeter | None, usual_rate: float) -> _Round:
+    """Return the round that stands for the link. ``write`` sends a number of bytes, and returns the seconds that they took."""
+    nbytes = _MIN_ROUND_BYTES
+    rounds: list[_Round] = []
+    end = time.monotonic() + _BUDGET_SECONDS
+    while True:
+        read_starvation = _start_interval(meter)
+        seconds = write(nbytes)
+        latest = _Round(nbytes / seconds, read_starvation().total)
+        is_full = nbytes == SCRATCH_BYTES
+        if (is_full or seconds >= _ROUND_SECONDS / 2) and latest.bytes_per_second >= _CONFIRMING_RATIO * usual_rate:
+            return latest
+        # A round must be long compared with the latency and scheduling delays in it.
+        delay = max(latest.cpu_wait_fraction * seconds, latency)
+        min_seconds = min(max(_ROUND_SECONDS / 2, _DELAY_MULTIPLE * delay), _BUDGET_SECONDS / _NUM_ROUNDS)
+        if seconds < min_seconds and not is_full:
+            # Too short to count. It has opened the congestion window, and shows that any slower round was an outlier.
+            nbytes = min(int(nbytes * min(2 * min_seconds / seconds, _MAX_GROWTH)), SCRATCH_BYTES)
+            rounds = []
+            continue
+        rounds = sorted([*rounds, latest])
+        typical = rounds[len(rounds) // 2]
+        # A lack of CPU only ever slows a round down, so then the faster of at least two counts.
+        is_starved = typical.cpu_wait_fraction > _STARVED_FRACTION
+        min_rounds = 2 if is_starved else 1
+        if len(rounds) == _NUM_ROUNDS or (len(rounds) >= min_rounds and time.monotonic() >= end):
+            return rounds[-1] if is_starved else typical

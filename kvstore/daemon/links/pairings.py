@@ -1,0 +1,108 @@
+"""Remembers which of a peer's RDMA ports each local port reaches, to tell a dead rail from one that was never wired. Pure."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Collection, Iterable, Sequence
+from dataclasses import dataclass, field, replace
+from statistics import median_high
+
+from kvferry.common.protocol.links import Probe
+
+_MAX_PEERS = 4096
+_MIN_RATES = 2
+_MAX_RATES = 15
+# A port that has been down or missing for this long is taken to have been removed on purpose.
+_REMOVED_SECONDS = 600.0
+# An attempt on a rail that leads nowhere keeps both sidecars from other probes until it times out.
+_UNWIRED_SECONDS = 300.0
+
+
+@dataclass(slots=True)
+class _Pairing:
+    peer_port: str
+    present_at: float
+    rates: list[float] = field(default_factory=list)
+
+
+@dataclass(slots=True)
+class _Peer:
+    incarnation: str = ""
+    ports: Collection[str] = ()
+    pairings: dict[str, _Pairing] = field(default_factory=dict)
+    unwired_until: dict[str, float] = field(default_factory=dict)
+
+
+class Pairings:
+    """Learns from probes and transfers. Ports are given by name."""
+
+    def __init__(self) -> None:
+        self._peers: dict[str, _Peer] = {}  # Least recently used first.
+
+    def record(self, peer: str, port: str, peer_port: str, now: float, rate: float = 0.0) -> None:
+        """Note that data has moved between two ports, at ``rate`` bytes per second if it was a probe."""
+        known = self._get(peer)
+        pairing = known.pairings.get(port)
+        if pairing is None or pairing.peer_port != peer_port:
+            pairing = known.pairings[port] = _Pairing(peer_port, now)
+        if rate:
+            pairing.rates = [*pairing.rates[1 - _MAX_RATES :], rate]
+        known.unwired_until.pop(port, None)
+
+    def set_incarnation(self, peer: str, incarnation: str) -> None:
+        """Forget a peer that has restarted, because it may now have other settings or another host."""
+        known = self._get(peer)
+        if known.incarnation not in ("", incarnation):
+            known = self._peers[peer] = _Peer()
+        known.incarnation = incarnation
+
+    def get_peer_port(self, peer: str, port: str) -> str | None:
+        """Return the port that ``port`` last reached, "" if the peer does not name it, or None if it has reached none."""
+        pairing = self._get(peer).pairings.get(port)
+        return pairing.peer_port if pairing else None
+
+    def get_usual_rate(self, peer: str, port: str) -> float:
+        """Return the median rate of a rail's latest probes, or infinity if it has too few."""
+        pairing = self._get(peer).pairings.get(port)
+        return median_high(pairing.rates) if pairing and len(pairing.rates) >= _MIN_RATES else math.inf
+
+    def list_rails(self, peer: str, ports: Sequence[str], peer_ports: Collection[str] | None, now: float) -> list[str]:
+        """Return the local ports to report on, including those that reached the peer before one of the two ends went down.
+
+        ``peer_ports`` is None for a peer that has some, but is too old to list them.
+        """
+        known = self._get(peer)
+        if set(peer_ports or ()) != set(known.ports):
+            known.ports = peer_ports or ()
+            known.unwired_until.clear()
+        for port, pairing in list(known.pairings.items()):
+            if port in ports and (peer_ports is None or pairing.peer_port in peer_ports):
+                pairing.present_at = now
+            elif now - pairing.present_at > _REMOVED_SECONDS:
+                del known.pairings[port]
+        candidates = ports if peer_ports is None or peer_ports else ()
+        return list(dict.fromkeys([*known.pairings, *(port for port in candidates if known.unwired_until.get(port, now) <= now)]))
+
+    def select_faults(self, peer: str, failures: Iterable[Probe], now: float) -> list[Probe]:
+        """Return those failed probes of rails that have never worked which should have, and suspend the other rails.
+
+        A rail should work if the peer has a port of the same name that no other rail reaches, or if no rail works at all.
+        """
+        known = self._get(peer)
+        reached = {each.peer_port for each in known.pairings.values()}
+        faults = []
+        for probe in failures:
+            if probe.rail in known.ports and probe.rail not in reached:
+                faults.append(replace(probe, peer_rail=probe.rail))
+            elif reached:
+                known.unwired_until[probe.rail] = now + _UNWIRED_SECONDS
+            else:
+                faults.append(probe)
+        return faults
+
+    def _get(self, peer: str) -> _Peer:
+        known = self._peers.pop(peer, None) or _Peer()
+        self._peers[peer] = known
+        if len(self._peers) > _MAX_PEERS:
+            del self._peers[next(iter(self._peers))]
+        return known

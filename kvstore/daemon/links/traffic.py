@@ -1,0 +1,106 @@
+"""Turns the RDMA rails' running totals into recent rates, and finds the rails that deserve a probe. Pure.
+
+The totals come from the queue pairs, so they cover staged hand-offs, peer reads and the direct path alike.
+"""
+
+from __future__ import annotations
+
+import heapq
+import re
+from collections import defaultdict, deque
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from kvferry.common.protocol.links import RailTraffic
+from kvferry.transfer.verbs.port_uses import Route
+
+SAMPLE_SECONDS = 0.5
+
+_NUM_REPORTED_SAMPLES = 4
+_MAX_REPORTED_ROUTES = 128
+_MAX_ROUTES = 4096
+# Less data measures latency and scheduling, not bandwidth.
+_MIN_BYTES = 64 << 10
+_MIN_HISTORY = 3
+_MAX_HISTORY = 31
+_SLOW_RATIO = 0.5
+_POOL_SUFFIX = re.compile(r"\.(rank|store|weights)\d+$")
+
+
+class Totals(NamedTuple):
+    """One pool's bytes and seconds in flight, and its failed rails, since its arena was created."""
+
+    traffic: Mapping[Route, tuple[int, float]]
+    failures: Mapping[Route, int]
+
+
+@dataclass(slots=True)
+class _Moved:
+    nbytes: int = 0
+    seconds: float = 0.0
+
+
+def find_sidecar(pool: str) -> str:
+    return _POOL_SUFFIX.sub("", pool)
+
+
+class TrafficWatch:
+    """Call :meth:`sample` every :data:`SAMPLE_SECONDS`. In its results, a route leads to a sidecar, not to a pool."""
+
+    def __init__(self) -> None:
+        self._totals: Sequence[Totals] = ()
+        self._sampled_at: float | None = None
+        self._samples: deque[tuple[float, dict[Route, _Moved]]] = deque(maxlen=_NUM_REPORTED_SAMPLES)
+        self._rates: dict[Route, deque[float]] = {}  # Least recently used first.
+
+    def sample(self, totals: Sequence[Totals], now: float) -> dict[Route, float]:
+        """Return the fraction of its usual rate for each route that was slow since the last call, or 0 if a rail failed."""
+        moved: dict[Route, _Moved] = defaultdict(_Moved)
+        failed = []
+        for before, after in zip(self._totals, totals, strict=False):
+            for route, nbytes, seconds in _subtract(after, before):
+                moved[route].nbytes += nbytes
+                moved[route].seconds += seconds
+            failed += [_to_sidecar(route) for route, count in after.failures.items() if count > before.failures.get(route, 0)]
+        if self._sampled_at is not None:
+            self._samples.append((now - self._sampled_at, moved))
+        self._totals = totals
+        self._sampled_at = now
+        ratios = {route: self._compare(route, each) for route, each in moved.items()}
+        return {route: ratio for route, ratio in ratios.items() if ratio < _SLOW_RATIO} | dict.fromkeys(failed, 0.0)
+
+    def list_recent(self) -> tuple[RailTraffic, ...]:
+        """Return the rates of the routes that had data in flight for longest during the last few samples."""
+        elapsed = sum(seconds for seconds, _ in self._samples)
+        totals: dict[Route, _Moved] = defaultdict(_Moved)
+        for _, moved in self._samples:
+            for route, each in moved.items():
+                totals[route].nbytes += each.nbytes
+                totals[route].seconds += each.seconds
+        busiest = heapq.nlargest(_MAX_REPORTED_ROUTES, totals.items(), lambda item: item[1].seconds)
+        return tuple(RailTraffic(*route, each.nbytes / elapsed, each.nbytes / each.seconds) for route, each in busiest)
+
+    def _compare(self, route: Route, moved: _Moved) -> float:
+        history = self._rates.pop(route, None) or deque(maxlen=_MAX_HISTORY)
+        self._rates[route] = history
+        if len(self._rates) > _MAX_ROUTES:
+            del self._rates[next(iter(self._rates))]
+        # A small sample is slow only if a larger one should have taken less time.
+        rate = max(moved.nbytes, _MIN_BYTES) / moved.seconds
+        # The lower quartile stands for the usual rate, so that a noisy route causes few probes.
+        ratio = rate / sorted(history)[len(history) // 4] if len(history) >= _MIN_HISTORY else 1.0
+        history.append(rate)
+        return ratio
+
+
+def _subtract(after: Totals, before: Totals) -> Iterator[tuple[Route, int, float]]:
+    for route, (nbytes, seconds) in sorted(after.traffic.items() - before.traffic.items()):
+        old_bytes, old_seconds = before.traffic.get(route, (0, 0.0))
+        if nbytes > old_bytes and seconds > old_seconds:  # Otherwise the totals have started again.
+            yield _to_sidecar(route), nbytes - old_bytes, seconds - old_seconds
+
+
+def _to_sidecar(route: Route) -> Route:
+    pool, port, peer_port = route
+    return find_sidecar(pool), port, peer_port

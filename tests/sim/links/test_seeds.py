@@ -1,0 +1,38 @@
+"""Fixed seeds of the link monitoring simulation, and the bugs that it must find."""
+
+import pytest
+
+from kvferry.router.links.busy_ports import Transfers
+from tests.sim.links.run import Run
+
+PLANTED = {
+    "no triggers": ("kvstore.daemon.links.schedule.ProbeSchedule.trigger", lambda *_: True),
+    "starvation is ignored": ("router.links.comparison.Comparison._is_starved", lambda *_: False),
+    "transfers are ignored": ("router.links.busy_ports.RecentTraffic.describe", lambda *_: Transfers()),
+    "saturation is a fault": ("router.links.comparison.predict_rate", lambda load, uses, idle_rate, **_: idle_rate),
+    "unwired rails are faults": ("kvstore.daemon.links.pairings.Pairings.select_faults", lambda self, peer, probes, now: probes),
+}
+
+
+def find_problem(seeds):
+    num_late = 0
+    for seed in seeds:
+        result = Run(seed).play()
+        num_late += result.delay > 10
+        if result.problems or num_late > len(seeds) / 10:
+            return f"seed {seed}: {result}"
+    return ""
+
+
+@pytest.mark.slow
+def test_faulty_ports_are_named_quickly_and_healthy_ones_never():
+    assert not find_problem(range(20))
+
+
+@pytest.mark.slow
+@pytest.mark.extended
+@pytest.mark.parametrize("bug", PLANTED)
+def test_a_planted_bug_is_found(bug, monkeypatch):
+    name, replacement = PLANTED[bug]
+    monkeypatch.setattr(f"kvferry.{name}", replacement)
+    assert find_problem(range(20))
