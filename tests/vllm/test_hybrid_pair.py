@@ -21,7 +21,7 @@ from tests.fakes.agent_streams import FEW_LETTERS, SAMPLED, approximate, build_c
 from tests.fakes.cluster import stream_events
 from tests.fakes.failover import Cutter, merge
 from tests.fakes.planted_misses import Chat, calling, plant_changes, render_settings, write_text
-from tests.fakes.verify import ADMIN_KEY, audit, get_place
+from tests.fakes.verify import ADMIN_KEY, audit, get_place, select, verify
 from tests.tiny_models import add_tool_calls
 from tests.ui.dashboard import open_dashboard
 from tests.vllm.conftest import IS_OFFICIAL, PYTHON
@@ -37,7 +37,7 @@ from tests.vllm.test_failover import GREEDY, PROMPTS, TEXT
 from tests.vllm.test_managed import start
 from tests.vllm.test_resume import AGENT_FLAGS, CASES
 from tests.vllm.test_stored_models import hits
-from tests.vllm.verifying import verify_fleet
+from tests.vllm.verifying import verify_fleet, wait_until_listed
 
 pytestmark = [
     pytest.mark.slow,
@@ -101,14 +101,32 @@ async def test_prompts_are_handed_off_and_stored(pair):
 
 
 @pytest.mark.vllm_ci
-async def test_audit_locates_a_zeroed_state(pair):
-    url, layer, prompts = str(pair.router.http.base_url), "model.layers.2.mixer", make_prompts("audit", 2, 12)
-    answer = audit(url, (), prompts[0])
-    assert (answer["outcome"], answer["origins"][-1]["source"]) == ("right", "hand-off")
-    async with planting(pair.decode, "state", layer):
-        assert get_place(audit(url, (), prompts[1]))[1:] == (0, layer, 0, "hand-off")
+async def test_audit_locates_a_flipped_bit_in_a_state(pair):
+    layer = "model.layers.2.mixer"
+    async with planting(pair.decode, "state bit", layer, position=1):
+        answer = audit(pair.router.http.base_url, (), make_prompts("audit", 1, 12)[0])
+    assert get_place(answer)[1:] == (0, layer, 0, "hand-off")
     unsigned = {"kvferry_audit": {"action": "collect", "id": "x"}}
     assert "kvferry_audit" not in str(await pair.decode.complete([1], max_tokens=2, kv_transfer_params=unsigned))
+
+
+@pytest.mark.skipif(not IS_OFFICIAL, reason="vLLM 0.32 uses its V1 model runner")
+async def test_audit_passes_a_turn_and_a_failover(pair):
+    status, rows, _ = await asyncio.to_thread(verify, pair.router.http.base_url, select("turn", "failover"))
+    assert status == 0
+    assert [rows[check][0]["coverage"]["not_compared"] for check in ("turn", "failover")] == [[], []]
+
+
+@pytest.mark.vllm_ci
+@pytest.mark.skipif(not IS_OFFICIAL, reason="vLLM 0.32 uses its V1 model runner")
+async def test_audit_compares_a_moved_state_with_its_source(pair):
+    urls = (pair.prefill.url, pair.decode.url)
+    fields = {"interruption": "move", "destination": {"name": urls[0]}, "max_output_tokens": 500, "report_coverage": True}
+    async with cluster.serving([], prefill=urls[:1], decode=urls, admin_key=ADMIN_KEY, stall_timeout=300) as router:
+        await wait_until_listed(router.url, 2, is_announced=False, has_stores=False)
+        answer = await asyncio.to_thread(audit, router.url, urls, make_prompts("moved", 1, 4)[0], **fields)
+    assert (answer["outcome"], answer["coverage"]["notCompared"]) == ("right", []), answer
+    assert int(answer["coverage"]["numExactTokens"]) > 4
 
 
 @pytest.mark.vllm_ci

@@ -44,7 +44,7 @@ def check_dashboard(router, instances, num_prompts, *, has_store):
 
 
 async def test_pair_hands_off_fills_the_dashboard_and_passes_verify(tmp_path, monkeypatch):
-    monkeypatch.setenv("KVFERRY_ADMIN_KEY", ADMIN_KEY)
+    monkeypatch.setenv("KVFERRY_AUDIT_KEY", "a secret of routers and engines")
     model, directory = tiny_llama(tmp_path / "tiny", head_dim=32), f"127.0.0.1:{free_port()}"
     prompts = make_prompts("README")  # Each fills 6 blocks of 32 tokens.
     async with contextlib.AsyncExitStack() as stack:
@@ -52,6 +52,7 @@ async def test_pair_hands_off_fills_the_dashboard_and_passes_verify(tmp_path, mo
         prefill = await start(deployment, "prefill", model, read_handoff_recipe(directory, "kv_producer"))
         decode = await start(deployment, "decode", model, read_handoff_recipe(directory, "kv_consumer"))
         await ready([prefill.url, decode.url])
+        monkeypatch.setenv("KVFERRY_ADMIN_KEY", ADMIN_KEY)
         router = Server(await stack.enter_async_context(router_process([], [], extra=read_router_flags(directory))))
         await wait_for_handoffs(router, decode)
         async with decode.counts(received=2 * len(prompts), lost=0):
