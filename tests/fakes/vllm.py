@@ -358,13 +358,19 @@ def free_port() -> int:
 
 @contextlib.asynccontextmanager
 async def router_process(
-    prefill: Sequence[str], decode: Sequence[str], stop: asyncio.Event | None = None, extra: Sequence[str] = ()
+    prefill: Sequence[str],
+    decode: Sequence[str],
+    stop: asyncio.Event | None = None,
+    extra: Sequence[str] = (),
+    within: Sequence[str] = (),
 ) -> AsyncIterator[httpx.AsyncClient]:
     """Run ``kvferry router`` with ``extra`` flags and require a clean exit. Setting ``stop`` sends it SIGTERM."""
     port = free_port()
     flags = (f"--port={port}", *(f"--prefill={url}" for url in prefill), *(f"--decode={url}" for url in decode))
     extra = (*https.list_router_flags(), *extra)
-    process = await asyncio.create_subprocess_exec(sys.executable, "-m", "kvferry.cli", "router", *flags, *extra, cwd=ROOT)
+    process = await asyncio.create_subprocess_exec(
+        *within, sys.executable, "-m", "kvferry.cli", "router", *flags, *extra, cwd=ROOT
+    )
     async with httpx.AsyncClient(base_url=https.format_url(port), timeout=60, trust_env=False) as http:
 
         async def is_ready() -> bool:

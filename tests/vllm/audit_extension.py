@@ -26,7 +26,18 @@ def _rotate_contiguous_keys(rotate, positions, query, key, *args):
     key.copy_(copy)
 
 
+def _update_with_unit_strides(update, **arguments):
+    """The CPU's kernels for gated delta nets refuse a strided axis of length 1, which ``contiguous`` leaves as it is."""
+    for name, value in arguments.items():
+        if torch.is_tensor(value) and value.stride(-1) != 1:
+            arguments[name] = torch.empty(value.shape, dtype=value.dtype).copy_(value)
+    return update(**arguments)
+
+
 intercept(_custom_ops, "rotary_embedding", _rotate_contiguous_keys)
+if any(each.startswith("--speculative-config") for each in sys.argv):
+    intercept(_custom_ops, "fused_sigmoid_gating_delta_rule_update_cpu", _update_with_unit_strides)
+    intercept(_custom_ops, "fused_sigmoid_gating_delta_rule_update_spec_cpu", _update_with_unit_strides)
 
 
 @torch.inference_mode()

@@ -13,6 +13,8 @@ from transformers import (
     LlamaConfig,
     Qwen3MoeConfig,
     Qwen3MoeForCausalLM,
+    Qwen3NextConfig,
+    Qwen3NextForCausalLM,
 )
 
 from tests.tiny_models import _SHAPE, VOCAB_SIZE, _save, _tokenizer
@@ -43,6 +45,21 @@ def tiny_hybrid(directory):
         mamba_chunk_size=16,
     )
     return _save(directory, 0, GraniteMoeHybridForCausalLM, config)
+
+
+def tiny_delta_net(directory):
+    """Write a Qwen3-Next with two gated delta nets around one attention layer. Its kernels for CPUs need bfloat16."""
+    config = Qwen3NextConfig(
+        **{**_BASE, "head_dim": 128, "initializer_range": 0.05},
+        layer_types=["linear_attention", "full_attention", "linear_attention"],
+        linear_num_key_heads=1,
+        linear_num_value_heads=1,
+        num_experts=2,
+        num_experts_per_tok=2,
+        moe_intermediate_size=64,
+        shared_expert_intermediate_size=64,
+    )
+    return _save(directory, 0, Qwen3NextForCausalLM, config)
 
 
 def tiny_chunked(directory):

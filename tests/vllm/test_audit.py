@@ -1,10 +1,12 @@
 """The KV audit on real vLLM: ``kvferry verify`` passes on healthy fleets, and planted faults are located."""
 
 import contextlib
+import json
 import os
 import re
 from collections import Counter
 from functools import partial
+from random import Random
 from types import SimpleNamespace
 from unittest import mock
 
@@ -12,7 +14,7 @@ import httpx
 import pytest
 import pytest_asyncio
 
-from tests.fakes.verify import ADMIN_KEY, audit, call, check_passes, count_stored, find_faults, get_place
+from tests.fakes.verify import ADMIN_KEY, AUDIT_KEY, audit, call, check_passes, count_stored, find_faults, get_place
 from tests.fakes.vllm import free_port, router_process
 from tests.integration.daemons import Daemon, eventually
 from tests.tiny_models import tiny_deepseek, tiny_gemma3, tiny_llama
@@ -20,10 +22,11 @@ from tests.vllm.conftest import IS_OFFICIAL, PYTHON
 from tests.vllm.deployment import AS_ON_GPU, Deployment, Instance
 from tests.vllm.engines import POOL_BYTES
 from tests.vllm.fleet import Server, edited_copy, expected_tokens, make_prompts
-from tests.vllm.models import CACHING_MAMBA, tiny_hybrid, tiny_moe
+from tests.vllm.models import CACHING_MAMBA, tiny_delta_net, tiny_hybrid, tiny_moe
 from tests.vllm.readme import read_nixl_recipe
 from tests.vllm.servers import minimal_config, ready, serving
 from tests.vllm.test_managed import start
+from tests.vllm.verifying import wait_until_listed
 
 pytestmark = [
     pytest.mark.timeout(1800),
@@ -49,25 +52,21 @@ async def start_fleet(folder, model, configure, prefill_flags, decode_flags, tie
             stack.push_async_callback((sidecar := Daemon(name, folder, deployment.target, *options, pool_bytes=POOL_BYTES)).close)
             log, tiers = folder / f"{name}.serve.log", ()
             server = serving(model, log, configure(role, sidecar), EXTENSION, *flags.split(), port=port)
-            with mock.patch.dict(os.environ, KVFERRY_ADMIN_KEY=ADMIN_KEY):
+            with mock.patch.dict(os.environ, KVFERRY_AUDIT_KEY=AUDIT_KEY):
                 http = httpx.AsyncClient(base_url=await stack.enter_async_context(server), timeout=600, trust_env=False)
             instances.append(Instance(await stack.enter_async_context(http), log, sidecar))
         await ready([each.url for each in instances])
         flags = [f"--directory-listen={deployment.target}", f"--admin-key={ADMIN_KEY}", "--audit-rate=1", "--stall-timeout=0"]
         router = Server(await stack.enter_async_context(router_process([], [], extra=flags)))
-        url = await wait_for_stores(router)
+        url = str(router.http.base_url)
+        await wait_until_listed(url, 2, has_stores="--no-enable-prefix-caching" not in decode_flags)
         yield SimpleNamespace(prefill=instances[0], decode=instances[1], router=router, url=url, folder=folder, model=model)
 
 
 async def wait_for_stores(router):
     """Return the router's URL once it lists both instances with their stores."""
     url = str(router.http.base_url)
-
-    async def is_listed():
-        listed = call(url, "ListInstances")["instances"]
-        return sum(each["state"] == "ready" and "host" in str(each["tiers"]) for each in listed) == 2
-
-    await eventually(is_listed, "both instances are ready", 120)
+    await wait_until_listed(url, 2)
     return url
 
 
@@ -119,14 +118,22 @@ async def audited(fleet, outcome):
     assert await count() - before == {outcome: 1}
 
 
+def check_compared_exactly(report):
+    for row in json.loads(report)["results"]:
+        if row["check"] in ("hand-off", "memory", "disk", "peer", "object"):
+            assert row["coverage"]["num_exact_tokens"], row
+            assert not row["coverage"]["not_compared"], row
+
+
 async def test_verify_passes_and_cleans_up(fleet):
     report = check_passes(fleet.url, (*CHECKS, "disk", "object"))
     assert not [path for path in (fleet.folder / "objects").rglob("*") if path.is_file()]
+    check_compared_exactly(report)
     assert '"tensor_parallel_size": "2"' in report
     assert not any(secret in report for secret in ("127.0.0.1", str(fleet.folder), ADMIN_KEY))
 
 
-@pytest.mark.parametrize(("kind", "block"), [("foreign", 1), ("heads", 0)])
+@pytest.mark.parametrize(("kind", "block"), [("foreign", 1), ("heads", 0), ("scale", 0), ("bit", 0)])
 async def test_verify_locates_a_wrong_handoff(fleet, kind, block):
     async with planting(fleet.decode, kind, position=block):
         assert find_faults(fleet.url, "hand-off") == {("decode-0", 0, LAYER, block, "hand-off")}
@@ -148,6 +155,16 @@ async def test_partly_filled_block_is_audited(fleet):
 async def test_verify_locates_wrong_kv_in_the_store(fleet, fault, place):
     async with planting(fleet.prefill, when="computed", **fault):
         assert find_faults(fleet.url, "memory") == {("prefill-0", *place, "store")}
+
+
+@pytest.mark.parametrize("tier", ["memory", "disk", "peer", "object"])
+async def test_verify_finds_flipped_bits_from_each_tier(fleet, tier, run_seed):
+    random = Random(f"{run_seed} {tier}")
+    layer = f"model.layers.{random.randrange(2)}.self_attn.attn"
+    rank = random.randrange(2)
+    block = random.randrange(2)
+    async with planting(fleet.prefill, f"drawn {run_seed} {tier}", layer, position=block, rank=rank, when="loaded"):
+        assert find_faults(fleet.url, tier) == {("prefill-0", rank, layer, block, "store")}
 
 
 async def test_continuous_audit_evicts_what_has_a_valid_checksum(fleet):
@@ -240,6 +257,31 @@ async def test_verify_passes_with_the_readme_recipe_for_nixl(tmp_path, monkeypat
         router = Server(await stack.enter_async_context(router_process([], [], extra=[f"--directory-listen={directory}"])))
         check_passes(await wait_for_stores(router), CHECKS)
         assert all([await each.read_metric("nixl_bytes_transferred_count") for each in pair])
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def speculating(tmp_path_factory):
+    """Gated delta nets with draft tokens."""
+    if IS_OFFICIAL:
+        pytest.skip("needs vLLM's V1 model runner")
+    folder = tmp_path_factory.mktemp("speculating")
+    model = tiny_delta_net(folder / "model")
+    flags = '--dtype=bfloat16 --speculative-config={"method":"ngram","num_speculative_tokens":2,"prompt_lookup_max":2}'
+    flags += " --no-enable-prefix-caching"  # With drafts, vLLM copies cached states with a kernel that CPUs lack.
+    async with start_fleet(folder, model, configure_staged, flags, flags) as started:
+        yield started
+
+
+async def test_verify_passes_on_a_hybrid_under_speculation(speculating):
+    check_compared_exactly(check_passes(speculating.url, ("hand-off", "speed", "load")))
+
+
+@pytest.mark.parametrize("state", [0, 1], ids=["convolution", "delta rule"])
+async def test_damaged_state_is_found_under_speculation(speculating, state):
+    layer = "model.layers.2.linear_attn"
+    async with planting(speculating.decode, "state bit", layer, position=state):
+        answer = audit(speculating.url, PAIR, make_prompts(state, 1, 40)[0])
+    assert get_place(answer) == ("decode", 0, layer, 0, "hand-off")
 
 
 def tiny_latent(directory):

@@ -13,6 +13,7 @@ from PIL import Image
 
 from kvferry.control import Empty
 from kvferry.proto.codec import api, rpc
+from tests import healthy_fleets
 from tests.integration.daemons import directory_server, eventually
 from tests.tiny_models import tiny_deepseek, tiny_mistral
 from tests.vllm.conftest import PYTHON
@@ -34,19 +35,20 @@ SAVES_DECODE_STATES = any(
 @pytest.fixture
 async def deployment(tmp_path_factory):
     folder = tmp_path_factory.mktemp("stored")
-    async with directory_server(folder / "directory.sock", knows_blocks=True) as directory, contextlib.AsyncExitStack() as stack:
+    async with contextlib.AsyncExitStack() as stack:
         started = Deployment(folder, stack)
-        started.directory = directory
+        if not healthy_fleets.IS_ON:  # Otherwise the router serves the directory.
+            started.directory = await stack.enter_async_context(directory_server(folder / "directory.sock", knows_blocks=True))
         yield started
 
 
 async def start(deployment, model, **flags):
     instances = [await deployment.start(name, model, each) for name, each in flags.items()]
     await ready([instance.url for instance in instances])
-    for instance in instances:
-        await instance.sidecar.ready(deployment.directory)
     urls = [instance.url for instance in instances]
     await verify_fleet(urls, urls, directory=deployment.target, has_stores=True)
+    for instance in instances:
+        await instance.sidecar.ready(deployment.directory)
     return instances
 
 

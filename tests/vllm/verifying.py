@@ -1,7 +1,6 @@
 """Puts a router of its own before a fleet for ``--verify-fleets``."""
 
 import asyncio
-from pathlib import Path
 
 from tests import healthy_fleets
 from tests.fakes import verify
@@ -15,8 +14,7 @@ async def verify_fleet(prefill, decode, *flags, directory="", has_stores=False):
         return
     flags += (f"--admin-key={verify.ADMIN_KEY}", "--stall-timeout=300")  # An interpreted step can exceed the default.
     if directory:
-        is_served = directory.startswith("redis") or Path(directory.removeprefix("unix:")).exists()  # noqa: ASYNC240
-        flags += (f"--directory={directory}" if is_served else f"--directory-listen={directory}",)
+        flags += (f"--directory={directory}" if directory.startswith("redis") else f"--directory-listen={directory}",)
     async with router_process(prefill, decode, extra=flags) as http:
         await wait_until_listed(http.base_url, len({*prefill, *decode}), is_announced=bool(directory), has_stores=has_stores)
         await asyncio.to_thread(verify.verify_fleet, http.base_url)
