@@ -64,6 +64,8 @@ class Events:
         for other in world.hosts:
             if other is not host and other.is_up and self._random.random() < 0.6:
                 await world.traffic.evict(other)
+        if "tight_pools" not in world.plan.features:
+            await world.traffic.put_only_on(host)
         in_memory = world.copies.list_in_memory(host)
         async with rpc.connect(f"{host.name}:control") as channel:
             try:

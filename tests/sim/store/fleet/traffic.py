@@ -42,6 +42,13 @@ class Traffic:
             for client in self._list_clients(item):
                 await self._world.run_calls([(client, self._calls.put, item)], 0.01)
 
+    async def put_only_on(self, host):
+        """Give a host the only copy of a value."""
+        item = self._pick_values()[0]
+        clients = [each for each in self._list_clients(item) if each.host is host]
+        for call in (self._calls.delete, self._calls.put):
+            await self._world.run_calls([(each, call, item) for each in clients[:1]], 0.0)
+
     async def delete_some(self):
         await self._call_once_each(self._calls.delete, self._pick_values())
 
