@@ -22,6 +22,7 @@ _NUM_TOKENS_TO_BOUNDARY = 3  # The output soon completes a block, which a cache 
 _NUM_ANSWER_TOKENS = 12
 _NUM_QUESTION_TOKENS = 8
 _MAX_STREAM_TOKENS = 2048  # The source must not finish during the move. The router ends the stream once it has continued.
+_MAX_TEXT_FAILOVERS = 10  # Without a trail, only valid text can continue, which random tokens do not always give.
 _MOVED_WITHOUT_KV = "the request moved, but its KV was computed again; the logs of both instances name the cause"
 
 
@@ -130,14 +131,17 @@ def _count_reused(origin: pb.KvOrigin) -> int:
 
 async def _check_interruption(session: Session, check: Check, label: str, pair: Pair, destination: Endpoint) -> list[Row]:
     source = pair[1].name
-    prompt, num_free = _draw_prompt(session, (*pair, destination))
-    answer = await session.audit(
-        session.instances[source].model,
-        pair,
-        prompt,
-        max_output_tokens=min(num_free, _MAX_STREAM_TOKENS),
-        interruption=(check.value, destination),
-    )
+    for _ in range(1 if session.engines[source].has_trails else _MAX_TEXT_FAILOVERS):
+        prompt, num_free = _draw_prompt(session, (*pair, destination))
+        answer = await session.audit(
+            session.instances[source].model,
+            pair,
+            prompt,
+            max_output_tokens=min(num_free, _MAX_STREAM_TOKENS),
+            interruption=(check.value, destination),
+        )
+        if "failover was not possible" not in answer.reason:
+            break
     has_moved_kv = was_loaded(answer, destination.name, "hand-off") and answer.origins[0].instance == source
     if check is Check.FAILOVER or has_moved_kv or answer.outcome != "right":
         return [judge_route(check.value, label, [answer])]

@@ -104,6 +104,22 @@ async def test_tier_is_tried_with_longer_prompts_and_compared_with_their_writers
     assert [row.outcome for row in await job.run()] == [outcome]
 
 
+async def test_failover_without_a_trail_draws_another_prompt_if_its_text_cannot_continue():
+    reasons = ["an audit has cut the stream: failover was not possible: the streamed text does not end at a token boundary"]
+
+    async def call(request, response):
+        if request.interruption and reasons:
+            return response(outcome="untested", reason=reasons.pop(), coverage={})
+        return response(outcome="right", coverage={})
+
+    session = Session(SimpleNamespace(call=call))
+    sizes = {"block_tokens": 16, "max_tokens": 256, "vocab_size": 1000, "num_dp_ranks": 1}
+    session.instances = {name: pb.Instance(engine="vllm") for name in "pd"}
+    session.engines = {"p": pb.EngineDescription(**sizes, partners=["d"]), "d": pb.EngineDescription(**sizes)}
+    [job] = [each for each in routes.plan_jobs(session) if each.check.value == "failover"]
+    assert ([row.outcome for row in await job.run()], reasons) == (["right"], [])
+
+
 class FakeRouter:
     """Two pairs with one prefill instance. ``stored`` has the first blocks of the prompts that were served."""
 
