@@ -17,8 +17,10 @@ _SEVERE_RATIO = 0.3
 # A probe that fails after waiting this much for a CPU says nothing about the link.
 _STARVED_FRACTION = 0.3
 # Beyond this wait, rates scatter too widely to correct them. A host that is always so busy can still show a collapse.
-_OVERLOADED_FRACTION = 0.7
+_OVERLOADED_FRACTION = 0.6
 _COLLAPSED_RATIO = 0.2
+# Beyond this wait, healthy links collapse too.
+_MAX_WAIT_FRACTION = 0.85
 # A round trip that takes this many times as long as usual waits in a queue.
 _QUEUED_MULTIPLE = 2
 # A flapping port runs at full speed between flaps, and TCP between timeouts, so these faults count as fixed ratios at best.
@@ -136,11 +138,15 @@ class Comparison:
     def _is_starved(self, ratio: float, threshold: float) -> bool:
         """Return whether a poor probe might have been good if its hosts had had enough CPU."""
         waited = self._probe.cpu_wait_fraction
+        if waited > _MAX_WAIT_FRACTION:
+            return ratio < max(threshold, MAX_SLOW_RATIO)
         if self._probe.error:
             return self._compute_relative_cpu() < 1 - _STARVED_FRACTION
         if not waited or ratio >= max(threshold, MAX_SLOW_RATIO):
             return False
         if waited > _OVERLOADED_FRACTION:
+            if self._usual.cpu_wait_fraction <= _STARVED_FRACTION:
+                return True
             cpu = self._compute_relative_cpu()
             limit = _COLLAPSED_RATIO
         else:

@@ -7,6 +7,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from itertools import chain
 from pathlib import Path
 
 from tests.links.roce.fleet import is_named, start_fleet
@@ -47,7 +48,7 @@ async def count_false_incidents(fleet, minutes):
     await asyncio.sleep(60 * minutes)
     found = fleet.list_incidents()
     print(f"incidents of each router in {minutes:g} minutes: {[len(each) for each in found]}")
-    for incident in found[0]:
+    for incident in chain(*found):
         print(f"  {incident.summary}: {' | '.join(incident.evidence)}")
     return not any(found)
 

@@ -111,8 +111,9 @@ class Fleet:
             self.outcomes["failed"] += 1
             await asyncio.sleep(0.2)
         finally:
-            await prefill.release(prefill_owner(request))
-            await decode.release(decode_owner(request))
+            for worker, owner in ((prefill, prefill_owner(request)), (decode, decode_owner(request))):
+                with contextlib.suppress(KvferryError):  # A worker that is starved for long loses its attachment.
+                    await worker.release(owner)
 
 
 class _Sidecar(Daemon):

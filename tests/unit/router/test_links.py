@@ -5,7 +5,7 @@ from itertools import permutations
 
 import pytest
 
-from kvferry.common.protocol.links import AvoidedRail, Probe, SentTransfer
+from kvferry.common.protocol.links import AvoidedRail, PortLoad, Probe, SentTransfer
 from kvferry.errors import PeerUnavailableError, ProtocolError
 from kvferry.router.links.health import LinkHealth
 from kvferry.router.links.matrix import sample_peers
@@ -68,6 +68,14 @@ def test_a_sidecar_that_lacks_cpu_is_not_a_slow_link():
     tracker = plant({("a", None, None): {"bytes_per_second": RATE / 5, "cpu_wait_fraction": 0.7}}).tracker
     assert (list_open(tracker), {link.state for link in tracker.matrix.list_from("a")}) == ([], {"busy"})
     assert list_open(plant({("a", None, None): {"bytes_per_second": RATE / 5, "cpu_wait_fraction": 0.4}}).tracker)
+
+
+def test_a_collapse_on_a_host_that_never_has_a_cpu_is_not_an_incident():
+    starved = {"cpu_wait_fraction": 0.95, "sender_load": PortLoad(), "receiver_load": PortLoad()}
+    fabric = ModelledFabric("abcd")
+    fabric.effects = {(None, None, None): starved}
+    fabric.run(50).effects["a", None, None] = 0.1
+    assert not list_open(fabric.run(30).tracker)
 
 
 def test_a_slow_path_is_found_beside_other_traffic():
