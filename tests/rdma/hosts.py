@@ -16,6 +16,8 @@ from tests.preloading import preload_sidecar
 
 __all__ = ["Host", "railed_hosts", "resources", "two_hosts"]
 
+_MIN_IPV6_MTU = 1280
+
 
 @dataclass(frozen=True, slots=True)
 class Host:
@@ -99,8 +101,8 @@ def _cable(names: tuple[str, str], cable: int, mtu: int) -> tuple[Host, Host]:
     _run("ip", "link", "add", one.netdev, *next(ends), "type", "veth", "peer", "name", other.netdev, *next(ends))
     for host in (one, other):
         _run("ip", "-n", host.name, "address", "add", f"{host.ipv4}/24", "dev", host.netdev)
-        # A link-local address would be a way around lose_packets_to().
-        _run("ip", "-n", host.name, "link", "set", host.netdev, "addrgenmode", "none")
+        if mtu >= _MIN_IPV6_MTU:  # A link-local address would be a way around lose_packets_to().
+            _run("ip", "-n", host.name, "link", "set", host.netdev, "addrgenmode", "none")
         _run("ip", "-n", host.name, "link", "set", host.netdev, "up")
     return one, other
 

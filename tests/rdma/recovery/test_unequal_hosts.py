@@ -2,6 +2,7 @@
 
 import pytest
 
+from tests.rdma.recovery.network import run
 from tests.rdma.recovery.sidecars import start_sidecars
 
 
@@ -16,6 +17,8 @@ async def test_one_host_has_four_isolated_rails_and_the_other_one(network, tmp_p
 
 async def test_first_address_of_a_port_has_no_route_to_the_peer(network, tmp_path):
     rail = network.add_rail(addresses=(["10.80.0.1/24", "10.79.0.1/24"], None))
+    # Without any route, the kernel would find the first address by ARP. This gateway does not exist.
+    run(f"ip -n {rail[1].host} route add 10.80.0.0/24 via 10.79.0.99")
     async with start_sidecars(tmp_path) as sidecars:
         await sidecars.expect_rdma(rail)
 
