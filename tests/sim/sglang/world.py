@@ -196,7 +196,7 @@ class World(ExitStack):
         return violations + found
 
     def _is_audited(self, plan):
-        return self._can_audit and plan.seed % 2 == 1
+        return self._can_audit and plan.seed % 2 == 0 and plan.requests != [_PROBE]
 
     def _recover(self):
         """Repeat a request until it succeeds. Ranks must first attach to their sidecars, and publish their addresses."""
