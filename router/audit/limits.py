@@ -2,6 +2,9 @@
 
 Rounding starts small, grows with depth, spreads to all later layers and hardly changes a norm. Each test looks for a difference
 that breaks one of those patterns. ``kvferry bench audit`` measures the effect of the constants.
+
+Now and then, rounding sends a token to another expert or makes it an attention sink. Such a *diverged* token has wholly different
+KV from some layer on, at any precision, and is too rare for a few recomputations to show. The limits allow for it.
 """
 
 from __future__ import annotations
@@ -33,6 +36,13 @@ _MAX_PAGE_LIMIT = 0.6  # A foreign page is off by about 1.
 _UNSTABLE_PAGE_NOISE = 0.45  # In such a layer, rounding decides which token a head attends to.
 _MIN_SCALE_LIMIT = 0.02
 
+# The most that diverged tokens do to a block of 16, and how that relates to the block's error.
+_DIVERGED_BLOCK_ERROR = 0.6
+_DIVERGED_PAGE_ERROR = 1.2
+_DIVERGED_GAIN = 0.065
+_DIVERGED_PAGE_FACTOR = 2.5
+_DIVERGED_GAIN_FACTOR = 0.3
+
 
 class Result(NamedTuple):
     """One test of a stack.
@@ -54,22 +64,25 @@ def find_early_layers(stack: Stack) -> NDArray[np.intp]:
 
 def check_blocks(stack: Stack, difference: Difference, noise: Noise) -> Result:
     """Find a block that is off in the early layers or in most layers, such as one that was computed after another prefix."""
-    ratios = pool_heads(difference.errors) / noise.blocks
+    pooled = pool_heads(difference.errors)
     early = find_early_layers(stack)
-    early_factor = _EARLY_FACTOR * _allow_for_sampling(stack, len(early))
-    deep_factor = _DEEP_FACTOR * _allow_for_sampling(stack, len(ratios))
+    early_limits = _EARLY_FACTOR * _allow_for_sampling(stack, len(early)) * noise.blocks
+    deep_limits = np.maximum(_DEEP_FACTOR * _allow_for_sampling(stack, len(pooled)) * noise.blocks, _DIVERGED_BLOCK_ERROR)
     # A page is blamed only if its block, its layer in that block and the page itself are all over the limit.
-    own_ratios = np.minimum(ratios[..., None], difference.errors / noise.blocks[..., None])
-    early_scores = np.minimum(ratios[early].mean(axis=0)[:, None], own_ratios) / early_factor
-    deep_scores = np.minimum(np.median(ratios, axis=0)[:, None], own_ratios) / deep_factor
-    limit = early_factor * noise.blocks[early].mean(axis=0).max()
-    return Result(np.maximum(early_scores, deep_scores), float(limit))
+    errors = np.minimum(pooled[..., None], difference.errors)
+    early_scores = np.minimum((pooled / early_limits)[early].mean(axis=0)[:, None], errors / early_limits[..., None])
+    deep_scores = np.minimum(np.median(pooled / deep_limits, axis=0)[:, None], errors / deep_limits[..., None])
+    return Result(np.maximum(early_scores, deep_scores), float(early_limits[early].mean(axis=0).max()))
 
 
 def check_layers(stack: Stack, difference: Difference, noise: Noise) -> Result:
-    """Find a layer that is off in most blocks, as with other weights or another adapter."""
-    limits = _LAYER_FACTOR * _allow_for_sampling(stack, len(stack.blocks)) * noise.blocks
-    scores = np.median(pool_heads(difference.errors) / limits, axis=1)
+    """Find a layer that is off in half of the blocks, as with other weights or another adapter."""
+    limits = _LAYER_FACTOR * noise.blocks
+    if len(stack.blocks) < 3:  # One block would decide.
+        is_deep = stack.depths > _NUM_EARLY_LAYERS
+        limits[is_deep] = np.maximum(limits[is_deep], _DIVERGED_BLOCK_ERROR)
+    limits *= _allow_for_sampling(stack, len(stack.blocks))
+    scores = np.quantile(pool_heads(difference.errors) / limits, 0.5, axis=1, method="higher")
     return Result(np.minimum(scores[:, None, None], difference.errors / limits[..., None]), float(limits.max()))
 
 
@@ -79,6 +92,7 @@ def check_pages(stack: Stack, difference: Difference, noise: Noise) -> Result:
     neighbors = np.concatenate((pooled[1:], pooled[-2:-1])) if len(pooled) > 1 else noise.blocks
     typical = np.quantile(difference.errors, 0.5, axis=(1, 2), method="lower")
     limits = np.clip(_PAGE_FACTOR * np.maximum(typical[:, None], neighbors), _MIN_PAGE_LIMIT, _MAX_PAGE_LIMIT)
+    limits = np.maximum(limits, np.minimum(_DIVERGED_PAGE_FACTOR * _find_max_nearby(pooled), _DIVERGED_PAGE_ERROR))
     factors = np.where(noise.pages > _UNSTABLE_PAGE_NOISE, _UNSTABLE_PAGE_FACTOR, _MEASURED_PAGE_FACTOR)
     limits = np.maximum(limits, (factors * noise.pages)[:, None])
     scores = difference.errors / limits[..., None]
@@ -90,9 +104,17 @@ def check_pages(stack: Stack, difference: Difference, noise: Noise) -> Result:
 def check_scale(difference: Difference, noise: Noise) -> Result:
     """Find a head whose norms are too large or too small in most layers of a block, as with a wrong quantization scale."""
     limits = np.maximum(_SCALE_FACTOR * noise.blocks, _MIN_SCALE_LIMIT)
+    limits = np.maximum(limits, np.minimum(_DIVERGED_GAIN_FACTOR * pool_heads(difference.errors), _DIVERGED_GAIN))
     own_scores = difference.gains / limits[..., None]
     scores = abs(np.median(own_scores, axis=0))
     return Result(np.minimum(scores, abs(own_scores)), float(np.median(limits, axis=0).max()))
+
+
+def _find_max_nearby(errors: Floats) -> Floats:
+    """Return the largest of ``[layers, blocks]`` errors in the two layers before and the two after each layer."""
+    padded = np.pad(errors, ((2, 2), (0, 0)))
+    nearby: Floats = np.max([padded[start : start + len(errors)] for start in (0, 1, 3, 4)], axis=0)
+    return nearby
 
 
 def _allow_for_sampling(stack: Stack, num_pooled: int) -> float:

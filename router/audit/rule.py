@@ -20,6 +20,7 @@ from kvferry.router.audit.limits import check_blocks, check_layers, check_pages,
 from kvferry.router.audit.noise import ROUNDING_FP8, Noise, estimate_noise, predict_noise, widen_noise
 
 _MAX_STRAY_SCORE = 2.0
+_MAX_STRAY_LAYERS = 3
 _MAX_NOISE_FACTOR = 3.0  # times the noise of FP8, in the early layers
 
 
@@ -39,10 +40,11 @@ class _Evidence:
         self.is_too_noisy = np.median(excess[find_early_layers(stack)], axis=0).max() > _MAX_NOISE_FACTOR
 
     def has_more_than_stray_pages(self) -> bool:
-        """Return whether any test fails, apart from pages somewhat over their limit in a minority of the blocks."""
+        """Return whether any test fails, apart from pages somewhat over their limit in a few layers of a few blocks."""
         heads = np.quantile(self.pages.scores, 0.5, axis=1, method="lower")
         scores = (self.blocks.scores, self.layers.scores, self.scale.scores, heads, self.pages.scores / _MAX_STRAY_SCORE)
-        return any(each.max() > 1 for each in scores)
+        num_layers = int((self.pages.scores > 1).any(axis=2).sum(axis=0).max())
+        return num_layers > _MAX_STRAY_LAYERS or any(each.max() > 1 for each in scores)
 
     def list_first_pages(self) -> list[WrongPage]:
         """Return the first wrong page of each layer that has one."""

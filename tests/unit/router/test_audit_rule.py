@@ -66,6 +66,16 @@ def test_fault_is_located_in_fp8_noise(pages, damage, place, is_repeated):
     assert (page.part.layer, page.block, page.part.rank) == (f"layer {place[0]}", *place[1:])
 
 
+@pytest.mark.parametrize("shape", [(24, 1, 8), (24, 2, 8), (24, 3, 8), (61, 64, 1)])
+@pytest.mark.parametrize(("rounding", "level"), [(ROUNDING_FP8, 1.0), (ROUNDING_16_BITS, 0.2)])
+def test_token_that_rounding_made_an_attention_sink_is_no_fault(shape, rounding, level):
+    kv = draw_kv(0, shape)
+    served = compute(kv, 0, level)
+    served[6:, :1, :, :-1] = shift(served[6:, :1], 0.38, 9)[..., :-1]
+    served[6:, 0, :, -1] *= 0.96
+    assert judge(split(served), recompute(kv, (1, 2), level), rounding=rounding).outcome is Outcome.RIGHT
+
+
 def test_state_that_is_off_by_one_token_is_found():
     states = draw_kv(0, (48, 1, 1))
     references = [split(compute(states, seed), tensor="state 1") for seed in (1, 2)]
