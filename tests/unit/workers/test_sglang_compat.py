@@ -7,20 +7,7 @@ PACKAGE = Path(needs.__file__).parents[1]
 
 
 def test_sglang_is_imported_only_in_compat_and_only_by_checked_names():
-    groups = (
-        needs.HANDOFFS,
-        needs.CHAT_IDS,
-        needs.FIRST_TOKEN,
-        needs.RESUME,
-        needs.MOVES,
-        needs.STATE_MOVES,
-        needs.WINDOW_MOVES,
-        needs.STORAGE,
-        needs.WEIGHT_FETCHES,
-        needs.MANAGED_SIDECAR,
-        needs.ROUTED_EXPERTS,
-    )
-    groups += needs.AUDIT, needs.STATES, needs.EXTRA_POOLS, needs.PIPELINE, needs.CACHE_FEED, needs.ROOM
+    groups = [group for group in vars(needs).values() if isinstance(group, tuple) and group is not needs.TESTED]
     checked = [need.name for group in groups for need in group]
     imports = [
         (path, node.module, alias.name)

@@ -8,19 +8,26 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any
+from typing import Any, Protocol
 
 from sglang.srt.managers.scheduler_components.request_list import KeyedReqList, ListKind, move
 
-from kvferry.workers.audit.jobs import advance
+from kvferry.workers.audit.jobs import Job, advance
 from kvferry.workers.engine_check import intercept
-from kvferry.workers.sglang.audit.reading import Reading
 from kvferry.workers.sglang.compat.runtime import get_parallel, reduce_to_min
 from kvferry.workers.sglang.compat.steps import lacks_memory, run_before_step
 
 # Any other message may need an idle scheduler, as a flush or a weight update does.
 _ROUTINE_MESSAGES = ("Tokenized", "BatchTokenized", "Abort", "Get")
 _FREED = "the instance needed the request's memory before the audit had read it"
+
+
+class PageReader(Protocol):
+    """An audit that is reading the pages of one request."""
+
+    job: Job
+
+    def abandon(self, why: str) -> None: ...
 
 
 class Holds:
@@ -31,7 +38,7 @@ class Holds:
         self._scheduler = scheduler
         self._can_hold = parallel.pp_size == parallel.attn_cp_size == 1
         self._must_drain = False
-        self._readings: dict[Any, Reading] = {}
+        self._readings: dict[Any, PageReader] = {}
         self._releases: dict[Any, Callable[[], None]] = {}
         # SGLang would report KV that no list has as a leak. This kind is free, because the audit does not run with HiSparse.
         self._held = KeyedReqList(ListKind.HISPARSE_STAGING)
@@ -41,7 +48,7 @@ class Holds:
         intercept(scheduler.request_retirer, "retract", self._retract)
         run_before_step(scheduler, self._free_memory)
 
-    def add(self, request: Any, reading: Reading) -> None:
+    def add(self, request: Any, reading: PageReader) -> None:
         self._readings[request] = reading
 
     def _list_requests(self, original: Callable[[], dict[Any, Any]]) -> dict[Any, Any]:
