@@ -20,7 +20,8 @@ def check_http(url: str) -> None:
         url = url.replace("http://", "https://", 1)
     # The service runs in this container and gets no credentials, so ignore any proxy and accept any certificate.
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=context))
     with opener.open(url, timeout=TIMEOUT_SECONDS):
         pass  # open() raises on an error status

@@ -200,7 +200,8 @@ def metrics_page() -> Iterator[str]:
         ("Router", "kvferry_", metrics.TABLE),
         ("Sidecar", metrics.SIDECAR_PREFIX, metrics.SIDECAR_TABLE),
     ):
-        rows, repeated = [], []
+        rows = []
+        repeated = []
         for metric in table:
             name = f"{prefix}{metric.name}{'_total' if metric.kind is metrics.Kind.COUNTER else ''}"
             if (metric.name, metric.help) in described:

@@ -19,7 +19,8 @@ def decode(source: str) -> None:
 
 
 def prefill() -> None:
-    kv, blocks = np.zeros(SHAPE, np.float16), [7, 20, 9]
+    kv = np.zeros(SHAPE, np.float16)
+    blocks = [7, 20, 9]
     with kvferry.Client(SPEC) as client:
         cache = client.register(kv)
         peer = multiprocessing.get_context("spawn").Process(target=decode, args=(cache.address,))

@@ -15,7 +15,8 @@ CACHE_ARGUMENT = "cache" if "cache" in inspect.signature(LlamaForCausalLM.forwar
 def prefill(client: kvferry.Client, model: LlamaForCausalLM, tokens: list[int]) -> torch.Tensor:
     """Return the logits of the next token, computing only the tokens that the store lacks."""
     stored = client.get(tokens[:-1])  # The last token is always computed, for its logits.
-    num_cached, cache = stored.shape[2], DynamicCache()
+    num_cached = stored.shape[2]
+    cache = DynamicCache()
     for layer, (keys, values) in enumerate(stored.transpose(2, 3)):  # transformers puts heads before tokens.
         cache.update(keys[None], values[None], layer)
     logits = model(torch.tensor([tokens[num_cached:]]), **{CACHE_ARGUMENT: cache}).logits[0, -1]

@@ -8,8 +8,10 @@ import kvferry
 
 
 async def main() -> None:
-    policy, replica = torch.nn.Linear(256, 256), torch.nn.Linear(256, 256)
-    optimizer, batch = torch.optim.SGD(policy.parameters(), lr=0.1), torch.rand(8, 256)
+    policy = torch.nn.Linear(256, 256)
+    replica = torch.nn.Linear(256, 256)
+    optimizer = torch.optim.SGD(policy.parameters(), lr=0.1)
+    batch = torch.rand(8, 256)
     async with kvferry.AsyncClient() as trainer, kvferry.AsyncClient() as worker:
         for step in 1, 2, 3:
             optimizer.zero_grad()

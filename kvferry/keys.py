@@ -160,10 +160,12 @@ def block_keys(
     has further input, such as the digest of an image, by the index of the first block that depends on it.
     """
     parent = hash_root(namespace, fingerprint, block_tokens, extra_keys)
-    num_tokens, block_bytes = len(token_ids) - len(token_ids) % block_tokens, 4 * block_tokens
+    num_tokens = len(token_ids) - len(token_ids) % block_tokens
+    block_bytes = 4 * block_tokens
     packed = struct.pack(f"<{num_tokens}I", *token_ids[:num_tokens])
     # The loop computes _hash(parent, block), with the constant parts prepared once.
-    initial, length = hashlib.blake2b(struct.pack("<I", KEY_BYTES), digest_size=KEY_BYTES), struct.pack("<I", block_bytes)
+    initial = hashlib.blake2b(struct.pack("<I", KEY_BYTES), digest_size=KEY_BYTES)
+    length = struct.pack("<I", block_bytes)
     keys: list[BlockKey] = []
     for start in range(0, len(packed), block_bytes):
         state = initial.copy()
@@ -190,7 +192,8 @@ def _hash(*parts: bytes) -> bytes:
 
 def hash_names(salt: str, names: Iterable[str | bytes]) -> list[BlockKey]:
     """Return the key of each named block, which does not depend on the others. ``salt`` starts with NAMED_SALT."""
-    root, keys = hashlib.blake2b(bytes.fromhex(salt.removeprefix(NAMED_SALT)), digest_size=KEY_BYTES), []
+    root = hashlib.blake2b(bytes.fromhex(salt.removeprefix(NAMED_SALT)), digest_size=KEY_BYTES)
+    keys = []
     for name in names:
         state = root.copy()
         state.update(name.encode(errors="surrogatepass") if isinstance(name, str) else name)

@@ -229,7 +229,8 @@ class Layout:
     @property
     def strides(self) -> dict[Axis, int]:
         """Stride of each axis, in bytes."""
-        strides, step = {}, self.row_bytes
+        strides = {}
+        step = self.row_bytes
         for axis in reversed(self.order):
             strides[axis] = step
             step *= self.size(axis)
@@ -277,7 +278,8 @@ class Layout:
         if not self.layer_dims:
             strides = self.strides
             return [(layer * strides[Axis.LAYER], strides[Axis.BLOCK], nbytes) for layer in range(self.layers)]
-        pages, offset = {}, 0
+        pages = {}
+        offset = 0
         for layer in self.layer_order:
             size = nbytes // self.head_dim * self.layer_dims[layer]
             pages[layer] = offset, size, size
@@ -326,7 +328,8 @@ class Layout:
         Missing fields take their defaults. Unknown fields are ignored here; the handshake and the disk tier reject them.
         """
         raw = known_fields(Layout, text)
-        dtype, kind = DType(raw.pop("dtype")), Kind(raw.pop("kind", Kind.HEADS))
+        dtype = DType(raw.pop("dtype"))
+        kind = Kind(raw.pop("kind", Kind.HEADS))
         order = tuple(Axis(name) for name in _require_list(raw.pop("order", list(NHD))))
         lists: dict[str, Any] = {
             name: tuple(_require_list(raw.pop(name, []))) for name in ("windows", "layer_dims", "layer_order")
@@ -350,7 +353,8 @@ def select_stored_fields(value: Any, num_v1_fields: int) -> dict[str, Any]:
 
 def known_fields(cls: type[Any], text: str) -> dict[str, Any]:
     """Parse a JSON object and keep the fields of the dataclass ``cls``. Raises ValueError if a required field is missing."""
-    found, known = json.loads(text), {each.name: each for each in fields(cls)}
+    found = json.loads(text)
+    known = {each.name: each for each in fields(cls)}
     needed = {name for name, each in known.items() if each.default is MISSING}
     if not isinstance(found, dict) or not needed <= set(found):
         raise ValueError(f"a {cls.__name__.lower()} must be a JSON object with the fields {sorted(needed)}")
@@ -400,7 +404,8 @@ def _windows_of_first_difference(ours: Layout, theirs: Layout) -> tuple[str, str
         return "", ""
     first = max(ours.first_layer, theirs.first_layer)
     for layer in range(first, min(ours.held_layers.stop, theirs.held_layers.stop)):
-        here, there = ours.window(layer), theirs.window(layer)
+        here = ours.window(layer)
+        there = theirs.window(layer)
         if here != there:
             return f"{here or 'all'} tokens in layer {layer}", f"{there or 'all'} tokens in layer {layer}"
     return "", ""

@@ -155,14 +155,18 @@ class BlockRange:
 def ranges_of(states: Iterable[tuple[BlockId, BlockState]]) -> tuple[BlockRange, ...]:
     """Merge consecutive blocks with the same state into ranges. ``states`` must be sorted by block ID."""
     ranges: list[BlockRange] = []
-    first, count, common = BlockId(0), 0, BlockState.FREE
+    first = BlockId(0)
+    count = 0
+    common = BlockState.FREE
     for block, state in states:
         if count and block == first + count and state is common:
             count += 1
             continue
         if count:
             ranges.append(BlockRange(first, count, common))
-        first, count, common = block, 1, state
+        first = block
+        count = 1
+        common = state
     if count:
         ranges.append(BlockRange(first, count, common))
     return tuple(ranges)

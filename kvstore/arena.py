@@ -91,7 +91,8 @@ class Arena:
         the first 4 GiB are done in the background.
         """
         self._advise_huge_pages()
-        array, chunks = self.array, range(0, self.size, _CHUNK_BYTES)
+        array = self.array
+        chunks = range(0, self.size, _CHUNK_BYTES)
         num_blocking = _MAX_BLOCKING_TOUCH_BYTES // _CHUNK_BYTES
 
         def touch_chunk(start: int) -> None:
@@ -136,7 +137,9 @@ class Arena:
     def _allocate(self, nodes: Sequence[NumaNode], on_progress: Callable[[int], None]) -> None:
         """Take all pages from the kernel. Raises OSError if it has too few."""
         self._advise_huge_pages()
-        chunk_bytes, done, reporting = max(_CHUNK_BYTES, os.fstatvfs(self.fd).f_bsize), 0, threading.Lock()
+        chunk_bytes = max(_CHUNK_BYTES, os.fstatvfs(self.fd).f_bsize)
+        done = 0
+        reporting = threading.Lock()
 
         def allocate_chunk(start: int) -> None:
             nonlocal done

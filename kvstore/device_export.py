@@ -80,7 +80,9 @@ class Description(msgspec.Struct, frozen=True):
 
     def check(self) -> Layout:
         """Return the layout. Raises ValueError unless the pieces tile its pool and lie within their buffers."""
-        layout, buffers, pieces = Layout.from_json(self.layout), self.buffers, self.pieces
+        layout = Layout.from_json(self.layout)
+        buffers = self.buffers
+        pieces = self.pieces
         if not all(offset >= 0 and 0 < nbytes <= _MAX_ADDRESS - offset for offset, nbytes in buffers):
             raise ValueError("a dma-buf is empty or has an invalid offset")
         for _, nbytes, index, start in pieces:

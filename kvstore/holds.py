@@ -129,7 +129,9 @@ def check(blocks: Sequence[Block], holds: dict[OwnerId, Hold], counts: Counter[B
 
     Simulations call this after every store operation, so it compares whole lists and locates a mismatch only on failure.
     """
-    held, quarantined, written = [0] * len(blocks), [0] * len(blocks), [False] * len(blocks)
+    held = [0] * len(blocks)
+    quarantined = [0] * len(blocks)
+    written = [False] * len(blocks)
     for owner, hold in holds.items():
         check_hold(owner, hold)
         is_quarantined = hold.state is HoldState.QUARANTINE

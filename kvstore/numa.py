@@ -19,7 +19,8 @@ __all__ = ["NumaNode", "choose_nodes", "list_nodes", "prefer_node", "reset_memor
 
 log = logging.getLogger(__name__)
 
-_MPOL_DEFAULT, _MPOL_PREFERRED = 0, 1
+_MPOL_DEFAULT = 0
+_MPOL_PREFERRED = 1
 # The numbers of get_mempolicy and set_mempolicy, which the C library does not wrap.
 _GET_POLICY, _SET_POLICY = {"x86_64": (239, 238), "aarch64": (236, 237), "ppc64le": (260, 261)}.get(platform.machine(), (-1, -1))
 _WORD_BITS = 8 * ctypes.sizeof(ctypes.c_ulong)

@@ -57,12 +57,14 @@ class Progress:
     @contextmanager
     def watch_thread(self, activity: object, text: str) -> Iterator[None]:
         """Report progress while the calling thread uses CPU time, which is all that a long system call reveals."""
-        clock, ended = time.pthread_getcpuclockid(threading.get_ident()), threading.Event()
+        clock = time.pthread_getcpuclockid(threading.get_ident())
+        ended = threading.Event()
 
         def watch() -> None:
             used = time.clock_gettime(clock)
             while not ended.wait(_POLL_SECONDS):
-                before, used = used, time.clock_gettime(clock)
+                before = used
+                used = time.clock_gettime(clock)
                 if used > before:
                     self.report(activity, text)
 

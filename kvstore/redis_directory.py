@@ -157,13 +157,15 @@ class RedisDirectory:
 
     async def _run_and_refresh_tags(self, scripts: Sequence[Script]) -> list[Any]:
         """Run ``scripts`` and refresh the cached tag owners in the same round trip."""
-        version, tags = self._tags_version, self._tags
+        version = self._tags_version
+        tags = self._tags
         update, *results = await self._run(Script(_TAGS, KEYS, (version,)), *scripts)
         if update is not None:
             version, listed = update
             tags = dict(zip(listed[1::2], listed[::2], strict=True))
         # Assign even without an update: a concurrent call may have stored an older table in the meantime.
-        self._tags_version, self._tags = version, tags
+        self._tags_version = version
+        self._tags = tags
         return results
 
     async def _run(self, *scripts: Script) -> list[Any]:

@@ -48,7 +48,8 @@ class Router:
     """One router. Create it inside a running event loop, call :meth:`serve`, then :meth:`close`."""
 
     def __init__(self, config: RouterConfig, directory: Directory) -> None:
-        clock, metrics = SystemClock(), Metrics()
+        clock = SystemClock()
+        metrics = Metrics()
         self.authenticator = Authenticator(config, metrics)
         self._tls = create_server_context(config.http_cert_file, config.http_key_file, metrics)
         channels = Channels(clock, idle_seconds=(config.request_timeout or _UNLISTED_CHANNEL_SECONDS) + 60)

@@ -19,7 +19,8 @@ def collapse_heap() -> None:
     with contextlib.suppress(OSError):
         if "[never]" in Path("/sys/kernel/mm/transparent_hugepage/enabled").read_text():
             return
-        madvise, guard_end = ctypes.CDLL(None).madvise, 0
+        madvise = ctypes.CDLL(None).madvise
+        guard_end = 0
         for addresses, mode, _, _, _, *name in map(bytes.split, Path("/proc/self/maps").read_bytes().splitlines()):
             start, end = (int(each, 16) for each in addresses.split(b"-"))
             if mode == b"---p":

@@ -20,7 +20,8 @@ class Pki:
     """Has the directories router, sidecar, admin and server (no role), and expired and foreign (all roles). All trust the CA."""
 
     def __init__(self, root, hosts=("127.0.0.1",)):
-        self.root, self.authority = root, Authority.create()
+        self.root = root
+        self.authority = Authority.create()
         every_name = [role.dns_name for role in PeerRole]
         for role in PeerRole:
             self.authority.issue(root / role.value, f"test-{role.value}", [role.dns_name], DAY)
@@ -62,7 +63,8 @@ class Pki:
 def mount_secret(source, mount):
     """Publish the files of ``source`` as the kubelet does: by swapping the ``..data`` symlink and deleting its old target."""
     mount.mkdir(parents=True, exist_ok=True)
-    link, version = mount / "..data", Path(tempfile.mkdtemp(dir=mount, prefix=".."))
+    link = mount / "..data"
+    version = Path(tempfile.mkdtemp(dir=mount, prefix=".."))
     previous = link.resolve() if link.exists() else None
     for name in FILES:
         shutil.copy2(source / name, version / name)

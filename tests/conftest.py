@@ -82,7 +82,8 @@ def tmp_path(request, tmp_path_factory):
 def _restore_logging():
     """Remove the log handlers that in-process commands attach to pytest's temporary stderr."""
     root = logging.getLogger()
-    handlers, level = list(root.handlers), root.level
+    handlers = list(root.handlers)
+    level = root.level
     yield
     root.handlers[:] = handlers
     root.setLevel(level)

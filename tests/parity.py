@@ -39,7 +39,8 @@ class Case:
 
     def compare(self, plain_url, router_url):
         """Assert that both answer alike, and return the router's response."""
-        plain, routed = self.send(plain_url), self.send(router_url)
+        plain = self.send(plain_url)
+        routed = self.send(router_url)
         assert self.status in (None, plain.status_code), plain.text[:2000]
         assert routed.status_code == plain.status_code, routed.text[:2000]
         assert _get_headers(routed) == _get_headers(plain)

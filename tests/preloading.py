@@ -96,7 +96,8 @@ def _execute_child(process, command, *others):
         _templates[key] = _templates.pop(key, None) or _Template(*key)
         if len(_templates) > _MAX_TEMPLATES:
             _templates.pop(next(iter(_templates))).close()
-        process.pid, process._child_created = _templates[key].fork(request, fds), True
+        process.pid = _templates[key].fork(request, fds)
+        process._child_created = True
     return process._close_pipe_fds(*pipes)
 
 

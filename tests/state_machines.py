@@ -118,7 +118,8 @@ def _explore_request_edges() -> list[_Edge]:
     for needs_decode in (True, False):
         machine = attempt.Attempts(attempt.Rules(needs_decode=needs_decode, streams=True, deadline=1e9, max_attempts=3))
         machine.start()
-        todo, seen = [machine], {_snapshot(machine)}
+        todo = [machine]
+        seen = {_snapshot(machine)}
         while todo:
             machine = todo.pop(0)
             for event in events:

@@ -149,7 +149,8 @@ def add_tool_calls(directory: Path) -> Path:
     tokenizer.add_tokens([AddedToken(piece, normalized=False) for piece in _TOOL_CALLS])
     tokenizer.chat_template = f"{_CHAT_TEMPLATE}{{% if tools %}}{_TOOL_CALLS[0]}{{% endif %}}"
     model.resize_token_embeddings(len(tokenizer), mean_resizing=False)
-    inputs, outputs = model.get_input_embeddings().weight.data, model.get_output_embeddings().weight.data
+    inputs = model.get_input_embeddings().weight.data
+    outputs = model.get_output_embeddings().weight.data
     inputs[VOCAB_SIZE:] = 1000 * torch.eye(len(_TOOL_CALLS), inputs.shape[1])
     outputs[VOCAB_SIZE:] = 0
     for dimension, token in enumerate((*range(VOCAB_SIZE + 1, len(tokenizer)), EOS)):

@@ -250,7 +250,8 @@ class Engine:
             layout = with_token_order(layout, ticket.fingerprint)
             ticket = replace(ticket, layout=with_token_order(ticket.layout, ticket.fingerprint))
         plans = _build_plans(layout, table, ticket)
-        start_checksums, running = None, None
+        start_checksums = None
+        running = None
         if self._checks and checked_blocks(ticket.layout, ticket.grant):
             start_checksums = partial(self._checks.start, table, ticket.layout, ticket.grant)
             if layout is not self._layout:

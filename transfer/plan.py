@@ -92,7 +92,8 @@ class Overlap(NamedTuple):
 @lru_cache(_LAYOUT_CACHE_SIZE)
 def find_overlap(*layouts: Layout) -> Overlap:
     """Return the overlap of two layouts, or of one with itself. It does not check that they are compatible."""
-    ours, theirs = layouts[0], layouts[-1]
+    ours = layouts[0]
+    theirs = layouts[-1]
     shard = ours.shard & theirs.shard
     is_block_major = ours.order[0] is theirs.order[0] is Axis.BLOCK and not any(ours.windows)
     return Overlap(shard, ours.tensors * len(shard.heads) * ours.row_bytes, is_block_major)
@@ -209,7 +210,8 @@ def cut_blocks(layout: Layout, span: PagesReady, cell_bytes: int, max_bytes: int
 
     ``cell_bytes`` is the size of one token in one layer.
     """
-    size, first = layout.block_tokens, span.first_token
+    size = layout.block_tokens
+    first = span.first_token
     end = (first + max_bytes // (span.layers * cell_bytes)) // size * size
     if end > first:
         return PagesReady(span.first_layer, span.layers, first, min(span.tokens, end - first))
@@ -260,8 +262,10 @@ class _CommonShard:
 
     def parts(self, span: PagesReady, tokens: int | None) -> list[Part]:
         """Clip ``span`` to this shard and to the sliding windows of a sequence of length ``tokens``."""
-        first_token, end_token = span.first_token, span.first_token + span.tokens
-        start, stop = max(self.layers.start, span.first_layer), min(self.layers.stop, span.first_layer + span.layers)
+        first_token = span.first_token
+        end_token = span.first_token + span.tokens
+        start = max(self.layers.start, span.first_layer)
+        stop = min(self.layers.stop, span.first_layer + span.layers)
         if start >= stop or not self.heads:
             return []
         layers = range(start, stop)
@@ -342,8 +346,11 @@ class _SpanMapper:
 
     def of(self, span: PagesReady) -> Planes:
         """Return the byte runs of ``span``, not necessarily coalesced. The arrays are cached and must not be modified."""
-        shard, first, end = self._shard, span.first_token, span.first_token + span.tokens
-        size, layers = self._in_pools and shard.block_tokens, range(span.first_layer, span.first_layer + span.layers)
+        shard = self._shard
+        first = span.first_token
+        end = span.first_token + span.tokens
+        size = self._in_pools and shard.block_tokens
+        layers = range(span.first_layer, span.first_layer + span.layers)
         if size and layers == shard.layers and 0 <= first < end <= self._max_tokens and not (first % size or end % size):
             return shard.pools.place_blocks(shard.layers, self._tables, first // size, end // size)
         require_span(span, self._shard.layout.total_layers, 0, self._max_tokens)

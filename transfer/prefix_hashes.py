@@ -27,7 +27,8 @@ def hash_blocks(parent: int | tuple[str, ...], tokens: Sequence[int] | npt.NDArr
     packed = tokens if isinstance(tokens, np.ndarray) else np.fromiter(tokens, np.int64).astype(np.uint32)
     if _HAS_CORE:
         return native.prompts.chain_hashes(parent, packed, block_size)
-    state, hashes = parent & _MASK, []
+    state = parent & _MASK
+    hashes = []
     for block in packed[: len(packed) // block_size * block_size].reshape(-1, block_size).tolist():
         for token in block:
             state = (state + token + 1) * 0x9E3779B97F4A7C15 & _MASK

@@ -242,7 +242,8 @@ class Receiver:
         return 0.0 if self._dropped.is_set() else _EVENT_POLL_SECONDS
 
     def _handle_event(self, event: Event) -> None:
-        grant, epoch = GrantId(event.window), Epoch(event.epoch)
+        grant = GrantId(event.window)
+        epoch = Epoch(event.epoch)
         match _EVENT_KINDS[event.kind]:
             case EventKind.ARRIVED:
                 writer = self._writers.get(event.link) or self._describe_writer(event.link)

@@ -182,7 +182,8 @@ class Walk:
                 side.require(table, first, end)
         if size := self._pools.block_tokens:
             # Prompt lengths rarely repeat, so this case avoids the cache of pieces: only the first and last block can be partial.
-            whole_first, whole_end = min(end, -(-first // size) * size), max(first, end // size * size)
+            whole_first = min(end, -(-first // size) * size)
+            whole_end = max(first, end // size * size)
             if (whole_first, whole_end) == (first, end) or whole_first > whole_end:
                 return self._place_pattern(layers, first, end)
             bounds = pairwise((first, whole_first, whole_end, end))
@@ -270,7 +271,8 @@ def _split_at_blocks(first: int, end: int, block_sizes: Sequence[int]) -> tuple[
     """
     cuts = [np.arange(first // size * size, end + size, size, dtype=np.int64) for size in block_sizes]
     for bounds in cuts:
-        bounds[0], bounds[-1] = first, end
+        bounds[0] = first
+        bounds[-1] = end
     bounds = cuts[0] if len(cuts) == 1 else np.unique(np.concatenate(cuts))
     tokens = bounds[1:] - bounds[:-1]
     return bounds[:-1], tokens, sorted(set(tokens.tolist()))  # np.unique would import numpy.ma during a hand-off.

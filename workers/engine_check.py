@@ -50,7 +50,8 @@ def check_engine(engine: str, installed: str, tested: Sequence[str], needs: Iter
     Raises:
         ConfigError: Something is missing, or the release predates all tested ones and KVFERRY_ALLOW_UNTESTED_ENGINE is not set.
     """
-    minor, tested_minors = _parse_minor(installed), [each for each in map(_parse_minor, tested) if each]
+    minor = _parse_minor(installed)
+    tested_minors = [each for each in map(_parse_minor, tested) if each]
     summary = f"kvferry is tested with {engine} {', '.join(tested)}"
     if minor and minor < min(tested_minors) and not untested_engine_allowed():
         raise ConfigError(

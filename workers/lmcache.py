@@ -97,7 +97,8 @@ class KvferryAdapter:
 
     def drain_completions(self) -> list[_Completion]:
         with self._lock:
-            completions, self._completions = self._completions, []
+            completions = self._completions
+            self._completions = []
             if completions:
                 os.eventfd_read(self._event)
         return completions
@@ -112,7 +113,8 @@ class KvferryAdapter:
         return number
 
     def _run(self, number: int, work: Callable[[], list[bool]]) -> None:
-        results, problem = None, ""
+        results = None
+        problem = ""
         try:
             results = work()
         except KvferryError as error:

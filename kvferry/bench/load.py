@@ -48,7 +48,8 @@ async def send_request(
     session: aiohttp.ClientSession, url: str, body: object, server: str, headers: Mapping[str, str] | None = None
 ) -> Response:
     """Post ``body`` as JSON and read the whole response. Raises PeerUnavailableError if the connection fails or times out."""
-    data, started = to_json(body), time.monotonic()
+    data = to_json(body)
+    started = time.monotonic()
     try:
         async with session.post(url, data=data, headers={"content-type": "application/json", **(headers or {})}) as response:
             chunks = [(time.monotonic() - started, chunk) async for chunk in response.content.iter_any()]

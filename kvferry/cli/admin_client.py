@@ -70,7 +70,8 @@ class AdminClient:
             request.page_size = int(max(1, min(limit, MAX_PAGE_SIZE)))
             page: Any = await self.call(request, response_type)
             merged.MergeFrom(page)
-            request.page_token, limit = page.next_page_token, limit - request.page_size
+            request.page_token = page.next_page_token
+            limit = limit - request.page_size
             if not request.page_token or limit <= 0:
                 return merged
 
@@ -176,7 +177,8 @@ async def connect_directly(
     router: RouterApi, named: Mapping[str, str], daemons: Sequence[str] = ()
 ) -> AsyncIterator[AdminClient]:
     """Yield a client that calls sidecars itself: the gRPC targets in ``named``, and all pools of ``daemons``."""
-    channels, targets = Channels(SystemClock(), float("inf")), dict(named)
+    channels = Channels(SystemClock(), float("inf"))
+    targets = dict(named)
     plane = ControlPlane(fleet := Fleet(channels, lambda: targets, router.tokenize))
 
     async def send(method: str, request: Message) -> Message:
@@ -203,7 +205,8 @@ async def _learn_of_unreached(fleet: Fleet, router: RouterApi) -> None:
 
 async def _identify(fleet: Fleet, daemons: Sequence[str]) -> dict[str, str]:
     """Return the targets of the given pools and their sidecars' stores by node name. Raises if none responds."""
-    pools, targets = await asyncio.gather(*(fleet.fetch_pool(each, each) for each in daemons)), {}
+    pools = await asyncio.gather(*(fleet.fetch_pool(each, each) for each in daemons))
+    targets = {}
     errors: list[KvferryError] = [each.error for each in pools if each.error]
     if errors and len(errors) == len(pools):
         raise PeerUnavailableError(
@@ -216,7 +219,8 @@ async def _identify(fleet: Fleet, daemons: Sequence[str]) -> dict[str, str]:
         if pool.status is None:
             targets[pool.control] = pool.control
             continue
-        name, (address, _, route) = str(pool.status.info.address.node), pool.control.partition("#")
+        name = str(pool.status.info.address.node)
+        (address, _, route) = pool.control.partition("#")
         actual = pool.status.info.control.partition("#")[2]  # A rank's route may lead to a pool that it shares.
         targets[name] = f"{address}#{actual}" if route and actual else pool.control
         if not route:

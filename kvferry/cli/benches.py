@@ -129,10 +129,12 @@ def run(arguments: Sequence[str]) -> int:
     name = "transfer"
     if arguments and not arguments[0].startswith("-"):
         try:
-            name, arguments = parse_choice(arguments[0], _BENCHES), arguments[1:]
+            name = parse_choice(arguments[0], _BENCHES)
+            arguments = arguments[1:]
         except ValueError as error:
             raise ConfigError(f"unknown benchmark {redact(arguments[0])!r}", why=str(error)) from None
-    benchmark, prog = _BENCHES[name], f"kvferry bench {name}"
+    benchmark = _BENCHES[name]
+    prog = f"kvferry bench {name}"
     examples = "\n".join(["examples:", *(f"  {prog} {example}" for example in benchmark.examples)])
     config = parse(benchmark.config, arguments, prog=prog, examples=examples, main_flags=benchmark.main_flags)
     config.set_up_tool("bench")

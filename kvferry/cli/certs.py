@@ -23,7 +23,8 @@ _LOCAL_HOSTS = ("localhost", "127.0.0.1", "::1")
 
 def run(config: CertsConfig) -> int:
     """Write the certificates and print what each is for. Raises ConfigError if the directory is unusable."""
-    root, lifetime = config.output, timedelta(days=config.days)
+    root = config.output
+    lifetime = timedelta(days=config.days)
     try:
         authority = _open_authority(config)
         hosts = list(dict.fromkeys([*_LOCAL_HOSTS, *read_hosts(root / "server"), *config.hosts]))

@@ -107,7 +107,8 @@ async def _send(running: RunningCluster, console: Console, name: str, vllm: Vllm
 def _stream(name: str, base_url: str, model: str) -> _Completion:
     """Send the named demo request with streaming and greedy sampling, and collect its events."""
     route, fields = _REQUESTS[name]
-    url, body = base_url + route, {**fields, "model": model, "temperature": 0}
+    url = base_url + route
+    body = {**fields, "model": model, "temperature": 0}
     extended = {**body, "stream": True, "stream_options": {"include_usage": True}, "return_token_ids": True}
     request = urllib.request.Request(url, json.dumps(extended).encode(), {"content-type": "application/json"})  # noqa: S310  # our own http URL
     opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))

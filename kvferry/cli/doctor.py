@@ -41,7 +41,8 @@ def examine(config: DoctorConfig) -> list[Row]:
 
     Raises ConfigError if --listen, --peer or --wait is invalid.
     """
-    needs_rdma, accepts_tcp = Path.RDMA in config.require, Path.TCP in config.require
+    needs_rdma = Path.RDMA in config.require
+    accepts_tcp = Path.TCP in config.require
     credentials = mtls.examine(config.mtls_dir, [config.host, config.directory, config.listen, config.peer])
     may_connect = not credentials.prevents_serving  # Never fall back to plaintext.
     has_peer = may_connect and (config.listen or config.peer)

@@ -30,7 +30,8 @@ def run(config: DrainConfig) -> int:
 
 async def _drain_all(config: DrainConfig) -> list[pb.Operation]:
     """Drain concurrently. The router is used only for nodes given by name."""
-    router, nodes = RouterApi(config.router, config), dict.fromkeys(config.nodes)
+    router = RouterApi(config.router, config)
+    nodes = dict.fromkeys(config.nodes)
     addresses = {node: node for node in nodes if node.rpartition(":")[2].isdecimal()}
     addresses |= {node: f"unix:{resolve_socket_dir(Path(node))}/control.sock" for node in nodes if node.startswith("/")}
     named = [node for node in nodes if node not in addresses]

@@ -54,7 +54,8 @@ async def _fetch(config: LinksConfig) -> pb.LinkMatrix:
     )
     if config.daemon:
         return await _probe_directly(router, config.daemon, request)
-    client, selection = AdminClient(router.send), pb.GetLinksRequest(instances=config.node, max_instances=request.max_instances)
+    client = AdminClient(router.send)
+    selection = pb.GetLinksRequest(instances=config.node, max_instances=request.max_instances)
     known = (await client.call(selection, pb.GetLinksResponse)).matrix
     if (known.links and not config.probe) or len(known.instances) < 2:
         return known
@@ -133,7 +134,8 @@ def _print_rail(console: Console, links: Sequence[pb.RailLink]) -> None:
     width = 2 + max(_MIN_COLUMN_WIDTH, *map(len, (*senders, *receivers)), *map(len, cells.values()))
     num_columns = max(1, console.width // width - 1)
     for first in range(0, len(receivers), num_columns):
-        table, columns = new_table("from \\ to"), receivers[first : first + num_columns]
+        table = new_table("from \\ to")
+        columns = receivers[first : first + num_columns]
         for name in columns:
             table.add_column(styled(name), justify="right", overflow="fold")
         for sender in senders:

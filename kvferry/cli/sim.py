@@ -51,10 +51,12 @@ def run(arguments: Sequence[str]) -> int:
     name = "plan"
     if arguments and not arguments[0].startswith("-"):
         try:
-            name, arguments = parse_choice(arguments[0], ACTIONS), arguments[1:]
+            name = parse_choice(arguments[0], ACTIONS)
+            arguments = arguments[1:]
         except ValueError as error:
             raise ConfigError(f"unknown sim command {redact(arguments[0])!r}", why=str(error)) from None
-    action, prog = ACTIONS[name], f"kvferry sim {name}"
+    action = ACTIONS[name]
+    prog = f"kvferry sim {name}"
     examples = "\n".join(["examples:", *(f"  {prog} {example}" for example in action.examples)])
     config = parse(action.config, arguments, prog=prog, examples=examples, main_flags=action.main_flags)
     config.set_up_tool("sim")

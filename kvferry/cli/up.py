@@ -36,7 +36,8 @@ def run(config: UpCommandConfig) -> int:
             "--store-bytes requires --engine vllm or sglang", hint="The reference engine caches prefixes in --pool-bytes."
         )
 
-    key, address = config.admin_key or secrets.token_hex(24), _reserve(config.admin_listen)
+    key = config.admin_key or secrets.token_hex(24)
+    address = _reserve(config.admin_listen)
     details: dict[str, str] = {}
     builders: dict[Engine, Callable[[UpConfig, Path, Path, int], list[ProcessSpec]]] = {
         Engine.REFERENCE: processes,

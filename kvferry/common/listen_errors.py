@@ -15,7 +15,8 @@ def explain_listen_failure(address: str, flag: str, why: str) -> ConfigError:
 
     gRPC does not say why it failed, so this binds the address once more to find out.
     """
-    what, setting = f"cannot listen on {address}", flag or "address"
+    what = f"cannot listen on {address}"
+    setting = flag or "address"
     host, _, port = address.rpartition(":")
     if address.startswith("unix:"):
         return ConfigError(what, why=why, hint="Check that its directory exists and is writable, and that the path is short.")

@@ -13,9 +13,14 @@ import threading
 __all__ = ["create_memfd", "is_shrink_sealed", "memory_fence", "seal_size"]
 
 # From linux/memfd.h and linux/fcntl.h.
-_MFD_CLOEXEC, _MFD_ALLOW_SEALING, _MFD_HUGETLB = 1, 2, 4
-_F_ADD_SEALS, _F_GET_SEALS = 1033, 1034
-_F_SEAL_SEAL, _F_SEAL_SHRINK, _F_SEAL_GROW = 1, 2, 4
+_MFD_CLOEXEC = 1
+_MFD_ALLOW_SEALING = 2
+_MFD_HUGETLB = 4
+_F_ADD_SEALS = 1033
+_F_GET_SEALS = 1034
+_F_SEAL_SEAL = 1
+_F_SEAL_SHRINK = 2
+_F_SEAL_GROW = 4
 
 
 def create_memfd(name: str, *, huge_pages: bool = False) -> int:

@@ -32,7 +32,8 @@ def read_option_file(path: Path, command: Sequence[str], fields: Mapping[str, st
         ConfigError: The file is unreadable or malformed, or has an unknown key.
     """
     try:
-        table, settings = parse_toml(read_file(path)), {}
+        table = parse_toml(read_file(path))
+        settings = {}
         for depth in range(len(command) + 1):
             entries = _normalize_keys(table)
             tables = {key for key, value in entries.items() if isinstance(value, dict) and fields.get(key) not in lists}

@@ -325,7 +325,8 @@ def _resolve(field: dataclasses.Field[Any], hint: Any) -> Option:
     declared = field.metadata
     if isinstance(hint, UnionType):
         hint = next(arg for arg in typing.get_args(hint) if arg is not NoneType)
-    parser, choices = declared["parser"], declared["choices"]
+    parser = declared["parser"]
+    choices = declared["choices"]
     if isinstance(parser, _EnumList):
         choices = parser.members
     elif choices:

@@ -303,7 +303,8 @@ def parse_url(text: str) -> str:
         raise ValueError("a base URL cannot have a query or fragment")
     try:
         parts = urlsplit(text if "://" in text else f"http://{text}")
-        host, port = parse_host(parse_name(parts.hostname or "")), parts.port
+        host = parse_host(parse_name(parts.hostname or ""))
+        port = parts.port
     except ValueError:
         raise ValueError(expected) from None
     # A bare number is a port or an instance count. "http:/host" and "unix:/path" would pass as hosts named "http" and "unix".

@@ -34,7 +34,8 @@ def list_gpus() -> list[str]:
         return []
     import torch
 
-    count, visible = torch.cuda.device_count(), os.environ.get("CUDA_VISIBLE_DEVICES")
+    count = torch.cuda.device_count()
+    visible = os.environ.get("CUDA_VISIBLE_DEVICES")
     return [each.strip() for each in visible.split(",")][:count] if visible else [str(number) for number in range(count)]
 
 
@@ -49,7 +50,8 @@ def place_on_gpus(
         ConfigError: One server needs more GPUs than there are.
     """
     servers = [spec for spec in specs if gpus and spec.module.endswith("_server")]
-    turns, assigned = cycle(gpus), dict[str, list[str]]()
+    turns = cycle(gpus)
+    assigned = dict[str, list[str]]()
     for server in servers:
         if (count := _count_ranks(server.arguments)) > len(gpus):
             hint = "Lower its parallel sizes, or check CUDA_VISIBLE_DEVICES."
@@ -60,7 +62,8 @@ def place_on_gpus(
     unset += ["--kv-cache-memory-bytes=", "--max-total-tokens="] * is_unset(config.pool_bytes)
 
     def place(spec: ProcessSpec) -> ProcessSpec:
-        arguments, environment = list(spec.arguments), dict(spec.environment)
+        arguments = list(spec.arguments)
+        environment = dict(spec.environment)
         for prefix in unset:  # The first is the launcher's, and a later one the user's.
             if found := next((each for each in arguments if each.startswith(prefix)), None):
                 arguments.remove(found)

@@ -89,7 +89,8 @@ def configure_sidecars(
         )
     for role, count in _num_instances(config):
         for number in range(count):
-            node, engine_port = f"{role.value}-{number}", free_port(HOST, 0)
+            node = f"{role.value}-{number}"
+            engine_port = free_port(HOST, 0)
             sidecar = replace(configure_daemon(config, node, role, run_dir), role=role, engine_url=f"http://{HOST}:{engine_port}")
             if role.prefills:
                 disk_dir = config.disk_dir and config.disk_dir / f"store-{number}"

@@ -16,7 +16,9 @@ from kvferry.security.roles import PeerRole, Principal
 
 __all__ = ["CA_FILE", "CERT_FILE", "KEY_FILE", "Bundle", "Credentials", "configure", "describe_tls_error", "get_credentials"]
 
-CA_FILE, CERT_FILE, KEY_FILE = "ca.crt", "tls.crt", "tls.key"
+CA_FILE = "ca.crt"
+CERT_FILE = "tls.crt"
+KEY_FILE = "tls.key"
 
 _MAX_FILE_BYTES = 1 << 20
 _NOT_YET_VALID = 9  # OpenSSL's X509_V_ERR_CERT_NOT_YET_VALID.
@@ -140,8 +142,10 @@ def _create_context(directory: Path, ca: bytes, is_server: bool) -> ssl.SSLConte
 
 def _connect_to_self(client: ssl.SSLContext, server: ssl.SSLContext) -> Mapping[str, Any]:
     """Run a handshake in memory, which verifies the certificate exactly as a peer will, and return the certificate."""
-    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
-    caller, callee = client.wrap_bio(to_client, to_server), server.wrap_bio(to_server, to_client, server_side=True)
+    to_server = ssl.MemoryBIO()
+    to_client = ssl.MemoryBIO()
+    caller = client.wrap_bio(to_client, to_server)
+    callee = server.wrap_bio(to_server, to_client, server_side=True)
     for end in (caller, callee) * 3:
         with contextlib.suppress(ssl.SSLWantReadError):
             end.do_handshake()

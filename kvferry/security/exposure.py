@@ -42,7 +42,8 @@ def list_warnings(addresses: Iterable[str]) -> list[str]:
 
 
 def list_certificate_warnings(credentials: Credentials) -> list[str]:
-    bundle, warnings = credentials.get(), []
+    bundle = credentials.get()
+    warnings = []
     left = bundle.expires_at - time.time()
     if left < _MIN_LIFETIME_LEFT * (bundle.expires_at - bundle.valid_from):
         verb = "expires" if left > 0 else "expired"

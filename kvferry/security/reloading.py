@@ -110,7 +110,8 @@ class Reloading(Generic[T]):
                         self._invalid = versions
                     raise
                 if versions == self._stat():  # Otherwise the value may mix old and new files.
-                    self._value, self._versions = value, versions
+                    self._value = value
+                    self._versions = versions
                     return True
         except OSError as error:
             raise ConfigError(f"cannot read {error.filename or self._names}", why=error.strerror or str(error)) from error

@@ -13,13 +13,16 @@ from kvferry.sim.model.alarm import Alarm
 __all__ = ["Gate"]
 
 # The router polls at the shortest interval. That would dominate an overloaded run, so the interval grows with the wait.
-_MIN_POLL_SECONDS, _MAX_POLL_SECONDS, _POLL_FRACTION = 0.02, 0.25, 0.02
+_MIN_POLL_SECONDS = 0.02
+_MAX_POLL_SECONDS = 0.25
+_POLL_FRACTION = 0.02
 _MAX_WAIT_SECONDS = 120.0  # The router's default --idle-timeout.
 
 
 class Gate:
     def __init__(self, env: Environment, controller: Controller) -> None:
-        self._env, self._controller = env, controller
+        self._env = env
+        self._controller = controller
         self._waiters: dict[Entry, Event] = {}
         self._alarm = Alarm(env, self._admit_next)
 

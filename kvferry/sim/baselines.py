@@ -46,7 +46,9 @@ class Sglang(PlacementPolicy):
         return Choice(self._select(demand, candidates.prefills), self._select(demand, candidates.decodes))
 
     def _select(self, demand: Demand, pool: Sequence[Record]) -> Record:
-        low, high, best = min(map(_get_load, pool)), max(map(_get_load, pool)), max(_get_hit(demand, each) for each in pool)
+        low = min(map(_get_load, pool))
+        high = max(map(_get_load, pool))
+        best = max(_get_hit(demand, each) for each in pool)
         is_imbalanced = high - low > self.balance_abs_threshold and high > low * self.balance_rel_threshold
         if best > self.cache_threshold and not is_imbalanced:
             pool = [each for each in pool if _get_hit(demand, each) == best]
@@ -120,7 +122,8 @@ class ConditionalDynamo(Dynamo):
     decode_busy_tokens: float = math.inf
 
     def choose(self, demand: Demand, candidates: Candidates, forecast: Forecast, now: float, rng: Rng) -> Choice:
-        prefill, num_tokens = super().choose(demand, candidates, forecast, now, rng).prefill, forecast.num_tokens
+        prefill = super().choose(demand, candidates, forecast, now, rng).prefill
+        num_tokens = forecast.num_tokens
 
         def get_cost(record: Record) -> float:
             return (
@@ -202,7 +205,8 @@ class Mooncake(_Accounting):
 
     def _plan_fetch(self, demand: Demand, record: Record) -> float:
         """Return the fraction of the prompt that the instance would fetch."""
-        own, best = _get_hit(demand, record), max(demand.stored_ratios.values(), default=0.0)
+        own = _get_hit(demand, record)
+        best = max(demand.stored_ratios.values(), default=0.0)
         return best - own if best > own * self.balancing_threshold else 0.0
 
     def _measure_work(self, demand: Demand, record: Record, num_tokens: int) -> float:

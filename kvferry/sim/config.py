@@ -56,7 +56,8 @@ def _parse_fraction(text: str) -> float:
 
 def _parse_ratio(text: str) -> float:
     down, colon, up = text.partition(":")
-    numerator, denominator = values.parse_number(down), values.parse_number(up) if colon else 1.0
+    numerator = values.parse_number(down)
+    denominator = values.parse_number(up) if colon else 1.0
     if not 0 < denominator <= numerator:
         raise ValueError("expected a ratio of at least 1, such as 3 or 3:1")
     return numerator / denominator

@@ -16,7 +16,9 @@ from kvferry.sim.workload import Chats, convert_trace, measure_rate
 
 __all__ = ["build_cluster", "build_objectives", "build_routing", "load_windows"]
 
-_MAX_REQUESTS, _MAX_INSTANCES, _MAX_MEAN_TOKENS = 1_000_000, 4096, 1_000_000
+_MAX_REQUESTS = 1_000_000
+_MAX_INSTANCES = 4096
+_MAX_MEAN_TOKENS = 1_000_000
 _MAX_ROUTERS = 64
 _USABLE_MEMORY = 0.9
 _RATE_TOKENS = 4096  # The prompt length that --prefill-rate refers to.
@@ -46,7 +48,8 @@ def build_routing(options: OfflineOptions, policy: str, seed: int) -> Routing:
     """Describe the routers. Raises ConfigError if the policy is unknown, or if there are too many."""
     if options.routers > _MAX_ROUTERS:
         raise ConfigError(f"a simulation has at most {_MAX_ROUTERS} routers")
-    name, objectives = resolve_policy(policy), build_objectives(options)
+    name = resolve_policy(policy)
+    objectives = build_objectives(options)
     return Routing(name, objectives, options.dispatch, options.admission, options.kv_events, seed, options.routers)
 
 
@@ -75,14 +78,14 @@ def load_windows(options: SimOptions, num_windows: int, max_requests: int) -> li
 
 def _build_engine(options: SimOptions) -> EngineSpec:
     """Estimate timings from operation and byte counts, except where the options give measurements."""
-    model, gpu, num_gpus = MODELS[options.model], GPUS[options.gpu], options.gpus_per_instance
+    model = MODELS[options.model]
+    gpu = GPUS[options.gpu]
+    num_gpus = options.gpus_per_instance
     model = model._replace(**{name: value for name in model._fields if (value := getattr(options, name))})
     flops = num_gpus * (options.gpu_tflops or gpu.tflops) * 1e12 * options.compute_efficiency
     bandwidth = num_gpus * (options.gpu_bandwidth or gpu.bandwidth) * options.memory_efficiency
-    memory, weight_bytes = (
-        num_gpus * (options.gpu_memory or gpu.memory) * _USABLE_MEMORY,
-        model.parameters * options.weight_bits / 8,
-    )
+    memory = num_gpus * (options.gpu_memory or gpu.memory) * _USABLE_MEMORY
+    weight_bytes = model.parameters * options.weight_bits / 8
     # K and V take two bytes per element. KV heads are replicated if there are more ranks than heads.
     kv_bytes = options.kv_bytes_per_token or 4 * model.layers * max(model.kv_heads, num_gpus) * model.head_dim
     engine = EngineSpec(

@@ -176,7 +176,9 @@ class _Router:
             self._gate.leave(entry)
 
     def _serve(self, request: Request, flight: Flight) -> Generator[Event, Any, None]:
-        env, handoff, prefill = self._env, None, None
+        env = self._env
+        handoff = None
+        prefill = None
         if not flight.pair.is_aggregated:
             handoff = self.cluster.create_handoff(is_bootstrapped=self._routing.dispatch is Dispatch.SGLANG)
             prefill = self.cluster.prefill(flight.pair.prefill.name, request, handoff, may_fetch=flight.fetch)
@@ -195,15 +197,19 @@ class _Router:
 
     def _build_demand(self, request: Request, prefixes: Sequence[tuple[int, float]]) -> Demand:
         """Estimate hits from the routing history. KV events and stores make them exact."""
-        length, stores, has_events = request.num_prompt_tokens, self.cluster.stores, self._routing.has_kv_events
-        hits, stored = self._history.match(prefixes) if self._history else {}, {}
+        length = request.num_prompt_tokens
+        stores = self.cluster.stores
+        has_events = self._routing.has_kv_events
+        hits = self._history.match(prefixes) if self._history else {}
+        stored = {}
         is_sglang = self._routing.dispatch is Dispatch.SGLANG
         is_tokenized = self._history and (has_events or stores) and not is_sglang
         for name, engine in self.cluster.engines.items() if is_tokenized and request.keys else ():
             if has_events:
                 hits[name] = engine.cache.match(request.keys) / length
             if name in stores and (ratio := stores[name].match(request.keys) / length):
-                stored[name], hits[name] = ratio, max(ratio, hits.get(name, 0.0))
+                stored[name] = ratio
+                hits[name] = max(ratio, hits.get(name, 0.0))
         return Demand(
             _MODEL,
             hit_ratios={name: ratio for name, ratio in hits.items() if ratio},
@@ -239,7 +245,8 @@ class _Router:
 
 def _register(spec: ClusterSpec) -> Registry:
     """Return a registry in which every instance has passed its health check."""
-    registry, racks = Registry(), spec.assign_racks()
+    registry = Registry()
+    racks = spec.assign_racks()
     roles = dict.fromkeys(spec.prefills, Role.PREFILL) | dict.fromkeys(spec.decodes, Role.DECODE)
     kv_format = KvFormat(engine=VLLM)
     registry.set_instances(

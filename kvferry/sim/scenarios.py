@@ -11,7 +11,9 @@ from kvferry.sim.workload import find_prefill_capacity, set_rate
 
 __all__ = ["DESCRIPTIONS", "apply_scenario"]
 
-_LOAD, _OVERLOAD = 0.8, 1.1  # Relative to the capacity of the prefill pool.
+# Relative to the capacity of the prefill pool.
+_LOAD = 0.8
+_OVERLOAD = 1.1
 
 DESCRIPTIONS = {
     Scenario.GOOD: "non-blocking fabric",

@@ -36,10 +36,12 @@ class Chats:
 
     def generate(self, num_requests: int, block_tokens: int, seed: int) -> list[Request]:
         """Return Poisson arrivals at one per second. Each is the next turn of a random open chat, and repeats its history."""
-        rng, new_keys = Random(seed), count()
+        rng = Random(seed)
+        new_keys = count()
         systems = [tuple(islice(new_keys, self.system_tokens // block_tokens)) for _ in range(_NUM_SYSTEM_PROMPTS)]
         histories: dict[int, tuple[int, tuple[int, ...]]] = {}
-        requests, seconds = [], 0.0
+        requests = []
+        seconds = 0.0
 
         def draw_length(mean: int) -> int:
             return math.ceil(mean * rng.lognormvariate(-(_SIGMA**2) / 2, _SIGMA))
@@ -48,7 +50,8 @@ class Chats:
         for number in range(-10 * _NUM_OPEN_CHATS, num_requests):
             chat = rng.randrange(_NUM_OPEN_CHATS)
             length, keys = histories.pop(chat) if chat in histories else (self.system_tokens, rng.choice(systems))
-            length, num_output = length + draw_length(self.user_tokens), draw_length(self.output_tokens)
+            length = length + draw_length(self.user_tokens)
+            num_output = draw_length(self.output_tokens)
             keys += tuple(islice(new_keys, length // block_tokens - len(keys)))
             if rng.random() * self.num_turns > 1 and length + num_output < _MAX_CHAT_TOKENS:
                 histories[chat] = length + num_output, keys
@@ -84,10 +87,12 @@ def set_rate(requests: Sequence[Request], rate: float) -> list[Request]:
 
 def find_prefill_capacity(requests: Sequence[Request], spec: ClusterSpec) -> float:
     """Return the requests per second that saturate the prefill pool, given full batches and its caches pooled into one."""
-    engine, seconds = spec.engine, 0.0
+    engine = spec.engine
+    seconds = 0.0
     cache = KvCache(spec.num_prefills * max(spec.store_tokens, engine.kv_tokens), engine.block_tokens)
     for request in requests:
-        start, end = min(cache.match(request.keys), request.num_prompt_tokens - 1), request.num_prompt_tokens
+        start = min(cache.match(request.keys), request.num_prompt_tokens - 1)
+        end = request.num_prompt_tokens
         seconds += engine.time_tokens(start, end) + engine.step_seconds * (end - start) / engine.max_batched_tokens
         cache.save(request.keys)
     return spec.num_prefills * len(requests) / seconds
@@ -100,5 +105,6 @@ def render_prompt(request: Request, block_tokens: int) -> str:
 
 
 def _fill(seed: bytes, num_tokens: int) -> str:
-    word, length = xxh64_hexdigest(seed), num_tokens * TOKEN_CHARS
+    word = xxh64_hexdigest(seed)
+    length = num_tokens * TOKEN_CHARS
     return (word * (length // len(word) + 1))[:length]

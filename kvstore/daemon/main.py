@@ -51,7 +51,9 @@ def run(config: DaemonConfig) -> int:
 
 async def _serve_until_signalled(config: DaemonConfig) -> None:
     """Serve until a signal arrives, which also aborts an unfinished start."""
-    serving, stop, node = cast("asyncio.Task[None]", asyncio.current_task()), asyncio.Event(), None
+    serving = cast("asyncio.Task[None]", asyncio.current_task())
+    stop = asyncio.Event()
+    node = None
 
     def on_signal() -> None:
         if node is None and not stop.is_set():

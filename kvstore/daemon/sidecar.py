@@ -143,7 +143,8 @@ class Sidecar:
                 await self._servers.enter_async_context(self._exporter.serving(config.metrics_listen))
             primary = await self._create_pool(CachePool, _PRIMARY, _without_tiers(config) if config.store_bytes else config)
             _warn_if_store_cannot_fit(config)
-            node, migration = cast("CachePool", primary.node), cast("Migration", primary.services.migration)
+            node = cast("CachePool", primary.node)
+            migration = cast("Migration", primary.services.migration)
             self._drain = Drain(node, migration, SystemClock(), self._connector.count_requests)
             prober = Prober(config, node, self._data_port, self._fabric, self._links.list_ports)
             self._servers.push_async_callback(prober.close)
@@ -178,7 +179,8 @@ class Sidecar:
 
     async def _open_rank(self, request: OpenRank, _: rpc.Call) -> RankPools:
         """Serve OpenRank. Pools are created on first use and kept, so a restarted engine finds its store."""
-        config, primary = self._config, self._pools[_PRIMARY].node
+        config = self._config
+        primary = self._pools[_PRIMARY].node
         transfer = f"rank{request.local_rank}" if request.local_rank else _PRIMARY
         first = request.store_rank if request.num_store_ranks else request.local_rank
         store = f"store{first}" if config.store_bytes and request.wants_store else ""
@@ -186,7 +188,8 @@ class Sidecar:
         self._require_serving()
         async with self._opening:
             nbytes = mmap.PAGESIZE if config.pool_bytes == DEFAULT_POOL_BYTES else config.pool_bytes  # Attach grows the former.
-            sized, nodes = replace(_without_tiers(config), pool_bytes=nbytes), find_nodes(request.pci_address)
+            sized = replace(_without_tiers(config), pool_bytes=nbytes)
+            nodes = find_nodes(request.pci_address)
             pool = await self._ensure_pool(BasePool, transfer, sized, nodes=nodes)
             pool.node.require_vacant()
             if store:
@@ -210,7 +213,8 @@ class Sidecar:
 
     async def _open_pool(self, request: OpenPool, _: rpc.Call) -> OpenedPool:
         """Serve OpenPool."""
-        config, name = self._config, f"{request.purpose.value}{request.local_rank}"
+        config = self._config
+        name = f"{request.purpose.value}{request.local_rank}"
         self._require_serving()
         async with self._opening:
             if request.purpose is PoolPurpose.WEIGHTS:
@@ -411,7 +415,9 @@ class Sidecar:
 
     def _annotate_primary(self, info: NodeInfo) -> NodeInfo:
         """Announce the rack, and the engine if its rank 0 is attached here and the operator gave its role or URL."""
-        config, rank, worker = self._config, self._first_rank, self._pools[_PRIMARY].node.worker_or_none
+        config = self._config
+        rank = self._first_rank
+        worker = self._pools[_PRIMARY].node.worker_or_none
         causes = [memory.adapters.explain() for memory in self._links.memories if not memory.ports]
         rdma_error = self._fallbacks.explain(has_ports=not causes, cause=max(causes, default=""))
         info = replace(info, rack=config.rack, rdma_error=rdma_error)
@@ -440,7 +446,8 @@ def _holds_weights(pool: str) -> bool:
 def _warn_if_store_cannot_fit(config: DaemonConfig) -> None:
     """The store is allocated when an engine attaches, which can be minutes later."""
     if config.store_bytes and config.arena_dir is None:
-        memory, huge = available_memory(), free_huge_pages()
+        memory = available_memory()
+        huge = free_huge_pages()
         if config.store_bytes > max(memory.size, huge.free * huge.page_bytes):
             fields = logs.shown(store_bytes=config.store_bytes, available=memory.size, limit=memory.limit)
             log.warning("the memory that is free now cannot hold the store of even one rank: %s", fields)

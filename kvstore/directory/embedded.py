@@ -67,7 +67,8 @@ class EmbeddedDirectory:
         if len(self._entries) >= _MAX_NODES and node.address not in self._entries:
             hint = "Check whether sidecars are restarting in a loop."
             raise OverloadedError(f"the directory has reached its limit of {_MAX_NODES} nodes", hint=hint)
-        known, expires = self._entries.get(node.address), self._clock.now() + ttl_seconds
+        known = self._entries.get(node.address)
+        expires = self._clock.now() + ttl_seconds
         # A renewal keeps the old object, so that the router can compare listings by identity.
         self._entries[node.address] = _Entry(known.node if known and known.node == node else node, expires)
         self._next_expiry = min(self._next_expiry, expires)

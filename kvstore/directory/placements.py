@@ -86,7 +86,8 @@ def leading(holders: Iterable[frozenset[bytes]]) -> dict[bytes, int]:
     """Return the length of the prefix that each inventory holds, given the set of inventory tags for each key of a chain."""
     found: dict[bytes, int] = {}
     remaining: frozenset[bytes] | None = None
-    count, previous = 0, None
+    count = 0
+    previous = None
     for count, present in enumerate(holders):
         if remaining is None:
             remaining = present
@@ -154,7 +155,8 @@ class Placements:
 
     def locate(self, keys: Sequence[BlockKey]) -> tuple[Replica, ...]:
         """Return the nodes that store a prefix of ``keys``, longest prefix first. O(keys found * holders)."""
-        holders, ends = [], [0]
+        holders = []
+        ends = [0]
         for tags, run in groupby(map(self._holders.get, keys)):  # Consecutive blocks are usually on the same nodes.
             if tags is None:
                 break

@@ -69,7 +69,8 @@ def parse_redis_url(url: str) -> RedisUrl:
     hosts = [_parse_host(each, mode) for each in servers.split(",")]
     if mode == "single" and len(hosts) > 1:
         raise ValueError("a list of hosts requires the scheme redis+sentinel or redis+cluster")
-    primary, database = "", path.strip("/")
+    primary = ""
+    database = path.strip("/")
     if mode == "sentinel":
         primary, _, database = database.partition("/")
         if not primary:

@@ -220,7 +220,8 @@ class DiskFiles:
             os.ftruncate(self._content, 0)
         elif found != stored:
             log.warning("repairing a flipped bit in the header of the disk cache. Check the drive.")
-        size, index_size = self.slots * self.slot_bytes, DESCRIPTION_BYTES + self.slots * RECORD_BYTES
+        size = self.slots * self.slot_bytes
+        index_size = DESCRIPTION_BYTES + self.slots * RECORD_BYTES
         os.ftruncate(self._index, min(index_size, os.fstat(self._index).st_size))  # The order is that which formats.py needs.
         _reserve(self._content, size)
         os.ftruncate(self._content, size)
@@ -295,7 +296,8 @@ def _check_format(folder: Path) -> str | None:
 
 def _reserve(fd: int, size: int, start: int = 0) -> None:
     """Preallocate a file so that later writes cannot run out of space. Allocates nothing if it does not fit."""
-    stats, allocated = os.fstatvfs(fd), os.fstat(fd).st_blocks * 512
+    stats = os.fstatvfs(fd)
+    allocated = os.fstat(fd).st_blocks * 512
     free = stats.f_bavail * stats.f_frsize
     if size - allocated > free:
         raise OSError(errno.ENOSPC, f"the disk tier needs {size} bytes, but only {allocated + free} are available")
@@ -312,7 +314,8 @@ def _coalesce(blocks: Sequence[tuple[int, Record]]) -> Iterator[tuple[int, int, 
 
 
 def write_all(fd: int, data: bytes | memoryview, offset: int) -> None:
-    view, done = memoryview(data), 0
+    view = memoryview(data)
+    done = 0
     while done < len(view):
         done += os.pwrite(fd, view[done:], offset + done)
 

@@ -122,7 +122,8 @@ class _Inactive:
         ``index`` shrinks first and grows last, so a crash can only make the result too large, which cuts off no block.
         """
         try:
-            index, blocks = (path / "index").stat(), (path / "blocks").stat()
+            index = (path / "index").stat()
+            blocks = (path / "blocks").stat()
         except FileNotFoundError:
             return cls(path, 0, 0, 0)
         slots = max(0, index.st_size - DESCRIPTION_BYTES) // RECORD_BYTES

@@ -116,7 +116,8 @@ class DiskIndex:
 
     def link(self) -> None:
         """Make the loaded records evictable, and connect them to their parents. O(slots); call it once."""
-        table, rows = self.slots, self.slots.rows
+        table = self.slots
+        rows = self.slots.rows
         for slots in map(table.list_used, table.list_chunks()):
             self._children.add_all(slots[(rows[slots, PARENT] | rows[slots, PARENT + 1]) != 0])
         for slots in map(table.list_used, table.list_chunks()):

@@ -27,7 +27,8 @@ class KeyTable:
     """
 
     def __init__(self, rows: Rows, column: int) -> None:
-        self._low, self._high = rows[:, column], rows[:, column + 1]
+        self._low = rows[:, column]
+        self._high = rows[:, column + 1]
         self._bytes = rows.reshape(-1).view(np.uint8).data[column * rows.itemsize :]
         self._row_bytes = rows.shape[1] * rows.itemsize
         self._size = _find_prime(2 * len(rows) + 1)
@@ -48,41 +49,54 @@ class KeyTable:
 
     def remove(self, key: bytes) -> None:
         """Remove a key that is in the table. Later entries move into the gap, so that no tombstones pile up."""
-        cells, size = self._cells, self._size
+        cells = self._cells
+        size = self._size
         position = gap = self._probe(key)[0]
         while cell := cells[position := (position + 1) % size]:
             start = (cell - 1) * self._row_bytes
             home = int.from_bytes(self._bytes[start : start + KEY_BYTES].tobytes(), "little") * self._factor % size
             if (position - home) % size >= (position - gap) % size:
-                cells[gap], gap = cell, position
+                cells[gap] = cell
+                gap = position
         cells[gap] = 0
 
     def insert_all(self, slots: Slots) -> tuple[Slots, Slots]:
         """Insert one slot for each new key. Return the other slots, and the positions at which their keys are."""
-        low, high = self._low[slots], self._high[slots]
-        positions, others = self._hash(low, high), [(slots[:0], slots[:0])]
+        low = self._low[slots]
+        high = self._high[slots]
+        positions = self._hash(low, high)
+        others = [(slots[:0], slots[:0])]
         while len(slots):
             empty = np.flatnonzero(self._array[positions] == 0)
             self._array[positions[empty]] = slots[empty] + 1
             found = self.get_at(positions)
             left = np.flatnonzero(found != slots)
-            slots, positions, found, low, high = slots[left], positions[left], found[left], low[left], high[left]
+            slots = slots[left]
+            positions = positions[left]
+            found = found[left]
+            low = low[left]
+            high = high[left]
             if (is_same := self._match(found, low, high)).any():
                 others.append((slots[is_same], positions[is_same]))
-                slots, positions, low, high = slots[~is_same], positions[~is_same], low[~is_same], high[~is_same]
+                slots = slots[~is_same]
+                positions = positions[~is_same]
+                low = low[~is_same]
+                high = high[~is_same]
             positions = (positions + 1) % self._size
         return np.concatenate([each for each, _ in others]), np.concatenate([each for _, each in others])
 
     def find_all(self, keys: Rows) -> Slots:
         """Return the slot of each key, or NONE. A key is a row of two words."""
-        slots, left = np.full(len(keys), NONE), np.arange(len(keys))
+        slots = np.full(len(keys), NONE)
+        left = np.arange(len(keys))
         positions = self._hash(keys[:, 0], keys[:, 1])
         while len(left):
             found = self.get_at(positions)
             is_same = self._match(found, keys[left, 0], keys[left, 1])
             slots[left[is_same]] = found[is_same]
             goes_on = (found != NONE) & ~is_same
-            left, positions = left[goes_on], (positions[goes_on] + 1) % self._size
+            left = left[goes_on]
+            positions = (positions[goes_on] + 1) % self._size
         return slots
 
     def get_at(self, positions: Slots) -> Slots:
@@ -97,7 +111,8 @@ class KeyTable:
 
     def _probe(self, key: bytes) -> tuple[int, int]:
         """Return the position and slot of ``key``, or the empty position at which it belongs and NONE."""
-        cells, position = self._cells, int.from_bytes(key, "little") * self._factor % self._size
+        cells = self._cells
+        position = int.from_bytes(key, "little") * self._factor % self._size
         while cell := cells[position]:
             start = (cell - 1) * self._row_bytes
             if self._bytes[start : start + KEY_BYTES].tobytes() == key:
@@ -144,11 +159,13 @@ class Children:
         if second == NONE:
             self._previous[slot] = -1
         else:
-            self._previous[slot], self._previous[second] = self._previous[second] - 1, slot
+            self._previous[slot] = self._previous[second] - 1
+            self._previous[second] = slot
 
     def remove(self, parent: bytes, slot: int) -> int:
         """Remove a child, and return how many are left."""
-        before, after = self._previous[slot], self._next[slot]
+        before = self._previous[slot]
+        after = self._next[slot]
         if before == -1:
             self._first.remove(parent)
             return 0
@@ -165,24 +182,31 @@ class Children:
     def add_all(self, slots: Slots) -> None:
         """Add slots whose records have a parent."""
         following, previous = self._links
-        following[slots], previous[slots] = NONE, -1
+        following[slots] = NONE
+        previous[slots] = -1
         siblings, positions = self._first.insert_all(slots)
         if not len(siblings):
             return
         order = np.argsort(positions, kind="stable")
         siblings = siblings[order]
         positions, starts, counts = np.unique(positions[order], return_index=True, return_counts=True)
-        firsts, heads, ends = self._first.get_at(positions), siblings[starts], siblings[starts + counts - 1]
+        firsts = self._first.get_at(positions)
+        heads = siblings[starts]
+        ends = siblings[starts + counts - 1]
         # Chain each parent's new children, and splice them in after its first child.
-        following[siblings[:-1]], previous[siblings[1:]] = siblings[1:], siblings[:-1]
+        following[siblings[:-1]] = siblings[1:]
+        previous[siblings[1:]] = siblings[:-1]
         following[ends] = seconds = following[firsts]
         previous[seconds[seconds != NONE]] = ends[seconds != NONE]
-        following[firsts], previous[heads] = heads, firsts
+        following[firsts] = heads
+        previous[heads] = firsts
         previous[firsts] -= counts
 
     def select_leaves(self, slots: Slots) -> Slots:
         """Return those of the ascending ``slots``, which hold records, that have no child."""
-        rows, blocks, successors = self._rows, slots[:-1], slots[1:]
+        rows = self._rows
+        blocks = slots[:-1]
+        successors = slots[1:]
         is_continued = np.zeros(len(slots), np.bool_)  # Most blocks have a child in the next slot, which saves a lookup.
         is_continued[:-1] = (rows[blocks, KEY] == rows[successors, PARENT]) & (rows[blocks, KEY] != 0)
         is_continued[:-1] &= rows[blocks, KEY + 1] == rows[successors, PARENT + 1]

@@ -16,9 +16,12 @@ from kvferry.kvstore.eviction.adaptive.hazards import ReuseModel
 __all__ = ["Lifetimes"]
 
 # The model follows about this many of the keys on a full disk. Neighbors share their fate, so a small disk samples too.
-_MAX_SAMPLED, _MAX_RATE = 4096, 1 / 8
+_MAX_SAMPLED = 4096
+_MAX_RATE = 1 / 8
 # It learns from the keys of this many turnovers of the disk, within bounds.
-_WINDOW_DISKS, _MIN_WINDOW, _MAX_WINDOW = 32, 1 << 10, 1 << 15
+_WINDOW_DISKS = 32
+_MIN_WINDOW = 1 << 10
+_MAX_WINDOW = 1 << 15
 _FITS_PER_DISK = 8  # while as many blocks leave memory as the disk holds
 _MIN_FIT_INTERVAL = 128  # sampled keys
 _MODEL_SECONDS_PER_DISK = 64.0  # while the index is used once per slot

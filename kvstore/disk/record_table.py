@@ -79,9 +79,11 @@ class RecordTable(Sequence[Record | None]):
 
     def load(self, slots: Slots, rows: Rows) -> Slots:
         """Put records into empty slots. Of those with the same key, the newest stays. Return the slots of the others."""
-        self.rows[slots], self._is_used[slots] = rows, True
+        self.rows[slots] = rows
+        self._is_used[slots] = True
         rivals, positions = self._keys.insert_all(slots)
-        involved, turns = np.union1d(rivals, self._keys.get_at(positions)), self.rows[:, TURN]
+        involved = np.union1d(rivals, self._keys.get_at(positions))
+        turns = self.rows[:, TURN]
         while True:
             current = self._keys.get_at(positions)
             is_newer = np.where(turns[rivals] == turns[current], rivals > current, turns[rivals] > turns[current])

@@ -86,7 +86,8 @@ def read_records(data: bytes) -> Iterator[Record]:
         packed = data[slot * RECORD_BYTES : (slot + 1) * RECORD_BYTES]
         if packed == NO_RECORD:
             continue
-        content, (seal,) = packed[: _CONTENT.size], _SEAL.unpack(packed[_CONTENT.size :])
+        content = packed[: _CONTENT.size]
+        (seal,) = _SEAL.unpack(packed[_CONTENT.size :])
         if xxhash.xxh3_64_intdigest(content) == seal:
             yield Record.unpack(slot, content)
 
@@ -143,7 +144,8 @@ def described_differences(ours: bytes, theirs: bytes) -> str:
     """List the fields in which two headers differ, for a log message. Returns "" if the headers are equivalent."""
     if ours == theirs:
         return ""
-    here, there = _flatten(ours), _flatten(theirs)
+    here = _flatten(ours)
+    there = _flatten(theirs)
     if not there:
         return "the index header is corrupt"
     names = sorted(here.keys() | there.keys())

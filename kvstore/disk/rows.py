@@ -34,7 +34,11 @@ Slots = npt.NDArray[np.int64]
 Mask = npt.NDArray[np.bool_]
 
 # The columns. A key takes two.
-KEY, PARENT, CHECKSUM, TURN, TENANT = 0, 2, 4, 5, 6
+KEY = 0
+PARENT = 2
+CHECKSUM = 4
+TURN = 5
+TENANT = 6
 ROW_WORDS = 7
 ROW_BYTES = 8 * ROW_WORDS
 CHUNK_SLOTS = 1 << 15
@@ -56,7 +60,8 @@ _AVALANCHE, _LOW_HALF, _HALF_BITS, _FIRST_SHIFT = map(np.uint64, (0x165667919E37
 def parse_rows(data: bytes, first: int = 0) -> tuple[Slots, Rows]:
     """Return the slots and rows of the valid records in ``data``, which starts at slot ``first``."""
     words = np.frombuffer(data, np.uint64, len(data) // RECORD_BYTES * (ROW_WORDS + 1)).reshape(-1, ROW_WORDS + 1)
-    rows, seals = words[:, :ROW_WORDS], words[:, ROW_WORDS]
+    rows = words[:, :ROW_WORDS]
+    seals = words[:, ROW_WORDS]
     slots = np.flatnonzero(compute_seals(rows) == seals if seals.any() else seals)
     return slots + first, rows if len(slots) == len(rows) else rows[slots]
 
@@ -65,7 +70,8 @@ def compute_seals(rows: Rows) -> Rows:
     """Return the XXH3-64 of each row. This takes a fraction of the time of calling xxhash for each, and not the GIL."""
     total = np.full(len(rows), _START, np.uint64)
     for column, (left_secret, right_secret) in zip(_PAIRS, _SECRET, strict=True):
-        left, right = rows[:, column] ^ left_secret, rows[:, column + 1] ^ right_secret
+        left = rows[:, column] ^ left_secret
+        right = rows[:, column + 1] ^ right_secret
         total += left * right ^ _multiply_high(left, right)
     total ^= total >> _FIRST_SHIFT
     total *= _AVALANCHE
@@ -91,7 +97,10 @@ def list_keys(rows: Rows, column: int = KEY) -> list[BlockKey]:
 
 def _multiply_high(left: Rows, right: Rows) -> Rows:
     """Return the upper halves of the 128-bit products."""
-    left_low, left_high, right_low, right_high = left & _LOW_HALF, left >> _HALF_BITS, right & _LOW_HALF, right >> _HALF_BITS
+    left_low = left & _LOW_HALF
+    left_high = left >> _HALF_BITS
+    right_low = right & _LOW_HALF
+    right_high = right >> _HALF_BITS
     middle = left_high * right_low + (left_low * right_low >> _HALF_BITS)
     carry = left_low * right_high + (middle & _LOW_HALF)
     high: Rows = left_high * right_high + (middle >> _HALF_BITS) + (carry >> _HALF_BITS)

@@ -55,7 +55,8 @@ def select_roots(index: DiskIndex, slots: Slots, after: bytes) -> Slots:
 
 def select_ends(index: DiskIndex, slots: Slots, *, shared: bool) -> Slots:
     """Select the blocks at or right after which a prefix may end: leaves, first blocks of tails, and with ``shared`` forks."""
-    rows, leaves = index.slots.rows, index.select_leaves(slots)
+    rows = index.slots.rows
+    leaves = index.select_leaves(slots)
     tails = _TAILS.select(index, slots)
     ends = np.union1d(leaves[~_TAILS.match(rows, leaves)], tails[~_TAILS.match(rows, tails, PARENT)])
     return np.union1d(ends, index.select_forks(slots)) if shared else ends

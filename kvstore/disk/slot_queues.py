@@ -35,7 +35,8 @@ class SlotQueues:
         self._minima_views = [minima.data for minima in self._minima]
         self._recent: list[list[int]] = [[] for _ in self._minima]
         self._firsts: dict[int, list[int]] = {}  # by queue, if known: the first of its other slots, unless it has none
-        self.ranks, self.queues = self._ranks.data, self._queues.data
+        self.ranks = self._ranks.data
+        self.queues = self._queues.data
 
     def load(self, slots: Slots, ranks: Slots) -> None:
         """Set the ranks of slots that are in no queue."""
@@ -55,13 +56,16 @@ class SlotQueues:
         recent.append(slot)
         if len(recent) > _MAX_RECENT:
             oldest = recent.pop(0)
-            minima, group = self._minima_views[queue], oldest >> self._shift
+            minima = self._minima_views[queue]
+            group = oldest >> self._shift
             minima[group] = min(minima[group], self.ranks[oldest])
             self._firsts.pop(queue, None)
 
     def remove(self, slot: int) -> None:
         """Take a slot out of its queue, if it is in one."""
-        queue, self.queues[slot], group = self.queues[slot], NO_QUEUE, slot >> self._shift
+        queue = self.queues[slot]
+        self.queues[slot] = NO_QUEUE
+        group = slot >> self._shift
         if slot in self._recent[queue]:
             self._recent[queue].remove(slot)
         elif queue != NO_QUEUE and self._minima_views[queue][group] == self.ranks[slot]:

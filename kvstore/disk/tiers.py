@@ -48,7 +48,8 @@ class Tiers:
     def from_now(self) -> Tiers:
         """Return a feed for another reader that starts at ``position`` and skips the blocks already stored."""
         reader = Tiers(self.pool, self.disk)
-        reader._position, reader._num_resets = self.disk.journal.position, None
+        reader._position = self.disk.journal.position
+        reader._num_resets = None
         return reader
 
     @property

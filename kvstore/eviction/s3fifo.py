@@ -39,7 +39,10 @@ class S3Fifo(Policy):
 
     def add(self, blocks: Iterable[Block], now: float) -> None:
         self._sequence += 1
-        sequence, small, main, ghosts = self._sequence, self._small, self._main, self._ghosts
+        sequence = self._sequence
+        small = self._small
+        main = self._main
+        ghosts = self._ghosts
         min_uses = 0  # A parent must have at least as many uses as its child.
         for block in blocks:
             if block.uses < min_uses:
@@ -59,7 +62,9 @@ class S3Fifo(Policy):
 
     def evict(self, count: int) -> list[Block]:
         evicted: list[Block] = []
-        small, main, ghosts = self._small, self._main, self._ghosts
+        small = self._small
+        main = self._main
+        ghosts = self._ghosts
         while len(evicted) < count and (small or main):
             if num_small := self._count_small_victims(count - len(evicted)):
                 for _ in range(num_small):
@@ -86,7 +91,8 @@ class S3Fifo(Policy):
 
     def _count_small_victims(self, count: int) -> int:
         """Return how many of the next ``count`` evictions are certain to come from the small queue."""
-        small, main = self._small, self._main
+        small = self._small
+        main = self._main
         if not small or not main:
             return min(count, len(small))
         if len(small) > self._max_small:

@@ -256,7 +256,8 @@ class Bucket:
         self._cooldowns[ask].record_success()
 
     def _record_failure(self, ask: Ask, error: KvferryError, started_at: float) -> KvferryError:
-        cooldown, now = self._cooldowns[ask], self._clock.now()
+        cooldown = self._cooldowns[ask]
+        now = self._clock.now()
         was_failing = cooldown.is_failing
         cooldown.record_failure(started_at, now)
         if not was_failing:

@@ -226,9 +226,11 @@ class BlockPool:
         Raises:
             ProtocolError: The owner already holds blocks, or ``first`` holds none.
         """
-        state, theirs = self._get_initial_state(owner, None), self._step(first, Event.USED)
+        state = self._get_initial_state(owner, None)
+        theirs = self._step(first, Event.USED)
         hold = self._create_hold(owner, state, theirs.blocks, (), None, now, NO_NAMESPACE, counts=False)
-        hold.keys, hold.namespace = list(theirs.keys), theirs.namespace
+        hold.keys = list(theirs.keys)
+        hold.namespace = theirs.namespace
         hold.is_joint = theirs.is_joint = True
 
     def claim(self, owner: OwnerId, blocks: Sequence[BlockId], deadline: float, now: float) -> None:
@@ -454,7 +456,8 @@ class BlockPool:
         ]
         for hold, places in holds.items():
             for place in (places[entry.id] for entry in found if entry.id in places):
-                hold.keys[place], hold.is_unlinked = None, True
+                hold.keys[place] = None
+                hold.is_unlinked = True
         self._table.unlink(found)
         return len(found)
 
@@ -621,7 +624,9 @@ class BlockPool:
         """Turn the claims into ordinary holds."""
         if not self._claims:
             return
-        claims, self._claims, self._claimed = self._claims, {}, 0
+        claims = self._claims
+        self._claims = {}
+        self._claimed = 0
         for owner, (blocks, deadline, since, _) in claims.items():
             hold = self._holds[owner] = Hold(since, 0, [], {}, [], HoldState.TIMED)
             self._table.claim(owner, blocks)

@@ -107,8 +107,10 @@ def build_map(tier: str, slots: Sequence[S], describe: Callable[[Sequence[S]], C
     positions = np.arange(start, end, stride)
     sample = slots[start:end:stride]
     if positions[-1] < start_of_last:  # The last cell can be narrower than the stride.
-        positions, sample = np.append(positions, start_of_last), [*sample, slots[start_of_last]]
-    columns, cells = describe(sample), (positions - start) // per_cell
+        positions = np.append(positions, start_of_last)
+        sample = [*sample, slots[start_of_last]]
+    columns = describe(sample)
+    cells = (positions - start) // per_cell
     firsts = np.flatnonzero(np.diff(cells, prepend=-1))
     states = np.frombuffer(bytes(columns.states), np.uint8)
     is_used = states > CellState.EMPTY
@@ -152,9 +154,11 @@ def _find_dominant_tenants(
     index_of = {name: index for index, name in enumerate(names)}
     codes: dict[Namespace | None, int] = {each: index_of.get(tenant, _UNKNOWN) for each, tenant in tenant_of.items()}
     indices = np.frombuffer(bytes(map(codes.get, namespaces, repeat(_UNKNOWN))), np.uint8)
-    is_known, width = is_used & (indices != _UNKNOWN), len(names) + 1
+    is_known = is_used & (indices != _UNKNOWN)
+    width = len(names) + 1
     votes = np.bincount((cells * width + indices)[is_known], minlength=(cells[-1] + 1) * width).reshape(-1, width)
-    has_tenant, winners = votes.any(axis=1), votes.argmax(axis=1)
+    has_tenant = votes.any(axis=1)
+    winners = votes.argmax(axis=1)
     shown = np.unique(winners[has_tenant])
     renumbered = np.where(has_tenant, np.searchsorted(shown, winners), _UNKNOWN)
     return tuple(names[index] for index in shown), renumbered.astype(np.uint8).tobytes()

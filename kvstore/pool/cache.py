@@ -156,7 +156,8 @@ class Cache:
         if not blocks:
             return
         self._sequence = sequence = self._sequence + 1
-        plain, retained = [], []
+        plain = []
+        retained = []
         for block in blocks:
             block.let_go = sequence
             if block.pin is not None:
@@ -222,7 +223,8 @@ class Cache:
         """Unpin the blocks up to ``last`` and its tail, except those that other pins need. Returns them children first."""
         tail = self._pinned_tails.get(last, ())
         self._forget_pins((last,))
-        needed, found = self.pinned.union(*self._pinned_tails.values()), dict[Block, None]()
+        needed = self.pinned.union(*self._pinned_tails.values())
+        found = dict[Block, None]()
         for first in (*reversed(tail), last):
             block = self._stored.get(first)
             while block and block.key and block.pin and block not in found and block.key not in needed:

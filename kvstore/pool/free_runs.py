@@ -14,7 +14,8 @@ from kvferry.types import BlockId
 
 __all__ = ["FreeRuns"]
 
-_FREE, _USED = b"\1", b"\0"
+_FREE = b"\1"
+_USED = b"\0"
 
 
 class FreeRuns:
@@ -55,7 +56,8 @@ class FreeRuns:
             self._mark(blocks, is_free=True)
             return
         for first, end in _find_runs(blocks):
-            before, after = self._find_run_start(first), self._is_free.find(_USED, end)
+            before = self._find_run_start(first)
+            after = self._is_free.find(_USED, end)
             self._drop(before, first)
             self._drop(end, after)
             self._put(before, after)
@@ -66,7 +68,8 @@ class FreeRuns:
             self._mark(blocks, is_free=False)
             return
         for first, end in _find_runs(blocks):
-            before, after = self._find_run_start(first), self._is_free.find(_USED, end)
+            before = self._find_run_start(first)
+            after = self._is_free.find(_USED, end)
             self._drop(before, after)
             self._put(before, first)
             self._put(end, after)
@@ -74,7 +77,8 @@ class FreeRuns:
     def take(self, count: int, after: BlockId | None = None) -> list[BlockId]:
         """Allocate ``count`` blocks: those directly following ``after``, then others in ascending order. Enough must be free."""
         if not self._is_indexed:
-            self._is_indexed, self._num_free = True, 0
+            self._is_indexed = True
+            self._num_free = 0
             for run_match in re.finditer(_FREE + b"+", bytes(self._is_free)):
                 self._put(*run_match.span())
         taken: list[BlockId] = []
@@ -98,7 +102,8 @@ class FreeRuns:
         holds_true(self._num_free == sum(length for length, _ in runs), "the free block count must match the runs")
 
     def _mark(self, blocks: Collection[BlockId], *, is_free: bool) -> None:
-        flags, flag = self._is_free, int(is_free)
+        flags = self._is_free
+        flag = int(is_free)
         for block in blocks:
             flags[block] = flag
         self._num_free += len(blocks) if is_free else -len(blocks)

@@ -43,13 +43,16 @@ class KeyLinks:
     def __init__(self, is_stored: Callable[[BlockKey], bool] = lambda _: False) -> None:
         self.is_stored = is_stored
         self.salt = ""
-        self._group, self._rank = RankGroup(), 0
+        self._group = RankGroup()
+        self._rank = 0
         self._rank_keys = create_key_map()
         self._engine_hashes = create_key_map(_ENGINE_HASH_BYTES)
 
     def join(self, group: RankGroup, local_rank: int, tp_size: int) -> None:
-        self._group, self._rank = group, local_rank
-        group.members[local_rank], group.tp_size = self, tp_size
+        self._group = group
+        self._rank = local_rank
+        group.members[local_rank] = self
+        group.tp_size = tp_size
 
     def record(self, request: str, keys: Sequence[BlockKey], engine_hashes: Sequence[bytes] = ()) -> None:
         """Record this rank's keys for a request or copy that has the same ID on every rank."""
@@ -63,7 +66,8 @@ class KeyLinks:
         chains[self._rank] = keys
         if all(rank in chains for rank in range(num_ranks)):
             del group.pending[request]
-            first, rows = group.members[0], zip(*(chains[rank] for rank in range(1, num_ranks)), strict=False)
+            first = group.members[0]
+            rows = zip(*(chains[rank] for rank in range(1, num_ranks)), strict=False)
             first._link_ranks(chains[0], list(map(b"".join, rows)))
         elif len(group.pending) > _MAX_PENDING:
             group.pending.popitem(last=False)

@@ -21,7 +21,8 @@ from kvferry.node import PredictedHitRatio
 __all__ = ["SIZE_FACTORS", "HitPredictor"]
 
 SIZE_FACTORS = (0.25, 0.5, 1.0, 2.0, 4.0)
-_ACTUAL, _ABSENT = SIZE_FACTORS.index(1.0), len(SIZE_FACTORS)
+_ACTUAL = SIZE_FACTORS.index(1.0)
+_ABSENT = len(SIZE_FACTORS)
 # The miniature of the actual size has at most this many keys.
 _MAX_SAMPLED = 256
 # The miniatures evict once this fraction of that one has been added.
@@ -121,7 +122,8 @@ class HitPredictor:
         """Return the row of a key, which gets an empty one if it is new."""
         if (row := self._row_of.get(key)) is None:
             row = self._row_of[key] = self._free_rows.pop() if self._free_rows else self._num_used_rows
-            self._keys[row], self._num_used_rows = key, max(self._num_used_rows, row + 1)
+            self._keys[row] = key
+            self._num_used_rows = max(self._num_used_rows, row + 1)
         return row
 
     def _evict(self, num_latest: int, num_protected: float) -> None:
@@ -134,7 +136,8 @@ class HitPredictor:
         values *= 1 - _TIE_BREAK * ages
         for level in reversed(range(_ABSENT)):
             is_present = self._levels[rows] <= level
-            rows, values = rows[is_present], values[is_present]
+            rows = rows[is_present]
+            values = values[is_present]
             if (excess := len(rows) - max(round(SIZE_FACTORS[level] * self._size - num_protected), 0)) > 0:
                 evicted = rows[values.argpartition(excess - 1)[:excess]]
                 self._levels[evicted] = level + 1

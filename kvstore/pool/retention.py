@@ -41,7 +41,8 @@ class Retained:
     def add(self, blocks: Iterable[Block]) -> None:
         """Queue released blocks until their ``retained_until``. ``blocks`` lists children before parents."""
         for (namespace, deadline), run in groupby(blocks, attrgetter("namespace", "retained_until")):
-            tenant, added = get_tenant(namespace), dict.fromkeys(run)
+            tenant = get_tenant(namespace)
+            added = dict.fromkeys(run)
             group = tenant, deadline
             self._groups.setdefault(group, {}).update(added)
             self._group_of.update(dict.fromkeys(added, group))
@@ -52,7 +53,8 @@ class Retained:
     def remove(self, blocks: Iterable[Block]) -> None:
         """Dequeue blocks, which keep their deadlines."""
         for group, run in groupby(blocks, self._group_of.pop):
-            tenant, members = group[0], self._groups[group]
+            tenant = group[0]
+            members = self._groups[group]
             self._counts[tenant] -= len([members.pop(block) for block in run])
             if not members:
                 del self._groups[group]

@@ -49,7 +49,9 @@ class Tree:
 
     def add(self, entries: Iterable[tuple[Block, BlockKey, BlockKey | None, int]]) -> None:
         """Store each (block, key, parent key, index in its hold), unless another block has the key. A parent never changes."""
-        stored, leaves, child = self.stored, self.leaves, self._child
+        stored = self.stored
+        leaves = self.leaves
+        child = self._child
         keys: list[BlockKey] = []
         parents: list[BlockKey | None] = []
         for block, key, sealed_after, place in entries:
@@ -76,10 +78,14 @@ class Tree:
 
     def remove(self, blocks: Iterable[Block], why: Removal) -> list[BlockKey]:
         """Remove stored blocks, and return the keys that they had."""
-        stored, leaves, child, forks = self.stored, self.leaves, self._child, self.forks
+        stored = self.stored
+        leaves = self.leaves
+        child = self._child
+        forks = self.forks
         keys: list[BlockKey] = []
         for block in blocks:
-            key, parent = block.key, block.parent
+            key = block.key
+            parent = block.parent
             assert key is not None  # noqa: S101 - the block is stored
             keys.append(key)
             del stored[key]
@@ -110,7 +116,8 @@ class Tree:
         last = next(reversed(found))
         self.add((block, key, boundary, 0) for key, block in found.items() if block.parent is None)
         self.tails.pop(self._boundaries.get(last, boundary), None)
-        self.tails[boundary], self._boundaries[last] = tuple(found), boundary
+        self.tails[boundary] = tuple(found)
+        self._boundaries[last] = boundary
 
     def forget_tails(self, removed: Iterable[BlockKey]) -> None:
         """Drop the tails that end at removed keys."""

@@ -6,7 +6,9 @@ from kvferry.security import PeerRole
 
 __all__ = ["RULES", "get_caller_roles", "get_server_role"]
 
-_ROUTER, _SIDECAR, _ADMIN = PeerRole.ROUTER, PeerRole.SIDECAR, PeerRole.ADMIN
+_ROUTER = PeerRole.ROUTER
+_SIDECAR = PeerRole.SIDECAR
+_ADMIN = PeerRole.ADMIN
 _PREFIX = "/kvferry.v1."
 
 # Routers may do what administrators may, because they carry out the requests of the admin API.

@@ -40,6 +40,7 @@ class Channels:
                 await self._channels.pop(target).close()
 
     async def close(self) -> None:
-        channels, self._channels = self._channels, {}
+        channels = self._channels
+        self._channels = {}
         self._used.clear()
         await asyncio.gather(*(channel.close() for channel in channels.values()))

@@ -61,13 +61,15 @@ def derive(
         decode: Functions that compute fields of the dataclass from the whole message.
         readers: Functions that validate and convert single received fields, in place of the derived conversion.
     """
-    source, descriptor = _Source(), message.DESCRIPTOR
+    source = _Source()
+    descriptor = message.DESCRIPTOR
     writes = {name: source.call(function, "value") for name, function in (encode or {}).items()}
     if not is_dataclass(cls) or (len(descriptor.fields) == 1 and descriptor.fields[0].message_type):
         field = descriptor.fields[0]
         writes[field.name], result = source.copy(field, cls, "value", readers.pop(field.name, None))
     else:
-        hints, arguments = get_type_hints(cls), list[str]()
+        hints = get_type_hints(cls)
+        arguments = list[str]()
         for position, name in enumerate(each.name for each in fields(cls)):
             if name in omit:
                 continue
@@ -120,7 +122,9 @@ class _Source:
 
     def copy(self, field: Any, hint: Any, value: str, reader: _Convert | None) -> tuple[str, str]:
         """Return the expression that encodes ``value`` for ``field``, and the one that decodes that field of ``message``."""
-        received, is_optional, is_repeated = f"message.{field.name}", NoneType in get_args(hint), get_origin(hint) is tuple
+        received = f"message.{field.name}"
+        is_optional = NoneType in get_args(hint)
+        is_repeated = get_origin(hint) is tuple
         write, read = _find_conversions(field, get_args(hint)[0] if is_optional or is_repeated else hint)
         if is_repeated:
             items = f"{received}[:]"  # Slicing a repeated field is several times faster than iterating over it.
@@ -128,7 +132,8 @@ class _Source:
             if reader:
                 return encoded, self.call(reader, items)
             return encoded, f"tuple(map({self._bind(read)}, {items}))" if read else f"tuple({items})"
-        encoded, decoded = self.call(write, value), self.call(reader or read, received)
+        encoded = self.call(write, value)
+        decoded = self.call(reader or read, received)
         if is_optional:
             is_present = f"message.HasField({field.name!r})" if field.has_presence else received
             return f"None if {value} is None else {encoded}", f"{decoded} if {is_present} else None"

@@ -99,7 +99,8 @@ class _Context:
 
     @staticmethod
     def encode(timeout: float, route: str) -> bytes:
-        headers, address = tracing.get_headers(), route.encode(errors="replace")[:_MAX_ROUTE_BYTES]
+        headers = tracing.get_headers()
+        address = route.encode(errors="replace")[:_MAX_ROUTE_BYTES]
         trace = json.dumps(headers).encode() if headers else b""
         return _CONTEXT.pack(timeout, len(address), len(trace)) + address + trace
 
@@ -227,12 +228,14 @@ class FramedChannel(_Frames):
         self._unsent.append(frame)
 
     def _flush(self) -> None:
-        frames, self._unsent = self._unsent, []
+        frames = self._unsent
+        self._unsent = []
         if frames and self.is_open:
             self.transport.write(b"".join(frames))
 
     def _begin(self, method: rpc.Rpc[Any, Any], request: object, timeout: float, route: str) -> int:
-        number, tag = next(self._numbers), _TAGS[method.method]
+        number = next(self._numbers)
+        tag = _TAGS[method.method]
         self.send(number, tag, method.request.write(request), _Context.encode(timeout, route) if tag in _CONTEXT_METHODS else b"")
         self._calls[number] = asyncio.Queue()
         if not self.is_open:
@@ -338,7 +341,8 @@ async def serve_framed(
     socket_dir: Path, handlers: Sequence[tuple[rpc.Rpc[Any, Any], rpc.Handler]], name: str = _SOCKET_NAME
 ) -> AsyncIterator[Callable[[], list[asyncio.Task[None]]]]:
     """Serve ``handlers`` in a pool's private socket directory, and yield a function that lists the calls in flight."""
-    by_name, path = {method.method: handler for method, handler in handlers}, socket_dir / name
+    by_name = {method.method: handler for method, handler in handlers}
+    path = socket_dir / name
     connections: set[_Served] = set()
     server = await asyncio.get_running_loop().create_unix_server(lambda: _Served(by_name, connections), path)
     inode = path.stat().st_ino

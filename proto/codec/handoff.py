@@ -126,7 +126,8 @@ class ReleasedService:
         ]
 
     async def _hand_over(self, wanted: HandOver, call: rpc.Call) -> HandoffReport:
-        grant, size = wanted.ticket.grant, wanted.ticket.layout.block_tokens
+        grant = wanted.ticket.grant
+        size = wanted.ticket.layout.block_tokens
         segment = wanted.segment or Segment(0, 0, grant.cached_tokens // size, -(-grant.tokens // size))
         request = Request(
             wanted.request,
@@ -227,10 +228,14 @@ def submit_released(call: CallPeer, address: str, request: Request, ticket: Tick
 async def _call_released(
     call: Callable[[rpc.Rpc[Any, Any], Any, float], Awaitable[Any]], request: Request, ticket: Ticket | None
 ) -> Answer:
-    name, action, seconds = request.name, request.action, request.seconds
+    name = request.name
+    action = request.action
+    seconds = request.seconds
     if request.local_rank is not None:
-        first, end = request.first_block, request.first_block + len(ticket.grant.blocks) if ticket else request.end_block
-        version, is_abort = request.weight_version, action is Action.DECLINE
+        first = request.first_block
+        end = request.first_block + len(ticket.grant.blocks) if ticket else request.end_block
+        version = request.weight_version
+        is_abort = action is Action.DECLINE
         pull = Pull(name, request.local_rank, request.num_blocks, first, end, ticket, version, is_abort, request.note)
         pulled = await call(api.PULL, pull, seconds)
         return Answer(reports=(pulled.report,) if pulled.report else (), metadata=pulled.metadata)

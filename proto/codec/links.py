@@ -92,7 +92,8 @@ def _define(method: str, read_request: Any, read_response: Any) -> Rpc[Any, Any]
     def wire(kind: Any, read: Any) -> Wire[Any]:
         return Wire(kind, lambda value: kind(**to_builtins(value, enc_hook=dict)), read)
 
-    request, response = getattr(pb, f"{method}Request"), getattr(pb, f"{method}Response")
+    request = getattr(pb, f"{method}Request")
+    response = getattr(pb, f"{method}Response")
     return Rpc(_SERVICE, method, wire(request, read_request), wire(response, read_response))
 
 

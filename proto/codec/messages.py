@@ -99,7 +99,8 @@ def _write_attach(worker: WorkerInfo) -> daemon_pb2.AttachRequest:
 def _read_attach(message: daemon_pb2.AttachRequest) -> WorkerInfo:
     if len(message.shards) > MAX_STORE_RANKS:
         raise ValueError(f"expected at most {MAX_STORE_RANKS} shards")
-    shards, order = tuple(map(_SHARD.read, message.shards)), tuple(map(read_axis, message.pool_order))
+    shards = tuple(map(_SHARD.read, message.shards))
+    order = tuple(map(read_axis, message.pool_order))
     return replace(WORKER_INFO.read(message.worker), engine_id=read_name(message.engine_id), shards=shards, pool_order=order)
 
 

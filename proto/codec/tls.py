@@ -36,7 +36,8 @@ class Guard:
 
         def fetch_if_changed() -> Any:
             nonlocal served
-            previous, served = served, credentials.get()
+            previous = served
+            served = credentials.get()
             return None if served is previous else _configure_server(served)
 
         dynamic = grpc.dynamic_ssl_server_credentials(
@@ -51,7 +52,8 @@ class Guard:
         if not self._is_secure:
             return ""
         properties = context.auth_context()
-        common_names, dns_names = tuple(properties.get("x509_common_name", ())), tuple(properties.get("peer_dns", ()))
+        common_names = tuple(properties.get("x509_common_name", ()))
+        dns_names = tuple(properties.get("peer_dns", ()))
         return _authorize(path, common_names, dns_names, peer.startswith(_LOCALHOST))
 
 

@@ -203,7 +203,8 @@ def _validate_interruption(request: pb.AuditPromptRequest, targets: list[Target]
 
 
 def _can_hand_off(pair: Pair) -> bool:
-    ours, theirs = pair.prefill.kv_format, pair.decode.kv_format
+    ours = pair.prefill.kv_format
+    theirs = pair.decode.kv_format
     has_roles = pair.prefill.role.prefills and pair.decode.role.decodes and not pair.is_aggregated
     return has_roles and pair.model in pair.prefill.models and ours.engine == theirs.engine and not ours.find_mismatch(theirs)
 
@@ -239,7 +240,8 @@ def _fill_response(response: pb.AuditPromptResponse, audit: Audit) -> None:
         counts = {"num_cached_tokens": each.sketch.num_cached, "num_loaded_tokens": each.sketch.num_loaded}
         response.origins.add(instance=each.target.name, source=each.sketch.source, **counts)
     if finding := audit.finding:
-        page, part = finding.page, finding.page.part
+        page = finding.page
+        part = finding.page.part
         response.finding.CopyFrom(
             pb.AuditFinding(
                 instance=finding.served.target.name,

@@ -58,7 +58,9 @@ class Findings:
     async def act(self, audit: Audit, request: ProxyRequest[Any]) -> None:
         if (finding := audit.finding) is None:
             return
-        salt, pair, steps = str(request.call.body.get("cache_salt") or ""), request.run.pair, []
+        salt = str(request.call.body.get("cache_salt") or "")
+        pair = request.run.pair
+        steps = []
         if finding.source == "hand-off" and pair and pair.decode.name in self._cluster.registry.records:
             error = PeerUnavailableError("an audit found wrong KV", where=Where(Stage.HANDOFF, str(pair)))
             self._auditor.find_backend(pair.decode.name).suspend(pair, error, _SUSPENSION_SECONDS)
@@ -77,7 +79,8 @@ class Findings:
 
     async def _evict_stored(self, finding: Finding, salt: str, request_id: str, pauses: Sequence[float]) -> str:
         """Evict the first wrong block and all that extend it from every tier of every store, and describe the result."""
-        target, sketch = finding.served.target, finding.served.sketch
+        target = finding.served.target
+        sketch = finding.served.sketch
         query = pb.PrefixQuery(token_ids=sketch.tokens, model=target.model, tenant=salt)
         if target.model in target.monitor.adapters:  # Only a sidecar that has seen the request knows its keys.
             query = pb.PrefixQuery(request_id=request_id)
@@ -103,7 +106,8 @@ class Findings:
         block = min(block, len(located.keys) - 1)
         try:
             # SGLang stores a prompt in batches that do not refer to each other, so they are evicted from the last one on.
-            end, previous_end = located.num_cached, math.inf
+            end = located.num_cached
+            previous_end = math.inf
             while block < end < previous_end:
                 await self._fleet.call(pool, api.EVICT_PROMPT, located.keys[end - 1].hex())
                 left = await self._fleet.call(pool, api.LOCATE_BLOCKS, LocateBlocks(located.keys))

@@ -103,7 +103,8 @@ class HealthTracker:
     def update(self) -> bool:
         """Compare with the registry, and return whether any state has changed."""
         self._adopt_missing()
-        before, self.instances = self.instances, dict(self._read_registry())
+        before = self.instances
+        self.instances = dict(self._read_registry())
         changed = [name for name, each in self.instances.items() if name not in before or before[name].state != each.state]
         for name in changed:
             health = self.instances[name]
@@ -137,13 +138,15 @@ class HealthTracker:
         self._missing.put(name, _Missing(known.name, known.role, known.models[0], known.kv_format.engine, known.standalone))
 
     def _read_registry(self) -> Iterator[tuple[str, Health]]:
-        registry, now = self._cluster.registry, self._cluster.clock.now()
+        registry = self._cluster.registry
+        now = self._cluster.clock.now()
         records = {each.instance.label: each for each in registry.records.values()}
         yield from ((name, _assess(record)) for name, record in records.items())
         missing = self.instances.keys() - records.keys()
         nodes = {str(node.address.node): node for node in registry.nodes()} if missing else {}
         for name in sorted(missing):
-            last, node = self.instances[name], nodes.get(name)
+            last = self.instances[name]
+            node = nodes.get(name)
             if node is not None:
                 cause = "" if node.draining else "the engine has exited or detached from its sidecar"
                 yield name, Health(last.record, "draining" if node.draining else "no_engine", cause)

@@ -36,7 +36,8 @@ def create_link_monitor(config: RouterConfig, cluster: Cluster, events: EventLog
     tracker = LinkTracker(config.link_probe_interval, steers=config.link_steering)
     sharing = IncidentSharing(cluster.shared, tracker.incidents)
     monitor = LinkMonitor(tracker, cluster.registry.nodes, cluster.channels, cluster.clock)
-    monitor.on_incident, monitor.on_health = publish, cluster.set_link_health
+    monitor.on_incident = publish
+    monitor.on_health = cluster.set_link_health
     return monitor
 
 
@@ -50,5 +51,6 @@ def export_link_metrics(tracker: LinkTracker, metrics: Metrics) -> None:
     (ratios := metrics.gauge("link_incident_bandwidth_ratio")).clear()
     for incident in tracker.incidents.list_open():
         scope, path, sender, receiver = incident.culprit
-        names, end = (each.sidecar if each else "" for each in (sender, receiver)), sender or receiver
+        names = (each.sidecar if each else "" for each in (sender, receiver))
+        end = sender or receiver
         ratios.labels(scope.value, *names, path, end.rail if end else "", incident.cause).set(incident.factor)

@@ -56,15 +56,18 @@ def describe_instances(
         if (observed := health.get(instance.name)) is None:
             continue
         known = observed.record.instance
-        instance.role, instance.engine = known.role.value, known.kv_format.engine
+        instance.role = known.role.value
+        instance.engine = known.kv_format.engine
         num_reported = others.get_sent(known.name).num_requests if others else 0
         num_unmirrored = num_reported - observed.record.num_mirrored
         instance.num_requests = observed.record.load + max(observed.record.backlog.num_foreign, num_unmirrored)
-        instance.model, instance.url = instance.model or known.models[0], known.name if known.standalone else ""
+        instance.model = instance.model or known.models[0]
+        instance.url = known.name if known.standalone else ""
         for off in observed.record.features_off if observed.record.is_ready else ():
             instance.features_off.add(feature=off.feature, reason=off.reason, expected=off.expected)
         if instance.state in ("ready", observed.state):
-            instance.state, instance.cause = observed.state, observed.cause
+            instance.state = observed.state
+            instance.cause = observed.cause
     return instances
 
 
@@ -146,7 +149,8 @@ def _summarize(records: Sequence[HandoffRecord]) -> pb.Link:
     """Summarize one link's transfers. Probes are tiny, so they give the rate only until there are requests."""
     requests = [each for each in records if not is_probe(each.report.request)]
     complete = [each.report for each in requests or records if each.error is None]
-    latest, seconds = min(records, key=lambda each: each.age_seconds).report, sum(each.transfer_seconds for each in complete)
+    latest = min(records, key=lambda each: each.age_seconds).report
+    seconds = sum(each.transfer_seconds for each in complete)
     return pb.Link(
         state="fallback" if latest.detail else "ready",
         cause=latest.detail,

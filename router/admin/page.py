@@ -65,5 +65,6 @@ async def _serve(name: str, content_type: str, request: web.Request) -> web.Resp
         return web.Response(status=304, headers=headers)
     body = asset.content
     if "gzip" in (coding.strip() for coding in request.headers.get("accept-encoding", "").split(",")):
-        body, headers["content-encoding"] = asset.compressed, "gzip"
+        body = asset.compressed
+        headers["content-encoding"] = "gzip"
     return web.Response(body=body, content_type=content_type, charset="utf-8", headers=headers)

@@ -63,8 +63,10 @@ class FinishedRequest(msgspec.Struct):
 
     @staticmethod
     def from_exchange(exchange: Exchange, endpoint: str, now: float) -> FinishedRequest:
-        seconds, fields = now - exchange.arrived, exchange.log_fields
-        model, reason = str(fields.get("model", "")), str(fields.get("undivided", ""))
+        seconds = now - exchange.arrived
+        fields = exchange.log_fields
+        model = str(fields.get("model", ""))
+        reason = str(fields.get("undivided", ""))
         summary = FinishedRequest(
             exchange.id,
             time.time() - seconds,
@@ -77,11 +79,16 @@ class FinishedRequest(msgspec.Struct):
             reason,
         )
         if run := exchange.run:
-            summary.pair, summary.report, summary.timeline = run.pair, run.report, run.timeline
-            summary.num_attempts, summary.ttft, summary.misses = run.attempts, run.ttft_seconds, run.misses
+            summary.pair = run.pair
+            summary.report = run.report
+            summary.timeline = run.timeline
+            summary.num_attempts = run.attempts
+            summary.ttft = run.ttft_seconds
+            summary.misses = run.misses
             summary.response_id = run.response_id
             summary.ttft_stages = exchange.ttft_stages
-            summary.prompt_tokens, summary.output_tokens = run.prompt_tokens, run.completion_tokens
+            summary.prompt_tokens = run.prompt_tokens
+            summary.output_tokens = run.completion_tokens
             summary.cached_tokens = run.cached_tokens if isinstance(run.cached_tokens, int) else None  # An engine supplied it.
             if run.first_token_at is not None and run.completion_tokens > 1:
                 summary.tpot = (run.last_token_at - run.first_token_at) / (run.completion_tokens - 1)
@@ -209,7 +216,8 @@ def _describe(request: FinishedRequest) -> pb.RequestRecord:
     def get_offset(moment: float) -> float:
         return min(max(moment - request.arrived, 0), request.seconds)
 
-    pair, report = request.pair, request.report
+    pair = request.pair
+    report = request.report
     return pb.RequestRecord(
         id=request.id,
         time=request.time,
@@ -238,7 +246,8 @@ def _describe(request: FinishedRequest) -> pb.RequestRecord:
 
 def _list_stages(request: FinishedRequest) -> list[Span]:
     """Add the time spent waiting between the recorded spans, and the transfer, of which only the duration is measured."""
-    stages, busy_until = list[Span](), request.arrived
+    stages = list[Span]()
+    busy_until = request.arrived
     for span in request.timeline.spans:
         if span.start > busy_until and not (span.name == "decode" and stages and stages[-1].name == "prefill"):
             stages.append(Span("queue", busy_until, span.start))
@@ -257,7 +266,8 @@ def _list_stages(request: FinishedRequest) -> list[Span]:
 
 def _start_decode_with_its_work(stages: list[Span], request: FinishedRequest) -> None:
     """Take the prefill out of the last stage. A decode request waits for a concurrent prefill, or runs the prefill itself."""
-    decode, first_token = stages[-1], math.inf if request.ttft is None else request.arrived + request.ttft
+    decode = stages[-1]
+    first_token = math.inf if request.ttft is None else request.arrived + request.ttft
     if request.pair and request.pair.is_aggregated:
         if decode.start < first_token < decode.end:
             stages.insert(-1, Span("prefill", decode.start, first_token))

@@ -197,7 +197,8 @@ def _list_first_stores(member: Member) -> Iterator[tuple[str, NodeStatus]]:
 
 def _read_totals(member: Member) -> Iterator[tuple[str, PromptTotals]]:
     """Yield the engine's counters or, if it has none, those of its stores, which cannot tell what the engine had cached."""
-    cache, size = member.cache, member.block_tokens
+    cache = member.cache
+    size = member.block_tokens
     if cache is not None and cache.totals is not None:
         yield cache.totals.reporter, _split_stored(cache.totals, member)
     elif cache is None or cache.lacks_totals:
@@ -209,7 +210,8 @@ def _read_totals(member: Member) -> Iterator[tuple[str, PromptTotals]]:
 
 def _split_stored(totals: PromptTotals, member: Member) -> PromptTotals:
     """Divide the hits whose tier the engine does not know, by the blocks that its stores have restored from each."""
-    saved, remaining = Counter(totals.saved), totals.num_stored_tokens
+    saved = Counter(totals.saved)
+    remaining = totals.num_stored_tokens
     for _, status in _list_first_stores(member) if remaining else ():
         restored = {
             "disk": status.disk.restored if status.disk else 0,
@@ -234,7 +236,9 @@ def _read_store_misses(member: Member) -> Iterator[tuple[str, int, Counts]]:
 
 def _predict(members: Sequence[Member]) -> tuple[list[pb.SizePrediction], int]:
     """Return the stores' predicted hit ratios, weighted by their lookups, and the memory of the stores that have any."""
-    hits, weights, store_bytes = defaultdict[float, float](float), Counter[float](), 0
+    hits = defaultdict[float, float](float)
+    weights = Counter[float]()
+    store_bytes = 0
     for member in filter(_is_counted, members):
         for _, status in _list_first_stores(member):
             weight = max(1, sum(map(_count_lookups, status.namespaces)))

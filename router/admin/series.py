@@ -16,7 +16,8 @@ from kvferry.router.shared.state import DAY, SharedState
 __all__ = ["TimeSeries"]
 
 _BUCKET_SECONDS = 5
-_DEFAULT_WINDOW_SECONDS, _MAX_WINDOW_SECONDS = 300, 3600
+_DEFAULT_WINDOW_SECONDS = 300
+_MAX_WINDOW_SECONDS = 3600
 _MAX_SAMPLES = 60
 _MAX_BUCKETS = 1 << 15
 _RATES = ("requests", "errors", "prompt_tokens", "output_tokens", "transfer_bytes")
@@ -69,13 +70,15 @@ class TimeSeries:
         window = min(window_seconds or _DEFAULT_WINDOW_SECONDS, _MAX_WINDOW_SECONDS)
         width = math.ceil(window / _MAX_SAMPLES / _BUCKET_SECONDS)
         step = width * _BUCKET_SECONDS
-        response, last = pb.GetTimeSeriesResponse(step_seconds=step), int(now // step)
+        response = pb.GetTimeSeriesResponse(step_seconds=step)
+        last = int(now // step)
         whole = _Bucket()
         started = min(self._starts.get("") or 0.0, now)
         indexes = range(max(int(started // step), last + 1 - math.ceil(window / step)), last + 1)
         for index, merged in zip(indexes, self._merge_steps(indexes, width), strict=True):
             whole.merge(merged)
-            totals, end = merged.totals, min(now, (index + 1) * step)
+            totals = merged.totals
+            end = min(now, (index + 1) * step)
             response.samples.add(
                 time=end,
                 **{f"{name}_per_second": totals[name] / max(end - index * step, 1) for name in _RATES},

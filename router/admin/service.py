@@ -142,7 +142,8 @@ class AdminService:
 
     async def call(self, method: str, request: Any, principal: Principal, peer: str) -> Reply:
         """Serve one call from the network address ``peer``. Raises AccessError or KvferryError."""
-        is_admin, caller = principal.has_role(KeyRole.ADMIN), f"{principal.name} ({peer})"
+        is_admin = principal.has_role(KeyRole.ADMIN)
+        caller = f"{principal.name} ({peer})"
         if method in ACTIONS and not is_admin:
             audit.warning("%s", shown(did=ACTIONS[method].__name__, outcome="denied", by=caller))
         principal.require(KeyRole.ADMIN if needs_admin(method, request) else KeyRole.VIEWER)
@@ -259,11 +260,13 @@ class AdminService:
 
     async def _describe_cluster(self) -> pb.GetClusterResponse:
         self._track_health()
-        config, members = self._config, await self.fleet.select()
+        config = self._config
+        members = await self.fleet.select()
         addresses = (config.admin_listen, config.directory_listen, *self.fleet.list_targets().values())
         incidents = (each.summary for each in self.links.tracker.incidents.list_open())
         reloads = (f"The router's {failure}" for failure in self._cluster.metrics.list_reload_failures())
-        exposures, expiries = list_warnings(addresses), list[str]()
+        exposures = list_warnings(addresses)
+        expiries = list[str]()
         if get_credentials() is not None:  # With mTLS on, the warnings are about certificates, which need attention.
             exposures, expiries = expiries, exposures
         features = list_feature_warnings(self._cluster.registry.records.values())
@@ -278,7 +281,8 @@ class AdminService:
 
     async def _list_instances(self, request: pb.ListInstancesRequest) -> pb.ListInstancesResponse:
         self._track_health()
-        members, response = await self.fleet.select(request.instance), pb.ListInstancesResponse()
+        members = await self.fleet.select(request.instance)
+        response = pb.ListInstancesResponse()
         others = self._cluster.peers.sum_work()
         described = await overview.describe_members(members)
         instances = overview.describe_instances(

@@ -25,7 +25,8 @@ from kvferry.router.api.errors import HTTP, json_response
 __all__ = ["create_grpc_handlers", "create_http_route"]
 
 # As for gRPC. Only searches are large, and they need the admin role.
-_MAX_ADMIN_BYTES, _MAX_VIEWER_BYTES = 4 << 20, 64 << 10
+_MAX_ADMIN_BYTES = 4 << 20
+_MAX_VIEWER_BYTES = 64 << 10
 _MAX_MESSAGE_CHARS = 1000
 _HEADERS = {"cache-control": "no-store", "x-content-type-options": "nosniff"}
 
@@ -65,7 +66,8 @@ async def _serve_http(service: AdminService, request: web.Request) -> web.Respon
             message = await _read_body(request, METHODS[name].request.message(), principal)
             reply = await service.call(name, message, principal, request.remote or "local")
     except KvferryError as error:
-        code, text = CODES[error.reason].name, redact(f"{error.what}: {error.why}"[:_MAX_MESSAGE_CHARS].removesuffix(": "))
+        code = CODES[error.reason].name
+        text = redact(f"{error.what}: {error.why}"[:_MAX_MESSAGE_CHARS].removesuffix(": "))
         body = {"code": code, "reason": error.reason.value, "message": text, "hint": error.hint}
         return json_response(body, 400 if code == "FAILED_PRECONDITION" else HTTP[error.reason].status, _HEADERS)
     return web.Response(body=reply.json, content_type="application/json", headers=_HEADERS)

@@ -31,7 +31,8 @@ _redact_url = lru_cache(maxsize=4096)(redact)
 
 def readiness(members: Registry, directory_error: KvferryError | None, others: Work | None = None) -> dict[str, Any]:
     """Return the body of ``/ready``. ``ready`` means that requests are served, and ``whole`` that nothing is degraded."""
-    statuses, incompatible = members.statuses(), members.incompatible()
+    statuses = members.statuses()
+    incompatible = members.incompatible()
     why = _explain_degradation(members, statuses, incompatible)
     errors = {status.pair.decode.name: status.error for status in statuses if status.pair.is_aggregated}
     records = members.records.items()
@@ -72,7 +73,8 @@ def state(
     """Return the body of ``/admin/state.json``."""
     body = readiness(registry, directory_error, others)
     mismatched, paired = ({row[side] for row in body[key] for side in ("prefill", "decode")} for key in ("incompatible", "pairs"))
-    unpaired, nodes = mismatched - paired, []
+    unpaired = mismatched - paired
+    nodes = []
     for answer in sorted(answers, key=_sort_key):
         name = _get_instance_name(answer.node)
         health = "ready" if _is_ready(registry, answer.node) else "incompatible" if name in unpaired else "not ready"

@@ -25,7 +25,8 @@ _MIN_LOAD = 2
 # Even a fully cached prompt takes a slot in a batch.
 _MIN_COST = 16
 # Prefixes that were restored for a whole queue could evict each other before their requests run.
-_UPCOMING_PER_PREFILL, _MAX_UPCOMING = 4, 64
+_UPCOMING_PER_PREFILL = 4
+_MAX_UPCOMING = 64
 _STARVATION_SECONDS = 2.0
 _DURATION_SMOOTHING = 0.1
 
@@ -104,7 +105,8 @@ class Controller:
             self.running[entry] = now
             return None
         if prediction := self._predict(demand, now):
-            entry.cost, entry.prefill_seconds = max(_MIN_COST, prediction.uncached_tokens), prediction.plan.compute
+            entry.cost = max(_MIN_COST, prediction.uncached_tokens)
+            entry.prefill_seconds = prediction.plan.compute
         lane = self.waiting[entry] = self._find_lane(demand)
         self.queues.setdefault(lane, TenantQueue(self.limits.weights)).add(entry)
         if prediction and self.limits.ttft_objective and (rejection := self._apply_ttft(entry, prediction, now)):
@@ -158,7 +160,8 @@ class Controller:
 
     def _apply_ttft(self, entry: Entry, prediction: Prediction, now: float) -> Rejection | None:
         """Reject a request that would miss its objective, or else limit its wait to what the objective leaves."""
-        plan, demand = prediction.plan, entry.demand
+        plan = prediction.plan
+        demand = entry.demand
         profile = self._scheduler.get_profile(prediction.decode.instance)
         if not profile.prefill.num_samples:  # The prediction is only a prior.
             return None

@@ -38,12 +38,15 @@ class Permit:
         self.tenant = ""
         self.retry_after: int | None = None
         self.lookahead: Lookahead | None = None
-        self._gate, self._now, self._arrived = gate, now, arrived
+        self._gate = gate
+        self._now = now
+        self._arrived = arrived
         self._entry: Entry | None = None
 
     async def acquire(self, demand: Demand, seconds_left: float) -> Demand:
         """Wait until the request may be placed, and return the demand to place. Raises OverloadedError if it is rejected."""
-        lookahead, self.lookahead = self.lookahead, None
+        lookahead = self.lookahead
+        self.lookahead = None
         if self._entry is not None:
             return demand
         self._entry = Entry(demand, self.tenant, self._arrived, self._now() + _MAX_WAIT_FRACTION * seconds_left)

@@ -69,7 +69,8 @@ def has_role(request: web.Request, role: KeyRole) -> bool:
 
 def list_http_warnings(config: RouterConfig) -> list[str]:
     """Return what an HTTP listener that other hosts can reach lacks."""
-    address, warnings = f"[{config.host}]:{config.port}" if ":" in config.host else f"{config.host}:{config.port}", []
+    address = f"[{config.host}]:{config.port}" if ":" in config.host else f"{config.host}:{config.port}"
+    warnings = []
     if config.http_cert_file is None:
         warnings.append(f"HTTP on {address} is plaintext, so prompts and keys can be read in transit. Set --http-cert-file.")
     if config.api_keys_file is None:

@@ -26,8 +26,11 @@ class Delivery:
     """The progress of one response toward its client. ``transport`` is None if the client has already left."""
 
     def __init__(self, transport: asyncio.Transport | None, now: Callable[[], float], idle_seconds: float) -> None:
-        self._transport, self._now, self._idle_seconds = transport, now, idle_seconds
-        self._read_at, self._acked = -math.inf, b""
+        self._transport = transport
+        self._now = now
+        self._idle_seconds = idle_seconds
+        self._read_at = -math.inf
+        self._acked = b""
         self._timer: asyncio.TimerHandle | None = None
         self._is_finished = False
 
@@ -60,7 +63,8 @@ class Delivery:
         self._timer = asyncio.get_running_loop().call_later(self._idle_seconds / _POLLS_PER_TIMEOUT, self._poll)
 
     def _poll(self) -> None:
-        before, is_behind = self._acked, self._is_behind()
+        before = self._acked
+        is_behind = self._is_behind()
         if is_behind and self._transport:
             with contextlib.suppress(OSError):
                 info = self._transport.get_extra_info("socket").getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _BYTES_ACKED.stop)

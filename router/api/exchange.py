@@ -162,7 +162,8 @@ class Exchange:
         self.headers = get_engine_headers(request)
         self.arrived = admission.cluster.clock.now()
         self.deadline = self.arrived + admission.total_seconds
-        self.idle_seconds, self.keep_alive_seconds = admission.idle_seconds, admission.keep_alive_seconds
+        self.idle_seconds = admission.idle_seconds
+        self.keep_alive_seconds = admission.keep_alive_seconds
         self.response = web.StreamResponse()
         self.last_events = b""
         self.folds = Folds()
@@ -190,7 +191,8 @@ class Exchange:
 
     def attach(self, run: Run[Any]) -> None:
         """Leave timeouts to ``run`` from now on, and include it in the metrics and the access log."""
-        self.run, run.client_read_at = run, self.delivery.get_read_at
+        self.run = run
+        run.client_read_at = self.delivery.get_read_at
         # A key's tenant comes first, so that its holder cannot gain a larger share of the queue by varying the salt.
         run.permit.tenant = self.tenant if self.principal.tenant is None else self.principal.tenant
         self._end_idle_timeout()
@@ -245,7 +247,8 @@ class Exchange:
         response.headers["x-request-id"] = self.id
         if isinstance(response.body, bytes):
             response.body = to_payload(self.folds.unfold(response.body))
-        self.response, self.outcome = response, outcome
+        self.response = response
+        self.outcome = outcome
 
     async def start_stream(self, headers: Mapping[str, str] = _SSE_HEADERS) -> None:
         self.response.headers.extend(headers)
@@ -271,7 +274,8 @@ class Exchange:
 
     async def send(self, events: bytes) -> None:
         """Write events to a started stream, with the parts that were folded."""
-        self._sending, self._num_sent_bytes = self.folds.unfold(events), 0
+        self._sending = self.folds.unfold(events)
+        self._num_sent_bytes = 0
         await write_in_slices(self._write_slice, self._sending)
         self._sending = b""
 
@@ -284,7 +288,8 @@ class Exchange:
 
     async def fail(self, error: KvferryError, retry_after: int | None = None) -> None:
         """Respond with an error, or end the stream with an error event if it has started."""
-        self._is_serving, self.outcome = False, error.reason.value
+        self._is_serving = False
+        self.outcome = error.reason.value
         if not self.response.prepared:
             self.respond(error_response(error, retry_after), self.outcome)
         elif isinstance(self.response, web.WebSocketResponse):
@@ -294,7 +299,8 @@ class Exchange:
 
     async def _end_stream(self, error: KvferryError) -> None:
         """Write the rest of the events that a timeout has interrupted, and then the error event."""
-        rest, self._sending = bytes(self._sending)[self._num_sent_bytes :], b""
+        rest = bytes(self._sending)[self._num_sent_bytes :]
+        self._sending = b""
         ending = rest + frame_stream_error(self._endpoint.path, error, self.last_events)
         with contextlib.suppress(ConnectionError):
             await cast(StreamWriter, self.request.writer).write(ending, drain=False)
@@ -311,7 +317,8 @@ class Exchange:
 
     def record(self) -> None:
         """Update the metrics and write the access log line."""
-        metrics, name = self._admission.cluster.metrics, self._endpoint.name
+        metrics = self._admission.cluster.metrics
+        name = self._endpoint.name
         seconds = self._admission.cluster.clock.now() - self.arrived
         count, duration = self._admission.get_request_metrics(name, self.outcome)
         count.inc()
@@ -349,7 +356,9 @@ class Exchange:
 
     async def _read_body(self) -> bytes:
         """Read the body into a bytearray, which the backends may keep and rewrite in place of a copy."""
-        admission, limit, body = self._admission, self._admission.max_body_bytes, bytearray()
+        admission = self._admission
+        limit = self._admission.max_body_bytes
+        body = bytearray()
         while (size := max(len(body), self.request.content_length or 0)) <= limit:
             self._check_room(size)
             if not (part := await self.request.content.readany()):
@@ -364,7 +373,8 @@ class Exchange:
 
     def _check_room(self, size: int) -> None:
         """Raise OverloadedError if other requests leave no room for a body of ``size`` bytes."""
-        limit, others = self._admission.max_inflight_bytes, self._admission.num_inflight_bytes - self.num_body_bytes
+        limit = self._admission.max_inflight_bytes
+        others = self._admission.num_inflight_bytes - self.num_body_bytes
         if size > _SMALL_BODY_BYTES and others and others + size > limit:
             self._admission.cluster.metrics.counter("rejected_requests").labels("bytes").inc()
             why = f"with those in flight, it would exceed {limit} bytes (--max-inflight-bytes)"

@@ -14,7 +14,8 @@ __all__ = ["Folds"]
 _DATA = b"data: "
 _MIN_FOLDED_BYTES = 512
 # The router reads or changes every item of these.
-_ENTERED, _SKIPPED = ("choices",), ("kv_transfer_params", "routed_experts")
+_ENTERED = ("choices",)
+_SKIPPED = ("kv_transfer_params", "routed_experts")
 
 
 class Folds:
@@ -36,7 +37,8 @@ class Folds:
 
     async def fold_events(self, events: bytes) -> bytes:
         """Fold each large event in a batch. :meth:`unfold` frees those parts, so that a stream does not collect them."""
-        spans, start = [], 0
+        spans = []
+        start = 0
         while len(events) - start > MAX_INLINE_BYTES and (end := events.find(b"\n\n", start)) >= 0:
             if (data := events.find(_DATA, start, end)) >= 0:
                 spans += await _find_bulk(events, data + len(_DATA), end)
@@ -65,10 +67,12 @@ class Folds:
             return text
         self._nonce = self._nonce or secrets.token_hex(16).encode()
         pieces: list[Piece] = []
-        view, kept = memoryview(text), 0
+        view = memoryview(text)
+        kept = 0
         for (start, end), number in zip(spans, self._numbers, strict=False):
             pieces += view[kept:start], b'"%b%d"' % (self._nonce, number)
-            self._parts[number], kept = view[start:end], end
+            self._parts[number] = view[start:end]
+            kept = end
             if is_passing:
                 self._passing.add(number)
         return b"".join((*pieces, view[kept:]))

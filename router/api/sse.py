@@ -19,7 +19,8 @@ __all__ = ["DONE", "Batch", "BlockReader", "is_normal", "normalize", "split_even
 DONE = b"data: [DONE]\n\n"
 
 _BOM = b"\xef\xbb\xbf"
-_DATA, _PING = b"data: ", b"event: ping\n"
+_DATA = b"data: "
+_PING = b"event: ping\n"
 _COMMENT_LINES = re.compile(rb"(?::[^\n]*\n)+")
 
 
@@ -53,7 +54,9 @@ class BlockReader:
             end = blank_line + 2 if blank_line >= 0 else 0
         pieces = []
         if end:
-            pieces, self._rest, part = [*self._rest, part[:end]], [], part[end:]
+            pieces = [*self._rest, part[:end]]
+            self._rest = []
+            part = part[end:]
         if not self._rest:
             part = part.lstrip(b"\n")
             if comments := _COMMENT_LINES.match(part):  # A keep-alive needs no blank line.
@@ -72,7 +75,8 @@ class BlockReader:
 
     def _convert_line_ends(self, part: bytes) -> bytes:
         """A CR ends its line at once, so that no event waits for an LF that may never come."""
-        start, self._follows_cr = self._follows_cr and part.startswith(b"\n"), part.endswith(b"\r")
+        start = self._follows_cr and part.startswith(b"\n")
+        self._follows_cr = part.endswith(b"\r")
         return part[start:].replace(b"\r\n", b"\n").replace(b"\r", b"\n") if b"\r" in part else part[start:]
 
 
@@ -114,7 +118,8 @@ def split_event(event: bytes) -> tuple[bytes, bytes]:
 
 def _normalize_block(block: bytes) -> bytes:
     fields = dict.fromkeys((b"event", b"id", b"retry"), b"")
-    lines, comment = [], b""
+    lines = []
+    comment = b""
     for line in block.split(b"\n"):
         name, _, value = line.partition(b":")
         value = value.removeprefix(b" ")

@@ -47,13 +47,15 @@ class Finding:
 
     @property
     def source(self) -> str:
-        page, sketch = self.page, self.served.sketch
+        page = self.page
+        sketch = self.served.sketch
         if not page.error:  # Its block may start with cached tokens, but digests cover only loaded ones.
             return sketch.source
         return sketch.find_source(len(sketch.tokens) if page.part.is_state else page.first_token)
 
     def __str__(self) -> str:
-        page, part = self.page, self.page.part
+        page = self.page
+        part = self.page.part
         name = self.served.target.name
         if part.tensor == _FIRST_TOKEN:
             return f"{name}: {self.detail}; source: {self.source}"

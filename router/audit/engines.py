@@ -102,9 +102,11 @@ class Target:
         headers = {"content-type": "application/json", "x-request-id": f"kvferry-audit-{secrets.token_hex(8)}"}
         headers |= {**self.credentials, **client.key.get_headers()}
         if self.is_sglang:
-            path, body = "/generate", self._build_sglang_body(order, tokens, salt)
+            path = "/generate"
+            body = self._build_sglang_body(order, tokens, salt)
         else:
-            path, params = "/v1/completions", {"kv_transfer_params": {PARAM: self.encode(order)}}
+            path = "/v1/completions"
+            params = {"kv_transfer_params": {PARAM: self.encode(order)}}
             body = build_body(tokens, self.model, salt, max_tokens) | params
             headers |= {} if self.rank is None else {RANK_HEADER: str(self.rank)}
         try:

@@ -66,7 +66,8 @@ class ContinuousAudit:
             request.call.audit = self._auditor.create_mark(Action.SKETCH)
 
     def finish(self, request: ProxyRequest[Any], tenant: str) -> None:
-        run, call = request.run, request.call
+        run = request.run
+        call = request.call
         if call.path in _PATHS and run.pair and request.refusal is None:
             self._budget.earn(max(0, (run.prompt_tokens or call.size // _BYTES_PER_TOKEN) - (run.cached_tokens or 0)))
         if call.audit:

@@ -62,7 +62,8 @@ class CombinedBackend:
         return await self._proxies.get(pair.decode.kv_format.engine, self.reference).probe(pair)
 
     async def list_models(self, headers: Mapping[str, str]) -> tuple[int, dict[str, Any]]:
-        (status, own), proxies = await self.reference.list_models(headers), self._list_active()
+        (status, own) = await self.reference.list_models(headers)
+        proxies = self._list_active()
         if len(proxies) == 1 and not own["data"]:
             return await proxies[0].list_models(headers)
         for proxy in proxies:

@@ -46,9 +46,11 @@ Target = str | tuple[str, str]
 
 # A single failure can be chance, or an input that fails only sometimes.
 _MIN_STRIKES = 2
-_MIN_ERROR_SECONDS, _MAX_ERROR_SECONDS = 1.0, 16.0
+_MIN_ERROR_SECONDS = 1.0
+_MAX_ERROR_SECONDS = 16.0
 # Each wrong guess that a silent instance works again costs a request, and any sign of progress ends the suspension early.
-_MIN_TIMEOUT_SECONDS, _MAX_TIMEOUT_SECONDS = 30.0, 120.0
+_MIN_TIMEOUT_SECONDS = 30.0
+_MAX_TIMEOUT_SECONDS = 120.0
 _RETENTION_SECONDS = 600.0
 _PEER_REASONS = frozenset(
     {
@@ -206,7 +208,8 @@ class Ledger:
         if self._progressed_after.get(name, -math.inf) >= silent_since:
             return False
         strikes = self._timeouts.setdefault(name, _Strikes())
-        strikes.count, strikes.at = strikes.count + 1, max(strikes.at, silent_since)
+        strikes.count = strikes.count + 1
+        strikes.at = max(strikes.at, silent_since)
         is_outlier = strikes.count >= _MIN_STRIKES and any(peer not in self._timeouts for peer in peers)
         return is_outlier and strikes.suspend(now, _MIN_TIMEOUT_SECONDS, _MAX_TIMEOUT_SECONDS)
 
@@ -243,5 +246,6 @@ class Ledger:
 
     def _strike(self, target: Target, model: str, now: float) -> _Strikes:
         strikes = self._errors.setdefault(model, {}).setdefault(target, _Strikes())
-        strikes.count, strikes.at = strikes.count + 1, now
+        strikes.count = strikes.count + 1
+        strikes.at = now
         return strikes

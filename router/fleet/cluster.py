@@ -63,10 +63,12 @@ _MIN_CONCURRENT_PROBES = 4
 _INSTANCES_PER_PROBE = 16
 # How long a request waits for workers that have served before. A worker restarts in 10 to 20 seconds.
 _ABSENCE_SECONDS = 60.0
-_NO_PAIR, _SEE_READY = "no compatible prefill/decode pair is ready", "See /ready for the state of each instance, and retry."
+_NO_PAIR = "no compatible prefill/decode pair is ready"
+_SEE_READY = "See /ready for the state of each instance, and retry."
 # Instances that start together are announced and probed a moment apart.
 _MIN_LOGGED_GAP_SECONDS = 3.0
-_MIN_LOGGED_STALL_SECONDS, _STALL_LOG_INTERVAL_SECONDS = 1.0, 10.0
+_MIN_LOGGED_STALL_SECONDS = 1.0
+_STALL_LOG_INTERVAL_SECONDS = 10.0
 
 
 class Cluster:
@@ -174,7 +176,8 @@ class Cluster:
             if error := self._explain_mismatch(demand, failures):
                 raise error
             may_return = (max_tokens is not None or self.registry.is_away(demand.model)) and not failures.decodes
-            now, max_absence = started + self.running.count_running(started), started + _ABSENCE_SECONDS
+            now = started + self.running.count_running(started)
+            max_absence = started + _ABSENCE_SECONDS
             until = now + _POLL_SECONDS if self._is_busy(demand, failures) else max_absence if may_return else -math.inf
             if now >= min(until, deadline):
                 raise self._explain_unavailable(demand, failures)
@@ -355,11 +358,13 @@ class Cluster:
 
     def _log_gaps(self) -> None:
         """Log when a model's requests cannot be disaggregated, and when they can again."""
-        now, models = self.clock.now(), assess_models(self.registry)
+        now = self.clock.now()
+        models = assess_models(self.registry)
         for model, (_, since) in self._gaps.items():
             if since == math.inf and model in models and not models[model].why:
                 log.info("requests are disaggregated again: %s", shown(model=model))
-        before, self._gaps = self._gaps, {}
+        before = self._gaps
+        self._gaps = {}
         for model, each in models.items():
             if each.why:
                 since = before[model][1] if model in before and before[model][0] == each.why else now

@@ -20,7 +20,8 @@ class Coverage(NamedTuple):
 
 def assess_models(registry: Registry) -> dict[str, Coverage]:
     """Return the coverage of each model and adapter that an instance lists."""
-    listed, found = registry.list_models(), dict[str, Coverage]()
+    listed = registry.list_models()
+    found = dict[str, Coverage]()
     named = {engine for engine, model in listed if model != ANY_MODEL}
     for engine, model in listed:
         if model == ANY_MODEL and engine in named:  # Instances whose models are unknown count for all of the others.

@@ -14,7 +14,9 @@ from kvferry.types import Role
 
 __all__ = ["ANY_MODEL", "REFERENCE", "SGLANG", "VLLM", "Instance", "KvFormat", "Pair"]
 
-REFERENCE, SGLANG, VLLM = "reference", "sglang", "vllm"
+REFERENCE = "reference"
+SGLANG = "sglang"
+VLLM = "vllm"
 
 ANY_MODEL = ""
 """The model name of an instance whose models are unknown. Such an instance is a candidate for every request."""
@@ -76,7 +78,8 @@ class Instance:
     def from_announcement(node: NodeInfo) -> Instance:
         """Describe the worker that is attached to a daemon."""
         assert node.worker is not None  # noqa: S101 - callers filter the listing
-        worker, layout = node.worker, node.worker.layout
+        worker = node.worker
+        layout = node.worker.layout
         kv_format = KvFormat(worker.fingerprint, replace(layout, blocks=0))
         max_tokens = layout.blocks * layout.block_tokens or math.inf
         return Instance(

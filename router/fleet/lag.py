@@ -22,8 +22,10 @@ _TICK_SECONDS = 0.1
 _MAX_GAP_SECONDS = 0.2
 _MAX_STALLS = 8192
 # A call that fails is the router's fault if the router lost this much of the call's last seconds.
-_MIN_STALL_SECONDS, _RECENT_SECONDS = 1.0, 5.0
-_MIN_STEPS, _MAX_SHARED_STEPS = 10, 100
+_MIN_STALL_SECONDS = 1.0
+_RECENT_SECONDS = 5.0
+_MIN_STEPS = 10
+_MAX_SHARED_STEPS = 100
 
 
 class RunningClock:

@@ -22,7 +22,8 @@ __all__ = ["PairTable"]
 
 _NUM_PROBE_PARTNERS = 4
 _HEALTH_CHECK_SECONDS = 2.0
-_MIN_RETRY_SECONDS, _MAX_RETRY_SECONDS = 0.5, 5.0
+_MIN_RETRY_SECONDS = 0.5
+_MAX_RETRY_SECONDS = 5.0
 _PREFILL, _DECODE = _SIDES = (0, 1)
 
 
@@ -58,8 +59,10 @@ class PairTable:
 
     def __init__(self, records: Mapping[str, Record], unlisted: Mapping[str, tuple[Record, float]]) -> None:
         self.statuses: dict[tuple[str, str], PairStatus] = {}
-        self.listed, self.ready = RecordIndex(), RecordIndex()
-        self._records, self._unlisted = records, unlisted
+        self.listed = RecordIndex()
+        self.ready = RecordIndex()
+        self._records = records
+        self._unlisted = unlisted
         self._next_partner = 0
 
     def apply_probe(self, status: PairStatus, result: HandoffReport | KvferryError | None, now: float) -> None:
@@ -68,9 +71,13 @@ class PairTable:
         status.is_probing = False
         if isinstance(result, KvferryError):
             status.retry_seconds = double_delay(status.retry_seconds, _MIN_RETRY_SECONDS, _MAX_RETRY_SECONDS)
-            status.error, status.next_probe = result, now + status.retry_seconds
+            status.error = result
+            status.next_probe = now + status.retry_seconds
         else:
-            status.report, status.error, status.retry_seconds, status.next_probe = result, None, 0.0, math.inf
+            status.report = result
+            status.error = None
+            status.retry_seconds = 0.0
+            status.next_probe = math.inf
         if pair.is_aggregated:
             status.next_probe = min(status.next_probe, now + _HEALTH_CHECK_SECONDS)
         if status.error or status.state is not PairState.READY:  # Most health checks change nothing.
@@ -85,7 +92,8 @@ class PairTable:
 
     def skip_probe(self, pair: Pair, now: float) -> None:
         if (status := self.statuses.get(pair.key)) and status.pair is pair:
-            status.is_probing, status.next_probe = False, now + _MIN_RETRY_SECONDS
+            status.is_probing = False
+            status.next_probe = now + _MIN_RETRY_SECONDS
 
     def fail(self, pair: Pair, error: KvferryError, now: float) -> None:
         """Make a pair suspect after a failed call, tracking it if it was not."""
@@ -93,7 +101,8 @@ class PairTable:
             self._track(self._records[pair.prefill.name], _PREFILL, self._records[pair.decode.name]).state = PairState.READY
         if status := self.statuses.get(pair.key):
             if status.state is PairState.READY:
-                status.error, status.next_probe = error, now
+                status.error = error
+                status.next_probe = now
             self._transition(status, _Event.CALL_FAILED)
 
     def replace_instance(self, record: Record, instance: Instance) -> None:
@@ -177,7 +186,8 @@ class PairTable:
             self._reindex(self.get_record(name))
 
     def _reindex(self, record: Record) -> None:
-        instance, record.is_ready = record.instance, False
+        instance = record.instance
+        record.is_ready = False
         for side, has_role in enumerate((instance.role.prefills, instance.role.decodes)):
             if has_role:
                 own = record.pairs[side].get(instance.name)

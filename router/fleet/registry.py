@@ -24,7 +24,8 @@ from kvferry.types import NodeAddress, NodeId, Role
 __all__ = ["Incompatible", "PairState", "PairStatus", "Record", "Registry"]
 
 # The first cooldown is short, because a health check follows at once.
-_MIN_COOLDOWN_SECONDS, _MAX_COOLDOWN_SECONDS = 0.25, 8.0
+_MIN_COOLDOWN_SECONDS = 0.25
+_MAX_COOLDOWN_SECONDS = 8.0
 # The router reports ready once every instance was probed, or this long after the first one became ready.
 _STARTUP_SECONDS = 60.0
 # How long unlisted instances and models are remembered. Longer than a restart of a worker or of the directory.
@@ -105,7 +106,8 @@ class Registry:
         """Apply a standalone instance's new models or settings without taking it out of service."""
         record = self.records.get(instance.name)
         if record is not None and record.instance is not instance and record.instance != instance:
-            before, after = set(record.instance.models), set(instance.models)
+            before = set(record.instance.models)
+            after = set(instance.models)
             if record.is_ready and ANY_MODEL not in before:
                 self.note_change(before ^ after if record.instance.kv_format == instance.kv_format else before | after, now)
             self._table.replace_instance(record, instance)

@@ -18,8 +18,10 @@ __all__ = ["Culprit", "Incident", "Incidents"]
 
 # How long attribution waits for probes of the adjacent links. It waits twice as long for one that is suspect itself.
 _WITNESS_SECONDS = 20.0
-_FABRIC_FRACTION, _MIN_FABRIC_LINKS = 2 / 3, 6
-_MAX_OPEN, _MAX_CLOSED = 256, 100
+_FABRIC_FRACTION = 2 / 3
+_MIN_FABRIC_LINKS = 6
+_MAX_OPEN = 256
+_MAX_CLOSED = 100
 _MAX_ATTRIBUTED_LINKS = 64
 _MAX_EXAMPLES = 4
 _SYMPTOMS = {"unreachable": "failing", "flapping": "flapping", "loss": "losing packets"}
@@ -133,7 +135,8 @@ class Incidents:
 
     def _close(self, culprit: Culprit, resolution: str, now: float) -> Incident:
         incident = self.open.pop(culprit)
-        incident.closed_at, incident.resolution = now, resolution
+        incident.closed_at = now
+        incident.resolution = resolution
         self.closed.append(incident)
         return incident
 
@@ -145,7 +148,8 @@ class Incidents:
                 yield Culprit(Scope.FABRIC, path)
         slow = [link for link in slow if not self.is_reported(link, (Scope.FABRIC, Scope.SENDER, Scope.RECEIVER))]
         slow = sorted(slow, key=self.is_reported)[:_MAX_ATTRIBUTED_LINKS]
-        witnesses, waiting = dict.fromkeys(slow), set()
+        witnesses = dict.fromkeys(slow)
+        waiting = set()
         for link in slow:
             for other in matrix.list_adjacent(link):
                 if other.is_witness(link.slow_since) and not _is_masked(other, link):

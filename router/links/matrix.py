@@ -32,7 +32,8 @@ def order_ring(names: Iterable[str]) -> list[str]:
 
 def sample_peers(hosts: Mapping[str, str], num_peers: int) -> dict[str, list[str]]:
     """Return each sidecar's successors on the ring, except those on its own host. ``hosts`` maps sidecars to their hosts."""
-    ring, peers = order_ring(hosts), dict[str, list[str]]()
+    ring = order_ring(hosts)
+    peers = dict[str, list[str]]()
     for index, name in enumerate(ring):
         chosen = peers[name] = []
         for step in range(1, min(len(ring), num_peers + _MAX_SKIPPED_PEERS)):
@@ -103,7 +104,8 @@ class LinkMatrix:
 
     def add(self, sender: str, probe: Probe, now: float) -> None:
         """Record a probe. It is dropped if its link is new and the matrix is full."""
-        key, receiver = (probe.peer, probe.path, probe.rail), End(probe.peer, probe.path, probe.peer_rail)
+        key = (probe.peer, probe.path, probe.rail)
+        receiver = End(probe.peer, probe.path, probe.peer_rail)
         link = self._from.get(sender, {}).get(key)
         if link and link.receiver != receiver and 0 < _get_line_rate(probe) != self._line_rates.get(link):
             self._remove(link)  # It now leads to a port of another speed.
@@ -167,7 +169,8 @@ class LinkMatrix:
         return (link.sender.path, line_rate, ends.index(link.sender)), (link.sender.path, line_rate, None)
 
     def _remove(self, link: LinkSeries) -> None:
-        (sender, path, rail), receiver = link.sender, link.receiver.sidecar
+        (sender, path, rail) = link.sender
+        receiver = link.receiver.sidecar
         del self._from[sender][receiver, path, rail], self._to[receiver][link]
         if not self._from[sender]:
             del self._from[sender]

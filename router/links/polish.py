@@ -16,7 +16,8 @@ MIN_PEERS = 3
 
 _NUM_SWEEPS = 3
 _SLOW_EFFECT = math.log(0.6)
-_ROW, _COLUMN = 0, 1
+_ROW = 0
+_COLUMN = 1
 
 
 class End(NamedTuple):

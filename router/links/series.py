@@ -16,13 +16,16 @@ from kvferry.router.links.polish import End
 
 __all__ = ["LinkSeries", "diagnose"]
 
-_MIN_BASELINE, _MAX_BASELINE = 3, 15
+_MIN_BASELINE = 3
+_MAX_BASELINE = 15
 # A probe is slow below half of the prediction. On a noisy link it must also be three standard deviations below it.
 _MIN_SLOW_RATIO = 0.25
 _NUM_SIGMAS = 3
 _SIGMAS_PER_MAD = 1.4826
 _HYSTERESIS = 1.2
-_WINDOW, _NUM_SLOW_TO_DEGRADE, _NUM_GOOD_TO_CLEAR = 5, 3, 2
+_WINDOW = 5
+_NUM_SLOW_TO_DEGRADE = 3
+_NUM_GOOD_TO_CLEAR = 2
 # Bursts of other traffic can mask a fault in several probes. A port that stays busy for longer is left to the routine probes.
 _MAX_REPEATS = 3
 _MIN_RATIO = 0.01
@@ -125,14 +128,17 @@ class LinkSeries:
 
     def add(self, probe: Probe, at: float, fleet_rate: float, transfers: Transfers | None = None) -> None:
         """Judge a probe. ``fleet_rate`` is the median of comparable links, or 0 if there are too few."""
-        self.last, self.probed_at, rate = probe, at, probe.bytes_per_second
+        self.last = probe
+        self.probed_at = at
+        rate = probe.bytes_per_second
         if rate and not self.has_baseline and at - self.slow_since > _ACCEPT_SECONDS:
             self._rates.append(rate)
         self.expected = self.usual_rate if self.has_baseline else fleet_rate or self.usual_rate
         threshold = self._compute_threshold()
         outcome = Comparison(probe, transfers or Transfers(), self.expected, self._usual).judge(threshold)
         ratio = outcome.ratio
-        self.is_busy, is_slow = ratio is None, ratio is not None and ratio < threshold
+        self.is_busy = ratio is None
+        is_slow = ratio is not None and ratio < threshold
         is_excused = not is_slow and probe.path != "shm" and rate < threshold * self.expected
         # Repeats would only add to the load of an overloaded host.
         self._num_excused = self._num_excused + 1 if is_excused and not outcome.is_doubtful else 0
@@ -144,10 +150,13 @@ class LinkSeries:
         verdict = _Verdict(at, max(ratio, _MIN_RATIO), is_slow, outcome.is_severe, outcome.is_doubtful)
         self._verdicts = [*self._verdicts[1 - _WINDOW :], verdict]
         if is_slow:
-            self.last_slow, self.slow_since = probe, min(self.slow_since, at)
+            self.last_slow = probe
+            self.slow_since = min(self.slow_since, at)
             self.is_degraded |= self._num_slow >= _NUM_SLOW_TO_DEGRADE
         elif not any(each.is_slow for each in self._verdicts[-(_WINDOW if self.is_degraded else _NUM_GOOD_TO_CLEAR) :]):
-            self.is_degraded, self.slow_since, self.last_slow = False, math.inf, None
+            self.is_degraded = False
+            self.slow_since = math.inf
+            self.last_slow = None
             # The baseline describes an idle link. Other traffic can explain a lower rate, but is no evidence for a higher one.
             idle_rate = max(rate, min(rate + probe.cross_bytes_per_second, self.expected))
             self._rates = [*self._rates[1 - _MAX_BASELINE :], idle_rate]

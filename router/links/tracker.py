@@ -25,7 +25,9 @@ __all__ = ["TICK_SECONDS", "LinkTracker", "PolledSidecar"]
 TICK_SECONDS = 1.0
 
 _NUM_PEERS = 4
-_MAX_ROUTINE_POLLS, _MAX_URGENT_POLLS = 50, 32  # per tick
+# per tick
+_MAX_ROUTINE_POLLS = 50
+_MAX_URGENT_POLLS = 32
 _MIN_ROUTINE_POLLS = 16
 # Between those two rates, each sidecar is polled once in this many ticks.
 _ROUTINE_TICKS = 10
@@ -108,7 +110,8 @@ class LinkTracker:
 
     def set_nodes(self, nodes: Sequence[NodeInfo]) -> None:
         self._owners = {node.address.node: node.sidecar or node.address.node for node in nodes}
-        known, self.sidecars = self.sidecars, {}
+        known = self.sidecars
+        self.sidecars = {}
         for node in nodes:
             if "#" not in node.control:
                 old = known.get(name := node.address.node)
@@ -130,7 +133,8 @@ class LinkTracker:
 
     def take_polls(self, now: float) -> list[tuple[PolledSidecar, ReportLinks]]:
         """Return the calls to make now. Pass the result of each to :meth:`record`."""
-        follow_ups, by_age = self._plan_follow_ups(now), attrgetter("polled_at")
+        follow_ups = self._plan_follow_ups(now)
+        by_age = attrgetter("polled_at")
         idle = [
             each
             for each in self.sidecars.values()
@@ -147,7 +151,10 @@ class LinkTracker:
             sidecar.num_pending = 0
             sidecar.error = str(result) if sidecar.is_supported else "its kvferry version does not support link probes"
             return
-        sidecar.cursor, sidecar.num_pending, sidecar.responded_at, sidecar.error = result.cursor, result.num_pending, now, ""
+        sidecar.cursor = result.cursor
+        sidecar.num_pending = result.num_pending
+        sidecar.responded_at = now
+        sidecar.error = ""
         if now - sidecar.polled_at > _STALL_SECONDS:
             sidecar.stalled_at = now
         self.matrix.traffic.add(sidecar.name, result.traffic, now)
@@ -235,6 +242,8 @@ class LinkTracker:
         # In a large fleet, a routine poll's probes are too old to compare with the present traffic.
         skips_traffic = not follow_ups and now - sidecar.polled_at > FRESH_SECONDS
         sidecar.num_pending += len(sidecar.requested)
-        sidecar.is_polling, sidecar.polled_at, sidecar.requested = True, now, set()
+        sidecar.is_polling = True
+        sidecar.polled_at = now
+        sidecar.requested = set()
         avoided = self.avoided_rails.get(sidecar.name, ())
         return ReportLinks(sidecar.cursor, tuple(islice(orders, MAX_ORDERS)), avoided, lease, skips_traffic)

@@ -14,7 +14,8 @@ __all__ = ["TrafficScreen"]
 _SETTLE_SECONDS = 1.0
 _MAX_PENDING = 4096
 _MAX_SPANS = 64
-_MIN_HISTORY, _MAX_HISTORY = 5, 31
+_MIN_HISTORY = 5
+_MAX_HISTORY = 31
 _SLOW_RATIO = 0.5
 # Smaller transfers measure latency and scheduling, not bandwidth.
 _MIN_BYTES = 64 << 10

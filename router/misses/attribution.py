@@ -24,7 +24,8 @@ _ESTIMATE_ERROR = 0.25
 _OPENING_TOKENS = 16
 # Eviction is plausible after this fraction of the free cache has been computed. Other clients add to that unseen, so it is
 # also plausible for a prefix that is no longer recent.
-_PRESSURE, _RECENT_SECONDS = 0.25, 60.0
+_PRESSURE = 0.25
+_RECENT_SECONDS = 60.0
 _STORE_CAUSES = {
     **dict.fromkeys((MissReason.EVICTED, MissReason.EXPIRED, MissReason.STALE_INDEX), Cause.EVICTED),
     **dict.fromkeys((MissReason.LEASE_LOST, MissReason.PEER_UNREACHABLE), Cause.FETCH_FAILED),
@@ -69,7 +70,8 @@ class Circumstances(msgspec.Struct):
 
 def estimate_reusable(match: Match) -> int:
     """Return the tokens that the prompt shares with the start of an earlier one of its tenant."""
-    visit, base = match.visit, match.base
+    visit = match.visit
+    base = match.base
     if base and match.extends and base.num_tokens and match.num_bytes < visit.num_bytes:
         return min(base.num_tokens, visit.num_tokens)
     return _to_tokens(visit, match.num_bytes)
@@ -77,8 +79,11 @@ def estimate_reusable(match: Match) -> int:
 
 def attribute(match: Match, seen: Circumstances) -> tuple[Miss, ...]:
     """Return misses that add up to the uncached tokens of ``match.visit``, whose counts must have been filled in."""
-    visit, block, misses = match.visit, seen.block_tokens, []
-    position, total = visit.num_cached, visit.num_tokens
+    visit = match.visit
+    block = seen.block_tokens
+    misses = []
+    position = visit.num_cached
+    total = visit.num_tokens
     if seen.lacks_history:
         return (Miss(Cause.UNEXPLAINED, total - position, "this router has not seen the stored conversation"),)
 
@@ -124,7 +129,8 @@ def _is_unknown_prefix(match: Match, seen: Circumstances, num_known: int) -> boo
 
 def _explain_loss(match: Match, base: Visit, seen: Circumstances, reusable: int) -> tuple[Cause, str]:
     """Return why whole blocks missed that ``base`` had sent. Facts come first, and then what is most plausible."""
-    visit, change = match.visit, match.visit.variant.find_change(base.variant)
+    visit = match.visit
+    change = match.visit.variant.find_change(base.variant)
     is_same_instance = base.instance == visit.instance
     if seen.bypass:
         return Cause.CACHE_OFF, seen.bypass
@@ -151,7 +157,9 @@ def _explain_loss(match: Match, base: Visit, seen: Circumstances, reusable: int)
 
 def _infer_loss(match: Match, base: Visit, seen: Circumstances, reusable: int) -> tuple[Cause, str]:
     """Explain a loss on the instance that has computed the prefix, and that shows no event which accounts for it."""
-    visit, block, is_exact = match.visit, seen.block_tokens, _is_exact(match)
+    visit = match.visit
+    block = seen.block_tokens
+    is_exact = _is_exact(match)
     may_have_evicted = seen.removed_at > base.ready_at
     has_pressure = base.instance != visit.instance or visit.num_computed - base.num_computed > _PRESSURE * seen.free_tokens
     if (

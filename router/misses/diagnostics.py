@@ -33,10 +33,12 @@ __all__ = [
     "read_compared_id",
 ]
 
-MESSAGES_PATH, RESPONSES_PATH = "/v1/messages", "/v1/responses"
+MESSAGES_PATH = "/v1/messages"
+RESPONSES_PATH = "/v1/responses"
 
 _MAX_BYTES = 32 << 20
-_ENTRY_BYTES, _PART_BYTES = 800, 16
+_ENTRY_BYTES = 800
+_PART_BYTES = 16
 _FIELDS = {
     MESSAGES_PATH: ("diagnostics", "previous_message_id"),
     RESPONSES_PATH: ("prompt_cache_options", "comparison_response_id"),
@@ -135,7 +137,9 @@ def read_compared_id(path: str, body: Mapping[str, Any]) -> str | None:
 
 def compare(prompt: Prompt, match: Match, scope: int, sent: Sent) -> Comparison:
     """Find the first difference from ``sent``. It replaces the change that ``match`` has inferred, unless that comes later."""
-    earlier, visit, hashes = sent.visit, match.visit, array("Q", prompt.pack_hashes())
+    earlier = sent.visit
+    visit = match.visit
+    hashes = array("Q", prompt.pack_hashes())
     if sent.scope != scope:  # Salts isolate users from each other, so the prompts are not compared.
         match.change = Change(Cause.SALT_CHANGED, "", visit.num_bytes - match.num_bytes)
         return Comparison(visit, match.change)

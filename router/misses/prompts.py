@@ -17,7 +17,8 @@ if TYPE_CHECKING:
 
 __all__ = ["FIRST_MESSAGE", "OPTION_FIELDS", "TOOLS", "Options", "derive_scope", "hash_options", "name_part", "split"]
 
-TOOLS, FIRST_MESSAGE = 0, 2
+TOOLS = 0
+FIRST_MESSAGE = 2
 """The positions of a prompt's parts. The system prompt is between these."""
 
 Options = tuple[tuple[str, int], ...]

@@ -107,7 +107,8 @@ class Run(Generic[T]):
         self._machine = Attempts(rules)
         self._steps = StepTasks()
         self._outputs: deque[T] = deque()
-        self._readable, self._drained = asyncio.Event(), asyncio.Event()
+        self._readable = asyncio.Event()
+        self._drained = asyncio.Event()
         self._drained.set()  # It is clear only while the attempt waits for the consumer.
         self._consumed_at = -math.inf  # When the consumer last finished with an output during such a wait.
         self.feedback = Feedback(None, self._now)
@@ -169,7 +170,8 @@ class Run(Generic[T]):
 
     def summarize(self) -> dict[str, Any]:
         """Return the ``kvferry`` field of the response. Values that do not apply or are unknown are None."""
-        pair, report = self.pair, self.report
+        pair = self.pair
+        report = self.report
         return {
             "prefill": pair.prefill.label if pair else None,
             "decode": pair.decode.label if pair and (pair.decode.standalone or self.completion_tokens > 1) else None,
@@ -469,7 +471,8 @@ class Run(Generic[T]):
             lookup.end = self._now()
             self._demand = await self.permit.acquire(self._demand, self.seconds_left())
             pair = await self._place()
-        self._attempt, self.pair = self._request.start(pair), pair
+        self._attempt = self._request.start(pair)
+        self.pair = pair
         return steps.Chosen(pair.is_aggregated), None
 
     async def _place(self) -> Pair:
@@ -514,7 +517,8 @@ class Run(Generic[T]):
 
     def _leave_stalled(self, name: str, error: KvferryError) -> None:
         """Retry elsewhere if possible. A hung instance is left only once, because the request may be what hangs engines."""
-        part, is_down = self.feedback.find_part(name), isinstance(error, StoppingError)
+        part = self.feedback.find_part(name)
+        is_down = isinstance(error, StoppingError)
         if part is not None and self.origin:  # The source of the move is the better place.
             self.stay(error)
             return
@@ -587,7 +591,8 @@ class Run(Generic[T]):
             self._failures.forget_refusals()  # This is the stream's last chance, so every instance is asked again.
             self._failures.interrupt(self.pair, error, self.timeline.begin("failover", self.last_token_at))
         if not self.num_failovers:
-            self.cached_tokens, self.completion_tokens = None, 0
+            self.cached_tokens = None
+            self.completion_tokens = 0
         if not self._rules.streams:  # A streaming client keeps its first token.
             self.has_output = False
             self.first_token_at = None

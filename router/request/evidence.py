@@ -27,7 +27,9 @@ class Evidence:
 
     def report_failure(self, pair: Pair, error: KvferryError, model: str = "") -> None:
         """Suspend what the error is evidence against. An error that names neither instance counts against the pair."""
-        scope, peer, now = find_scope(error), error.where.peer, self._clock.now()
+        scope = find_scope(error)
+        peer = error.where.peer
+        now = self._clock.now()
         if scope is Scope.MODEL:
             if peer not in pair.key and self._ledger.note_mismatch(pair.key, model, now):
                 log.warning("pair is suspended for one model: %s", shown(pair=pair, model=model, error=error))

@@ -16,7 +16,8 @@ def cannot_continue(origin: Instance, other: Instance) -> bool:
 
 def has_other_weights(one: Instance, other: Instance) -> bool:
     """Return whether two instances are known to run different weights. Their KV layouts are irrelevant."""
-    ours, theirs = _describe_weights(one), _describe_weights(other)
+    ours = _describe_weights(one)
+    theirs = _describe_weights(other)
     return any(theirs.get(name, value) != value for name, value in ours.items())
 
 

@@ -376,7 +376,8 @@ class Attempts:
         self._full_since = None
         if _is_transient(event.error):
             return True
-        first, self._had_internal_error = not self._had_internal_error, True
+        first = not self._had_internal_error
+        self._had_internal_error = True
         return reason in _RETRIED_ONCE and first
 
     def _may_fail_over(self, event: Failed, now: float) -> bool:
@@ -398,11 +399,14 @@ class Attempts:
         if self._full_since is not None and self.state in (State.WAITING, State.CHOOSING, State.GRANTING):
             return self._end(self._last_error)  # It never got capacity, so report overload instead of a timeout.
         before = f"; the previous attempt failed: {self._last_error}" if self._last_error else ""
-        stage, awaited = _STAGE_OF_STATE[self.state], _AWAITED[self.state]
+        stage = _STAGE_OF_STATE[self.state]
+        awaited = _AWAITED[self.state]
         if self.state is State.DECODING and not self._has_token:
-            stage, awaited = Stage.PREFILL if Part.PREFILL in self._running else Stage.DECODE, "the first token"
+            stage = Stage.PREFILL if Part.PREFILL in self._running else Stage.DECODE
+            awaited = "the first token"
         elif self.state is State.DECODING and not self._has_decoded:
-            stage, awaited = Stage.HANDOFF, "the KV transfer"
+            stage = Stage.HANDOFF
+            awaited = "the KV transfer"
         error = DeadlineExceededError(
             "the request timed out",
             where=Where(stage=stage),

@@ -115,7 +115,8 @@ class RequestFailures:
     def blame(self, pair: Pair, part: Part, error: KvferryError, model: str) -> None:
         """Report a failure that may not be the request's own."""
         self._cluster.report_failure(pair, error, model)
-        scope, peer = find_scope(error), error.where.peer
+        scope = find_scope(error)
+        peer = error.where.peer
         if pair.decode.standalone and peer and scope is not Scope.MODEL:
             (self._failures.prefills if part is Part.PREFILL else self._failures.decodes)[peer] = error
             if scope is Scope.UNDECIDED and peer in pair.key:
@@ -163,7 +164,8 @@ class RequestFailures:
         if self._interruption:
             if outcome != "stayed":
                 self._resumed_after = self._interruption.error
-            self._interruption.span.end, self._interruption = self._cluster.clock.now(), None
+            self._interruption.span.end = self._cluster.clock.now()
+            self._interruption = None
             self.count_failover(outcome)
 
     def count_failover(self, outcome: str) -> None:
@@ -227,7 +229,8 @@ class RequestFailures:
 
 def locate_error(error: KvferryError, part: Part, pair: Pair | None) -> KvferryError:
     """Fill in the error's stage and peer if they are missing. A failed hand-off is attributed to the pair."""
-    stage, peer = error.where.stage or part.stage, error.where.peer
+    stage = error.where.stage or part.stage
+    peer = error.where.peer
     if peer is None and pair is not None and part is not Part.CHOICE:
         instance = pair.prefill if part is Part.PREFILL else pair.decode
         peer = str(pair) if stage is Stage.HANDOFF else instance.name

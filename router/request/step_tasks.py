@@ -39,7 +39,8 @@ class StepTasks:
 
     def start(self, step: Step) -> None:
         if self._free and not self._next:
-            self._tasks[step.part], self._next = self._free, step
+            self._tasks[step.part] = self._free
+            self._next = step
         else:
             self._tasks[step.part] = asyncio.create_task(self._run(step), context=self._context.copy())
 
@@ -76,7 +77,9 @@ class StepTasks:
 
     def _finish(self, step: Step, endings: Sequence[Ending]) -> Step | None:
         """Report the last events of the calling step, and return the first step that they have started."""
-        tasks, part, self._free = self._tasks, step.part, asyncio.current_task()
+        tasks = self._tasks
+        part = step.part
+        self._free = asyncio.current_task()
         try:
             for ending in (*endings, None):
                 if tasks.get(part) is not self._free or (self._next and self._next.part is part):

@@ -78,9 +78,13 @@ class Timeline(msgspec.Struct):
 
     def note_choice(self, registry: Registry, flight: Flight) -> None:
         """Record the chosen pair, whose load already includes this request, some other instances, and the best cache hits."""
-        demand, chosen = flight.demand, (flight.prefill, flight.decode)
-        hits, self.candidates = demand.hit_ratios, []
-        self._predictions, self._times, self._reason = (flight.prediction, *flight.runners_up), flight.times, flight.reason
+        demand = flight.demand
+        chosen = (flight.prefill, flight.decode)
+        hits = demand.hit_ratios
+        self.candidates = []
+        self._predictions = (flight.prediction, *flight.runners_up)
+        self._times = flight.times
+        self._reason = flight.reason
         if flight.pair.prefill.name == demand.prefetched_at:
             self._reason = f"{flight.pair.prefill.label} had started to restore the prefix while the request was queued."
         if self._reason:
@@ -97,7 +101,8 @@ class Timeline(msgspec.Struct):
             sides = [("decode", chosen[1], [], ready[1], demand.hit_weight)]
         for role, winner, preferred, others, weight in sides:
             for record in dict.fromkeys((winner, *preferred, *islice(others, _MAX_ALTERNATIVES))):
-                load, hit = record.load - chosen[not flight.holds_prefill :].count(record), hits.get(record.instance.name, 0.0)
+                load = record.load - chosen[not flight.holds_prefill :].count(record)
+                hit = hits.get(record.instance.name, 0.0)
                 cost = load - weight * hit * (hit >= MIN_HIT_RATIO)
                 self.candidates.append(Candidate(record.instance.label, role, load, hit, cost, record is winner))
 

@@ -61,7 +61,8 @@ def find_candidates(registry: Registry, demand: Demand, failures: Failures, now:
         return
     if registry.is_changing(demand.model, demand.engine, now) and not registry.serves(demand.model, demand.engine):
         return  # A decode instance is about to load the adapter.
-    standalone, excluded = registry.find_standalone(demand.model, demand.engine), {*failures.decodes, *failures.excluded}
+    standalone = registry.find_standalone(demand.model, demand.engine)
+    excluded = {*failures.decodes, *failures.excluded}
     # An unhealthy instance may have recovered since its last check, so it is better than none.
     for records in ([each for each in standalone if each.is_ready], standalone):
         if decodes := _prefer_available(records, demand.num_tokens, excluded, suspended, now):
@@ -90,7 +91,8 @@ def _find_pairs(
         for max_cooldown in (now, math.inf):
             yield _combine(registry, demand, failures, avoided, (), now, max_cooldown)
     if demand.needs_handoff:  # Even a suspect pair is better than none.
-        no_prefills, no_decodes = {*failures.prefills, *failures.excluded}, {*failures.decodes, *failures.excluded}
+        no_prefills = {*failures.prefills, *failures.excluded}
+        no_decodes = {*failures.decodes, *failures.excluded}
         yield [
             Candidates(prefills, decodes, allows_local=False)
             for senders, receivers in registry.find_ready(demand.model, demand.engine)
@@ -109,7 +111,9 @@ def _combine(
     max_cooldown: float,
 ) -> list[Candidates]:
     """Return the classes without ``avoided`` pairs and ``unwanted`` instances. ``max_cooldown`` applies to decode instances."""
-    found, num_tokens, excluded = [], demand.num_tokens, failures.excluded.union(unwanted)
+    found = []
+    num_tokens = demand.num_tokens
+    excluded = failures.excluded.union(unwanted)
     for senders, receivers in registry.find_ready(demand.model, demand.engine):
         prefills = _select(senders, num_tokens - 1, {*failures.prefills, *excluded}, now)
         if prefills and (decodes := _select(receivers, num_tokens, {*failures.decodes, *excluded}, max_cooldown)):

@@ -57,16 +57,24 @@ class Flight:
     ) -> None:
         self.is_mirrored = is_mirrored
         self.on_report: Callable[..., None] = lambda *_: None
-        self.demand, self.prediction, self.runners_up, self.fetch = forecast.demand, prediction, runners_up, fetch
-        self.prefill, self.decode = prediction.plan.record, prediction.decode
+        self.demand = forecast.demand
+        self.prediction = prediction
+        self.runners_up = runners_up
+        self.fetch = fetch
+        self.prefill = prediction.plan.record
+        self.decode = prediction.decode
         self.pair = Pair(self.prefill.instance, self.decode.instance)
-        self.reason, self.had_prefills = reason, had_prefills
+        self.reason = reason
+        self.had_prefills = had_prefills
         self.num_tokens = forecast.num_tokens
         self.decode_hit_weight = forecast.weigh_decode_hit()
         self.times: dict[Progress, float] = {}
         self.holds_prefill = not self.pair.is_aggregated
-        self._profile, self._network, self._observe = forecast.profile, forecast.network, observe
-        self._num_sent, self._decode_hit = forecast.count_sent(self.decode), forecast.get_hit_ratio(self.decode)
+        self._profile = forecast.profile
+        self._network = forecast.network
+        self._observe = observe
+        self._num_sent = forecast.count_sent(self.decode)
+        self._decode_hit = forecast.get_hit_ratio(self.decode)
         self._is_queued = True
         self._transfer: Transfer | None = None
         self._fetch: Transfer | None = None
@@ -76,7 +84,8 @@ class Flight:
 
     def start(self, now: float) -> None:
         """Add the request to its instances and links. The scheduler calls this."""
-        prediction, plan = self.prediction, self.prediction.plan
+        prediction = self.prediction
+        plan = self.prediction.plan
         self._add_load(self.prefill, self.holds_prefill)
         self._add_decode(1)
         self.prefill.backlog.streams.add_stall(now + plan.queue, plan.compute, now)
@@ -109,7 +118,8 @@ class Flight:
             now -= min(self.prediction.transfer, (now - self.times[Progress.DISPATCHED]) / 2)
         if self._is_queued and self._note(Progress.PREFILL_DONE, now):
             self.on_report("prefill_done", prompt_tokens, -1 if cached_tokens is None else cached_tokens)
-            plan, num_tokens = self.prediction.plan, prompt_tokens or self.num_tokens
+            plan = self.prediction.plan
+            num_tokens = prompt_tokens or self.num_tokens
             if prompt_tokens:
                 self._profile.tokens_per_byte.add(prompt_tokens, self.demand.prompt_bytes)
             if cached_tokens is not None:
@@ -146,7 +156,8 @@ class Flight:
         if self._transfer is None or not is_valid or not self._note(Progress.TRANSFER_DONE, now):
             return
         self.on_report("transfer_done", num_tokens, num_bytes, seconds, tail_seconds)
-        plan, self._tail_seconds = self.prediction.plan, tail_seconds
+        plan = self.prediction.plan
+        self._tail_seconds = tail_seconds
         self._network.close(self._transfer)
         if num_bytes and seconds > 0:
             end = min(now, self.times.get(Progress.PREFILL_DONE, now) + tail_seconds)
@@ -162,7 +173,9 @@ class Flight:
         if self._note(Progress.FIRST_TOKEN, now):
             self.on_report("first_token")
             stream = self._stream
-            stream.start, stream.is_awaited, stream.stalled = now, False, max(0.0, self.decode.backlog.busy_until - now)
+            stream.start = now
+            stream.is_awaited = False
+            stream.stalled = max(0.0, self.decode.backlog.busy_until - now)
             self._batch_at_start = self._measure_batch()
 
     def finish(self, now: float, output_tokens: int = 0) -> None:
@@ -222,7 +235,9 @@ class Flight:
             self._profile.decode_reuse.add(min(max(0.0, num_tokens - num_bytes / size.value), expected), expected)
 
     def _learn_decode(self, now: float, output_tokens: int) -> None:
-        profile, prefilled, first = self._profile, self.times.get(Progress.PREFILL_DONE), self.times.get(Progress.FIRST_TOKEN)
+        profile = self._profile
+        prefilled = self.times.get(Progress.PREFILL_DONE)
+        first = self.times.get(Progress.FIRST_TOKEN)
         profile.output_tokens.add(output_tokens)
         profile.output_steps.add(output_tokens - 1)
         if first is not None and output_tokens > 1:
@@ -233,7 +248,8 @@ class Flight:
             first = prefilled + self._tail_seconds
         elif self._transfer:
             profile.handoff.add((1.0, self._num_sent), first - prefilled - self._tail_seconds)
-        before, after = self._batch_at_start, self._measure_batch()
+        before = self._batch_at_start
+        after = self._measure_batch()
         stalled = after[2] - before[2]
         if output_tokens >= _MIN_TPOT_TOKENS and stalled < (now - first) / 2:
             features = 1.0, (before[0] + after[0]) / 2, (before[1] + after[1]) / 2

@@ -71,7 +71,9 @@ class Forecast:
     __slots__ = ("_computes", "_decodes", "_now", "_source", "_unstored", "demand", "network", "num_tokens", "profile")
 
     def __init__(self, demand: Demand, profile: Profile, network: Network, source: Record | None, now: float) -> None:
-        self.demand, self.profile, self.network = demand, profile, network
+        self.demand = demand
+        self.profile = profile
+        self.network = network
         self.num_tokens = (
             demand.prompt_tokens or demand.num_tokens or round(demand.prompt_bytes * profile.tokens_per_byte.value) or 1
         )
@@ -97,8 +99,11 @@ class Forecast:
 
     def plan_prefill(self, record: Record) -> PrefillPlan:
         """Predict a prefill that recomputes whatever the instance does not cache."""
-        backlog, instance, demand = record.backlog, record.instance, self.demand
-        ratio, stored = demand.hit_ratios.get(instance.name, 0.0), demand.stored_ratios.get(instance.name, 0.0)
+        backlog = record.backlog
+        instance = record.instance
+        demand = self.demand
+        ratio = demand.hit_ratios.get(instance.name, 0.0)
+        stored = demand.stored_ratios.get(instance.name, 0.0)
         if ratio:
             ratio *= (self.profile.prefill_reuse if instance.role.prefills else self.profile.decode_reuse).value
         missing = self._count_rest(max(ratio, stored)) if ratio or stored else self.num_tokens
@@ -110,7 +115,9 @@ class Forecast:
     def plan_fetch(self, plan: PrefillPlan) -> PrefillPlan | None:
         """Return the variant of ``plan`` that reads the longest stored prefix from another instance, if there is one."""
         record, queue, _, _, uncached, _ = plan
-        source, missing, fetchers = self._source, self._unstored, self.demand.fetchers
+        source = self._source
+        missing = self._unstored
+        fetchers = self.demand.fetchers
         if source is None or missing >= uncached or (fetchers is not None and record.instance.name not in fetchers):
             return None
         num_bytes = (uncached - missing) * self.profile.kv_bytes_per_token.value
@@ -119,13 +126,16 @@ class Forecast:
 
     def predict(self, plan: PrefillPlan, decode: Record) -> Prediction:
         """Predict the latency if ``decode`` continues after ``plan``. On the same instance, that is a local prefill."""
-        profile, now = self.profile, self._now
+        profile = self.profile
+        now = self._now
         record, queue, fetch, compute, _, _ = plan
         missing, wait, handoff, tpot = self._decodes.get(decode) or self._assess_decode(decode)
         if record is decode:
             stall = compute / profile.output_tokens.value if decode.backlog.num_decodes + decode.backlog.num_foreign else 0.0
             return Prediction(plan, decode, 0.0, max(0.0, wait - queue), tpot + stall)
-        ready, transfer, wire = queue + fetch + compute, 0.0, 0.0
+        ready = queue + fetch + compute
+        transfer = 0.0
+        wire = 0.0
         if num_bytes := missing * profile.kv_bytes_per_token.value:
             overlap = profile.overlap[queue > 0].value
             wire = self.network.predict_seconds(record.instance, decode.instance, num_bytes, now + ready - overlap * compute, now)
@@ -139,10 +149,13 @@ class Forecast:
 
     def predict_misses(self, plan: PrefillPlan, objective: float, limit: float) -> float:
         """Return how many responses on its instance a prefill would push beyond a TPOT bound, or any number above ``limit``."""
-        backlog, lengths, step = plan.record.backlog, self.profile.output_steps, self.predict_step(plan.record)
+        backlog = plan.record.backlog
+        lengths = self.profile.output_steps
+        step = self.predict_step(plan.record)
         if not 0 < step < objective:
             return backlog.num_decodes + backlog.num_foreign
-        now, slack = self._now, objective - step
+        now = self._now
+        slack = objective - step
         misses = backlog.streams.predict_misses(
             lengths, now + plan.queue, plan.compute, step=step, slack=slack, limit=limit, now=now
         )
@@ -175,10 +188,15 @@ class Forecast:
 
     def _assess_decode(self, record: Record) -> tuple[int, float, float, float]:
         """Return the tokens to send there, the wait for its prefills and for KV blocks, the hand-off overhead, and the TPOT."""
-        profile, backlog, instance, now = self.profile, record.backlog, record.instance, self._now
+        profile = self.profile
+        backlog = record.backlog
+        instance = record.instance
+        now = self._now
         missing = self.count_sent(record) if instance.name in self.demand.hit_ratios else self.num_tokens
-        (step, held), num_outputs = self._assess_batch(backlog), profile.output_tokens.value
-        lifetime, wait = step * num_outputs, backlog.busy_until - now
+        (step, held) = self._assess_batch(backlog)
+        num_outputs = profile.output_tokens.value
+        lifetime = step * num_outputs
+        wait = backlog.busy_until - now
         if held + missing > backlog.capacity_tokens or held + missing > instance.max_tokens:
             wait = max(wait, lifetime * ((held + missing) / min(backlog.capacity_tokens, instance.max_tokens) - 1))
         tpot = step + backlog.get_recent_prefill_seconds(lifetime, now) / num_outputs if backlog.total_prefill_seconds else step

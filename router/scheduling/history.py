@@ -46,7 +46,9 @@ class RoutingHistory:
     def match(self, prefixes: Sequence[_Prefix]) -> dict[str, float]:
         """Return the fraction of the prompt that each instance has received before."""
         hits: dict[str, float] = {}
-        previous, find, find_older = None, self._instances.current.get, self._instances.previous.get
+        previous = None
+        find = self._instances.current.get
+        find_older = self._instances.previous.get
         for key, ratio in reversed(prefixes):
             if (names := find(key) or find_older(key)) is not previous and names:  # Most prefixes share them with the next.
                 previous = names
@@ -55,7 +57,8 @@ class RoutingHistory:
         return hits
 
     def record(self, prefixes: Sequence[_Prefix], names: tuple[str, ...]) -> None:
-        instances, find_older = self._instances.current, self._instances.previous.get
+        instances = self._instances.current
+        find_older = self._instances.previous.get
         previous = merged = names
         for key, _ in prefixes:
             if (known := instances.get(key) or find_older(key, names)) is not previous:

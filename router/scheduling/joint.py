@@ -14,7 +14,9 @@ from kvferry.router.scheduling.policy import MIN_HIT_RATIO, Candidates, Choice, 
 __all__ = ["Joint"]
 
 # Shortlists keep the number of predictions independent of the size of the fleet.
-_NUM_IDLE, _NUM_WARM, _NUM_NEAR = 4, 2, 2
+_NUM_IDLE = 4
+_NUM_WARM = 2
+_NUM_NEAR = 2
 _MAX_SAMPLE_SIZE = 128
 _NUM_RUNNERS_UP = 3
 # Until this many prefills have been timed, the harm that a local one does to decoding is unknown.
@@ -27,12 +29,16 @@ _PREFETCH_BONUS = 0.1
 # When even the shortest prefill queue is this long, half of ``congested_copy_weight`` applies.
 _CONGESTED_SECONDS = 2.0
 # The expected TPOT misses that one prefill may cause. The limit falls as the share of recent misses nears its maximum.
-_MIN_RISK, _MAX_RISK, _MAX_MISS_SHARE = 0.01, 0.15, 0.006
+_MIN_RISK = 0.01
+_MAX_RISK = 0.15
+_MAX_MISS_SHARE = 0.006
 # With an objective, the misses that a stall causes have their own price, so the stall itself costs only this fraction.
 _BOUNDED_STALL = 1 / 3
 
 _Option = tuple[float, Prediction]
-_FIRST, _SECOND, _LAST = itemgetter(0), itemgetter(1), itemgetter(-1)
+_FIRST = itemgetter(0)
+_SECOND = itemgetter(1)
+_LAST = itemgetter(-1)
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,7 +89,8 @@ class Joint(PlacementPolicy):
             ttft = each.ttft
             ranked.append((cost + self.jitter * ttft * rng.random(), ttft, cost, each))
         ranked.sort(key=_FIRST)
-        (_, ttft, cost, best), (_, min_ttft, _, fastest) = ranked[0], min(ranked, key=_SECOND)
+        (_, ttft, cost, best) = ranked[0]
+        (_, min_ttft, _, fastest) = min(ranked, key=_SECOND)
         # The store may hold prefixes that the router does not see, so only a fetch that was weighed is ruled out.
         fetch = best.plan.source is not None or not demand.stored_ratios or forecast.plan_fetch(best.plan) is None
         if len(options) == 1:
@@ -100,12 +107,14 @@ class Joint(PlacementPolicy):
         return Choice(best.plan.record, best.decode, fetch, cost, others, reason, best)
 
     def is_warm(self, forecast: Forecast) -> bool:
-        profile, needed = forecast.profile, self.num_warmup_requests
+        profile = forecast.profile
+        needed = self.num_warmup_requests
         return not needed or (profile.num_requests >= needed and profile.prefill.num_samples >= _MIN_SAMPLES)
 
     def search(self, candidates: Candidates, forecast: Forecast, now: float, offset: float = 0.0) -> list[_Option]:
         """Return the promising options with their costs. ``offset``, in [0, 1), selects among equally loaded instances."""
-        mean_tokens, health = forecast.profile.prompt_tokens.value, forecast.network.health
+        mean_tokens = forecast.profile.prompt_tokens.value
+        health = forecast.network.health
 
         def get_queue(record: Record) -> float:
             until = record.backlog.busy_until
@@ -125,7 +134,8 @@ class Joint(PlacementPolicy):
         options: list[_Option] = []
         for each in hosts:
             options += self._evaluate(self._plan(each, forecast, 0.0)[1], (each,), prices[each], warmest, candidates, forecast)
-        ranked, max_rank = sorted([self._plan(each, forecast, prices[each]) for each in senders], key=_FIRST), math.inf
+        ranked = sorted([self._plan(each, forecast, prices[each]) for each in senders], key=_FIRST)
+        max_rank = math.inf
         for index, (rank, plan) in enumerate(ranked):
             if index > 1 and rank > max_rank:  # The second plan is always kept, as a runner-up.
                 break
@@ -143,24 +153,31 @@ class Joint(PlacementPolicy):
 
     def _price_prefixes(self, pool: list[Record], others: list[Record], forecast: Forecast, now: float) -> dict[Record, float]:
         """Return the cost of giving each of the instances a prefix that some in ``pool`` cache, or that none does."""
-        hits, stored = forecast.demand.hit_ratios, forecast.demand.stored_ratios
-        holder, best, free_at = pool[0], 0.0, math.inf
+        hits = forecast.demand.hit_ratios
+        stored = forecast.demand.stored_ratios
+        holder = pool[0]
+        best = 0.0
+        free_at = math.inf
         for each in pool:
             if (hit := hits.get(each.instance.name, 0.0)) > best:
-                holder, best = each, hit
+                holder = each
+                best = hit
             if each.backlog.busy_until < free_at:
                 free_at = each.backlog.busy_until
-        queue, cold = free_at - now if free_at > now else 0.0, forecast.predict_cold_seconds()
+        queue = free_at - now if free_at > now else 0.0
+        cold = forecast.predict_cold_seconds()
         weight = self.copy_weight + self.congested_copy_weight * queue / (queue + _CONGESTED_SECONDS)
         # The ranks of an instance share its queue, so that each of them waits for only a part of it.
         copy_price = weight * holder.num_ranks * forecast.profile.prefill_reuse.value * cold
         prices = {}
         for each in pool + others:
-            hit, kept = hits.get(each.instance.name, 0.0), stored.get(each.instance.name, 0.0)
+            hit = hits.get(each.instance.name, 0.0)
+            kept = stored.get(each.instance.name, 0.0)
             copied = best - max(hit, kept)
             prices[each] = copy_price * copied if copied > 0 else 0.0
         if best < MIN_HIT_RATIO:
-            degraded, rivals = forecast.network.health.senders, [each for each in pool if each.instance.role.prefills]
+            degraded = forecast.network.health.senders
+            rivals = [each for each in pool if each.instance.role.prefills]
             # An instance with a degraded link is idle because it is avoided, so it counts as the busiest.
             busy = {each: 1.0 if each.instance.label in degraded else each.backlog.get_utilization(now) for each in rivals}
             min_busy = min(busy.values(), default=0.0)
@@ -194,7 +211,9 @@ class Joint(PlacementPolicy):
         ``price`` is that of the prefix, and ``warmest`` is the best hit ratio of any decode instance.
         """
         record, queue, fetch, compute, _, _ = plan
-        sender, objective, num_outputs = record.instance, self.tpot_objective, forecast.profile.output_tokens.value
+        sender = record.instance
+        objective = self.tpot_objective
+        num_outputs = forecast.profile.output_tokens.value
         if objective and sender.role.decodes:
             price += self._price_misses(plan, forecast)
         copy_price = self.decode_copy_seconds * forecast.weigh_decode_hit() if warmest >= MIN_HIT_RATIO else 0.0
@@ -234,7 +253,9 @@ def _shortlist(
     records: Sequence[Record], get_load: Callable[[Record], float], demand: Demand, degraded: Collection[str], offset: float
 ) -> list[Record]:
     """Return the instances with the longest hits, and the least loaded of a sample."""
-    hits, start, stride = demand.hit_ratios, int(offset * len(records)), 1 + len(records) // _MAX_SAMPLE_SIZE
+    hits = demand.hit_ratios
+    start = int(offset * len(records))
+    stride = 1 + len(records) // _MAX_SAMPLE_SIZE
     rotated = [*records[start:], *records[:start]]
     idle = sorted(rotated[::stride], key=get_load)
     warm = [each for each in (idle if stride == 1 else rotated) if each.instance.name in hits] if hits else []

@@ -17,10 +17,12 @@ __all__ = ["LeastLoad"]
 # A path at half of its usual speed costs this many requests in flight. Excluding it instead could overload the others.
 _DEGRADED_COST = 8.0
 # Bounds the search if the whole fabric is degraded.
-_MAX_DEGRADED_PER_PREFILL, _MAX_DEGRADED = 32, 512
+_MAX_DEGRADED_PER_PREFILL = 32
+_MAX_DEGRADED = 512
 # In requests. Other instances with an equal hit may have it only on disk.
 _PREFETCH_BONUS = 1.5
-_RANK, _LAST_CHOSEN = itemgetter(0, 1, 2), attrgetter("last_chosen")
+_RANK = itemgetter(0, 1, 2)
+_LAST_CHOSEN = attrgetter("last_chosen")
 
 
 class LeastLoad(PlacementPolicy):
@@ -37,7 +39,9 @@ class LeastLoad(PlacementPolicy):
         if not candidates.prefills:
             record = next(_rank(candidates.decodes, prefill_hits, demand.hit_weight))[-1]
             return Choice(record, record)
-        best, best_rank, num_degraded = None, (math.inf, 0.0, 0, 0), 0
+        best = None
+        best_rank = (math.inf, 0.0, 0, 0)
+        num_degraded = 0
         ranked, decodes = tee(_rank(candidates.decodes, hits, forecast.weigh_decode_hit()))
         first = next(decodes)
         for prefill_cost, _, turn, prefill in _rank(candidates.prefills, prefill_hits, demand.hit_weight):
@@ -53,7 +57,8 @@ class LeastLoad(PlacementPolicy):
                     num_degraded += health < 1
                     cost = prefill_cost + decode_cost + _DEGRADED_COST * (1 / health - 1)
                     if (rank := (cost, miss, turn, decode_turn)) < best_rank:
-                        best, best_rank = Choice(prefill, decode, cost=cost), rank
+                        best = Choice(prefill, decode, cost=cost)
+                        best_rank = rank
         return best
 
 
@@ -62,7 +67,8 @@ def _rank(records: Iterable[Record], hits: Mapping[str, float], weight: float) -
 
     Callers rarely need more than the first few. So instances whose cost is just their load are sorted one load level at a time.
     """
-    adjusted, by_load = [], defaultdict(list)
+    adjusted = []
+    by_load = defaultdict(list)
     for record in records:
         num_requests = record.load
         if record.backlog.num_foreign and record.instance.role.decodes:  # A count of prefills is outdated too soon.

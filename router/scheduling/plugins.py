@@ -47,9 +47,12 @@ class GuardedPolicy(PlacementPolicy):
     """Uses ``fallback`` whenever the plug-in declines, raises or makes an invalid choice."""
 
     def __init__(self, name: str, plugin: PlacementPolicy, fallback: PlacementPolicy) -> None:
-        self._name, self._fallback = name, fallback
-        self._choose, self._observe = plugin.choose, getattr(plugin, "observe", fallback.observe)
-        self._num_errors, self._logged_at = 0, -math.inf
+        self._name = name
+        self._fallback = fallback
+        self._choose = plugin.choose
+        self._observe = getattr(plugin, "observe", fallback.observe)
+        self._num_errors = 0
+        self._logged_at = -math.inf
 
     def choose(self, demand: Demand, candidates: Candidates, forecast: Forecast, now: float, rng: Rng) -> Choice | None:
         try:
@@ -68,7 +71,8 @@ class GuardedPolicy(PlacementPolicy):
     def _validate(self, choice: object, candidates: Candidates) -> Choice:
         if not isinstance(choice, Choice):
             raise TypeError(f"choose returned {type(choice).__name__} instead of a Choice")
-        prefill, decode = choice.prefill, choice.decode
+        prefill = choice.prefill
+        decode = choice.decode
         is_listed = decode in candidates.decodes and (
             prefill in candidates.prefills or (prefill is decode and candidates.allows_local)
         )

@@ -32,7 +32,8 @@ class RankLoads:
 
     def choose(self, hits: Sequence[float], hit_weight: float) -> int:
         """Return the rank with the least load minus weighted hit ratio. Ties go to the larger hit, then take turns."""
-        own, last_chosen = self._own.get, self._last_chosen.get
+        own = self._own.get
+        last_chosen = self._last_chosen.get
         return min(
             (own(rank, 0) + foreign - hit_weight * hit, -hit, last_chosen(rank, 0), rank)
             for rank, (foreign, hit) in enumerate(zip(self._foreign, hits, strict=True))
@@ -58,13 +59,16 @@ class RankHistory:
 
     def match(self, name: str, prefixes: Sequence[tuple[int, float]], num_ranks: int) -> list[float]:
         """Return the fraction of the prompt that each rank has received before."""
-        hits, unmatched, scope = [0.0] * num_ranks, (1 << num_ranks) - 1, hash(name)
+        hits = [0.0] * num_ranks
+        unmatched = (1 << num_ranks) - 1
+        scope = hash(name)
         for key, ratio in reversed(prefixes):
             found = (self._ranks.get(key ^ scope) or 0) & unmatched
             unmatched ^= found
             while found:
                 rank = found.bit_length() - 1
-                hits[rank], found = ratio, found ^ (1 << rank)
+                hits[rank] = ratio
+                found = found ^ (1 << rank)
         return hits
 
     def record(self, name: str, prefixes: Sequence[tuple[int, float]], rank: int) -> None:

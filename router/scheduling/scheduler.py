@@ -35,7 +35,8 @@ class Scheduler:
     """The placement state of one router."""
 
     def __init__(self, registry: Registry, policy: PlacementPolicy | None = None) -> None:
-        self.registry, self.policy = registry, policy or _DEFAULT
+        self.registry = registry
+        self.policy = policy or _DEFAULT
         self.network = Network()
         self.outbox: Outbox | None = None  # Set if the router has a directory to share.
         self._profiles: dict[tuple[str, str], Profile] = {}
@@ -139,7 +140,8 @@ class Scheduler:
         self, choice: Choice, forecast: Forecast, now: float, *, had_prefills: bool, is_mirrored: bool = False
     ) -> Flight:
         self._num_chosen += 2
-        choice.prefill.last_chosen, choice.decode.last_chosen = self._num_chosen - 1, self._num_chosen
+        choice.prefill.last_chosen = self._num_chosen - 1
+        choice.decode.last_chosen = self._num_chosen
         flight = Flight(
             forecast,
             choice.prediction or forecast.predict(_plan_prefill(choice, forecast), choice.decode),
@@ -164,9 +166,8 @@ def _plan_prefill(choice: Choice, forecast: Forecast) -> PrefillPlan:
 
 
 def _rank(choice: Choice, demand: Demand) -> tuple[float, float, int, int]:
-    prefill, decode = choice.prefill, choice.decode
-    cost, hit = (
-        prefill.load + decode.load if choice.cost is None else choice.cost,
-        demand.hit_ratios.get(decode.instance.name, 0.0),
-    )
+    prefill = choice.prefill
+    decode = choice.decode
+    cost = prefill.load + decode.load if choice.cost is None else choice.cost
+    hit = demand.hit_ratios.get(decode.instance.name, 0.0)
     return cost, -hit * (hit >= MIN_HIT_RATIO), prefill.last_chosen, decode.last_chosen

@@ -13,7 +13,8 @@ from kvferry.cli import main
 def test_both_directions_are_measured_beside_bare_requests(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["bench", "disk", f"--disk-dir={tmp_path}", "--total=8MiB", "--rounds=2", "--index-blocks=500", "--json"]) == 0
     results = json.loads(capsys.readouterr().out)
-    rows, index = results["rows"], results["index"]
+    rows = results["rows"]
+    index = results["index"]
     assert index["blocks"] == 500
     assert 0 < index["lookup_seconds"] < index["open_seconds"]
     assert [(row["op"], row["blocks"]) for row in rows] == [("write", 11), ("read", 11)]

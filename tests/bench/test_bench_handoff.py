@@ -76,7 +76,8 @@ def test_costs_are_per_handoff_and_ratios_use_the_best_peer(capsys):
             case.handoffs[contender, dispatch].append(Sample((0.001, 0.001), Usage(3 * cpu, 40), (cpu, cpu), (cpu, cpu)))
     case.handoffs[Contender("nixl-tuned"), Dispatch.SEQUENTIAL].append(Sample((0.002,), Usage(0.004, 0)))
     case.handoffs[Contender("nixl-paced"), Dispatch.SEQUENTIAL].append(Sample((0.004,), Usage(0.002, 0)))
-    rows, costs = list_rows(case), list_costs(case)
+    rows = list_rows(case)
+    costs = list_costs(case)
     assert (costs[0].cpu_ms, costs[0].wakeups, costs[0].sidecar_cpu_ms, rows[0].gbps_per_core) == (3, 20, (1, 1), (1, 1))
     ratios = list(list_ratios(rows, costs))
     values = {(each.measure, each.numerator, each.denominator): each.values[0] for each in ratios}

@@ -43,7 +43,8 @@ def carry_out(regions: Regions, task: Workload) -> None:
     """Byte by byte as the offsets say, with nothing of any implementation."""
     for batch in task.pages():
         for local, remote, length in zip(batch.local.tolist(), batch.remote.tolist(), batch.lengths.tolist(), strict=True):
-            mine, theirs = regions.initiator.array[local : local + length], regions.target.array[remote : remote + length]
+            mine = regions.initiator.array[local : local + length]
+            theirs = regions.target.array[remote : remote + length]
             if task.op is Op.READ:
                 mine[:] = theirs
             else:
@@ -62,7 +63,8 @@ def test_work_is_deterministic_disjoint_and_stays_in_its_halves(
 ) -> None:
     batches = min(batches, pages)
     task = Workload(op, pattern, SIZE, pages * SIZE, REGION, seed, batches)
-    found, again = task.pages(), task.pages()
+    found = task.pages()
+    again = task.pages()
     assert len(found) == batches
     assert all(np.array_equal(a.local, b.local) and np.array_equal(a.remote, b.remote) for a, b in zip(found, again, strict=True))
     assert sum(batch.nbytes for batch in found) == pages * SIZE

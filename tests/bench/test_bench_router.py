@@ -42,7 +42,8 @@ def test_small_run(capsys):
     flags = "--rounds=1 --chats=1 --streams=2 --output-tokens=3 --instances=6 --decisions=20 --long-tokens=5000 --json"
     assert main(["bench", "router", *flags.split()]) == 0
     result = json.loads(capsys.readouterr().out)
-    [row], [best] = result["rows"], result["best_hit_ratios"]
+    [row] = result["rows"]
+    [best] = result["best_hit_ratios"]
     assert 0 < row["hit_ratio"] == best < 1  # A lone chat stays on one prefill instance.
     assert (row["router"], row["busiest_share"], result["fleet"]["instances"]) == ("kvferry", 1, 6)
     assert [(name, len(each)) for name, each in result["long_turn_cpu_ms"].items() if min(each) > 0] == [

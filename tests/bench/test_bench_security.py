@@ -8,7 +8,8 @@ from kvferry.bench.security.command import summarize
 
 
 def test_cost_is_the_median_difference_within_pairs():
-    steady, stalled = (Timing(0.004, 0.008), Timing(0.005, 0.010)), (Timing(1.005, 1.0), Timing(0.005, 0.010))
+    steady = (Timing(0.004, 0.008), Timing(0.005, 0.010))
+    stalled = (Timing(1.005, 1.0), Timing(0.005, 0.010))
     rounds = [[steady, steady], [stalled]]
     first, second, throughput = summarize(rounds, rounds, 8_000_000)
     assert (first.cost, second.cost, throughput.cost) == pytest.approx((1, 2, 20))

@@ -51,7 +51,8 @@ class Sidecar:
             async with serve(self._config) as self.node:
                 await self._stop.wait()
 
-        self.node, self._stop = None, asyncio.Event()
+        self.node = None
+        self._stop = asyncio.Event()
         self._serving = asyncio.run_coroutine_threadsafe(serve_until_stopped(), Jobs(1).loop)
         wait_until(lambda: self.node or (self._serving.done() and self._serving.result()))
 

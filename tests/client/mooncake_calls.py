@@ -11,10 +11,14 @@ from typing import NamedTuple
 
 import numpy as np
 
-SLOT_BYTES, NUM_SLOTS = 1 << 14, 16
+SLOT_BYTES = 1 << 14
+NUM_SLOTS = 16
 SIZES = (0, 1, 63, 4031, 4032, 4033, 4096, 9000, SLOT_BYTES)  # around the ends of 4 KiB blocks
 KEYS = ("", "a", "b", "c", "prefix_9f_0_key", "模型@tp_rank:0", "k" * 300)
-INVALID, NOT_FOUND, HAS_LEASE, TRANSFER_FAIL = -600, -704, -706, -800
+INVALID = -600
+NOT_FOUND = -704
+HAS_LEASE = -706
+TRANSFER_FAIL = -800
 
 
 class Pointer(NamedTuple):
@@ -23,7 +27,8 @@ class Pointer(NamedTuple):
 
 def generate(seed, num_calls=60):
     """Return (method, arguments) pairs. Each seed uses a random subset of the methods."""
-    draw, stored_sizes = random.Random(seed), {}
+    draw = random.Random(seed)
+    stored_sizes = {}
 
     def choose_size(key):
         return stored_sizes[key] if key in stored_sizes and draw.random() < 0.7 else draw.choice(SIZES)
@@ -88,7 +93,9 @@ class Model:
     """A Mooncake Store that never evicts, and whose leases never end."""
 
     def __init__(self):
-        self._values, self._leased, self._buffers = {}, set(), {}
+        self._values = {}
+        self._leased = set()
+        self._buffers = {}
 
     def register_buffer(self, pointer, size):
         if not size or any(start < pointer + size and pointer < end for start, end in self._buffers.items()):

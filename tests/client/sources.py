@@ -43,13 +43,17 @@ class _Sender:
     """The caches of the other process, by their addresses."""
 
     def __init__(self):
-        self._clients, self._caches, self._kv, self._handoffs = [], {}, {}, {}
+        self._clients = []
+        self._caches = {}
+        self._kv = {}
+        self._handoffs = {}
 
     def register(self, spec, socket_dir, local_rank, kv, layout="whole", **options):
         self._clients.append(kvferry.Client(spec, socket_dir, local_rank=local_rank))
         kv = LAYOUTS[layout](kv)
         cache = self._clients[-1].register(kv, **options)
-        self._caches[cache.address], self._kv[cache.address] = cache, kv
+        self._caches[cache.address] = cache
+        self._kv[cache.address] = kv
         return cache.address
 
     def send(self, address, name, num_blocks, **options):

@@ -12,7 +12,8 @@ from kvferry.errors import InternalError, KvferryError, PeerUnavailableError, Re
 from kvferry.transfer.exchange.channel import SOCKET_NAME
 from tests.client.conftest import SPEC, random_kv, wait_until
 
-NUM_THREADS, NUM_BLOCKS = 4, 6
+NUM_THREADS = 4
+NUM_BLOCKS = 6
 
 
 @pytest.mark.slow
@@ -25,7 +26,8 @@ NUM_THREADS, NUM_BLOCKS = 4, 6
 )
 def test_aborts_leave_nothing_behind_and_spoil_no_other_handoff(connect, start_sidecar, path, without_channel, caplog):
     """A rank without a channel works as it does with a released sidecar."""
-    sidecars, source = [start_sidecar(path=path, verify="full") for _ in range(2)], random_kv(NUM_THREADS * NUM_BLOCKS, 4)
+    sidecars = [start_sidecar(path=path, verify="full") for _ in range(2)]
+    source = random_kv(NUM_THREADS * NUM_BLOCKS, 4)
     target = np.zeros_like(source)
     for index in without_channel:
         (sidecars[index].path / SOCKET_NAME).unlink()
@@ -35,9 +37,11 @@ def test_aborts_leave_nothing_behind_and_spoil_no_other_handoff(connect, start_s
     ]
 
     def hand_off(thread):
-        rng, blocks = random.Random(thread), list(range(thread * NUM_BLOCKS, (thread + 1) * NUM_BLOCKS))
+        rng = random.Random(thread)
+        blocks = list(range(thread * NUM_BLOCKS, (thread + 1) * NUM_BLOCKS))
         for number in range(60):
-            name, target[:, :, blocks] = f"{thread}-{number}", 0
+            name = f"{thread}-{number}"
+            target[:, :, blocks] = 0
             jobs = receiver.receive(name, blocks, sender.address), sender.send(name, NUM_BLOCKS)
             jobs[1].write(blocks[:3])
             jobs[1].write(blocks[3:])

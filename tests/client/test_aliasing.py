@@ -39,7 +39,9 @@ def assert_equal(state, expected):
 def test_overlapping_tensors_accept_only_weights_that_agree(connect):
     client = connect(None)
     for case, cut in OVERLAPPING.items():
-        state, conflicting, client.weight_version = make_state(cut, 0), untie(make_state(cut, 100)), "before"
+        state = make_state(cut, 0)
+        conflicting = untie(make_state(cut, 100))
+        client.weight_version = "before"
         conflicting["a"] += torch.rand(conflicting["a"].shape) + 1
         with pytest.raises(errors.LayoutMismatchError, match="shares memory with") as caught:
             client.fetch_weights(client.publish_weights("untied", conflicting), state)
@@ -53,7 +55,8 @@ def test_overlapping_tensors_accept_only_weights_that_agree(connect):
 def test_disjoint_views_of_one_buffer_accept_any_weights(connect):
     client = connect(None)
     for cut in DISJOINT.values():
-        state, published = make_state(cut, 0), make_state(cut, 100) | {"b": make_state(cut, 200)["b"]}
+        state = make_state(cut, 0)
+        published = make_state(cut, 100) | {"b": make_state(cut, 200)["b"]}
         client.fetch_weights(client.publish_weights("v1", published), state)
         assert_equal(state, published)
 
@@ -71,7 +74,8 @@ def make_model(kind):
 
 
 def test_loader_is_told_when_the_model_would_drop_the_published_head(connect):
-    client, embedding = connect(None), torch.rand(8, 4)
+    client = connect(None)
+    embedding = torch.rand(8, 4)
     tied = [make_model(kind) for kind in ("shared parameter", "shared module", "headless")]
     with client.open_weights(client.publish_weights("v1", {"wte": embedding, "text.lm_head.weight": -embedding})) as weights:
         for model in tied:
@@ -86,7 +90,9 @@ def test_loader_is_told_when_the_model_would_drop_the_published_head(connect):
 
 
 def test_store_read_refuses_one_buffer_for_different_layers(connect):
-    client, kv, buffer = connect(), random_kv(4), np.zeros_like(random_kv(4)[0])
+    client = connect()
+    kv = random_kv(4)
+    buffer = np.zeros_like(random_kv(4)[0])
     client.put(range(4), kv)
     for out in [buffer] * 3, [(each[0], each[0]) for each in (buffer, buffer.copy(), buffer.copy())]:
         with pytest.raises(errors.LayoutMismatchError, match="several layers"):
@@ -98,9 +104,11 @@ def test_store_read_refuses_one_buffer_for_different_layers(connect):
 
 
 def test_handoff_refuses_one_buffer_for_different_layers(connect):
-    kv, buffer = random_kv(2, 4), np.zeros_like(random_kv(2, 4)[0])
+    kv = random_kv(2, 4)
+    buffer = np.zeros_like(random_kv(2, 4)[0])
     kv[:, :, 1] = kv[0, :, 1]
-    sender, receiver = connect().register(kv), connect().register([buffer] * 3)
+    sender = connect().register(kv)
+    receiver = connect().register([buffer] * 3)
     sender.send("different", 1).write([0])
     with pytest.raises(errors.LayoutMismatchError, match="several layers"):
         receiver.receive("different", [0], sender.address).result()

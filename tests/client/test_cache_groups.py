@@ -48,11 +48,15 @@ def draw_shape(rng):
 
 def register(connect, sidecar, shapes, windows, wholes, sizes, rng, device_path):
     """Return each rank's cache, its arrays by group and its tensor-parallel rank. Every stage has some of the first group."""
-    ranks, wrap, (num_stages, tp_size), local_ranks = [], rng.choice([np.asarray, torch.from_numpy]), sizes, count()
+    ranks = []
+    wrap = rng.choice([np.asarray, torch.from_numpy])
+    (num_stages, tp_size) = sizes
+    local_ranks = count()
     slot_bytes = 8 * sum(whole[0].nbytes for group in wholes for whole in group)
     staging_bytes = rng.choice([slot_bytes, 3 * slot_bytes, "1GiB"])
     stages = [sorted(rng.choices(range(num_stages), k=len(group))) for group in shapes]
-    stages[0][0], stages[0][-1] = 0, num_stages - 1
+    stages[0][0] = 0
+    stages[0][-1] = num_stages - 1
     for stage, rank in product(range(num_stages), range(tp_size)):
         arrays = [
             [shape.cut(whole, rank, tp_size)[: NUM_BLOCKS * (owner == stage)] for shape, whole, owner in zip(*each, strict=True)]
@@ -98,16 +102,20 @@ def hand_off_generated(connect, start_sidecar, rng, tp_sizes, device_path):
     """Return each load with two sums of its bytes. The second is of the arrays with sections, if the ranks divide them anew."""
     first = [draw_shape(rng) for _ in range(rng.randint(1, 3))]
     shapes = [first, *([draw_shape(rng) for _ in range(rng.randint(0, 3))] for _ in range(rng.randint(0, 3)))]
-    windows, values = [bool(group) and rng.random() < 0.5 for group in range(len(shapes))], np.random.default_rng(0)
+    windows = [bool(group) and rng.random() < 0.5 for group in range(len(shapes))]
+    values = np.random.default_rng(0)
     wholes = [[shape.make(values) for shape in group] for group in shapes]
     expected = [[np.zeros_like(whole) for whole in group] for group in wholes]
     theirs, ours = ((rng.randint(1, min(2, len(first))), rng.choice(tp_sizes)) for _ in range(2))
-    path, verify = rng.choice(["shm", "tcp"]), rng.choice(["sampled", "full"])
+    path = rng.choice(["shm", "tcp"])
+    verify = rng.choice(["sampled", "full"])
     senders = register(connect, start_sidecar(path=path), shapes, windows, wholes, theirs, rng, device_path)
     receivers = register(connect, start_sidecar(verify=verify), shapes, windows, expected, ours, rng, device_path)
     # A chunk moves before the next is written, unless it is staged behind direct transfers.
     moves_early = device_path == "staged" or theirs[1] == ours[1] or all(len(shape.sizes) < 2 for shape in first)
-    free, jobs, loads = [rng.sample(range(NUM_BLOCKS), NUM_BLOCKS) for _ in shapes], [], []
+    free = [rng.sample(range(NUM_BLOCKS), NUM_BLOCKS) for _ in shapes]
+    jobs = []
+    loads = []
     for name in "abcd":
         wanted = [[blocks.pop() for _ in range(rng.randint(not group, 10))] for group, blocks in enumerate(free)]
         sent = [
@@ -177,7 +185,8 @@ def test_a_group_that_no_direct_path_takes_is_staged_alone(connect):
         memory = np.full((3, 8, 64), value, np.uint8)  # The first group's arrays enclose that of the second.
         return memory, [CacheGroup([CacheArray(each, is_replicated=True) for each in memory[first::2]]) for first in (0, 1)]
 
-    (source, theirs), (target, ours) = make_interleaved(1), make_interleaved(0)
+    (source, theirs) = make_interleaved(1)
+    (target, ours) = make_interleaved(0)
     sender, receiver = (connect().register(groups, device_path="auto") for groups in (theirs, ours))
     for name, others, why in ("a", [1], ""), ("b", [2, 2], "occurs twice"), ("c", [3], "test pattern"):
         if why == "test pattern":
@@ -197,7 +206,8 @@ def test_block_counts_are_compared_with_every_stage(connect):
     stages = [make_groups(), make_groups()]
     for groups, missing in zip(stages, (1, 0), strict=True):
         groups[missing] = CacheGroup([replace(each, array=each.array[:0]) for each in groups[missing].arrays])
-    senders, receiver = [connect().register(groups) for groups in stages], connect().register(make_groups())
+    senders = [connect().register(groups) for groups in stages]
+    receiver = connect().register(make_groups())
     with pytest.raises(errors.LayoutMismatchError, match="no source holds"):
         receiver.receive("r", [0], senders[0].address, other_blocks=[[0]])
     with pytest.raises(errors.InvalidRequestError, match="no array in any group"):
@@ -209,7 +219,8 @@ def test_block_counts_are_compared_with_every_stage(connect):
 
 
 def test_other_shapes_and_unknown_shardings_are_refused(connect):
-    sender, halves = connect().register(make_groups()), replace(SPEC, tp_size=2)
+    sender = connect().register(make_groups())
+    halves = replace(SPEC, tp_size=2)
     for name, spec, groups in (
         ("shape", SPEC, make_groups(width=4)),
         ("window", SPEC, make_groups(is_window=True)),

@@ -49,7 +49,9 @@ class Rig:
     """Registers sources in the other process and receivers in this one."""
 
     def __init__(self, hosts, stack):
-        self.hosts, self.source, self._stack = hosts, hosts.source, stack
+        self.hosts = hosts
+        self.source = hosts.source
+        self._stack = stack
         stack.callback(self.source.close)
 
     def add_source(self, kv=SOURCE, spec=SPEC, device_path="nixl", **options):
@@ -104,7 +106,8 @@ def assert_held(incoming, cause):
 
 @pytest.mark.parametrize(("theirs", "ours"), list(zip(LAYOUTS, [*list(LAYOUTS)[1:], "whole"], strict=True)))
 def test_bytes_are_equal_between_layouts(rig, theirs, ours):
-    address, target = rig.add_source(layout=theirs), LAYOUTS[ours](np.zeros_like(SOURCE))
+    address = rig.add_source(layout=theirs)
+    target = LAYOUTS[ours](np.zeros_like(SOURCE))
     cache = rig.connect().register(target, device_path=DevicePath.NIXL)
     rig.source.offer(address, "r", [9, 23, 0, 1])
     [report] = cache.receive("r", [23, 2, 3, 0], address).result()
@@ -116,7 +119,8 @@ def test_bytes_are_equal_between_layouts(rig, theirs, ours):
 
 
 def test_latent_in_torch_tensors(rig):
-    spec, kv = replace(SPEC, heads=1, latent=True), SOURCE[:, :1, :, :, :1].copy()
+    spec = replace(SPEC, heads=1, latent=True)
+    kv = SOURCE[:, :1, :, :, :1].copy()
     target = [[torch.zeros(kv.shape[2:])] for _ in kv]
     cache = rig.connect(spec).register(target, device_path="nixl")
     assert list_paths(rig.hand_off(rig.add_source(kv, spec), cache)) == {Path.NIXL}
@@ -124,14 +128,16 @@ def test_latent_in_torch_tensors(rig):
 
 
 def test_unequal_tensor_parallel_sizes(rig):
-    specs, shards = [replace(SPEC, tp_rank=rank, tp_size=2) for rank in range(2)], np.split(SOURCE, 2, axis=4)
+    specs = [replace(SPEC, tp_rank=rank, tp_size=2) for rank in range(2)]
+    shards = np.split(SOURCE, 2, axis=4)
     whole = rig.add_source()
     rig.source.offer(whole, "split", range(24), num_receivers=2)
     for spec, shard in zip(specs, shards, strict=True):
         cache = rig.connect(spec).register(half := np.zeros(shard.shape, shard.dtype), device_path="nixl")
         assert list_paths(cache.receive("split", range(24), whole).result()) == {Path.NIXL}
         assert np.array_equal(half, shard)
-    halves, (cache, target) = list(map(rig.add_source, shards, specs)), rig.add_receiver()
+    halves = list(map(rig.add_source, shards, specs))
+    (cache, target) = rig.add_receiver()
     for address in halves:
         rig.source.offer(address, "join", range(24))
     assert [report.path for report in cache.receive("join", range(24), halves).result()] == [Path.NIXL] * 2
@@ -139,7 +145,8 @@ def test_unequal_tensor_parallel_sizes(rig):
 
 
 def test_chunks_move_before_the_last_is_written(rig):
-    address, (cache, target) = rig.add_source(), rig.add_receiver()
+    address = rig.add_source()
+    (cache, target) = rig.add_receiver()
     incoming = cache.receive("r", [2, 0, 1], address)
     rig.source.send(address, "r", 3)
     rig.source.write(address, "r", [9])
@@ -154,7 +161,8 @@ def test_chunks_move_before_the_last_is_written(rig):
 
 
 def test_layers_from_different_blocks_are_staged(rig):
-    address, (cache, target) = rig.add_source(), rig.add_receiver("auto")
+    address = rig.add_source()
+    (cache, target) = rig.add_receiver("auto")
     rig.source.send(address, "r", 2)
     for layer in range(3):
         rig.source.write(address, "r", [layer, layer + 10], layer)
@@ -163,7 +171,8 @@ def test_layers_from_different_blocks_are_staged(rig):
 
 
 def test_one_receive_can_ask_to_be_staged(rig):
-    address, (cache, target) = rig.add_source(), rig.add_receiver()
+    address = rig.add_source()
+    (cache, target) = rig.add_receiver()
     rig.source.offer(address, "r", range(24))
     assert_staged(cache.receive("r", range(24), address, staged=True).result(), "the receiver asked for it")
     assert np.array_equal(target, SOURCE)
@@ -193,7 +202,8 @@ def test_required_rdma_is_refused_when_the_cache_is_registered(rig):
 
 @pytest.mark.parametrize("device_path", ["auto", "nixl"])
 def test_unreachable_source_is_not_blamed_on_the_path(rig, device_path, caplog):
-    address, (cache, _) = rig.add_source(), rig.add_receiver(device_path)
+    address = rig.add_source()
+    (cache, _) = rig.add_receiver(device_path)
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
         gone = f"127.0.0.1:{closed.getsockname()[1]}/{address.partition('/')[2]}"
@@ -218,7 +228,8 @@ def test_cache_that_no_path_can_address(rig, flaw):
 
 @pytest.mark.parametrize("cause", [errors.CancelledByCallerError, errors.DeadlineExceededError])
 def test_failed_receive_is_done_only_after_the_frozen_source_has_written(rig, cause, caplog):
-    address, (cache, target) = rig.add_source(), rig.add_receiver()
+    address = rig.add_source()
+    (cache, target) = rig.add_receiver()
     freezing, incoming = rig.stall(address, cache, [0, 1])
     with freezing:
         if cause is errors.CancelledByCallerError:
@@ -251,7 +262,8 @@ async def test_cancelled_await_does_not_wait_for_the_frozen_source(rig):
 
 @pytest.mark.parametrize(("num_held", "path"), [(2, Path.NIXL), (3, None)])
 def test_receives_are_staged_once_an_eighth_of_the_cache_is_held(rig, num_held, path):
-    address, (cache, target) = rig.add_source(), rig.add_receiver()
+    address = rig.add_source()
+    (cache, target) = rig.add_receiver()
     healthy = rig.connect().register(SOURCE.copy(), device_path="nixl")
     freezing, incoming = rig.stall(address, cache, range(num_held))
     with freezing:
@@ -267,9 +279,11 @@ def test_receives_are_staged_once_an_eighth_of_the_cache_is_held(rig, num_held, 
 
 
 def test_reader_fails_if_the_source_reuses_its_blocks_during_the_read(rig, monkeypatch):
-    address, (cache, target) = rig.add_source(), rig.add_receiver()
+    address = rig.add_source()
+    (cache, target) = rig.add_receiver()
     rig.hand_off(address, cache)
-    reader, lent = cache._session._direct.reader, []
+    reader = cache._session._direct.reader
+    lent = []
     read = reader.read
 
     def postpone(*arguments):
@@ -289,8 +303,10 @@ def test_reader_fails_if_the_source_reuses_its_blocks_during_the_read(rig, monke
 
 
 def test_close_does_not_wait_for_a_hold_and_keeps_the_cache_until_it_ends(rig):
-    client, target = rig.connect(), np.zeros_like(SOURCE)
-    cache, memory = client.register(target, device_path="nixl"), weakref.ref(target)
+    client = rig.connect()
+    target = np.zeros_like(SOURCE)
+    cache = client.register(target, device_path="nixl")
+    memory = weakref.ref(target)
     freezing, incoming = rig.stall(rig.add_source(), cache, [0, 1])
     with freezing:
         client.close()
@@ -306,7 +322,8 @@ def test_close_does_not_wait_for_a_hold_and_keeps_the_cache_until_it_ends(rig):
 
 
 def test_hold_outlasts_the_sidecars_and_handoffs_resume_with_their_successors(rig):
-    address, (cache, target) = rig.add_source(), rig.add_receiver()
+    address = rig.add_source()
+    (cache, target) = rig.add_receiver()
     freezing, incoming = rig.stall(address, cache, [0, 1])
     with freezing:
         for sidecar in rig.hosts.ours, rig.hosts.theirs:
@@ -322,9 +339,11 @@ def test_hold_outlasts_the_sidecars_and_handoffs_resume_with_their_successors(ri
 
 
 def test_memory_can_be_registered_again(rig):
-    sender, (cache, target) = rig.connect().register(SOURCE.copy(), device_path="nixl"), rig.add_receiver()
+    sender = rig.connect().register(SOURCE.copy(), device_path="nixl")
+    (cache, target) = rig.add_receiver()
     for number, each in enumerate((cache, sender, cache)):
-        expected, target[...] = sender.expect(str(number)), 0
+        expected = sender.expect(str(number))
+        target[...] = 0
         each.unregister_memory().result()
         assert each._session._direct.reader is None
         each.register_memory().result()
@@ -337,13 +356,15 @@ def test_memory_can_be_registered_again(rig):
 
 @pytest.mark.parametrize("moment", ["before", "meanwhile"])
 def test_receive_waits_while_its_source_has_no_memory(rig, moment):
-    sender, (cache, target) = rig.connect().register(SOURCE.copy(), device_path="nixl"), rig.add_receiver()
+    sender = rig.connect().register(SOURCE.copy(), device_path="nixl")
+    (cache, target) = rig.add_receiver()
     outgoing = sender.send("first", 1)
     outgoing.write([0])
     assert cache.receive("first", [0], sender.address).result() == outgoing.result()
     if moment == "meanwhile":
         sender.unregister_memory().result()
-    expected, incoming = sender.expect("r"), cache.receive("r", range(24), sender.address)
+    expected = sender.expect("r")
+    incoming = cache.receive("r", range(24), sender.address)
     expected.result()
     sender.unregister_memory().result()
     sender.register_memory().result()

@@ -17,7 +17,8 @@ class Foreign:
     """A tensor of an unknown framework."""
 
     def __init__(self, tensor, device=(1, 0)):
-        self.__dlpack__, self.__dlpack_device__ = tensor.__dlpack__, lambda: device
+        self.__dlpack__ = tensor.__dlpack__
+        self.__dlpack_device__ = lambda: device
 
 
 class Legacy(Foreign):
@@ -35,7 +36,8 @@ def as_bytes(tensor):
 @pytest.mark.parametrize("wrap", [Foreign, Legacy])
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float8_e4m3fn, torch.float8_e5m2])
 def test_store_reads_and_writes_strided_tensors_in_place(connect, wrap, dtype):
-    client, kv = connect(replace(SPEC, dtype=dtype)), torch.from_numpy(random_kv(12)).to(dtype)
+    client = connect(replace(SPEC, dtype=dtype))
+    kv = torch.from_numpy(random_kv(12)).to(dtype)
     assert client.put(range(8), wrap(kv[:, :, 4:])) == 8
     out = torch.zeros((3, 2, 4, 8, 16), dtype=dtype).transpose(2, 3)
     assert client.get_into(range(8), [(wrap(key), wrap(value)) for key, value in out]) == 8
@@ -45,7 +47,8 @@ def test_store_reads_and_writes_strided_tensors_in_place(connect, wrap, dtype):
 
 def test_view_keeps_the_tensor_alive_and_then_frees_it():
     memory = np.arange(6)
-    alive, view = weakref.ref(memory), as_array(Foreign(memory), "tensor")[1:]
+    alive = weakref.ref(memory)
+    view = as_array(Foreign(memory), "tensor")[1:]
     del memory
     gc.collect()
     assert (alive() is not None, view.tolist()) == (True, [1, 2, 3, 4, 5])
@@ -57,7 +60,8 @@ def test_weights_cross_between_frameworks(connect):
     tied = torch.randn(6, 4).bfloat16()
     state = {"in": tied, "out": tied, "mask": torch.tensor([True, False]), "step": torch.tensor(7), "none": torch.ones(0, 3)}
     handle = connect(None).publish_weights("v1", {name: Foreign(tensor) for name, tensor in state.items()})
-    worker, ours = connect(None), {name: torch.zeros_like(tensor) for name, tensor in state.items()}
+    worker = connect(None)
+    ours = {name: torch.zeros_like(tensor) for name, tensor in state.items()}
     ours["out"] = torch.zeros(4, 6).bfloat16().T
     worker.fetch_weights(handle, {name: Foreign(tensor) for name, tensor in ours.items()})
     assert all(torch.equal(ours[name], tensor) for name, tensor in state.items())
@@ -68,7 +72,8 @@ def test_weights_cross_between_frameworks(connect):
 
 
 def test_unusable_tensors_are_refused(connect):
-    client, cache = connect(), torch.zeros(3, 2, 8, 4, 4, 16)
+    client = connect()
+    cache = torch.zeros(3, 2, 8, 4, 4, 16)
     frozen = random_kv(4)
     frozen.flags.writeable = False
     for call, message in [
@@ -87,7 +92,8 @@ HEAD_MAJOR = replace(UNEVEN, head_major=True)
 
 
 def test_head_major_and_token_major_caches_share_a_store(connect, start_sidecar):
-    sidecar, cache = start_sidecar(), random_kv(3, 8)
+    sidecar = start_sidecar()
+    cache = random_kv(3, 8)
     by_head = cache.swapaxes(3, 4).copy()
     with connect(HEAD_MAJOR, sidecar) as client:
         client.put_blocks(["a", "b"], by_head, [2, 0])
@@ -103,7 +109,9 @@ def test_head_major_and_token_major_caches_share_a_store(connect, start_sidecar)
 
 @pytest.mark.parametrize("receives_by_head", [False, True])
 def test_head_major_ranks_hand_off_to_either_order(connect, receives_by_head):
-    kv, sources, outgoing = random_kv(6, 8), [], []
+    kv = random_kv(6, 8)
+    sources = []
+    outgoing = []
     for rank in range(2):
         pages = torch.from_numpy(kv[..., 2 * rank : 2 * rank + 2, :].swapaxes(3, 4).copy())
         cache = connect(replace(HEAD_MAJOR, tp_rank=rank, tp_size=2), local_rank=0).register(Foreign(pages))

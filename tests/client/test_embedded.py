@@ -72,8 +72,10 @@ def test_missing_sidecar_is_named(tmp_path):
 
 def test_handoff_and_weights_under_mtls(tmp_path):
     assert main(["certs", str(tmp_path)]) == 0
-    options, kv = {"mtls_dir": tmp_path / "sidecar", "path": "tcp"}, random_kv(2, 4)
-    blocks, weights = np.zeros_like(kv), np.zeros_like(kv)
+    options = {"mtls_dir": tmp_path / "sidecar", "path": "tcp"}
+    kv = random_kv(2, 4)
+    blocks = np.zeros_like(kv)
+    weights = np.zeros_like(kv)
     with kvferry.Client(SPEC, sidecar=options, weight_version="v1") as first, kvferry.Client(SPEC, sidecar=options) as second:
         second.fetch_weights(first.publish_weights("v1", {"w": kv}), {"w": weights})
         sender = first.register(kv)

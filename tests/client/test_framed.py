@@ -40,7 +40,8 @@ async def test_calls_are_independent_and_end_with_the_connection(tmp_path):
 
 
 async def test_posted_call_runs_in_order_without_a_response(tmp_path):
-    owners, responses = [], []
+    owners = []
+    responses = []
 
     async def record(request, _):
         owners.append(request.owner)

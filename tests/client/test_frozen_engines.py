@@ -37,7 +37,8 @@ sys.stdin.read()
 @pytest.mark.slow
 @pytest.mark.parametrize("ending", [signal.SIGCONT, signal.SIGKILL])
 def test_replacement_waits_until_a_frozen_engine_has_left_the_pool(connect, start_sidecar, ending):
-    sidecar, source = start_sidecar(), random_kv(8, 4, seed=1)
+    sidecar = start_sidecar()
+    source = random_kv(8, 4, seed=1)
     command = sys.executable, "-c", FREEZING_ENGINE, str(sidecar.path)
     with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as frozen, ThreadPoolExecutor(1) as thread:
         try:
@@ -45,7 +46,8 @@ def test_replacement_waits_until_a_frozen_engine_has_left_the_pool(connect, star
             registering = thread.submit(connect(SPEC, sidecar).register, source)
             assert not wait([registering], 1.5).done
             frozen.send_signal(ending)
-            sender, target = registering.result(), np.zeros_like(source)
+            sender = registering.result()
+            target = np.zeros_like(source)
             sender.send("r", 8).write(range(8))
             connect().register(target).receive("r", range(8), sender.address).result()
             assert np.array_equal(target, source)

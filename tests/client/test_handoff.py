@@ -37,7 +37,8 @@ def test_chunks_move_before_the_last_is_written(connect, start_sidecar, target, 
     sidecar = start_sidecar(path=path)
     sender = connect(sidecar=sidecar).register([(k.clone(), v.clone()) for k, v in torch.from_numpy(SOURCE)])
     receiver = connect(sidecar=start_sidecar(verify="full")).register(target)
-    incoming, outgoing = receiver.receive("r", [2, 0, 1], sender.address), sender.send("r", 3)
+    incoming = receiver.receive("r", [2, 0, 1], sender.address)
+    outgoing = sender.send("r", 3)
     outgoing.write([9])
     outgoing.write([4, 7], layer=0)
     wait_until(lambda: np.array_equal(target[:, :, 2], SOURCE[:, :, 9]))
@@ -75,9 +76,11 @@ def test_small_staging_pools_do_not_deadlock_in_reverse_order(connect, target):
 
 
 def test_unequal_tensor_parallel_sizes(connect, start_sidecar, target):
-    sidecar, shards = start_sidecar(), [np.zeros((3, 2, 24, 4, 2, 16), np.float32) for _ in range(2)]
+    sidecar = start_sidecar()
+    shards = [np.zeros((3, 2, 24, 4, 2, 16), np.float32) for _ in range(2)]
     ranks = [connect(replace(SPEC, tp_rank=rank, tp_size=2), sidecar).register(shards[rank]) for rank in range(2)]
-    first, last = connect().register(SOURCE), connect().register(target)
+    first = connect().register(SOURCE)
+    last = connect().register(target)
     first.send("split", 24, num_receivers=2).write(range(24))
     for rank in ranks:
         rank.receive("split", range(24), first.address).result()
@@ -149,7 +152,8 @@ async def test_deadlines_and_invalid_writes(pair):
     [("b", "", [0], "model"), ("model-a", "v2", [0], "weight_version"), ("model-a", "", [0, 1], "num_blocks")],
 )
 def test_mismatches_are_named_on_both_sides(connect, target, model, version, blocks, field):
-    sender, receiver = connect().register(SOURCE), connect(replace(SPEC, model=model), weight_version=version).register(target)
+    sender = connect().register(SOURCE)
+    receiver = connect(replace(SPEC, model=model), weight_version=version).register(target)
     outgoing = sender.send("r", 1)
     outgoing.write([0])
     for handoff in receiver.receive("r", blocks, sender.address), outgoing:
@@ -162,7 +166,8 @@ def test_copies_follow_device_events_and_outlast_an_abort(connect, target, monke
     source = np.zeros_like(SOURCE)
     devices = EmulatedDevice([source], compute_delay=0.1), EmulatedDevice([target], compute_delay=0.2)
     monkeypatch.setattr(transfer, "open_device", lambda pages: devices[np.may_share_memory(pages, target)])
-    sender, receiver = connect().register(source), connect().register(target)
+    sender = connect().register(source)
+    receiver = connect().register(target)
     source[...] = SOURCE
     sender.send("a", 24).write(range(24))
     receiver.receive("a", range(24), sender.address).result()

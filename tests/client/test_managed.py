@@ -54,7 +54,8 @@ class Server:
 
     def wait(self):
         _, pids, directories = zip(*sorted(self.process.stdout.readline().split() for _ in range(2)), strict=True)
-        self.ranks, [self.socket_dir] = list(map(int, pids)), set(map(Path, directories))
+        self.ranks = list(map(int, pids))
+        [self.socket_dir] = set(map(Path, directories))
         return self
 
     def find_sidecars(self):

@@ -36,7 +36,8 @@ def test_generated_calls_match_the_model(open_mooncake, run_seed):
 def test_stored_keys(open_mooncake, start_sidecar):
     """Follows the specification in docs/reference/compatibility.md."""
     open_mooncake(sidecar := start_sidecar()).put("key", b"value")
-    spec, scope = make_value_spec(4096), hashlib.sha256(b'["mooncake", "model", "default"]').digest()
+    spec = make_value_spec(4096)
+    scope = hashlib.sha256(b'["mooncake", "model", "default"]').digest()
     [head] = hash_heads(spec, "model", [scope + hash_heads(spec, "model", ["key"])[0]])
     assert sidecar.call(api.FIND_BLOCKS, FindBlocks((head[:8] + scope[:4] + head[12:],)), "store0") == 1
 
@@ -77,13 +78,15 @@ def test_partly_evicted_value_can_be_put_again(open_mooncake):
 
 
 def test_only_the_value_that_is_too_large_fails(open_mooncake):
-    store, data = open_mooncake(), np.ones(2 << 20, np.uint8)
+    store = open_mooncake()
+    data = np.ones(2 << 20, np.uint8)
     assert store.batch_put_from(["a", "large", "b"], [data.ctypes.data] * 3, [5, data.nbytes, 5]) == [0, -200, 0]
     assert store.batch_is_exist(["a", "large", "b"]) == [1, 0, 1]
 
 
 def test_concurrent_puts_leave_one_whole_value(open_mooncake, start_sidecar):
-    sidecar, values = start_sidecar(), [make(9000 + seed, seed) for seed in range(3)]
+    sidecar = start_sidecar()
+    values = [make(9000 + seed, seed) for seed in range(3)]
     stores = [open_mooncake(sidecar) for _ in values]
     with ThreadPoolExecutor(3) as threads:
         for key in "abcde":
@@ -135,7 +138,8 @@ def test_calls_fail_while_the_sidecar_is_away(open_mooncake, start_sidecar, capl
 
 def test_memory_that_the_cpu_cannot_access_is_refused(open_mooncake, caplog):
     """A GPU's memory is such a mapping."""
-    store, page = open_mooncake(), mmap.PAGESIZE
+    store = open_mooncake()
+    page = mmap.PAGESIZE
     memory = np.frombuffer(mmap.mmap(-1, 2 * page), np.uint8)
     start = memory.ctypes.data
     assert ctypes.CDLL(None).mprotect(ctypes.c_void_p(start + page), ctypes.c_size_t(page), 0) == 0

@@ -10,7 +10,8 @@ from tests.client.conftest import random_kv
 def test_sender_learns_of_receivers_and_either_side_can_back_out(connect):
     source = random_kv(4, 4)
     target = np.zeros_like(source)
-    sender, receiver = connect().register(source), connect().register(target)
+    sender = connect().register(source)
+    receiver = connect().register(target)
     for block in range(2):
         expected = sender.expect("reused")
         incoming = receiver.receive("reused", [block], sender.address, note=bytes([block]))
@@ -23,7 +24,8 @@ def test_sender_learns_of_receivers_and_either_side_can_back_out(connect):
     receiver.notify("replica", [sender.address], b"early").result()
     assert sender.expect("replica").result() == b"early"
 
-    declined, withdrawn = sender.expect("declined"), receiver.receive("withdrawn", [3], sender.address)
+    declined = sender.expect("declined")
+    withdrawn = receiver.receive("withdrawn", [3], sender.address)
     receiver.decline("declined", [sender.address])
     sender.withdraw("withdrawn")
     for job in (declined, withdrawn):

@@ -36,7 +36,8 @@ def test_get_returns_the_longest_stored_prefix(connect):
 
 @pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float8_e4m3fn])
 def test_strided_torch_layers_round_trip(connect, dtype):
-    client, kv = connect(replace(SPEC, dtype=dtype)), torch.from_numpy(KV).to(dtype)
+    client = connect(replace(SPEC, dtype=dtype))
+    kv = torch.from_numpy(KV).to(dtype)
     assert client.get(TOKENS).dtype == dtype
     client.put(TOKENS, [[each.transpose(0, 1).contiguous().transpose(0, 1).requires_grad_() for each in layer] for layer in kv])
     assert torch.equal(client.get(TOKENS).float(), kv[:, :, :16].float())
@@ -47,28 +48,34 @@ def test_copy_rows_matches_numpy_for_any_strides(run_seed, monkeypatch):
     rng = np.random.default_rng(run_seed)
 
     def make(shape):
-        order, steps = rng.permutation(4) if rng.random() < 0.5 else np.arange(4), rng.choice([1, 1, 1, 1, 1, 2, 2, -1], 4)
+        order = rng.permutation(4) if rng.random() < 0.5 else np.arange(4)
+        steps = rng.choice([1, 1, 1, 1, 1, 2, 2, -1], 4)
         memory = rng.integers(0, 9999, (shape * abs(steps))[order], np.int16)
         return memory, lambda memory: memory.transpose(np.argsort(order))[tuple(slice(None, None, step) for step in steps)]
 
     for _ in range(200):
         shape = np.array([5, *rng.integers(1, 4, 3)])
-        (dst, view_dst), (src, view_src) = make(shape), make(shape)
-        expected, dst_rows, src_rows = dst.copy(), rng.permutation(5)[:3], rng.integers(0, 5, 3)
+        (dst, view_dst) = make(shape)
+        (src, view_src) = make(shape)
+        expected = dst.copy()
+        dst_rows = rng.permutation(5)[:3]
+        src_rows = rng.integers(0, 5, 3)
         view_dst(expected)[dst_rows] = view_src(src)[src_rows]
         arrays.copy_rows(view_dst(dst), dst_rows, view_src(src), src_rows)
         assert np.array_equal(dst, expected)
 
 
 def test_device_copy_path_matches_on_cpu_tensors():
-    host, tensor = np.arange(24).reshape(4, 6), torch.zeros(4, 6, dtype=torch.int64)
+    host = np.arange(24).reshape(4, 6)
+    tensor = torch.zeros(4, 6, dtype=torch.int64)
     arrays.copy_rows(tensor, np.array([3, 0]), host, np.array([1, 2]))
     arrays.copy_rows(host, np.array([0, 3]), tensor, np.array([0, 3]))
     assert host[:, 0].tolist() == [12, 6, 12, 6]
 
 
 def test_keyed_blocks_are_independent_of_their_position(connect):
-    client, cache = connect(), random_kv(6, 4)
+    client = connect()
+    cache = random_kv(6, 4)
     assert client.put_blocks(["a", "b", b"c"], cache, [5, 0, 3]) == 3
     out = np.zeros_like(cache)
     assert client.lookup_blocks(["b", "c", "x"]) == client.get_blocks(["c", "a", "x", "b"], out, [1, 0, 2, 3]) == 2
@@ -77,11 +84,13 @@ def test_keyed_blocks_are_independent_of_their_position(connect):
 
 
 def test_concurrent_callers_get_their_own_blocks_under_eviction(connect, start_sidecar):
-    sidecar, cache = start_sidecar(store_bytes=12 * SPEC.layout.block_bytes), random_kv(20, 4)
+    sidecar = start_sidecar(store_bytes=12 * SPEC.layout.block_bytes)
+    cache = random_kv(20, 4)
     client = connect(sidecar=sidecar)
 
     def work(seed):
-        blocks, out = np.random.default_rng(seed).permutation(20)[:5], np.zeros_like(cache)
+        blocks = np.random.default_rng(seed).permutation(20)[:5]
+        out = np.zeros_like(cache)
         client.put_blocks([*map(str, blocks)], cache, blocks)
         found = blocks[::-1][: client.get_blocks([*map(str, blocks[::-1])], out, blocks[::-1])]
         assert np.array_equal(out[:, :, found], cache[:, :, found])
@@ -93,7 +102,8 @@ def test_concurrent_callers_get_their_own_blocks_under_eviction(connect, start_s
 
 
 def test_bad_input_is_refused_by_name_and_stores_nothing(connect):
-    client, cache = connect(), random_kv(2, 4)
+    client = connect()
+    cache = random_kv(2, 4)
     for field, method, *arguments in [
         ("dtype", client.put, TOKENS, KV.astype(np.float16)),
         ("dtype", client.put, TOKENS, KV.astype(">f4")),
@@ -149,7 +159,9 @@ def test_keys_are_stable_and_cover_namespace_version_model_and_shard():
 
 
 async def test_cancelled_put_waits_for_its_copy_and_stores_nothing(start_sidecar, monkeypatch):
-    sidecar, copying, resume = start_sidecar(), threading.Event(), threading.Event()
+    sidecar = start_sidecar()
+    copying = threading.Event()
+    resume = threading.Event()
     async with kvferry.AsyncClient(SPEC, sidecar.path) as client:
         with monkeypatch.context() as patch:
             patch.setattr(store, "_MAX_INLINE_BYTES", 0)

@@ -135,7 +135,8 @@ def test_pool_keeps_its_format_until_a_frozen_client_is_gone(connect, start_side
     sidecar = start_sidecar(store_bytes=64 * BLOCK)
     frozen = freeze(sidecar, 1, "put_blocks")
     wait_for_end_of_session(sidecar)
-    other, chain = connect(replace(SPEC, model="other"), sidecar, replace=True), make_chain("chain", 64)
+    other = connect(replace(SPEC, model="other"), sidecar, replace=True)
+    chain = make_chain("chain", 64)
     with pytest.raises(errors.DeadlineExceededError):
         other.put_blocks(*chain, timeout=0.5)
     frozen.kill()
@@ -158,7 +159,8 @@ def read_from_disk(client):
 
 
 def test_value_that_is_replaced_while_the_disk_opens(connect, stored_value, monkeypatch):
-    is_open, records = threading.Event(), DiskFiles.records
+    is_open = threading.Event()
+    records = DiskFiles.records
     monkeypatch.setattr(DiskFiles, "records", lambda files: is_open.wait(60) and records(files))
     monkeypatch.setattr(restorer, "RESTORE_SECONDS", 0.05)
     monkeypatch.setattr(disk, "_STALL_SECONDS", 0.0)
@@ -219,10 +221,8 @@ def test_concurrent_gets_wait_for_their_blocks(connect, start_sidecar, tmp_path,
     flags = (
         {"disk_dir": tmp_path / "disk", "disk_bytes": "4MiB"} if tier == "disk" else {"object_url": f"file://{tmp_path}/bucket"}
     )
-    sidecar, chains = (
-        start_sidecar(store_bytes=pool_blocks * BLOCK, **flags),
-        [make_chain(str(n), 16) for n in range(num_threads)],
-    )
+    sidecar = start_sidecar(store_bytes=pool_blocks * BLOCK, **flags)
+    chains = [make_chain(str(n), 16) for n in range(num_threads)]
     client = connect(SPEC, sidecar)
     for number, chain in enumerate(chains, 1):
         client.put_blocks(*chain)
@@ -236,7 +236,8 @@ def test_concurrent_gets_wait_for_their_blocks(connect, start_sidecar, tmp_path,
 
 def test_concurrent_gets_of_values_do_not_wait_for_each_other(connect, start_sidecar, tmp_path):
     sidecar = start_sidecar(store_bytes=8 * BLOCK, disk_dir=tmp_path / "disk", disk_bytes="1MiB")
-    client, stored = connect(None, sidecar, **SMALL), {str(number): bytes([number]) * 6 * BLOCK for number in range(8)}
+    client = connect(None, sidecar, **SMALL)
+    stored = {str(number): bytes([number]) * 6 * BLOCK for number in range(8)}
     for number, (key, value) in enumerate(stored.items(), 1):
         client.put_value(key, value)
         wait_for_disk(sidecar, 7 * number)
@@ -246,7 +247,8 @@ def test_concurrent_gets_of_values_do_not_wait_for_each_other(connect, start_sid
 
 @pytest.mark.parametrize(("tier", "is_read_first"), [("disk", True), ("disk", False), ("objects", True)])
 def test_one_put_heals_a_damaged_prefix(connect, start_sidecar, tmp_path, tier, is_read_first):
-    folder, chain = tmp_path / "tier", make_chain("prefix", 64 if tier == "disk" else 256)
+    folder = tmp_path / "tier"
+    chain = make_chain("prefix", 64 if tier == "disk" else 256)
     flags = {"disk_dir": folder, "disk_bytes": "1MiB"} if tier == "disk" else {"object_url": f"file://{folder}"}
     sidecar = start_sidecar(**flags)
     client = connect(SPEC, sidecar)
@@ -277,8 +279,11 @@ def test_closing_an_embedded_sidecar_writes_its_blocks(tmp_path, policy):
 
 def test_overlapping_reads_do_not_starve_a_put(connect, start_sidecar, monkeypatch):
     """Each of three readers keeps its blocks until another one has had its turn."""
-    sidecar, is_done, run_copy = start_sidecar(), threading.Event(), values.run_copy
-    reader, writer = connect(None, sidecar), connect(None, sidecar)
+    sidecar = start_sidecar()
+    is_done = threading.Event()
+    run_copy = values.run_copy
+    reader = connect(None, sidecar)
+    writer = connect(None, sidecar)
     writer.put_value("key", b"old")
     turns = []
 
@@ -309,7 +314,10 @@ def test_overlapping_reads_do_not_starve_a_put(connect, start_sidecar, monkeypat
 def test_retention_of_a_put_reaches_the_disk(connect, start_sidecar, tmp_path, monkeypatch):
     monkeypatch.setattr(keeper, "_POLL_SECONDS", 0.01)
     sidecar = start_sidecar(disk_dir=tmp_path / "disk", disk_bytes=8 * (BLOCK + 64))
-    client, retained, levels, keep = connect(SPEC, sidecar), make_chain("retained", 2), [], DiskIndex.keep
+    client = connect(SPEC, sidecar)
+    retained = make_chain("retained", 2)
+    levels = []
+    keep = DiskIndex.keep
     monkeypatch.setattr(DiskIndex, "keep", lambda index, key, level: levels.append(level) or keep(index, key, level))
     client.put_blocks(*retained, retention_seconds=600)
     wait_until(lambda: levels)

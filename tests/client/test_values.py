@@ -38,7 +38,8 @@ def count_on_disk(sidecar):
 def test_values_of_every_size_come_back(connect, spec):
     client = connect(spec, **({} if spec else SMALL))
     sizes = [0, 1, BLOCK - 65, BLOCK - 64, BLOCK - 63, BLOCK, 3 * BLOCK - 64, 100_001]
-    keys, stored = [f"v{size}" for size in sizes], [make(size, size) for size in sizes]
+    keys = [f"v{size}" for size in sizes]
+    stored = [make(size, size) for size in sizes]
     client.put_values(keys, stored)
     assert client.get_values([b"absent", *keys]) == [None, *stored]
     assert client.lookup_values([*keys, "absent"]) == [*sizes, None]
@@ -48,7 +49,8 @@ def test_values_of_every_size_come_back(connect, spec):
 
 
 def test_values_and_named_blocks_do_not_collide(connect):
-    client, cache = connect(), random_kv(1, 4)
+    client = connect()
+    cache = random_kv(1, 4)
     client.put_blocks(["a"], cache)
     client.put_value("a", b"value")
     out = np.zeros_like(cache)
@@ -57,7 +59,8 @@ def test_values_and_named_blocks_do_not_collide(connect):
 
 
 def test_buffers_and_tensors_are_values(connect):
-    client, tensor = connect(None), torch.randn(5, 7).bfloat16()
+    client = connect(None)
+    tensor = torch.randn(5, 7).bfloat16()
     client.put_values(["tensor", "array"], [tensor, array.array("H", [1, 258])])
     out = torch.zeros_like(tensor)
     assert client.get_value_into("tensor", out) == 70
@@ -97,7 +100,8 @@ def test_clients_share_values_within_a_namespace(connect, start_sidecar):
 
 
 def test_concurrent_overwrites_are_never_mixed(connect, start_sidecar):
-    sidecar, stop = start_sidecar(store_bytes="256KiB"), threading.Event()
+    sidecar = start_sidecar(store_bytes="256KiB")
+    stop = threading.Event()
     clients = [connect(None, sidecar, **SMALL) for _ in range(3)]
 
     def write(client, first):
@@ -120,8 +124,10 @@ def test_concurrent_overwrites_are_never_mixed(connect, start_sidecar):
 
 
 def test_put_wins_over_a_head_that_appears_during_its_copy(connect, start_sidecar, monkeypatch):
-    sidecar, run_copy = start_sidecar(), values.run_copy
-    client, other = connect(None, sidecar), connect(None, sidecar)
+    sidecar = start_sidecar()
+    run_copy = values.run_copy
+    client = connect(None, sidecar)
+    other = connect(None, sidecar)
     client.put_value("key", b"old")
 
     async def interrupt(*arguments):
@@ -135,7 +141,9 @@ def test_put_wins_over_a_head_that_appears_during_its_copy(connect, start_sideca
 
 
 def test_value_in_memory_takes_one_lease(connect, monkeypatch):
-    client, lease, leases = connect(None, **SMALL), Hold.lease, []
+    client = connect(None, **SMALL)
+    lease = Hold.lease
+    leases = []
     client.put_value("key", make(3 * BLOCK))
     monkeypatch.setattr(Hold, "lease", lambda hold, **options: leases.append(hold) or lease(hold, **options))
     assert (client.get_value("key"), len(leases)) == (make(3 * BLOCK), 1)
@@ -185,7 +193,8 @@ def test_value_comes_from_a_peer_and_never_mixes_with_a_local_one(connect, start
 
 def test_stored_format(connect, start_sidecar):
     """Follows the specification in docs/reference/compatibility.md."""
-    sidecar, value = start_sidecar(), make(BLOCK)
+    sidecar = start_sidecar()
+    value = make(BLOCK)
     client = connect(None, sidecar, namespace="tenant", **SMALL)
     client.put_value("kéy", value)
     fingerprint = {"model": "kvferry values/4096", "revision": "", "dtype": "uint8", "quantization": "none", "rope": ""}
@@ -250,7 +259,9 @@ def test_values_do_not_replace_a_store_of_kv(connect, start_sidecar):
 
 async def test_async_client(start_sidecar):
     async with kvferry.AsyncClient(None, start_sidecar(store_bytes="32MiB").path) as client:
-        value, out = make(9 << 20), bytearray(9 << 20)  # large enough for a copy on a thread
+        # large enough for a copy on a thread
+        value = make(9 << 20)
+        out = bytearray(9 << 20)
         await client.put_value("a", value)
         await client.put_values(["b"], [b"b"])
         assert (await client.get_value_into("a", out), await client.lookup_value("b")) == (len(value), 1)

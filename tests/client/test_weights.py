@@ -40,8 +40,10 @@ def assert_equal(state, expected):
 
 @pytest.mark.parametrize("path", ["shm", "tcp"])
 def test_fetch_updates_the_tensors_and_the_kv_identity(connect, start_sidecar, path):
-    sidecar, state = start_sidecar(), make_state(0)
-    trainer, worker = connect(None, start_sidecar(path=path)), connect(sidecar=sidecar)
+    sidecar = start_sidecar()
+    state = make_state(0)
+    trainer = connect(None, start_sidecar(path=path))
+    worker = connect(sidecar=sidecar)
     for step in 1, 2, 3:
         assert worker.put(range(4), random_kv(4)) == worker.lookup(range(4)) == 4
         worker.fetch_weights(trainer.publish_weights(f"run/{step}", make_state(step)), state)
@@ -51,7 +53,9 @@ def test_fetch_updates_the_tensors_and_the_kv_identity(connect, start_sidecar, p
 
 
 def test_publisher_keeps_two_versions_and_grows(connect):
-    trainer, worker, state = connect(None), connect(None), make_state(0)
+    trainer = connect(None)
+    worker = connect(None)
+    state = make_state(0)
     handles = [trainer.publish_weights("same name", make_state(step)) for step in (1, 2, 3)]
     with pytest.raises(errors.PeerUnavailableError, match="later version"):
         worker.fetch_weights(handles[0], state)
@@ -66,7 +70,10 @@ def test_publisher_keeps_two_versions_and_grows(connect):
 
 
 def test_open_weights_do_not_block_other_operations(connect):
-    trainer, relay, worker, state = connect(None), connect(None, timeout=30), connect(None), make_state(0)
+    trainer = connect(None)
+    relay = connect(None, timeout=30)
+    worker = connect(None)
+    state = make_state(0)
     first, second = (trainer.publish_weights(f"v{step}", make_state(step)) for step in (1, 2))
     for _ in range(2):  # The pool must grow in the first round only.
         with relay.open_weights(first) as weights:
@@ -94,7 +101,9 @@ def test_open_weights_stay_intact_after_their_attachment_is_lost(connect):
 
 
 async def test_fetchers_relay_and_fall_back(connect, start_sidecar):
-    origin, relay, state = start_sidecar(), start_sidecar(), make_state(0)
+    origin = start_sidecar()
+    relay = start_sidecar()
+    state = make_state(0)
     handle = connect(None, relay).fetch_weights(connect(None, origin).publish_weights("v1", make_state(1)), make_state(0))
     async with kvferry.AsyncClient(address=start_sidecar().path) as client, client.open_weights(handle) as weights:
         assert_equal(weights, make_state(1))
@@ -105,8 +114,12 @@ async def test_fetchers_relay_and_fall_back(connect, start_sidecar):
 
 
 def test_losing_the_publisher_midway_changes_nothing(connect, start_sidecar, monkeypatch):
-    origin, sidecar, state, lease = start_sidecar(), start_sidecar(), make_state(0), Hold.lease
-    handle, worker = connect(None, origin).publish_weights("v1", make_state(1)), connect(None, sidecar, weight_version="v0")
+    origin = start_sidecar()
+    sidecar = start_sidecar()
+    state = make_state(0)
+    lease = Hold.lease
+    handle = connect(None, origin).publish_weights("v1", make_state(1))
+    worker = connect(None, sidecar, weight_version="v0")
 
     async def lease_and_stop(hold, source):
         blocks = await lease(hold, source)
@@ -123,7 +136,8 @@ def test_losing_the_publisher_midway_changes_nothing(connect, start_sidecar, mon
 
 
 def test_mismatches_are_named_and_change_nothing(connect):
-    client, state = connect(None), make_state(0)
+    client = connect(None)
+    state = make_state(0)
     handle = client.publish_weights("v1", make_state(1))
     for name, tensor in ("step", torch.tensor(0.5)), ("step", torch.tensor([0])), ("extra", torch.zeros(1)):
         with pytest.raises(errors.LayoutMismatchError, match=f"{name}: "):
@@ -138,7 +152,8 @@ def test_mismatches_are_named_and_change_nothing(connect):
 
 
 def test_stream_spans_scattered_blocks():
-    memory, data = np.zeros((5, 1 << 20), np.uint8), np.random.default_rng(0).integers(0, 256, 3 << 20, np.uint8)
+    memory = np.zeros((5, 1 << 20), np.uint8)
+    data = np.random.default_rng(0).integers(0, 256, 3 << 20, np.uint8)
     stream = BlockStream(memory.ravel(), [4, 1, 2, 0], 1 << 20)
     stream.copy(100, data, to_stream=True)
     assert np.array_equal(memory[[4, 1, 2, 0]].ravel()[100:][: len(data)], data)

@@ -232,7 +232,8 @@ def main():
 
     prepare()
     # Each parse would otherwise repeat this work, which does not depend on the command line.
-    options._resolve, options._build_short_help = functools.cache(options._resolve), lambda *_: None
+    options._resolve = functools.cache(options._resolve)
+    options._build_short_help = lambda *_: None
     targets = [new for names in (*snapshots.load_dissolved().values(), *MOVED_NAMES.values()) for new in names.values()]
     exports = dict.fromkeys(name for release in snapshots.RELEASES for name in snapshots.load("python", release))
     observed = {

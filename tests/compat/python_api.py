@@ -83,7 +83,8 @@ def is_compatible(old, new):
     """Return whether every use of a member described as ``old`` also works with ``new``."""
     if old == new or not (old.endswith(")") and new.endswith(")")) or old.startswith("="):
         return old == new
-    (old_positional, old_all), (new_positional, new_all) = _parse(old), _parse(new)
+    (old_positional, old_all) = _parse(old)
+    (new_positional, new_all) = _parse(new)
     return (
         old.startswith("async") == new.startswith("async")
         and new_positional[: len(old_positional)] == old_positional

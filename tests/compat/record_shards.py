@@ -16,7 +16,8 @@ from tests.integration.daemons import Daemon, Worker, directory_server, eventual
 
 
 async def record_rank(sockets, folder, case, layout, fingerprint):
-    keys, heads = sharded.compute_keys(fingerprint), layout.held_heads
+    keys = sharded.compute_keys(fingerprint)
+    heads = layout.held_heads
     disk = sharded.locate_disk(folder, layout.tp_rank)
     flags = (f"--disk-dir={disk}", f"--disk-bytes={len(keys) * 4160}", f"--object-url=file://{folder}/objects")
     async with directory_server(sockets / "dir.sock", knows_blocks=True) as directory:

@@ -61,7 +61,8 @@ def record_hybrid(sidecar):
     with contextlib.closing(stores.HybridEngine(sidecar)) as engine:
         for first, pin in enumerate((Pin.HARD, Pin.SOFT, None)):
             units = block_keys(stores.NAMESPACE, WORKER.fingerprint, 4, stores.TOKENS[first : first + 16])
-            chain, tail = chains.derive_chain_keys(units), chains.derive_keys(units, chains.list_tail([4]))
+            chain = chains.derive_chain_keys(units)
+            tail = chains.derive_keys(units, chains.list_tail([4]))
             engine.store(chain)
             engine.store(tail, chains.get_anchor(units, 4))
             parts.append({"chain": [key.hex() for key in chain], "tail": [key.hex() for key in tail]})

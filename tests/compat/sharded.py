@@ -28,9 +28,12 @@ def describe_whole(case):
 
 def describe_ranks(case):
     """Return the layout and the fingerprint of each rank's store, as both releases built them."""
-    (whole, fingerprint), size, ranks = describe_whole(case), CASES[case][0], []
+    (whole, fingerprint) = describe_whole(case)
+    size = CASES[case][0]
+    ranks = []
     for rank in range(size):
-        heads, copies = max(1, whole.heads // size), max(1, size // whole.heads)
+        heads = max(1, whole.heads // size)
+        copies = max(1, size // whole.heads)
         layout = replace(whole, heads=heads, tp_rank=rank, tp_size=size, head_copies=copies)
         held = layout.held_heads
         clause = f", heads {held[0]} to {held[-1]} of {whole.heads}" if heads < whole.heads else ""

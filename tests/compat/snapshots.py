@@ -26,7 +26,8 @@ from pathlib import Path
 
 RELEASED = Path(__file__).parent / "released"
 RELEASES = ("0a052db", "7078a28", "fed1a3c", "4d4d3033")
-FIRST, LATEST = RELEASES[0], RELEASES[-1]
+FIRST = RELEASES[0]
+LATEST = RELEASES[-1]
 
 
 def list_releases(name):

@@ -64,14 +64,16 @@ def describe_hybrid(members):
     chains = Chains(Groups.of(members))
     units = block_keys("acme", Fingerprint("m", "r", "bfloat16"), chains.unit_tokens, TOKENS[:24])
     entries = chains.list_chain(0, len(units) * chains.blocks_per_unit) + chains.list_tail([len(units)])
-    keys, anchor = chains.derive_keys(units, entries), chains.get_anchor(units, len(units))
+    keys = chains.derive_keys(units, entries)
+    anchor = chains.get_anchor(units, len(units))
     blocks = [f"{group} {position} {key.hex()}" for (group, position), key in zip(entries, keys, strict=True)]
     return {"blocks": blocks, "anchor": anchor and anchor.hex()}
 
 
 def describe_shared_pool(num_heads, tp_size, num_ranks):
     """Return the layout of the last rank's pool in vLLM, and the range of that rank's bytes in each layer's second block."""
-    heads, copies = max(1, num_heads // tp_size), max(1, tp_size // num_heads)
+    heads = max(1, num_heads // tp_size)
+    copies = max(1, tp_size // num_heads)
     layout = Layout(2, 2, heads, 4, DType.BFLOAT16, 4, 3, FUSED, tp_rank=tp_size - 1, tp_size=tp_size, head_copies=copies)
     share = Share.fit(layout, num_ranks)
     offsets = np.arange(share.pool_layout.pool_bytes, dtype="<u2")
@@ -93,10 +95,14 @@ def describe_spec(spec):
 def build_sglang_spec(case):
     """Return the spec with which SGLang's HiCache backend creates its client."""
     model, rank, pool = (SimpleNamespace(**defaults | case.get(part, {})) for part, defaults in SGLANG_DEFAULTS.items())
-    rank.extra_config, rank.dp_rank, pool.page_size, pool.clear = {"interface_v1": 1}, None, 4, None
+    rank.extra_config = {"interface_v1": 1}
+    rank.dp_rank = None
+    pool.page_size = 4
+    pool.clear = None
     rank.nnodes = 1
     context = importlib.import_module("sglang.srt.runtime_context")
-    context.get_model.return_value, context.get_parallel.return_value = model, rank
+    context.get_model.return_value = model
+    context.get_parallel.return_value = rank
     hicache = importlib.import_module("kvferry.workers.sglang.hicache")
     importlib.import_module("kvferry.workers.sglang.identity").get_identity.cache_clear()
     pages = [np.empty((2, 1, 64), np.uint8)] * 4

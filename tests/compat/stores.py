@@ -95,7 +95,8 @@ class HybridEngine:
         self._arena, _ = attach_memory(sidecar.path / POOL, self.worker.attached, 30)
         layout = self.worker.attached.layout
         pages = self._arena.array[: layout.pool_bytes].reshape(layout.layers, layout.tensors, layout.blocks, -1)
-        self._blocks, self._block_bytes = np.moveaxis(pages, 2, 0), layout.block_bytes
+        self._blocks = np.moveaxis(pages, 2, 0)
+        self._block_bytes = layout.block_bytes
 
     def close(self):
         self.worker.close()

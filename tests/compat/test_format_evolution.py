@@ -21,7 +21,8 @@ from tests.compat import golden, snapshots
 from tests.conformance.redis_rig import SingleRig
 
 WORKER = golden.load_worker("reference")
-LAYOUT, FINGERPRINT = WORKER.layout, WORKER.fingerprint
+LAYOUT = WORKER.layout
+FINGERPRINT = WORKER.fingerprint
 
 
 @dataclass(frozen=True)
@@ -55,14 +56,16 @@ def read_files(folder):
 
 
 def test_new_fields_at_their_defaults_keep_stored_data(disk):
-    layout, fingerprint = NewerLayout(**asdict(LAYOUT)), NewerFingerprint(**asdict(FINGERPRINT))
+    layout = NewerLayout(**asdict(LAYOUT))
+    fingerprint = NewerFingerprint(**asdict(FINGERPRINT))
     assert golden.describe_identity(layout, fingerprint) == snapshots.load("keys")["reference"]
     assert count_blocks(disk, layout, fingerprint) == golden.NUM_BLOCKS
     assert (snapshots.RELEASED / snapshots.FIRST / "reference/objects" / folder_of(layout, fingerprint)).is_dir()
 
 
 def test_new_fields_in_use_separate_stored_data(disk):
-    layout, fingerprint = NewerLayout(**asdict(LAYOUT), scale_bytes=4), NewerFingerprint(**asdict(FINGERPRINT), sparsity="2:4")
+    layout = NewerLayout(**asdict(LAYOUT), scale_bytes=4)
+    fingerprint = NewerFingerprint(**asdict(FINGERPRINT), sparsity="2:4")
     assert block_keys("", fingerprint, 1, [1]) != block_keys("", FINGERPRINT, 1, [1])
     assert len({folder_of(LAYOUT, FINGERPRINT), folder_of(layout, FINGERPRINT), folder_of(LAYOUT, fingerprint)}) == 3
     assert count_blocks(disk, layout) == 0
@@ -142,7 +145,8 @@ async def test_newer_objects_are_neither_read_nor_deleted(tmp_path, monkeypatch)
 
 
 async def test_newer_redis_format_is_refused_and_untouched(tmp_path):
-    node, keys = golden.make_node("reference"), golden.compute_keys("reference")
+    node = golden.make_node("reference")
+    keys = golden.compute_keys("reference")
     async with contextlib.AsyncExitStack() as stack:
         url = SingleRig(tmp_path, stack).url
         directory = RedisDirectory(url)

@@ -67,7 +67,8 @@ def test_client_restores_blocks(tmp_path, release, tier):
 @pytest.mark.parametrize("engine", golden.ENGINES)
 def test_disk_records(release, engine):
     data = (snapshots.RELEASED / release / engine / "disk/index").read_bytes()[DESCRIPTION_BYTES:]
-    records, keys = list(read_records(data)), golden.compute_keys(engine)
+    records = list(read_records(data))
+    keys = golden.compute_keys(engine)
     assert [(record.parent, record.key) for record in records] == list(zip((None, *keys), keys, strict=False))
     assert [record.turn - records[0].turn for record in records] == list(range(len(keys)))
     assert {record.tenant for record in records} == {tenant_of(golden.NAMESPACE)}
@@ -82,7 +83,8 @@ async def test_redis_entries(tmp_path, release):
         stack.push_async_callback(directory.close)
         assert await directory.nodes() == tuple(map(golden.make_node, golden.ENGINES))
         for engine in golden.ENGINES:
-            address, keys = golden.make_node(engine).address, golden.compute_keys(engine)
+            address = golden.make_node(engine).address
+            keys = golden.compute_keys(engine)
             assert await directory.locate(keys) == (Replica(address, len(keys)),)
             digest = await directory.report(InventoryReport(address, (), keys[1:]))
             assert (digest.blocks, digest.xor) == (1, int.from_bytes(keys[0][:4], "little"))

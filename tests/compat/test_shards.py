@@ -111,7 +111,8 @@ def corrupt_on_disk(folder, rank, block):
 
 
 def record_calls(monkeypatch, owner, name):
-    calls, original = [], getattr(owner, name)
+    calls = []
+    original = getattr(owner, name)
     monkeypatch.setattr(owner, name, lambda *args: calls.append(args) or original(*args))
     return calls
 
@@ -240,7 +241,8 @@ async def test_shards_that_miss_heads_are_ignored(tmp_path, caplog):
 
 
 async def test_miss_without_old_data_costs_one_run_of_hashes_and_one_lookup(tmp_path, monkeypatch):
-    hashed, lookups = record_calls(monkeypatch, chains, "hash_prompt"), record_calls(monkeypatch, bucket.Bucket, "has")
+    hashed = record_calls(monkeypatch, chains, "hash_prompt")
+    lookups = record_calls(monkeypatch, bucket.Bucket, "has")
     async with run_engine(tmp_path, REPLICATED) as engine:
         assert await engine.count_hits(skip_peer_fetch=True) == 0
         assert (hashed, lookups) == ([], [])
@@ -253,7 +255,8 @@ async def test_hung_disk_delays_only_the_first_request(tmp_path, monkeypatch):
     copy_recorded(tmp_path, GQA, "disk")
     async with run_engine(tmp_path, GQA) as engine:
         assert await engine.count_hits(keys=engine.keys[:1]) == 1
-        resumed, reads = threading.Event(), []
+        resumed = threading.Event()
+        reads = []
         with monkeypatch.context() as hanging:
             hanging.setattr(InactiveFormat, "read", lambda *args: reads.append(args) or resumed.wait(30) * 0)
             hanging.setattr("kvferry.kvstore.daemon.tiers.restorer.RESTORE_SECONDS", 0.5)

@@ -120,7 +120,8 @@ class Rig:
         arena = SharedArena(layout.pool_bytes, seed=seed)
         regions = Regions(ports=PORTS if PORTS and Path.RDMA in policy.paths else allowed_ports(policy, arena.bytes))
         regions.register(arena.bytes, None if private else arena.fd)
-        clock, ours = clock or SystemClock(), address("source")
+        clock = clock or SystemClock()
+        ours = address("source")
         paths = transports(Identity(ours, layout, fingerprint), regions, clock, tcp or TcpOptions())
         engine = Engine(ours, layout, paths, policy, HOST, clock, random.Random(seed), checks=Checksummer(layout, regions, 0))
         self._closing += [arena.close, regions.close, engine.close]

@@ -41,10 +41,14 @@ class Ranks:
     """Runs in the child. With RDMA it uses the no-op provider, which moves no pages."""
 
     def __init__(self, folder, path, layout):
-        self.folder, self.path, self.layout = folder, path, layout
-        self.sources, self.targets = [], []
+        self.folder = folder
+        self.path = path
+        self.layout = layout
+        self.sources = []
+        self.targets = []
         self.max_threads = self.max_windows = 0
-        self._count_windows, target_rig.PORTS = int, ()
+        self._count_windows = int
+        target_rig.PORTS = ()
         open_files.raise_limit()
         if path is Path.RDMA:
             self._install_provider()
@@ -78,9 +82,12 @@ class Ranks:
 
     def add_sources(self, count):
         for rank in range(count):
-            arena, regions = SharedArena(self.layout.pool_bytes, seed=rank), Regions(ports=target_rig.PORTS)
+            arena = SharedArena(self.layout.pool_bytes, seed=rank)
+            regions = Regions(ports=target_rig.PORTS)
             regions.register(arena.bytes, arena.fd)
-            ours, clock, checks = address(f"p{rank}"), SystemClock(), Checksummer(self.layout, regions, 0)
+            ours = address(f"p{rank}")
+            clock = SystemClock()
+            checks = Checksummer(self.layout, regions, 0)
             paths = transports(Identity(ours, self.layout, FINGERPRINT), regions, clock)
             engine = Engine(ours, self.layout, paths, POLICIES[self.path], HOST, clock, random.Random(rank), checks=checks)
             self.sources.append(Source(self.layout, arena, engine))
@@ -118,7 +125,8 @@ class RanksProcess:
     """Calls the methods of :class:`Ranks` in a child process."""
 
     def __init__(self, folder: FilePath, path, layout):
-        command, environ = [sys.executable, "-m", __name__], {**os.environ, "OMP_NUM_THREADS": "1"}
+        command = [sys.executable, "-m", __name__]
+        environ = {**os.environ, "OMP_NUM_THREADS": "1"}
         self._child = subprocess.Popen(command, cwd=ROOT, env=environ, stdin=subprocess.PIPE, stdout=subprocess.PIPE)
         self._write((folder, path, layout))
 

@@ -38,8 +38,13 @@ EPOCH = 7
 MAGIC = 0x3142564B
 COMMAND = struct.Struct("<IBBHQIIQII16sIIQ")
 ANSWER = struct.Struct("<IBBHQIIQ")
-WRITE, READ, NOTE, BYE, PAD = 1, 2, 3, 4, 5
-ACK, DATA = 1, 2
+WRITE = 1
+READ = 2
+NOTE = 3
+BYE = 4
+PAD = 5
+ACK = 1
+DATA = 2
 
 Bytes = npt.NDArray[np.uint8]
 Words = npt.NDArray[np.uint64]
@@ -192,7 +197,8 @@ class Pair:
             near, far = socket.socketpair()
             self.ring = self.initiator.module.create_ring()
             self.link = self.initiator.endpoint.connect_shm(near.fileno(), *self.ring, self.target.memories)
-            self.near, self.far = [*self.near, near], [far]
+            self.near = [*self.near, near]
+            self.far = [far]
         else:
             self.link = self.initiator.endpoint.connect_tcp(max_unacked)
             self.far = []
@@ -310,7 +316,8 @@ class Pair:
         """Close the harness's own copies of all connection descriptors."""
         for sock in self.near + self.far:
             sock.close()
-        self.near, self.far = [], []
+        self.near = []
+        self.far = []
         self.close_shm_fds()
 
     def close(self) -> None:

@@ -114,7 +114,8 @@ class SentinelRig(Rig):
 class ClusterRig(Rig):
     def __init__(self, folder: Path, stack: ExitStack) -> None:
         free = _free_ports(6)
-        ports, buses = free[:3], free[3:]
+        ports = free[:3]
+        buses = free[3:]
         servers = []
         for port, bus in zip(ports, buses, strict=True):
             flags = ("--save", "", "--cluster-enabled", "yes", "--cluster-node-timeout", "15000", "--cluster-port", str(bus))

@@ -40,7 +40,9 @@ RIGS: dict[str, Callable[[Path, ExitStack], Rig]] = {
 CALL_SECONDS = 30.0
 """Nothing here is about a directory that does not answer."""
 CHAIN = block_keys(Namespace(""), Fingerprint("m", "r", "float32"), 1, range(100))
-A, B, C = node("a"), node("b"), node("c")
+A = node("a")
+B = node("b")
+C = node("c")
 A2 = node("a", "1" * 16)
 
 

@@ -38,8 +38,10 @@ class Transfer:
     """Sends as a sidecar does: without a session if the link accepts that."""
 
     def __init__(self, source, ticket, seconds=PATIENCE, namespace=NO_NAMESPACE):
-        self.grant, self.blocks = ticket.grant, source.blocks(ticket.grant.tokens)
-        self.ended, self.num_ends = Future(), 0
+        self.grant = ticket.grant
+        self.blocks = source.blocks(ticket.grant.tokens)
+        self.ended = Future()
+        self.num_ends = 0
         source.engine.connect(ticket)
         self.send = transfer = source.engine.try_send(ticket, self.blocks, seconds, namespace, self._end)
         if transfer is None:
@@ -66,10 +68,12 @@ def read_tokens(side, blocks, num_tokens):
 
 
 def check_delivery(source, target, transfer):
-    grant, (report, error) = transfer.grant, transfer.ended.result(PATIENCE)
+    grant = transfer.grant
+    (report, error) = transfer.ended.result(PATIENCE)
     assert error is None
     target.gate.wait_complete(grant)
-    first, num_tokens = grant.cached_tokens // SIZE, grant.tokens - grant.cached_tokens
+    first = grant.cached_tokens // SIZE
+    num_tokens = grant.tokens - grant.cached_tokens
     sent = read_tokens(source, transfer.blocks[first:], num_tokens)
     assert np.array_equal(read_tokens(target, grant.blocks[first:], num_tokens), sent)
     num_pages = len(grant.blocks[first:]) * LAYOUT.layers * LAYOUT.tensors
@@ -83,16 +87,21 @@ def test_random_transfers_end_once_and_faults_spare_the_others(rig, policy, seed
     for limit in draw.sample(["_MAX_INLINE_BYTES", "_MAX_AWAITED_BYTES"], draw.randrange(3)):
         monkeypatch.setattr(checksummer, limit, 0)
     ours, theirs = (replace(LAYOUT, blocks=48, order=draw.choice([LAYOUT.order, CROSS_LAYER, FUSED, HND])) for _ in "ab")
-    source, target, history = rig.source(policy, ours), rig.target(theirs), []
+    source = rig.source(policy, ours)
+    target = rig.target(theirs)
+    history = []
     for _ in range(30):
         faults = {}
         for _ in range(draw.choice([1, 1, 2, 6])):
-            num_blocks, fault = draw.randint(1, 8), draw.choice([None] * 6 + ["abort", "revoke", "timeout"])
-            num_tokens, every = num_blocks * SIZE - (draw.random() < 0.1), draw.choice([0, 0, 1, 2, 3, 64])
+            num_blocks = draw.randint(1, 8)
+            fault = draw.choice([None] * 6 + ["abort", "revoke", "timeout"])
+            num_tokens = num_blocks * SIZE - (draw.random() < 0.1)
+            every = draw.choice([0, 0, 1, 2, 3, 64])
             grant = target.gate.open(num_tokens, draw.randrange(num_blocks) * SIZE, checksum_every=every)
             if fault == "revoke":
                 target.gate.revoke(grant, ABORTED)
-            seconds, namespace = 1e-6 if fault == "timeout" else PATIENCE, draw.choice([NO_NAMESPACE] * 9 + ["other"])
+            seconds = 1e-6 if fault == "timeout" else PATIENCE
+            namespace = draw.choice([NO_NAMESPACE] * 9 + ["other"])
             faults[Transfer(source, target.ticket(grant), seconds, namespace)] = fault
         for transfer, fault in faults.items():
             if fault == "abort":
@@ -113,7 +122,8 @@ def test_random_transfers_end_once_and_faults_spare_the_others(rig, policy, seed
 
 @pytest.mark.parametrize("event", ["abort", "timeout", "death", "shutdown"])
 def test_a_send_to_a_frozen_peer_waits_for_the_event_that_fails_it(rig, policy, event):
-    source, target = rig.source(policy), rig.child_target()
+    source = rig.source(policy)
+    target = rig.child_target()
     source.engine.connect(ticket := target.ticket(4 * SIZE))
     target.stop()
     transfer = Transfer(source, ticket, 0.05 if event == "timeout" else 2 * PATIENCE)
@@ -132,7 +142,9 @@ def test_a_send_to_a_frozen_peer_waits_for_the_event_that_fails_it(rig, policy, 
 
 
 def test_an_abort_while_the_checksums_are_finished_fails_both_sides(rig, policy, monkeypatch):
-    source, target, started = rig.source(policy), rig.target(), Future()
+    source = rig.source(policy)
+    target = rig.target()
+    started = Future()
     finish = checksummer.RunningChecksums.finish_inline
     monkeypatch.setattr(
         checksummer.RunningChecksums, "finish_inline", lambda running: started.result(PATIENCE).abort(ABORTED) or finish(running)
@@ -146,8 +158,10 @@ def test_an_abort_while_the_checksums_are_finished_fails_both_sides(rig, policy,
 @pytest.mark.parametrize("order", [LAYOUT.order, CROSS_LAYER, FUSED])
 def test_a_window_admits_exactly_the_uncached_blocks_of_its_grant(rig, order):
     layout = replace(LAYOUT, order=order)
-    source, target = rig.source(POLICIES[Path.SHM], layout), rig.target(layout)
-    grant, admitted = Grant(1, 1, "r", (7, 23, 4, 5, 0), 5 * SIZE, SIZE), set()
+    source = rig.source(POLICIES[Path.SHM], layout)
+    target = rig.target(layout)
+    grant = Grant(1, 1, "r", (7, 23, 4, 5, 0), 5 * SIZE, SIZE)
+    admitted = set()
     WindowOpener(layout, 0).open(target.gate._endpoint, grant)
     for block in range(layout.blocks):
         transfer = Transfer(source, target.ticket(replace(grant, blocks=(block,), tokens=SIZE, cached_tokens=0)))
@@ -158,7 +172,8 @@ def test_a_window_admits_exactly_the_uncached_blocks_of_its_grant(rig, order):
 
 @pytest.mark.parametrize("table", [(0,), (0, -1), (0, LAYOUT.blocks), (0, 1 << 64), (0, 1.0), (0, None), "ab"])
 def test_invalid_tables_send_nothing(rig, table):
-    source, target = rig.source(POLICIES[Path.SHM]), rig.target()
+    source = rig.source(POLICIES[Path.SHM])
+    target = rig.target()
     grant = target.gate.open(2 * SIZE)
     source.engine.connect(target.ticket(grant))
     for ticket, blocks in ((target.ticket(grant), table), (target.ticket(replace(grant, blocks=table)), [0, 1])):

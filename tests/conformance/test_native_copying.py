@@ -23,7 +23,8 @@ def extents(draw: st.DrawFn) -> tuple[np.ndarray, np.ndarray, np.ndarray]:
     rng = np.random.default_rng(draw(st.integers(0, 1 << 32)))
     cuts = np.sort(rng.choice(SIZE // grain, min(2 * count, SIZE // grain) // 2 * 2, replace=False))
     order = rng.permutation(len(cuts) // 2)
-    to, lengths = cuts[::2][order] * grain, ((cuts[1::2] - cuts[::2]) * grain)[order]
+    to = cuts[::2][order] * grain
+    lengths = ((cuts[1::2] - cuts[::2]) * grain)[order]
     lengths[: draw(st.integers(0, 3))] = 0
     of = (rng.random(len(to)) * ((SIZE - lengths) // grain + 1)).astype(np.int64) * grain
     return to.astype(np.uint64), of.astype(np.uint64), lengths.astype(np.uint64)
@@ -49,7 +50,8 @@ class TestCopy:
     )
     def test_out_of_bounds_copies_nothing(self, name: str, to: int, of: int, length: int) -> None:
         module = implementation(name)
-        dst, src = np.zeros(SIZE, dtype=np.uint8), np.ones(SIZE, dtype=np.uint8)
+        dst = np.zeros(SIZE, dtype=np.uint8)
+        src = np.ones(SIZE, dtype=np.uint8)
         with pytest.raises(ValueError, match=r"."):
             module.copy(dst, src, words(0, to), words(0, of), words(8, length))
         with pytest.raises(ValueError, match=r"."):
@@ -58,7 +60,8 @@ class TestCopy:
 
     def test_wrong_kinds_of_arrays(self, name: str) -> None:
         module = implementation(name)
-        good, one = np.zeros(100, dtype=np.uint8), words(1)
+        good = np.zeros(100, dtype=np.uint8)
+        one = words(1)
         for bad in (np.zeros(100, dtype=np.int32), np.zeros((10, 10), dtype=np.uint8), np.zeros(200, dtype=np.uint8)[::2]):
             with pytest.raises((ValueError, TypeError)):
                 module.copy(bad, good, one, one, one)
@@ -85,7 +88,8 @@ class TestChecksum:
 
     def test_of_extents_one_after_the_other(self, module: Any) -> None:
         memory = np.random.default_rng(1).integers(0, 256, SIZE, dtype=np.uint8)
-        offsets, lengths = words(5, 100, 0, 40000, 7), words(3, 1000, 0, 20000, 3)
+        offsets = words(5, 100, 0, 40000, 7)
+        lengths = words(3, 1000, 0, 20000, 3)
         pieces = [memory[a : a + n].tobytes() for a, n in zip(offsets.tolist(), lengths.tolist(), strict=True)]
         # The last extent belongs to no group.
         expected = [xxhash.xxh3_64_intdigest(b"".join(part)) for part in (pieces[:2], [], pieces[2:4])]

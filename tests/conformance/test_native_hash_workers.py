@@ -17,13 +17,15 @@ MEMORY = np.random.default_rng(0).integers(0, 256, 4 << 20, np.uint8)
 
 def draw_ranges(rng):
     count = rng.randrange(1, 40)
-    offsets, lengths = rng.choices(range(2 << 20), k=count), rng.choices([0, 1, 8192, 700_000], k=count)
+    offsets = rng.choices(range(2 << 20), k=count)
+    lengths = rng.choices([0, 1, 8192, 700_000], k=count)
     ends = [*sorted(rng.choices(range(count + 1), k=rng.randrange(4))), count]
     return [np.array(each, np.uint64) for each in (offsets, lengths, ends)]
 
 
 def test_core_hashers_may_be_finished_or_dropped_at_any_point():
-    rng, pending = random.Random(0), []
+    rng = random.Random(0)
+    pending = []
     with closing(core.HashWorkers(MEMORY)) as workers, closing(core.HashWorkers(MEMORY)) as others:
         for _ in range(300):
             hasher = core.Hasher(*(ranges := draw_ranges(rng)))
@@ -37,7 +39,8 @@ def test_core_hashers_may_be_finished_or_dropped_at_any_point():
 
 
 def test_core_workers_read_neither_later_steps_nor_after_close():
-    memory, ranges = MEMORY.copy(), [np.array([each], np.uint64) for each in (0, len(MEMORY), 1)]
+    memory = MEMORY.copy()
+    ranges = [np.array([each], np.uint64) for each in (0, len(MEMORY), 1)]
     memory[1 << 20 :], hasher, workers = 0, core.Hasher(*ranges), core.HashWorkers(memory)
     workers.start(hasher, 1, 4)
     wait_until(lambda: hasher.num_remaining == 3 << 20)
@@ -61,7 +64,8 @@ def test_core_block_patterns_hash_the_same_extents_of_each_block():
     rng = random.Random(0)
     with closing(core.HashWorkers(MEMORY)) as workers:
         for _ in range(30):
-            (offsets, lengths, _), blocks = draw_ranges(rng), rng.choices(range(100), k=rng.randrange(4))
+            (offsets, lengths, _) = draw_ranges(rng)
+            blocks = rng.choices(range(100), k=rng.randrange(4))
             hasher = core.BlockPattern(offsets, lengths, 4096).plan(blocks)
             core.call_batched(lambda each: workers.start(each, 1, 1), hasher)
             wait_until(lambda hasher=hasher: not hasher.num_remaining)

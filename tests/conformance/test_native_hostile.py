@@ -117,7 +117,8 @@ WRONG: dict[str, dict[str, Any]] = {
 
 @pytest.mark.parametrize("wrong", WRONG.values(), ids=WRONG.keys())
 def test_a_write_that_contradicts_itself(side: Side, make_raw: MakeRaw, wrong: dict[str, Any]) -> None:
-    raw, honest = make_raw(), make_raw()
+    raw = make_raw()
+    honest = make_raw()
     before = outside(side)
     fields = {"op": 1, "slices": 1, "window": 1, "epoch": EPOCH, "region": 0, "count": 1, "nbytes": 1000} | wrong
     kind = fields.pop("kind", WRITE)
@@ -162,7 +163,8 @@ def test_a_slice_counts_once(side: Side, raw: RawInitiator) -> None:
 @pytest.mark.parametrize("path", ["tcp"])
 def test_a_slice_that_came_again_is_changed_no_more_by_its_first_stream(side: Side, raw: RawInitiator) -> None:
     """The initiator knows that the first stream has failed, but the target does not know yet."""
-    begin, length = INSIDE[0], 1000
+    begin = INSIDE[0]
+    length = 1000
     raw.write(1, [(0, begin, length)], payload=b"\1" * 500)
     until(lambda: side.memory[begin] == 1, "the first bytes")
     with raw.sock as first:
@@ -182,8 +184,10 @@ def test_a_slice_that_came_again_is_changed_no_more_by_its_first_stream(side: Si
 @pytest.mark.parametrize("path", ["tcp"])
 def test_a_number_that_is_used_again_while_a_slice_comes(side: Side, make_raw: MakeRaw) -> None:
     """Slice 1,000 is still arriving when its batch is evicted and a two-slice batch reuses the op."""
-    raw, honest = make_raw(), make_raw()
-    begin, length = INSIDE[0], 1000
+    raw = make_raw()
+    honest = make_raw()
+    begin = INSIDE[0]
+    length = 1000
     raw.write(1, [(0, begin, length)], payload=b"\1" * 500, slice=999, slices=1000)
     until(lambda: side.memory[begin] == 1, "the first bytes")
     with raw.sock as first:
@@ -303,7 +307,8 @@ class TestStreams:
 
     def test_reads_that_nobody_takes(self, side: Side, make_raw: MakeRaw) -> None:
         """The reply queue is bounded: the target stops reading this peer's commands and keeps serving others."""
-        raw, honest = make_raw(), make_raw()
+        raw = make_raw()
+        honest = make_raw()
         raw.sock.setblocking(False)
         most = INSIDE[0]  # Excludes the range that the other peer writes concurrently.
         one = command(READ, op=1, slices=1, region=side.region, count=1, nbytes=most) + struct.pack("<QQ", 0, most)
@@ -317,7 +322,8 @@ class TestStreams:
 
     @pytest.mark.parametrize("seed", range(30))
     def test_random_bytes(self, side: Side, make_raw: MakeRaw, seed: int) -> None:
-        raw, honest = make_raw(), make_raw()
+        raw = make_raw()
+        honest = make_raw()
         before = outside(side)
         rng = random.Random(seed)
         raw.say(_nonsense(rng, side.region))
@@ -359,7 +365,8 @@ def _nonsense(rng: random.Random, region: int) -> bytes:
 class TestRings:
     @pytest.mark.parametrize("head", [1, 4, 12, 72 + 4, (1 << 20) + 8, 1 << 63, (1 << 64) - 8])
     def test_a_head_that_cannot_be(self, side: Side, make_raw: MakeRaw, head: int) -> None:
-        raw, honest = make_raw(), make_raw()
+        raw = make_raw()
+        honest = make_raw()
         raw.poke(command(WRITE, first=72, op=1, slices=1, window=1, epoch=EPOCH))
         raw.publish(head)
         ended(side, raw)
@@ -367,7 +374,8 @@ class TestRings:
 
     @pytest.mark.parametrize("size", [0, 4, 7, 9, 71, 73, 80, 1 << 20, 1 << 31, (1 << 32) - 8])
     def test_an_entry_of_a_size_that_cannot_be(self, side: Side, make_raw: MakeRaw, size: int) -> None:
-        raw, honest = make_raw(), make_raw()
+        raw = make_raw()
+        honest = make_raw()
         raw.say(command(WRITE, first=size, op=1, slices=1, window=1, epoch=EPOCH, count=1, nbytes=8))
         ended(side, raw)
         still_works(side, honest)
@@ -379,7 +387,8 @@ class TestRings:
         ended(side, raw)
 
     def test_a_region_that_was_not_passed(self, side: Side, make_raw: MakeRaw) -> None:
-        raw, honest = make_raw(), make_raw()
+        raw = make_raw()
+        honest = make_raw()
         before = side.memory.copy()
         raw.write(1, [(0, INSIDE[0], 8)], source=7)
         until(lambda: bool(side.look()) or struct.unpack_from("<Q", raw.ring, 256)[0] > 0, "an answer or the end")
@@ -388,7 +397,8 @@ class TestRings:
 
     @pytest.mark.parametrize("offset", [(1 << 20) - 7, 1 << 20, 1 << 63, (1 << 64) - 8])
     def test_a_source_outside_what_was_passed(self, side: Side, make_raw: MakeRaw, offset: int) -> None:
-        raw, honest = make_raw(), make_raw()
+        raw = make_raw()
+        honest = make_raw()
         before = side.memory.copy()
         raw.write(1, [(offset, INSIDE[0], 8)])
         until(lambda: bool(side.look()) or struct.unpack_from("<Q", raw.ring, 256)[0] > 0, "an answer or the end")
@@ -397,7 +407,8 @@ class TestRings:
 
     @pytest.mark.parametrize("tail", [1, 5000, 1 << 63, (1 << 64) - 1])
     def test_answers_taken_that_were_not_given(self, side: Side, make_raw: MakeRaw, tail: int) -> None:
-        raw, honest = make_raw(), make_raw()
+        raw = make_raw()
+        honest = make_raw()
         struct.pack_into("<Q", raw.ring, 320, tail)
         before = outside(side)
         for op in range(1, 5):
@@ -408,7 +419,8 @@ class TestRings:
 
     def test_more_commands_than_answers_are_taken(self, side: Side, make_raw: MakeRaw) -> None:
         """An initiator that consumes no replies is stalled or disconnected, without affecting other peers."""
-        raw, honest = make_raw(), make_raw()
+        raw = make_raw()
+        honest = make_raw()
         for op in range(1, raw.cq_entries + 100):
             raw.write(op, [(0, ELSEWHERE, 1)])
             if op % 1000 == 0:  # This many commands fit in the ring.
@@ -441,7 +453,8 @@ class TestRings:
         still_works(side, honest)
 
     def test_abandoned(self, side: Side, make_raw: MakeRaw) -> None:
-        raw, honest = make_raw(), make_raw()
+        raw = make_raw()
+        honest = make_raw()
         still_works(side, raw)
         struct.pack_into("<I", raw.ring, 448, 1)
         raw.write(2, [(0, INSIDE[0], 8)])
@@ -463,7 +476,8 @@ class TestRings:
 
     @pytest.mark.parametrize("seed", range(30))
     def test_random_entries(self, side: Side, make_raw: MakeRaw, seed: int) -> None:
-        raw, honest = make_raw(), make_raw()
+        raw = make_raw()
+        honest = make_raw()
         before = outside(side)
         rng = random.Random(seed)
         for _ in range(rng.randrange(1, 12)):

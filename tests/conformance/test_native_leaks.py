@@ -51,7 +51,8 @@ def one_batch(pair: Pair, number: int) -> None:
 
 def test_ended_links_need_no_garbage_collection_to_free_their_descriptors():
     endpoint = pytest.importorskip("kvferry.transfer.native._core").Endpoint()
-    before, links = descriptors(), [endpoint.connect_tcp() for _ in range(100)]
+    before = descriptors()
+    links = [endpoint.connect_tcp() for _ in range(100)]
     for link in links:
         link.end()
     assert descriptors() < before + 10
@@ -137,7 +138,8 @@ def test_an_idle_pair_uses_no_processor(make_pair: MakePair) -> None:
     pair.target.open(1)
     assert pair.move(Verb.WRITE, [0], [0], [100]) is Status.OK
     pair.target.look(0.2)
-    begun, used = time.monotonic(), time.process_time()
+    begun = time.monotonic()
+    used = time.process_time()
     pair.target.endpoint.events(0)
     pair.poll(1.0)
     pair.poll(1.0)

@@ -25,7 +25,8 @@ def filled(pair: Pair) -> Pair:
 
 def expected(pair: Pair, verb: Verb, local: Words, remote: Words, lengths: Words) -> tuple[np.ndarray, np.ndarray]:
     """Compute both sides' expected memory after a batch with a naive reference copy."""
-    ours, theirs = pair.initiator.memory.copy(), pair.target.memory.copy()
+    ours = pair.initiator.memory.copy()
+    theirs = pair.target.memory.copy()
     for a, b, n in zip(local.tolist(), remote.tolist(), lengths.tolist(), strict=True):
         if verb is Verb.WRITE:
             theirs[b : b + n] = pair.initiator.memory[a : a + n]
@@ -78,7 +79,8 @@ class TestMoves:
         check(filled, verb, words(0, 10, 20), words(20, 10, 0), words(10, 10, 10))
 
     def test_extents_are_taken_once_from_each_step(self, filled: Pair, verb: Verb) -> None:
-        near, far = ([100, 5000, 70_000], [40_000, 0, 90_000])
+        near = [100, 5000, 70_000]
+        far = [40_000, 0, 90_000]
         rows = [(n + 10, f + 900, 300) for n, f in zip(near, far, strict=True)] + [
             (n + 1000, f + 7, 50) for n, f in zip(near, far, strict=True)
         ]
@@ -139,9 +141,11 @@ def test_more_than_a_million_extents_in_one_batch(make_pair: MakePair, verb: Ver
 
 def test_two_links_of_one_endpoint(make_pair: MakePair) -> None:
     pair = make_pair()
-    first, served = pair.link, pair.served
+    first = pair.link
+    served = pair.served
     pair.connect()
-    second, second_served = pair.link, pair.served
+    second = pair.link
+    second_served = pair.served
     assert served != second_served
     fill(pair.initiator.memory, 1)
     pair.target.open(1, (0, 1000))
@@ -169,7 +173,8 @@ def test_both_ways_at_once(make_pair: MakePair) -> None:
     back.close_fds()
     fill(there.initiator.memory, 1)
     fill(there.target.memory, 2)
-    ours, theirs = there.initiator.memory.copy(), there.target.memory.copy()
+    ours = there.initiator.memory.copy()
+    theirs = there.target.memory.copy()
     there.target.open(1, (1 << 19, 1 << 19))
     there.initiator.open(1, (1 << 19, 1 << 19))
     half = words(1 << 19)

@@ -17,9 +17,13 @@ from tests.conformance.native_rig import tcp_sockets
 core = pytest.importorskip("kvferry.transfer.native._core")
 pytestmark = pytest.mark.skipif(not hasattr(core, "NoopPair"), reason="the core has no RDMA support")
 
-NUM_SLOTS, NUM_LAYERS, LAYER_BYTES, TAG = 512, 32, 1 << 20, bytes(range(16))
+NUM_SLOTS = 512
+NUM_LAYERS = 32
+LAYER_BYTES = 1 << 20
+TAG = bytes(range(16))
 PAGES = np.random.default_rng(0).permutation(512)[:256].astype(np.uint64) * 2048
-LENGTHS, LAYERS = np.full_like(PAGES, 2048), np.arange(NUM_LAYERS) * LAYER_BYTES
+LENGTHS = np.full_like(PAGES, 2048)
+LAYERS = np.arange(NUM_LAYERS) * LAYER_BYTES
 PIECES = [(layer * LAYER_BYTES, LAYER_BYTES, 4096, 100 + layer) for layer in range(NUM_LAYERS)]
 
 
@@ -39,9 +43,11 @@ class Rig:
         self.link = self.connect(on_device=on_device)
 
     def connect(self, num_rails=2, *, on_device=False, num_regions=1):
-        link, served = core.connect_verbs(self.source), 0
+        link = core.connect_verbs(self.source)
+        served = 0
         for number in itertools.islice(self._numbers, num_rails):
-            mailbox, (near, far) = np.zeros(NUM_SLOTS * SLOT_BYTES, np.uint8), tcp_sockets()
+            mailbox = np.zeros(NUM_SLOTS * SLOT_BYTES, np.uint8)
+            (near, far) = tcp_sockets()
             pairs = [self.provider.open_pair(number, SEND_DEPTH, each) for each in (None, mailbox)]
             region, policy = (PIECES[:-1], (True, 0, 0)) if on_device else (object(), (False, 256, 2048))
             with near, far:
@@ -76,7 +82,8 @@ def test_core_posts_every_page_and_reports_its_arrival(connect):
 
 
 def test_core_makes_grants_wait_for_memory_windows_but_not_for_those_of_one_frozen_peer(connect):
-    rig, pages = connect(on_device=False), np.arange(256, dtype=np.uint64) * 4096
+    rig = connect(on_device=False)
+    pages = np.arange(256, dtype=np.uint64) * 4096
     windows = itertools.count(1)
 
     def start(link):
@@ -133,16 +140,20 @@ def test_tcp_link_cannot_write_device_memory(connect):
 
 @pytest.mark.parametrize("num_rails", [1, 2, 3])
 def test_core_reports_interleaved_batches_of_any_size(connect, num_rails):
-    rig, rng, windows = connect(on_device=False), random.Random(num_rails), itertools.count(1)
+    rig = connect(on_device=False)
+    rng = random.Random(num_rails)
+    windows = itertools.count(1)
     regions = [endpoint.register(np.empty(1 << 30, np.uint8)) for endpoint in (rig.source, rig.target)]  # No page is touched.
     link = rig.connect(num_rails, num_regions=2)
     for _ in range(40):
         sizes = {next(windows): rng.randrange(1, 1 << rng.choice([10, 24, 26, 28])) for _ in range(rng.randint(1, 4))}
         for window, nbytes in sizes.items():
-            offsets, lengths = np.full(1, window % 4 << 28, np.uint64), np.full(1, nbytes, np.uint64)
+            offsets = np.full(1, window % 4 << 28, np.uint64)
+            lengths = np.full(1, nbytes, np.uint64)
             rig.target.open_window(window, 1, regions[1], offsets, lengths)
             link.submit(window, 1, rng.randrange(3), window, 1, TAG, *regions, offsets, offsets, lengths, math.inf)
-        sent, arrived = {}, {}
+        sent = {}
+        arrived = {}
         while len(sent) < len(sizes):
             sent |= {batch: nbytes for batch, _, nbytes, _ in link.poll(60)}
         while len(arrived) < len(sizes) and (events := rig.target.events(60)):
@@ -153,8 +164,10 @@ def test_core_reports_interleaved_batches_of_any_size(connect, num_rails):
 
 def test_core_wakes_a_rail_that_gets_none_of_the_last_slices(connect):
     """The first slice is large, so the two small ones after it take the other rail. An unwoken rail sleeps 0.25 s."""
-    rig, num_late = connect(on_device=False), 0
-    offsets, lengths = np.arange(3 * 1024, dtype=np.uint64) * 2048, np.repeat(np.array([2000, 8, 8], np.uint64), 1024)
+    rig = connect(on_device=False)
+    num_late = 0
+    offsets = np.arange(3 * 1024, dtype=np.uint64) * 2048
+    lengths = np.repeat(np.array([2000, 8, 8], np.uint64), 1024)
     for window in range(1, 21):
         rig.target.open_window(window, 1, 0, offsets[:1], np.full(1, 6 << 20, np.uint64))
         rig.link.submit(window, 1, 0, window, 1, TAG, 0, 0, offsets, offsets, lengths, math.inf)
@@ -168,7 +181,8 @@ def test_core_wakes_a_rail_that_gets_none_of_the_last_slices(connect):
 @pytest.mark.parametrize("ending", ["return", "raise", "wait", "cancel", "close"])
 def test_core_starts_batched_writes_and_notes_however_their_caller_ends(connect, ending):
     rig = connect(on_device=False)
-    links, completions = [rig.connect(1) for _ in range(8)], []
+    links = [rig.connect(1) for _ in range(8)]
+    completions = []
     rig.open_window(1)
     for link in links:  # With the rkeys known, a write could be posted at once.
         assert rig.write(1, LAYERS[:1], link)[0] is Status.OK

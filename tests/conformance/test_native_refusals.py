@@ -51,7 +51,8 @@ class TestSubmit:
     @pytest.mark.parametrize("verb", Verb)
     def test_overlapping_destination(self, pair: Pair, verb: Verb) -> None:
         pair.target.open(1)
-        apart, close = [0, 100, 200], [0, 9, 1000]
+        apart = [0, 100, 200]
+        close = [0, 9, 1000]
         local, remote = (apart, close) if verb is Verb.WRITE else (close, apart)
         assert pair.submit(verb, local, remote, [10, 10, 10]) is Status.OVERLAP
         assert pair.submit(verb, [0, 0], [0, 0], [10, 10]) is Status.OVERLAP
@@ -83,7 +84,8 @@ class TestSubmit:
     def test_steps_count_for_range_and_overlap(self, pair: Pair, verb: Verb) -> None:
         pair.target.open(1)
         assert pair.submit(verb, [8], [0], [8], steps=(words(0, SIZE - 15), words(0, 8))) is Status.OUT_OF_RANGE
-        apart, close = words(0, 100), words(0, 9)
+        apart = words(0, 100)
+        close = words(0, 9)
         steps = (apart, close) if verb is Verb.WRITE else (close, apart)
         assert pair.submit(verb, [0], [0], [10], steps=steps) is Status.OVERLAP
         self.still_works(pair)
@@ -100,8 +102,10 @@ class TestTarget:
     def refused(self, pair: Pair, among: set[Status], verb: Verb, *batch: list[int], **options: Any) -> None:
         fill(pair.initiator.memory, 1)
         fill(pair.target.memory, 2)
-        ours, theirs = pair.initiator.memory.copy(), pair.target.memory.copy()
-        before, taken = pair.target.endpoint.refused, pair.last_batch
+        ours = pair.initiator.memory.copy()
+        theirs = pair.target.memory.copy()
+        before = pair.target.endpoint.refused
+        taken = pair.last_batch
         status = pair.move(verb, *batch, **options)
         assert status in among
         np.testing.assert_array_equal(pair.initiator.memory, ours)
@@ -277,7 +281,8 @@ class TestWindows:
 
     def test_a_window_of_a_few_pages_far_apart_is_small(self, module: Any) -> None:
         """One page is partly filled, which shrinks the common granule to a single token's row."""
-        size, count = 64 << 30, 400
+        size = 64 << 30
+        count = 400
         sparse = mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS, prot=mmap.PROT_READ)
         address = np.frombuffer(sparse, dtype=np.uint8).ctypes.data
         endpoint = module.Endpoint(0)

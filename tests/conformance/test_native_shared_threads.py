@@ -19,7 +19,11 @@ from tests.unit.transfer.hand_made import COMMAND, MAGIC
 
 core = pytest.importorskip("kvferry.transfer.native._core")
 
-NUM_PEERS, SHARE_BYTES, WRITE, READ, NOTE = 40, 4096, 1, 2, 3
+NUM_PEERS = 40
+SHARE_BYTES = 4096
+WRITE = 1
+READ = 2
+NOTE = 3
 REPLY = struct.Struct("<IBBHQIIQ")
 
 
@@ -27,9 +31,14 @@ class SlowPeer:
     """Sends random writes, refused writes, reads and notes in random pieces, and knows what they must lead to."""
 
     def __init__(self, sock, offset, chance):
-        self.sock, self.unsent, self.replies, self.memory = sock, b"", b"", bytearray(SHARE_BYTES)
+        self.sock = sock
+        self.unsent = b""
+        self.replies = b""
+        self.memory = bytearray(SHARE_BYTES)
         for op in range(1, 6):
-            kind, is_stale, start = chance.choice((WRITE, WRITE, READ, NOTE)), chance.random() < 0.3, chance.randrange(2048)
+            kind = chance.choice((WRITE, WRITE, READ, NOTE))
+            is_stale = chance.random() < 0.3
+            start = chance.randrange(2048)
             data = chance.randbytes(chance.randrange(1, 2048))
             self.unsent += COMMAND.pack(MAGIC, kind, 0, 0, op, 0, 1, 1, 1 + is_stale, 0, bytes(16), kind != NOTE, 0, len(data))
             self.unsent += (b"" if kind == NOTE else struct.pack("<QQ", offset + start, len(data))) + data * (kind != READ)
@@ -46,8 +55,10 @@ class SlowPeer:
 
 
 def test_core_serves_a_healthy_link_while_other_peers_stop_within_frames(run_seed):
-    chance, words = random.Random(run_seed), lambda *values: np.array(values, np.uint64)
-    ours, theirs = np.zeros(SHARE_BYTES, np.uint8), np.zeros((NUM_PEERS + 1) * SHARE_BYTES, np.uint8)
+    chance = random.Random(run_seed)
+    words = lambda *values: np.array(values, np.uint64)
+    ours = np.zeros(SHARE_BYTES, np.uint8)
+    theirs = np.zeros((NUM_PEERS + 1) * SHARE_BYTES, np.uint8)
     with ExitStack() as stack:
         source, target = (stack.enter_context(closing(core.Endpoint())) for _ in range(2))
         source.register(ours)
@@ -80,7 +91,8 @@ def test_core_serves_a_healthy_link_while_other_peers_stop_within_frames(run_see
 
 @pytest.mark.skipif(native.Polled is None, reason="the fallback is selected")
 def test_core_poller_serves_a_link_while_other_sources_always_have_results():
-    is_done, arrived = threading.Event(), queue.SimpleQueue()
+    is_done = threading.Event()
+    arrived = queue.SimpleQueue()
     with ExitStack() as stack:
         source, target, *busy = (stack.enter_context(closing(core.Endpoint())) for _ in range(10))
         for endpoint in (source, target):

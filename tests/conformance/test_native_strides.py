@@ -35,7 +35,8 @@ def test_strided_window_admits_exactly_its_bytes(make_pair, unit):
 
 
 def test_repeated_extents_are_rejected_exactly_if_they_overlap(make_pair):
-    pair, random = make_pair(1 << 16), Random(0)
+    pair = make_pair(1 << 16)
+    random = Random(0)
     for batch in range(1, 200):
         offsets, steps = (words(*random.choices(range(limit), k=2)) for limit in (8, 16))
         status = pair.link.submit(batch, 1, 0, 1, EPOCH, NO_TAG, 0, 0, offsets, offsets, words(2, 2), math.inf, steps, steps)
@@ -56,7 +57,8 @@ def test_frames_of_one_window_arrive_in_order(make_pair):
 @pytest.mark.skipif(not hasattr(core, "plan_key_ranges"), reason="the core has no RDMA support")
 @pytest.mark.parametrize(("num_blocks", "num_granted"), [(8, 8), (1000, 2), (1000, 20), (180_000, 300), (400_000, 50)])
 def test_core_binds_strided_windows_as_tightly_as_listed_ones(num_blocks, num_granted):
-    offsets, stride = words(*Random(0).sample(range(num_blocks), num_granted)) * 8192, num_blocks * 8192
+    offsets = words(*Random(0).sample(range(num_blocks), num_granted)) * 8192
+    stride = num_blocks * 8192
     pages = np.add.outer(words(*range(80)) * stride, offsets).ravel()
     strided = np.array(core.plan_key_ranges(offsets, np.full_like(offsets, 8192), 2048, stride, 80))
     listed = np.array(core.plan_key_ranges(pages, np.full_like(pages, 8192), 2048))

@@ -248,7 +248,10 @@ async def test_what_dead_nodes_had_is_forgotten_and_its_memory_given_back(
 async def test_full_memory_keeps_nodes_listed_and_lets_placements_go(stack: ExitStack, tmp_path: Path) -> None:
     rig = SingleRig(tmp_path, stack)
     (server,) = rig.data
-    directory, old, new, gone = RedisDirectory(f"{rig.url}?socket_timeout=30"), node("old"), node("new"), node("gone")
+    directory = RedisDirectory(f"{rig.url}?socket_timeout=30")
+    old = node("old")
+    new = node("new")
+    gone = node("gone")
     for each in (old, gone):
         await directory.announce(each, 600.0)
         await directory.report(InventoryReport(each.address, tuple(CHAINS[0])))

@@ -140,7 +140,8 @@ async def test_a_redis_that_returns_is_repaired_within_a_report_interval(
     world: World, comes_back: str, away: float, repaired: float
 ) -> None:
     """It is lost when each node has just told it something, and will ask the latest whether it still knows that."""
-    former, stays = world.start("a", "1" * 16), world.start("b", "2" * 16)
+    former = world.start("a", "1" * 16)
+    stays = world.start("b", "2" * 16)
     former.store(OLD)
     stays.store(OLD)
     stays.store(SHARED)

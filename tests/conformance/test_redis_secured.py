@@ -28,7 +28,9 @@ class Deployment:
     """Servers that accept only TLS clients with a certificate and an ACL user. Tests administer them over Unix sockets."""
 
     def __init__(self, mode, directory, stack):
-        self.directory, self._stack, self.servers = directory, stack, []
+        self.directory = directory
+        self._stack = stack
+        self.servers = []
         self.issue(Authority.create())
         (directory / "password").write_text("hunter2/#?\r\n")
         files = {"password_file": "password", "ssl_ca_certs": "ca.crt", "ssl_certfile": "tls.crt", "ssl_keyfile": "tls.key"}
@@ -116,7 +118,8 @@ async def test_credentials_are_required(deployment):
 
 
 async def test_rotation_fails_no_call(deployment):
-    link, primary = RedisLink(deployment.url()), deployment.servers[0]
+    link = RedisLink(deployment.url())
+    primary = deployment.servers[0]
     try:
         assert await link.run(INCREMENT) == [1]
         (deployment.directory / "password").write_text("rotated")

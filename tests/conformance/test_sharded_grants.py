@@ -15,7 +15,8 @@ from tests.conformance.transport_rig import wait_until
 
 # ruff: noqa: F811 (imported fixtures)
 
-UNIFORM, MIXED = (8, 8, 8), (8, 3, 8)
+UNIFORM = (8, 8, 8)
+MIXED = (8, 3, 8)
 NUM_TOKENS = 40
 
 
@@ -29,7 +30,9 @@ def make_layout(dims, layers=range(3), tp_rank=0, tp_size=1, block_tokens=4):
 
 def read_heads(side, blocks, dims):
     """Return the bytes of each model-wide (layer, head), without using the planner."""
-    layout, memory, found = side.layout, side.arena.bytes, {}
+    layout = side.layout
+    memory = side.arena.bytes
+    found = {}
     for layer in sorted(layout.held_layers, key=dims.__getitem__):
         shape = layout.blocks, layout.heads, layout.block_tokens, dims[layer]
         array, memory = np.split(memory, [np.prod(shape)])
@@ -49,7 +52,8 @@ def push(source, target, grant):
 @pytest.mark.parametrize("layers", [range(3), range(1, 3)])
 def test_grant_completes_with_its_last_shard(rig, path, dims, layers):
     target = rig.target(make_layout(dims, layers, block_tokens=8))
-    grant, sent = target.gate.open(NUM_TOKENS, checksum_every=1), {}
+    grant = target.gate.open(NUM_TOKENS, checksum_every=1)
+    sent = {}
     for stage in (range(2, 3), range(2)):
         for tp_rank in range(2):
             assert target.gate.state(grant) is GrantState.GRANTED

@@ -149,7 +149,8 @@ def test_every_byte_arrives_in_its_place_and_nowhere_else(
     with tempfile.TemporaryDirectory() as directory:
         rig = Rig(FilePath(directory))
         try:
-            target, source = rig.target(target_layout), rig.source(POLICIES[path], source_layout)
+            target = rig.target(target_layout)
+            source = rig.source(POLICIES[path], source_layout)
             before = target.arena.bytes.copy()
             grant = target.gate.open(tokens, cached)
             hand_over(source, target, grant, spans)
@@ -183,15 +184,18 @@ def test_a_grant_can_be_sent_in_chunks_with_placeholders(rig: Rig, path: Path, o
 
 @pytest.mark.parametrize("table", [(-1, -1, -1, 1), (999, 999, 999, 1), (0, 999, 0, 1), (0, 0, 0, 999)])
 def test_a_ticket_cannot_hide_an_invalid_block_among_placeholders(rig: Rig, table: tuple[Any, ...]) -> None:
-    target, source = rig.target(), rig.source(POLICIES[Path.SHM])
+    target = rig.target()
+    source = rig.source(POLICIES[Path.SHM])
     grant = target.gate.open(4 * LAYOUT.block_tokens, 3 * LAYOUT.block_tokens)
     with pytest.raises(ProtocolError, match="outside its pool"):
         source.engine.open(target.ticket(replace(grant, blocks=table)), source.blocks(grant.tokens), PATIENCE)
 
 
 def test_try_open_uses_only_a_live_link(rig: Rig, path: Path) -> None:
-    target, source = rig.target(), rig.source(POLICIES[path])
-    first, second = target.gate.open(40), target.gate.open(40)
+    target = rig.target()
+    source = rig.source(POLICIES[path])
+    first = target.gate.open(40)
+    second = target.gate.open(40)
     blocks = source.blocks(40)
     table = np.array(blocks, np.int64)
     assert source.engine.try_open(target.ticket(first), table, PATIENCE) is None
@@ -218,7 +222,8 @@ def test_block_sizes_may_differ(rig: Rig, path: Path, from_tokens: int, to_token
 
 
 def test_many_hand_offs_share_one_connection(rig: Rig, path: Path) -> None:
-    target, source = rig.target(replace(LAYOUT, blocks=400)), rig.source(POLICIES[path], replace(LAYOUT, blocks=400))
+    target = rig.target(replace(LAYOUT, blocks=400))
+    source = rig.source(POLICIES[path], replace(LAYOUT, blocks=400))
     threads_before = threading.active_count()
     chooser = random.Random(3)
     sizes = [chooser.randint(1, 120) for _ in range(40)]
@@ -245,8 +250,10 @@ def test_many_hand_offs_share_one_connection(rig: Rig, path: Path) -> None:
 
 def test_a_small_hand_off_does_not_wait_for_a_large_one(rig: Rig, path: Path) -> None:
     # One stream, so that frames arrive as they were sent.
-    target, source = rig.child_target(LARGE), rig.source(POLICIES[path], LARGE, tcp=TcpOptions(streams=1))
-    large, small = target.ticket(400), target.ticket(1)
+    target = rig.child_target(LARGE)
+    source = rig.source(POLICIES[path], LARGE, tcp=TcpOptions(streams=1))
+    large = target.ticket(400)
+    small = target.ticket(1)
     both = [source.engine.open(ticket, source.blocks(ticket.grant.tokens), PATIENCE) for ticket in (large, small)]
     target.stop()
     send(both[0], [PagesReady(layer, 1, token, 16) for token in range(0, 400, 16) for layer in (1, 0)])
@@ -263,7 +270,8 @@ def test_a_small_hand_off_does_not_wait_for_a_large_one(rig: Rig, path: Path) ->
 
 
 def test_a_report_says_who_what_and_how(rig: Rig, path: Path) -> None:
-    target, source = rig.target(), rig.source(POLICIES[path])
+    target = rig.target()
+    source = rig.source(POLICIES[path])
     grant = target.gate.open(40, cached=16)
     handoff = source.engine.open(target.ticket(grant), source.blocks(40), PATIENCE)
     send(handoff, spans_by_layer(grant, LAYOUT.layers))
@@ -277,7 +285,8 @@ def test_a_report_says_who_what_and_how(rig: Rig, path: Path) -> None:
 
 
 def test_nothing_to_move_is_complete_at_once(rig: Rig, path: Path) -> None:
-    target, source = rig.target(), rig.source(POLICIES[path])
+    target = rig.target()
+    source = rig.source(POLICIES[path])
     grant = target.gate.open(32, cached=32)
     assert target.gate.completed == [grant.grant]
     report = source.engine.open(target.ticket(grant), source.blocks(32), PATIENCE).finish().result(PATIENCE)
@@ -291,7 +300,8 @@ def test_nothing_to_move_is_complete_at_once(rig: Rig, path: Path) -> None:
 
 def test_at_the_bound_no_more_is_taken_until_there_is_room(rig: Rig, path: Path) -> None:
     layout = replace(LAYOUT, blocks=100)
-    target, source = rig.child_target(layout), rig.source(POLICIES[path], layout)
+    target = rig.child_target(layout)
+    source = rig.source(POLICIES[path], layout)
     ticket = target.ticket(1500)
     blocks = source.blocks(1500)
     handoff = source.engine.open(ticket, blocks, PATIENCE)
@@ -317,7 +327,8 @@ def test_at_the_bound_no_more_is_taken_until_there_is_room(rig: Rig, path: Path)
 
 def test_frames_stay_small_whatever_is_announced(rig: Rig, path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvferry.transfer.send.frame_size.MAX_SCALE", 1)
-    target, source = rig.target(LARGE), rig.source(POLICIES[path], LARGE)
+    target = rig.target(LARGE)
+    source = rig.source(POLICIES[path], LARGE)
     grant = target.gate.open(150)
     hand_over(source, target, grant, [PagesReady(0, 2, 0, 150)])
     most = max(span.layers * span.tokens * 2 * LARGE.token_bytes for _, span in target.gate.arrivals)
@@ -328,7 +339,8 @@ def test_frames_stay_small_whatever_is_announced(rig: Rig, path: Path, monkeypat
 
 
 def test_pages_that_were_never_announced_fail_the_hand_off(rig: Rig, path: Path) -> None:
-    target, source = rig.target(), rig.source(POLICIES[path])
+    target = rig.target()
+    source = rig.source(POLICIES[path])
     grant = target.gate.open(20)
     handoff = source.engine.open(target.ticket(grant), source.blocks(20), PATIENCE)
     send(handoff, spans_by_layer(grant, 2))
@@ -344,7 +356,8 @@ def test_pages_that_were_never_announced_fail_the_hand_off(rig: Rig, path: Path)
     ids=["cached", "layer", "token", "no layer", "no token"],
 )
 def test_pages_that_are_not_owed_are_refused_and_harm_nothing(rig: Rig, path: Path, span: PagesReady) -> None:
-    target, source = rig.target(), rig.source(POLICIES[path])
+    target = rig.target()
+    source = rig.source(POLICIES[path])
     grant = target.gate.open(20, cached=8)
     blocks = source.blocks(20)
     handoff = source.engine.open(target.ticket(grant), blocks, PATIENCE)
@@ -359,8 +372,10 @@ def test_pages_that_are_not_owed_are_refused_and_harm_nothing(rig: Rig, path: Pa
 
 
 def test_abort_tells_the_peer_and_spares_the_connection(rig: Rig, path: Path) -> None:
-    target, source = rig.target(), rig.source(POLICIES[path])
-    grant, other = target.gate.open(20), target.gate.open(20)
+    target = rig.target()
+    source = rig.source(POLICIES[path])
+    grant = target.gate.open(20)
+    other = target.gate.open(20)
     handoff = source.engine.open(target.ticket(grant), source.blocks(20), PATIENCE)
     assert handoff.ready(PagesReady(0, 1, 0, 20))
     why = CancelledByCallerError("the client left")
@@ -378,7 +393,8 @@ def test_abort_tells_the_peer_and_spares_the_connection(rig: Rig, path: Path) ->
 
 def test_abort_returns_only_when_the_pages_are_not_read_any_more(rig: Rig, path: Path) -> None:
     """A peer that stands still delays nothing, and what it copies later does not count."""
-    target, source = rig.child_target(), rig.source(POLICIES[path])
+    target = rig.child_target()
+    source = rig.source(POLICIES[path])
     ticket = target.ticket(16)
     blocks = source.blocks(16)
     handoff = source.engine.open(ticket, blocks, PATIENCE)
@@ -402,7 +418,8 @@ def test_abort_of_a_transfer_under_way_leaves_all_pages_right_or_none_counted(
 ) -> None:
     caplog.set_level(logging.DEBUG, "kvferry.transfer.send.link")
     clock = ManualClock()
-    target, source = rig.target(LARGE, clock=clock), rig.source(POLICIES[path], LARGE)
+    target = rig.target(LARGE, clock=clock)
+    source = rig.source(POLICIES[path], LARGE)
     pristine = source.arena.bytes.copy()
     for delay in (0.0, 0.001, 0.002, 0.005, 0.01, 0.02):
         caplog.clear()
@@ -433,8 +450,10 @@ def test_abort_of_a_transfer_under_way_leaves_all_pages_right_or_none_counted(
 
 def test_a_hand_off_ends_at_its_deadline(rig: Rig, path: Path) -> None:
     clock = ManualClock()
-    target, source = rig.target(), rig.source(POLICIES[path], clock=clock)
-    ticket, grant = target.ticket(target.gate.open(20)), target.gate.open(20)
+    target = rig.target()
+    source = rig.source(POLICIES[path], clock=clock)
+    ticket = target.ticket(target.gate.open(20))
+    grant = target.gate.open(20)
     source.engine.open(ticket, source.blocks(20), PATIENCE).abort(CancelledByCallerError("the link is up")).exception(PATIENCE)
     handoff = source.engine.open(target.ticket(grant), source.blocks(20), 0.2)
     clock.advance(0.2)
@@ -447,8 +466,10 @@ def test_a_hand_off_ends_at_its_deadline(rig: Rig, path: Path) -> None:
 
 def test_a_peer_that_stands_still_does_not_hold_a_hand_off_past_its_deadline(rig: Rig, path: Path) -> None:
     clock = ManualClock()
-    target, source = rig.child_target(LARGE), rig.source(POLICIES[path], LARGE, clock=clock)
-    ticket, later = target.ticket(150), target.ticket(150)
+    target = rig.child_target(LARGE)
+    source = rig.source(POLICIES[path], LARGE, clock=clock)
+    ticket = target.ticket(150)
+    later = target.ticket(150)
     source.engine.open(ticket, source.blocks(150), PATIENCE).abort(CancelledByCallerError("the link is up")).exception(PATIENCE)
     ticket = target.ticket(100)
     target.stop()
@@ -475,7 +496,8 @@ def test_a_peer_that_stands_still_does_not_hold_a_hand_off_past_its_deadline(rig
 
 
 def test_a_grant_revoked_before_its_last_page_refuses_the_rest(rig: Rig, path: Path) -> None:
-    target, source = rig.target(), rig.source(POLICIES[path])
+    target = rig.target()
+    source = rig.source(POLICIES[path])
     grant = target.gate.open(20)
     handoff = source.engine.open(target.ticket(grant), source.blocks(20), PATIENCE)
     spans = spans_by_layer(grant, LAYOUT.layers)
@@ -507,7 +529,8 @@ def test_blocks_of_a_grant_revoked_during_its_writes_are_not_written_once_they_a
 
 def test_an_expired_grant_takes_nothing(rig: Rig, path: Path) -> None:
     clock = ManualClock()
-    target, source = rig.target(clock=clock), rig.source(POLICIES[path])
+    target = rig.target(clock=clock)
+    source = rig.source(POLICIES[path])
     before = target.arena.bytes.copy()
     grant = target.gate.open(20, seconds=5)
     handoff = source.engine.open(target.ticket(grant), source.blocks(20), PATIENCE)
@@ -522,7 +545,8 @@ def test_an_expired_grant_takes_nothing(rig: Rig, path: Path) -> None:
 def test_a_write_that_ends_after_the_deadline_does_not_count(rig: Rig, path: Path) -> None:
     """Here nobody swept the grant in time: its window was open, and its arrival comes too late."""
     clock = ManualClock()
-    target, source = rig.target(clock=clock), rig.source(POLICIES[path])
+    target = rig.target(clock=clock)
+    source = rig.source(POLICIES[path])
     grant = target.gate.open(16, seconds=5)
     handoff = source.engine.open(target.ticket(grant), source.blocks(16), PATIENCE)
     clock.advance(5)
@@ -533,7 +557,8 @@ def test_a_write_that_ends_after_the_deadline_does_not_count(rig: Rig, path: Pat
 
 
 def test_another_epoch_or_an_unknown_grant_takes_nothing(rig: Rig, path: Path) -> None:
-    target, source = rig.target(), rig.source(POLICIES[path])
+    target = rig.target()
+    source = rig.source(POLICIES[path])
     before = target.arena.bytes.copy()
     grant = target.gate.open(20)
     for wrong in (replace(grant, epoch=Epoch(6)), replace(grant, grant=type(grant.grant)(77))):
@@ -557,7 +582,8 @@ def test_layouts_that_do_not_match_are_refused_at_connect_on_both_sides(
 ) -> None:
     caplog.set_level(logging.WARNING)
     other = replace(LAYOUT, **change)  # type: ignore[arg-type]
-    target, source = rig.target(), rig.source(POLICIES[path], other)
+    target = rig.target()
+    source = rig.source(POLICIES[path], other)
     grant = target.gate.open(20)
     with pytest.raises(LayoutMismatchError) as caught:
         source.engine.open(target.ticket(grant), source.blocks(20), PATIENCE)
@@ -574,7 +600,8 @@ def test_fingerprints_that_do_not_match_are_refused_at_connect_on_both_sides(
     rig: Rig, path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.WARNING)
-    target, source = rig.target(), rig.source(POLICIES[path], fingerprint=replace(FINGERPRINT, revision="2"))
+    target = rig.target()
+    source = rig.source(POLICIES[path], fingerprint=replace(FINGERPRINT, revision="2"))
     grant = target.gate.open(20)
     with pytest.raises(FingerprintMismatchError) as caught:
         source.engine.open(target.ticket(grant), source.blocks(20), PATIENCE)
@@ -584,7 +611,8 @@ def test_fingerprints_that_do_not_match_are_refused_at_connect_on_both_sides(
 
 
 def test_a_restarted_peer_is_not_the_one_of_the_ticket(rig: Rig, path: Path) -> None:
-    first, source = rig.target(port=free_port(ADDRESS, 0)), rig.source(POLICIES[path])
+    first = rig.target(port=free_port(ADDRESS, 0))
+    source = rig.source(POLICIES[path])
     grant = first.gate.open(20)
     handoff = source.engine.open(first.ticket(grant), source.blocks(20), PATIENCE)
     assert handoff.ready(PagesReady(0, 1, 0, 20))
@@ -605,7 +633,8 @@ def test_a_restarted_peer_is_not_the_one_of_the_ticket(rig: Rig, path: Path) -> 
 
 
 def test_nobody_there_is_said_with_the_address(rig: Rig, path: Path) -> None:
-    target, source = rig.target(), rig.source(POLICIES[path])
+    target = rig.target()
+    source = rig.source(POLICIES[path])
     grant = target.gate.open(20)
     target.receiver.close()
     with pytest.raises(PeerUnavailableError) as caught:
@@ -631,7 +660,8 @@ def test_a_sender_killed_during_its_writes_frees_their_blocks(rig: Rig, path: Pa
 
 
 def test_a_receiver_killed_during_a_write_fails_the_hand_off(rig: Rig, path: Path) -> None:
-    target, source = rig.child_target(), rig.source(POLICIES[path])
+    target = rig.child_target()
+    source = rig.source(POLICIES[path])
     ticket = target.ticket(LAYOUT.block_tokens * 3)
     handoff = source.engine.open(ticket, source.blocks(ticket.grant.tokens), PATIENCE)
     target.stop()
@@ -753,8 +783,10 @@ def test_a_source_address_that_is_not_ours_is_named(rig: Rig) -> None:
 
 
 def test_the_address_of_a_name_that_answered_serves_further_streams(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
-    target, source = rig.target(), rig.source(PathPolicy.TCP, tcp=TcpOptions(streams=3))
-    asked, resolve = list[str](), socket.getaddrinfo
+    target = rig.target()
+    source = rig.source(PathPolicy.TCP, tcp=TcpOptions(streams=3))
+    asked = list[str]()
+    resolve = socket.getaddrinfo
 
     def resolved(host: str, port: int, **options: Any) -> Any:
         asked.append(host)
@@ -772,7 +804,8 @@ def test_the_address_of_a_name_that_answered_serves_further_streams(rig: Rig, mo
 
 
 def test_pages_of_private_memory_travel_and_the_report_says_how(rig: Rig) -> None:
-    target, source = rig.target(), rig.source(PathPolicy.SHM, private=True)
+    target = rig.target()
+    source = rig.source(PathPolicy.SHM, private=True)
     grant = target.gate.open(40)
     blocks = source.blocks(40)
     handoff = source.engine.open(target.ticket(grant), blocks, PATIENCE)
@@ -785,7 +818,8 @@ def test_pages_of_private_memory_travel_and_the_report_says_how(rig: Rig) -> Non
 @pytest.mark.parametrize("path", [Path.SHM, Path.TCP], ids=lambda path: path.value)
 def test_the_native_core_and_its_twin_serve_each_other(rig: Rig, path: Path) -> None:
     here = "core" if native.DETAIL == "native core" else "twin"
-    target, source = rig.child_target(LARGE, native="off" if here == "core" else "on"), rig.source(POLICIES[path], LARGE)
+    target = rig.child_target(LARGE, native="off" if here == "core" else "on")
+    source = rig.source(POLICIES[path], LARGE)
     ticket = target.ticket(300)
     blocks = source.blocks(300)
     handoff = source.engine.open(ticket, blocks, PATIENCE)
@@ -815,7 +849,8 @@ def test_the_link_that_was_idle_longest_makes_room_for_another_peer(
 
 
 def test_auto_takes_shared_memory_on_one_machine_and_tcp_between_machines(rig: Rig) -> None:
-    target, source = rig.target(), rig.source(PathPolicy.AUTO)
+    target = rig.target()
+    source = rig.source(PathPolicy.AUTO)
     near = target.gate.open(20)
     assert source.engine.open(target.ticket(near), source.blocks(20), PATIENCE).path is Path.SHM
     other = rig.source(PathPolicy.AUTO)
@@ -827,7 +862,8 @@ def test_auto_takes_shared_memory_on_one_machine_and_tcp_between_machines(rig: R
 
 @pytest.mark.parametrize(("policy", "path"), [("prefer=tcp", Path.TCP), ("allow=tcp", Path.TCP), ("allow=shm,tcp", Path.SHM)])
 def test_a_policy_is_kept(rig: Rig, policy: str, path: Path) -> None:
-    target, source = rig.target(), rig.source(PathPolicy.parse(policy))
+    target = rig.target()
+    source = rig.source(PathPolicy.parse(policy))
     grant = target.gate.open(20)
     assert source.engine.open(target.ticket(grant), source.blocks(20), PATIENCE).path is path
 
@@ -842,7 +878,8 @@ def test_a_required_path_refuses_instead_of_taking_another(rig: Rig) -> None:
 
 
 def test_auto_says_so_when_shared_memory_fails_on_one_machine(rig: Rig, caplog: pytest.LogCaptureFixture) -> None:
-    target, source = rig.target(), rig.source(PathPolicy.AUTO)
+    target = rig.target()
+    source = rig.source(PathPolicy.AUTO)
     apart = replace(target, endpoint=replace(target.endpoint, unix=str(rig.directory / "not there")))
     grant = target.gate.open(20)
     hand_over(source, apart, grant, spans_by_layer(grant, LAYOUT.layers))
@@ -853,7 +890,8 @@ def test_behind_a_sockets_name_may_be_another_daemon(rig: Rig, tmp_path: FilePat
     """As in two containers of one machine, each with its own files: there the name that a ticket has leads to ourselves."""
     (tmp_path / "ours").mkdir()
     other = Target.make(tmp_path / "ours", name="other")
-    target, source = rig.target(), rig.source(PathPolicy.parse("allow=shm,tcp"))
+    target = rig.target()
+    source = rig.source(PathPolicy.parse("allow=shm,tcp"))
     grant = target.gate.open(20)
     through = replace(target, endpoint=replace(target.endpoint, unix=other.endpoint.unix))
     try:
@@ -915,7 +953,8 @@ def test_a_device_without_room_is_done_without(
 def test_no_thread_and_no_descriptor_is_left(path: Path, tmp_path: FilePath) -> None:
     def cycle() -> None:
         rig = Rig(tmp_path)
-        target, source = rig.target(), rig.source(POLICIES[path])
+        target = rig.target()
+        source = rig.source(POLICIES[path])
         grant = target.gate.open(20)
         hand_over(source, target, grant, spans_by_layer(grant, LAYOUT.layers))
         rig.close()
@@ -929,7 +968,8 @@ def test_no_thread_and_no_descriptor_is_left(path: Path, tmp_path: FilePath) -> 
 
 def test_no_thread_and_no_descriptor_is_left_of_a_refused_connection(path: Path, tmp_path: FilePath) -> None:
     rig = Rig(tmp_path)
-    target, source = rig.target(), rig.source(POLICIES[path], replace(LAYOUT, heads=1))
+    target = rig.target()
+    source = rig.source(POLICIES[path], replace(LAYOUT, heads=1))
     grant = target.gate.open(20)
 
     def refused() -> None:
@@ -947,7 +987,8 @@ def test_no_thread_and_no_descriptor_is_left_of_a_refused_connection(path: Path,
 @pytest.mark.parametrize("count", [1_000, pytest.param(10_000, marks=pytest.mark.extended)])
 def test_many_hand_offs_leave_nothing(rig: Rig, path: Path, count: int) -> None:
     count //= 10 if path is Path.RDMA else 1  # Soft RDMA devices take ten times as long, in a guest kernel.
-    target, source = rig.target(), rig.source(POLICIES[path])
+    target = rig.target()
+    source = rig.source(POLICIES[path])
 
     def some(count: int) -> None:
         for number in range(count):

@@ -73,7 +73,8 @@ def scattered(draw: st.DrawFn) -> tuple[int, list[tuple[int, int, int]]]:
     lengths = draw(st.lists(st.sampled_from([0, 1, 2, 3, 7, 63, 64, 65, 255, 1000, 4096]), min_size=0, max_size=40))
     gaps = draw(st.lists(st.integers(0, 70), min_size=len(lengths), max_size=len(lengths)))
     size = sum(lengths) + sum(gaps) + 4096
-    places, at = [], 0
+    places = []
+    at = 0
     for length, gap in zip(lengths, gaps, strict=True):
         places.append(at + gap)
         at += gap + length
@@ -93,7 +94,8 @@ def test_every_byte_moves_and_no_other(kind: str, op: Op, example: tuple[int, li
             ends.open_window(*WINDOW, offsets(0), offsets(size))
             starts, places, lengths = ([row[column] for row in rows] for column in range(3))
             source, target = (ends.near, ends.far) if op is Op.WRITE else (ends.far, ends.near)
-            untouched, expected = source.copy(), moved(source, target, rows)
+            untouched = source.copy()
+            expected = moved(source, target, rows)
             batch = write(starts, places, lengths) if op is Op.WRITE else read(places, starts, lengths)
             done = finished(ends.link, batch)[0]
             assert (done.status, done.bytes) == (Status.OK, sum(lengths))
@@ -109,7 +111,8 @@ def test_a_batch_with_steps_is_its_extents_at_each_of_them(ends: Ends, op: Op) -
     source, target = (ends.near, ends.far) if op is Op.WRITE else (ends.far, ends.near)
     expected = moved(source, target, rows)
     batch = write([0, 50], [0, 100], [30, 7]) if op is Op.WRITE else read([0, 100], [0, 50], [30, 7])
-    here, there = offsets(100, 300), offsets(2000, 0)
+    here = offsets(100, 300)
+    there = offsets(2000, 0)
     local, remote = (here, there) if op is Op.WRITE else (there, here)
     done = finished(ends.link, batch._replace(local_steps=local, remote_steps=remote))[0]
     assert (done.status, done.bytes) == (Status.OK, 74)
@@ -158,7 +161,8 @@ def test_what_is_refused_changes_nothing_and_spares_the_link(ends: Ends, case: s
 
 def test_a_window_of_many_extents(ends: Ends) -> None:
     """More of them than an RDMA device is asked to have keys for, at uneven distances."""
-    starts, lengths = [number * 100 + number % 7 for number in range(600)], [1 + number % 50 for number in range(600)]
+    starts = [number * 100 + number % 7 for number in range(600)]
+    lengths = [1 + number % 50 for number in range(600)]
     ends.open_window(9, 1, offsets(*starts), offsets(*lengths))
     expected = moved(ends.near, ends.far, list(zip(starts, starts, lengths, strict=True)))
     batch = write(starts, starts, lengths, Scope(GrantId(9), Epoch(1)))
@@ -210,7 +214,8 @@ def test_at_the_bound_fewer_are_accepted_and_none_is_lost(ends: Ends) -> None:
 
 
 def test_the_end_completes_everything(ends: Ends) -> None:
-    before, sent = ends.far.copy(), ends.near.copy()
+    before = ends.far.copy()
+    sent = ends.near.copy()
     batches = [write([0], [0], [SIZE]) for _ in range(10)]
     assert ends.link.submit(*batches) == 10
     ends.link.end()

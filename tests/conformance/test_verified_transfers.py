@@ -73,7 +73,9 @@ def test_pages_that_arrive_as_they_were_sent_complete(path: Path, rig: Rig, ever
 @pytest.mark.parametrize("every", [1, 3])
 def test_narrowed_tickets_deliver_the_checksums_of_the_whole_grant(path: Path, rig: Rig, every: int) -> None:
     layout = replace(LAYOUT, order=CROSS_LAYER)
-    target, source, size = rig.target(layout), rig.source(POLICIES[path], layout), layout.block_tokens
+    target = rig.target(layout)
+    source = rig.source(POLICIES[path], layout)
+    size = layout.block_tokens
     grant = target.gate.open(8 * size + 3, size, checksum_every=every)
     blocks = source.blocks(grant.tokens)
     for first, end in pairwise((size, 2 * size, 7 * size, grant.tokens)):
@@ -86,9 +88,12 @@ def test_narrowed_tickets_deliver_the_checksums_of_the_whole_grant(path: Path, r
 
 @pytest.mark.parametrize("every", [1, 3])
 def test_checksums_of_chunks_may_be_repeated_and_reordered(rig: Rig, every: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    notes, send_note, size = [], ReconnectingLink.note, LAYOUT.block_tokens
+    notes = []
+    send_note = ReconnectingLink.note
+    size = LAYOUT.block_tokens
     monkeypatch.setattr(ReconnectingLink, "note", lambda link, data: not notes.append((link, data)))
-    target, source = rig.target(), rig.source(PathPolicy.TCP)
+    target = rig.target()
+    source = rig.source(PathPolicy.TCP)
     grant = target.gate.open(10 * size, size, checksum_every=every)
     blocks = source.blocks(grant.tokens)
     for first, end in pairwise((1, 4, 7, 10)):
@@ -104,14 +109,17 @@ def test_checksums_of_chunks_may_be_repeated_and_reordered(rig: Rig, every: int,
 def test_a_target_of_an_earlier_version_gets_checksums_without_a_position(rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("kvferry.transfer.receive.inbound.Welcome", lambda *fields, **_: Welcome(*fields[:3]))
     monkeypatch.delitem(wire._MAX_BODY, wire._FrameType.CHECKSUMS_AT)
-    target, source = rig.target(), rig.source(PathPolicy.TCP)
+    target = rig.target()
+    source = rig.source(PathPolicy.TCP)
     grant = target.gate.open(50, checksum_every=1)
     arrived(source, target, grant).finish().result(PATIENCE)
     target.gate.wait_complete(grant)
 
 
 def test_a_changed_byte_ends_the_grant_and_names_path_peer_and_block(path: Path, rig: Rig) -> None:
-    target, source, chance = rig.target(), rig.source(POLICIES[path]), random.Random(2)
+    target = rig.target()
+    source = rig.source(POLICIES[path])
+    chance = random.Random(2)
     for _ in range(5):
         grant = target.gate.open(100, 20, checksum_every=1)
         handoff = arrived(source, target, grant)
@@ -133,7 +141,8 @@ def test_a_changed_byte_ends_the_grant_and_names_path_peer_and_block(path: Path,
 def test_a_writer_of_an_earlier_version_is_taken_at_its_word(path: Path, rig: Rig, monkeypatch: pytest.MonkeyPatch) -> None:
     for module in ("shm", "tcp", "verbs"):
         monkeypatch.setattr(f"kvferry.transfer.transports.{module}.Hello", partial(Hello, checksums=False))
-    target, source = rig.target(), rig.source(POLICIES[path])
+    target = rig.target()
+    source = rig.source(POLICIES[path])
     grant = target.gate.open(50, checksum_every=1)
     as_it_reads_it = replace(grant, checksum_every=0)
     handoff = source.engine.open(target.ticket(as_it_reads_it), source.blocks(grant.tokens), PATIENCE)
@@ -144,7 +153,8 @@ def test_a_writer_of_an_earlier_version_is_taken_at_its_word(path: Path, rig: Ri
 
 def test_a_writer_that_never_vouches_holds_the_grant_until_its_deadline_and_no_longer(path: Path, rig: Rig) -> None:
     clock = ManualClock()
-    target, source = rig.target(clock=clock), rig.source(POLICIES[path])
+    target = rig.target(clock=clock)
+    source = rig.source(POLICIES[path])
     grant = target.gate.open(50, seconds=10.0, checksum_every=1)
     handoff = arrived(source, target, grant)
     clock.advance(9.9)
@@ -162,7 +172,8 @@ def test_a_writer_that_never_vouches_holds_the_grant_until_its_deadline_and_no_l
 
 def test_checksums_that_were_on_a_connection_that_broke_are_told_again(rig: Rig) -> None:
     """All pages are in, so that nothing else would tell either side that something is missing."""
-    target, source = rig.target(), rig.source(PathPolicy.TCP)
+    target = rig.target()
+    source = rig.source(PathPolicy.TCP)
     proxy = CutProxy(target.endpoint.tcp)
     through = replace(target, endpoint=replace(target.endpoint, tcp=proxy.address))
     grant = target.gate.open(100, checksum_every=1)

@@ -18,7 +18,8 @@ from tests.conformance.fleet import RANKS_PER_SIDECAR, SECONDS, RanksProcess
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(native.Polled is None, reason="the fallback has a thread per link")]
 
-NUM_PREFILL_RANKS, MAX_THREADS = 32, 64
+NUM_PREFILL_RANKS = 32
+MAX_THREADS = 64
 MAX_SPARE_WINDOWS_PER_RANK = 1024
 
 
@@ -44,7 +45,8 @@ def test_ep32_to_ep144_stays_within_64_threads_per_sidecar(tmp_path, path, num_d
         received = decode.call("receive", tickets)
         assert path is Path.RDMA or received == sent
         assert decode.call("count_links") == len(pairs)
-        (prefill_threads, _), (decode_threads, num_windows) = prefill.call("get_peaks"), decode.call("get_peaks")
+        (prefill_threads, _) = prefill.call("get_peaks")
+        (decode_threads, num_windows) = decode.call("get_peaks")
     print(f"{len(pairs)} links: {prefill_threads} and {decode_threads} threads, {num_windows} windows")
     assert max(prefill_threads, decode_threads) <= MAX_THREADS
     num_bound = len(pairs) * 2 * layout.layers * layout.tensors
@@ -55,9 +57,11 @@ def test_ep32_to_ep144_stays_within_64_threads_per_sidecar(tmp_path, path, num_d
 def test_frozen_and_dead_receivers_hold_up_no_other_peer(tmp_path, path):
     """More peers than there are threads freeze, with full sockets or rings and with connection attempts under way."""
     layout = replace(LAYOUT, head_dim=256, blocks=16)
-    tokens, num_linked = layout.blocks * layout.block_tokens, 24
+    tokens = layout.blocks * layout.block_tokens
+    num_linked = 24
     with closing(Rig(tmp_path)) as rig, RanksProcess(tmp_path, path, layout) as frozen:
-        source, healthy = rig.source(POLICIES[path], layout), rig.target(layout)
+        source = rig.source(POLICIES[path], layout)
+        healthy = rig.target(layout)
         frozen.call("add_targets", num_linked + RANKS_PER_SIDECAR)
         tickets = frozen.call("open_grants", [(rank, tokens, 0) for rank in range(num_linked + RANKS_PER_SIDECAR)])
         for ticket in tickets[:num_linked]:
@@ -69,7 +73,8 @@ def test_frozen_and_dead_receivers_hold_up_no_other_peer(tmp_path, path):
         dials = [OUTBOUND.submit(each.target.incarnation, partial(source.engine.connect, each)) for each in tickets[num_linked:]]
 
         def hand_off():
-            grant, blocks = healthy.gate.open(tokens), source.blocks(tokens)
+            grant = healthy.gate.open(tokens)
+            blocks = source.blocks(tokens)
             begin = partial(source.engine.open, healthy.ticket(grant), blocks, PATIENCE)
             (handoff := OUTBOUND.submit(healthy.address.incarnation, begin).result(PATIENCE)).send_all()
             handoff.future.result(PATIENCE)

@@ -71,7 +71,8 @@ class Ends(Protocol):
 
 def completions(link: TransportLink, count: int) -> list[Completion]:
     """The next ``count`` completions, waited for; and no more came with them."""
-    clock, found = SystemClock(), list[Completion]()
+    clock = SystemClock()
+    found = list[Completion]()
     end = clock.now() + PATIENCE
     while len(found) < count:
         assert clock.now() < end, "a batch never completed"

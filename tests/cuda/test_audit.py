@@ -16,7 +16,8 @@ from tests.cuda.audit_rig import KernelObserver, complete_downloads, count_waits
 from tests.cuda.conftest import GPU, count
 from tests.fakes.audited_engine import AuditedEngine, FullAttentionSpec
 
-SENT, RECEIVED = (2, 3, 4), (5, 2, 1)
+SENT = (2, 3, 4)
+RECEIVED = (5, 2, 1)
 
 
 def view_on_host(value):
@@ -63,9 +64,12 @@ def sketch(kv, table, **options):
 def test_staged_handoff_is_audited_on_the_device(connect, in_vllm, is_misplaced, monkeypatch):
     monkeypatch.setenv(KEY_VARIABLE, "key")
     sent, before = (torch.from_numpy(random_kv(6, 4, seed=seed)) for seed in (1, 2))
-    source, target = sent.to(GPU), before.to(GPU)
-    sender, receiver = connect().register(source), connect().register(target)
-    incoming, outgoing = receiver.receive("request", RECEIVED, sender.address), sender.send("request", 3)
+    source = sent.to(GPU)
+    target = before.to(GPU)
+    sender = connect().register(source)
+    receiver = connect().register(target)
+    incoming = receiver.receive("request", RECEIVED, sender.address)
+    outgoing = sender.send("request", 3)
     for layer in range(3):
         outgoing.write((2, 0, 4) if is_misplaced and layer == 1 else SENT, layer)
     incoming.result()

@@ -13,12 +13,15 @@ from tests.cuda.conftest import GPU, count, on_new_thread
 @pytest.mark.parametrize("has_own_events", [False, True])
 def test_handoff_between_gpu_caches(connect, in_vllm, has_own_events):
     sent, before = (torch.from_numpy(random_kv(6, 4, seed=seed)) for seed in (1, 2))
-    source, target = sent.to(GPU), [[each.to(GPU) for each in layer] for layer in before]  # one storage, and one per K and V
+    # one storage, and one per K and V
+    source = sent.to(GPU)
+    target = [[each.to(GPU) for each in layer] for layer in before]
 
     def record():
         return torch.accelerator.current_stream().record_event() if has_own_events else None
 
-    sender, receiver = on_new_thread(connect().register, source), on_new_thread(connect().register, target)
+    sender = on_new_thread(connect().register, source)
+    receiver = on_new_thread(connect().register, target)
     incoming = receiver.receive("request", [5, 0, 1], sender.address, after=record())
     outgoing = sender.send("request", 3)
     for layer in range(3):
@@ -50,6 +53,7 @@ def test_weights_move_between_gpu_tensors(connect):
 
 def test_store_accepts_gpu_tensors(connect):
     """The stand-in runs no kernels, so the stored bytes cannot be checked here."""
-    client, kv = connect(), torch.from_numpy(random_kv(8)).to(GPU)
+    client = connect()
+    kv = torch.from_numpy(random_kv(8)).to(GPU)
     assert on_new_thread(client.put, range(8), kv) == on_new_thread(client.get_into, range(8), kv) == 8
     assert count("kernel")

@@ -12,8 +12,12 @@ from kvferry.workers.device.copier import Copier
 from kvferry.workers.device.pages import PageCopy
 from tests.cuda.conftest import GPU, count, on_new_thread
 
-NUM_LAYERS, NUM_BLOCKS, PAGE_BYTES = 3, 8, 4096
-BLOCKS, SLOTS = [7, 2, 3, 4, 0], [0, 1, 2, 3, 5]  # three runs
+NUM_LAYERS = 3
+NUM_BLOCKS = 8
+PAGE_BYTES = 4096
+# three runs
+BLOCKS = [7, 2, 3, 4, 0]
+SLOTS = [0, 1, 2, 3, 5]
 
 
 def draw(seed, num_rows):
@@ -45,7 +49,9 @@ def layers(request, vllm_ops):
 
 @pytest.mark.parametrize("to_host", [True, False])
 def test_vllm_operator_copies_exactly_the_named_pages(in_vllm, layers, to_host):
-    host, expected_host, expected_cache = draw(1, 6), draw(1, 6), draw(0, NUM_BLOCKS)
+    host = draw(1, 6)
+    expected_host = draw(1, 6)
+    expected_cache = draw(0, NUM_BLOCKS)
     if to_host:
         expected_host[:, SLOTS] = expected_cache[:, BLOCKS]
     else:
@@ -93,7 +99,8 @@ def test_small_pages_of_separate_allocations_move_in_one_copy(request, to_host, 
 
 
 def test_failure_to_pin_is_a_warning(caplog):
-    device, memory = open_device(torch.empty(1, device=GPU)), np.zeros(4096, np.uint8)
+    device = open_device(torch.empty(1, device=GPU))
+    memory = np.zeros(4096, np.uint8)
     with closing(Copier(device)) as first, closing(Copier(device)) as second:
         assert first.pin(memory)
         assert not second.pin(memory)

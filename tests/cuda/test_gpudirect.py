@@ -16,9 +16,13 @@ from tests.cuda.conftest import GPU, count, on_new_thread, set_attribute
 
 LAYOUT = Layout(layers=3, tensors=2, heads=1, head_dim=50, dtype=DType.BFLOAT16, block_tokens=16, blocks=8)
 LAYER_BYTES = LAYOUT.pool_bytes // LAYOUT.layers
-UNORDERED, OWNER, ALL_DEVICES = 0, 100, 200
-HOST_FLUSH, STREAM_FLUSH = 1, 2
-POSIX_FD, FABRIC = 1, 8
+UNORDERED = 0
+OWNER = 100
+ALL_DEVICES = 200
+HOST_FLUSH = 1
+STREAM_FLUSH = 2
+POSIX_FD = 1
+FABRIC = 8
 
 
 def describe_gpu(ordering, flush_options):
@@ -49,9 +53,12 @@ class RecordingLoan:
     def __init__(self, directory, description, fds):
         description.check()
         places = [(fds[index], size, description.buffers[index][0] + start) for _, size, index, start in description.pieces]
-        RecordingLoan.pieces, RecordingLoan.fds = [os.pread(*place) for place in places], list(fds)
+        RecordingLoan.pieces = [os.pread(*place) for place in places]
+        RecordingLoan.fds = list(fds)
         released = Future()
-        self.recall, self.wait, self.close = lambda: released.set_result(None), released.result, lambda: None
+        self.recall = lambda: released.set_result(None)
+        self.wait = released.result
+        self.close = lambda: None
 
 
 @pytest.mark.parametrize(("kind", "num_allocations"), [("whole", 2), ("per layer", 4), ("virtual", 4)])
@@ -70,7 +77,8 @@ def test_export_has_every_piece_of_the_cache(monkeypatch, tmp_path, vllm_ops, ki
         layers = [torch.empty(LAYER_BYTES, dtype=torch.uint8, device=GPU) for _ in range(LAYOUT.layers)]
     device = open_device(layers[0])
     cache = map_cache(device, [layer.view(LAYOUT.blocks, -1) for layer in layers], LAYOUT)
-    rng, expected = np.random.default_rng(0), []
+    rng = np.random.default_rng(0)
+    expected = []
     for layer, spare in zip(layers, cache.allocations[-1].view(LAYOUT.layers, -1), strict=True):
         for piece in (layer, spare):
             piece.copy_(torch.from_numpy(content := rng.integers(0, 256, len(piece), np.uint8)))

@@ -35,11 +35,14 @@ def open_reader(memory):
 def test_nixl_reads_into_a_gpu_that_the_calling_threads_have_not_selected(source_device, monkeypatch):
     monkeypatch.setenv("UCX_PROTO_EMULATION_ENABLE", "y")
     sent = torch.randint(1, 256, (NBYTES,), dtype=torch.uint8)
-    source, target = sent.to(source_device), torch.zeros_like(sent).to(GPU)
-    lender, reader = open_reader(source), open_reader(target)
+    source = sent.to(source_device)
+    target = torch.zeros_like(sent).to(GPU)
+    lender = open_reader(source)
+    reader = open_reader(target)
     registration = reader._agent.registration
     assert (registration.is_vram, registration.device_id) == (True, GPU.index)
-    end, halves = Future(), np.array([0, NBYTES // 2])
+    end = Future()
+    halves = np.array([0, NBYTES // 2])
     ranges = source.data_ptr() + halves, target.data_ptr() + halves[::-1], np.full(2, NBYTES // 2)
     on_new_thread(reader.read, 1, lender.metadata, *ranges, end.set_result)
     assert end.result(30) is None
@@ -51,7 +54,9 @@ def test_nixl_reads_into_a_gpu_that_the_calling_threads_have_not_selected(source
 
 def test_nixl_refuses_to_read_between_gpus_through_host_memory():
     source, target = (torch.full((NBYTES,), value, dtype=torch.uint8).to(GPU) for value in (1, 0))
-    lender, reader, end = open_reader(source), open_reader(target), Future()
+    lender = open_reader(source)
+    reader = open_reader(target)
+    end = Future()
     reader.read(1, lender.metadata, *np.array([[source.data_ptr()], [target.data_ptr()], [NBYTES]]), end.set_result)
     error = end.result(30)
     assert isinstance(error, PeerUnavailableError)

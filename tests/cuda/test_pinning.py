@@ -14,8 +14,11 @@ from kvferry.workers.device.copier import Copier
 from kvferry.workers.device.pages import PageCopy
 from tests.cuda.conftest import GPU, count, limit_registrations, set_capturing
 
-CHUNK_BYTES, NUM_CHUNKS = 64 << 10, 6
-NUM_BLOCKS, BLOCK_BYTES = 4, 96_000  # Every block crosses the edge of a chunk, and one crosses two.
+CHUNK_BYTES = 64 << 10
+NUM_CHUNKS = 6
+# Every block crosses the edge of a chunk, and one crosses two.
+NUM_BLOCKS = 4
+BLOCK_BYTES = 96_000
 
 
 @pytest.fixture
@@ -37,7 +40,8 @@ def open_copier(cache, monkeypatch):
 
 
 def check_round_trip(copier, cache, host, seed=0):
-    rows, blocks = host.reshape(NUM_BLOCKS, -1), [1, 2, 3, 0]
+    rows = host.reshape(NUM_BLOCKS, -1)
+    blocks = [1, 2, 3, 0]
     rows[:] = expected = np.random.default_rng(seed).integers(0, 256, rows.shape, np.uint8)
     copy = PageCopy([cache], blocks, [rows], range(NUM_BLOCKS))
     copier.upload(copy, copier.device.record_event()).result()
@@ -81,7 +85,8 @@ def test_copies_are_right_after_pinning_fails(in_vllm, open_copier, cache, host,
 
 
 def test_copies_are_right_after_each_chunk(in_vllm, open_copier, cache, host, monkeypatch):
-    arrived, may_go_on = threading.Semaphore(0), threading.Semaphore(0)
+    arrived = threading.Semaphore(0)
+    may_go_on = threading.Semaphore(0)
     monkeypatch.setattr("kvferry.workers.device.pinning.prefault", lambda _: (arrived.release(), may_go_on.acquire(timeout=60)))
     with open_copier() as copier:
         pinning = copier.start_pinning(host)

@@ -108,7 +108,8 @@ class ApiServer:
 
 @contextlib.contextmanager
 def run_apiserver(folder, *, has_custom_kinds=True):
-    port, token = free_port(), secrets.token_hex(16)
+    port = free_port()
+    token = secrets.token_hex(16)
     subprocess.run([sys.executable, "-m", "kvferry.cli", "certs", folder], check=True)
     (folder / "tokens.csv").write_text(f"{token},test,test,system:masters\n")
     url, client_url, peer_url = f"https://127.0.0.1:{port}", *(f"http://127.0.0.1:{free_port()}" for _ in range(2))
@@ -126,7 +127,8 @@ def run_apiserver(folder, *, has_custom_kinds=True):
         "current-context": "test",
     }
     (folder / "kubeconfig").write_text(json.dumps(kubeconfig))
-    trust, headers = ssl.create_default_context(cafile=folder / "server/ca.crt"), {"authorization": f"Bearer {token}"}
+    trust = ssl.create_default_context(cafile=folder / "server/ca.crt")
+    headers = {"authorization": f"Bearer {token}"}
 
     def wait_for(path):
         deadline = time.monotonic() + 200

@@ -31,7 +31,8 @@ class Builder:
     """Keeps its images in ``folder``, and builds them on a minimal Debian 12."""
 
     def __init__(self, folder):
-        settings, driver = folder / "storage.conf", "overlay" if _supports_overlay(folder / "probe") else "vfs"
+        settings = folder / "storage.conf"
+        driver = "overlay" if _supports_overlay(folder / "probe") else "vfs"
         settings.write_text(f'[storage]\ndriver = "{driver}"\ngraphroot = "{folder}/graph"\nrunroot = "{folder}/run"\n')
         self._env = os.environ | {"CONTAINERS_STORAGE_CONF": str(settings), "BUILDAH_ISOLATION": "chroot", "BUILDER": "buildah"}
         self._env |= {"REGISTRY": "", "TAG": "latest"}

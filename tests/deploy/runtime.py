@@ -31,7 +31,8 @@ class Container:
     """Runs commands with one set of mounts, variables and credentials."""
 
     def __init__(self, runtime, name, spec):
-        self._runtime, self._spec = runtime, spec
+        self._runtime = runtime
+        self._spec = spec
         self.log = runtime.folder / f"{name}.log"
         self.process = None
         self.may_exit = False
@@ -73,7 +74,9 @@ class Runtime:
     """Hosts and containers that last until ``stack`` closes. Until then, the calling thread is on their bridge."""
 
     def __init__(self, folder, stack):
-        self.folder, self.stack, self.containers = folder, stack, []
+        self.folder = folder
+        self.stack = stack
+        self.containers = []
         self.images = {}  # by Dockerfile target
         self.trees = {}  # By image tag: the source tree that replaces this checkout.
         self.pythons = dict(ENGINE_PYTHONS)
@@ -94,7 +97,8 @@ class Runtime:
 
         If ``is_routed``, all its packets pass through the gateway's firewall.
         """
-        number, network = len(self._networks) + 2, self._create_network()
+        number = len(self._networks) + 2
+        network = self._create_network()
         address = f"10.88.0.{number}"
         self._networks[address] = network
         run_ip(f"link add veth{number} master pods up type veth peer name eth0 netns {network.name}")
@@ -120,7 +124,8 @@ class Runtime:
     def create_container(self, name, *, target, address, env, mounts, uid, gid, is_read_only, capabilities=(), tag=""):
         """Prepare a container of the Dockerfile's ``target``. ``mounts`` maps each path to (source, is_read_only)."""
         if image := self.images.get(target):
-            table, variables = {"/": (image.root, True), "/sys": ("/sys", True)}, image.variables
+            table = {"/": (image.root, True), "/sys": ("/sys", True)}
+            variables = image.variables
         else:
             tree = self.trees.get(tag, ROOT)
             table = self._mount_host(target, tree)

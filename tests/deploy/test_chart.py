@@ -58,7 +58,8 @@ def test_unknown_pod_field_is_refused(apiserver):
 
 
 def test_upgrade_keeps_keys_and_pods_and_renews_certificates(apiserver):
-    namespace, revisions = apiserver.create_namespace("restricted"), []
+    namespace = apiserver.create_namespace("restricted")
+    revisions = []
     for _ in range(2):
         apiserver.install(namespace, {})
         secrets = apiserver.list("Secret", namespace)
@@ -146,7 +147,9 @@ def test_pool_values_override_shared_ones_and_reach_the_commands():
 
 
 def test_default_network_policies_expose_only_the_api():
-    objects, components, allowed = render({}), ("router", "prefill", "decode", "redis"), {}
+    objects = render({})
+    components = ("router", "prefill", "decode", "redis")
+    allowed = {}
     labels = {name: objects["Deployment", f"kvferry-{name}"]["spec"]["template"]["metadata"]["labels"] for name in components}
 
     def select(peer):

@@ -17,7 +17,8 @@ MONITORING = {"serviceMonitor": True, "prometheusUrl": "http://prometheus.monito
 
 @pytest.fixture(scope="module", params=released.COMMITS[1:])
 def released_chart(tmp_path_factory, request):
-    folder, git = tmp_path_factory.mktemp("released"), shutil.which("git") or pytest.skip("needs git")
+    folder = tmp_path_factory.mktemp("released")
+    git = shutil.which("git") or pytest.skip("needs git")
     paths = ("docker", "tests/deploy/all-values.yaml")
     archive = subprocess.run([git, "archive", request.param, *paths], cwd=CHART.parents[1], capture_output=True, check=False)
     if archive.returncode:
@@ -98,7 +99,8 @@ def test_groups_of_pods_are_admitted_and_scaled(apiserver, kind):
     kinds = apiserver.create_pods(namespace)
     for role, target in (("prefill", "0.3"), ("decode", "0.7")):
         scaler = apiserver.list("ScaledObject", namespace)[f"kvferry-{role}"]["spec"]
-        reference, trigger = scaler["scaleTargetRef"], scaler["triggers"][0]["metadata"]
+        reference = scaler["scaleTargetRef"]
+        trigger = scaler["triggers"][0]["metadata"]
         assert kinds[reference["name"]] == reference["kind"]
         assert trigger["threshold"] == target
         assert f'{{namespace="{namespace}",service="kvferry-router",role="{role}"}}' in trigger["query"]
@@ -113,7 +115,8 @@ def test_groups_of_pods_are_admitted_and_scaled(apiserver, kind):
 
 
 def test_routes_reach_the_router_over_https_and_pods_use_the_service_account(apiserver):
-    namespace, hosts = apiserver.create_namespace("restricted"), ["llm.example.com"]
+    namespace = apiserver.create_namespace("restricted")
+    hosts = ["llm.example.com"]
     values = {
         "ingress": {"enabled": True, "className": "nginx", "hosts": hosts, "tlsSecret": "public"},
         "httpRoute": {"enabled": True, "parentRefs": [{"name": "gateway"}], "hosts": hosts, "paths": ["/v1", "/admin"]},

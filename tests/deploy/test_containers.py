@@ -21,7 +21,8 @@ def test_pods_on_one_node_with_equal_socket_paths_use_tcp_and_explain_a_wrong_us
     router = runtime.add_host("router")
     start("router", router, runtime.create_directory(), f"kvferry router --host={router} --directory-listen={router}:7000")
     for role in ("prefill", "decode"):
-        address, volume = runtime.add_host(role), runtime.create_directory(0o777)
+        address = runtime.add_host(role)
+        volume = runtime.create_directory(0o777)
         common = f"--socket-dir=/run/kvferry --listen={address}:0"
         daemon = f"kvferry daemon {common} --node={role} --data-listen={address}:0 --directory={router}:7000 --pool-bytes=8MiB"
         engine = f"python -m tests.fakes.mock_engine worker {common} --role={role} --model=/tiny"

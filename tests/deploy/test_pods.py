@@ -91,7 +91,8 @@ def test_vllm_engines_that_span_pods_serve_and_drain(runtime, model):
     values["prefill"] = {"engine": {"dataParallelSize": 2}}
     values["decode"] = {"engine": {"args": [*VLLM_ARGS, "-tp", 2]}, "sidecar": {"storeBytes": "16Mi"}}
     objects = render(values)
-    redis, router = Pod(runtime, objects, "kvferry-redis"), Pod(runtime, objects, "kvferry-router")
+    redis = Pod(runtime, objects, "kvferry-redis")
+    router = Pod(runtime, objects, "kvferry-router")
     prefill, decoder = (
         [Pod(runtime, objects, f"kvferry-{role}", 0, index) for index in range(2)] for role in ("prefill", "decode")
     )

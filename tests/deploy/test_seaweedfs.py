@@ -40,7 +40,8 @@ async def test_second_daemon_restores_what_the_first_uploaded(tmp_path):
 
 
 async def test_large_object_is_written_read_and_removed():
-    bucket, content = Bucket(URL, SystemClock()), np.random.default_rng(1).bytes(16 << 20)
+    bucket = Bucket(URL, SystemClock())
+    content = np.random.default_rng(1).bytes(16 << 20)
     assert not await bucket.has("large")
     await bucket.write("large", [content, b"trailer"])
     assert np.array_equal(await bucket.read("large", 60), np.frombuffer(content + b"trailer", np.uint8))

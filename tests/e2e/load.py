@@ -77,7 +77,8 @@ class Tally:
 async def put_under_load(cluster: ClusterProcess, load: Load, seconds: float, tally: Tally | None = None) -> Tally:
     """Ask for ``seconds``; the last answers come after that. All is told in ``tally``, at once, and at the end returned."""
     tally = tally or Tally()
-    model, end = cluster.model, time.monotonic() + seconds
+    model = cluster.model
+    end = time.monotonic() + seconds
     async with httpx.AsyncClient(timeout=load.deadline + 10, trust_env=False, base_url=cluster.url) as http:
 
         async def client(number: int) -> None:

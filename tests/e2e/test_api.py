@@ -51,7 +51,8 @@ def test_log_probabilities_are_the_models(shared_cluster: ClusterProcess) -> Non
     answer = shared_cluster.complete(
         prompt=PROMPT, max_tokens=12, temperature=0, ignore_eos=True, logprobs=3, return_token_ids=True
     ).json()
-    prompt, tokens = answer["prompt_token_ids"], answer["choices"][0]["token_ids"]
+    prompt = answer["prompt_token_ids"]
+    tokens = answer["choices"][0]["token_ids"]
     model: Any = AutoModelForCausalLM.from_pretrained(_model_dir(shared_cluster), dtype=torch.float32)
     with torch.inference_mode():
         logits = model.eval()(torch.tensor([prompt + tokens])).logits[0, len(prompt) - 1 : -1]
@@ -72,10 +73,12 @@ def test_a_stop_string_ends_the_text_before_it(shared_cluster: ClusterProcess, s
     stop = text[start : start + 2]
     if stream:
         choices = [event["choices"][0] for event in _stream(shared_cluster, **fields, stop=[stop]) if event["choices"]]
-        got, finish = "".join(choice["text"] for choice in choices), choices[-1]["finish_reason"]
+        got = "".join(choice["text"] for choice in choices)
+        finish = choices[-1]["finish_reason"]
     else:
         choice = shared_cluster.complete(**fields, stop=stop).json()["choices"][0]
-        got, finish = choice["text"], choice["finish_reason"]
+        got = choice["text"]
+        finish = choice["finish_reason"]
     assert (got, finish) == (text[:start], "stop")
 
 

@@ -47,7 +47,8 @@ def test_a_miss_names_the_namespace_that_had_it_and_no_later_one(shared_cluster:
     first = ask(shared_cluster, "red", prompt)
     for number in range(3):  # ages are told by several calls, so what is compared must not be too close
         ask(shared_cluster, "red", f"{number} is between them in time.")
-    other, again = ask(shared_cluster, "blue", prompt), ask(shared_cluster, "red", prompt)
+    other = ask(shared_cluster, "blue", prompt)
+    again = ask(shared_cluster, "red", prompt)
     nodes = ("prefill-0", "decode-0")
 
     def is_new() -> bool:

@@ -32,7 +32,8 @@ Prompt = tuple[list[int], int]
 @pytest.mark.parametrize("path", ["shm", "tcp"])
 def test_another_prefill_worker_reads_the_first_turn(path: str, tmp_path: Path) -> None:
     """Chats run until one second turn has moved to the other prefill worker and one has stayed on the same worker."""
-    model_dir, rng = tiny_llama(tmp_path / "model", seed=7), random.Random(7)
+    model_dir = tiny_llama(tmp_path / "model", seed=7)
+    rng = random.Random(7)
     asked: list[Prompt] = []
     got: list[list[int]] = []
 
@@ -77,7 +78,8 @@ def test_another_prefill_worker_reads_the_first_turn(path: str, tmp_path: Path) 
 async def _blocks_read(cluster: ClusterProcess) -> Counter[tuple[str, str | None]]:
     """How many blocks daemons have read from others, by outcome and path. They say it, since a router's view is old."""
     counts: Counter[tuple[str, str | None]] = Counter()
-    directory, channels = GrpcDirectory(f"unix:{cluster.run_dir}/directory.sock", 30), Channels(SystemClock(), 60)
+    directory = GrpcDirectory(f"unix:{cluster.run_dir}/directory.sock", 30)
+    channels = Channels(SystemClock(), 60)
     try:
         for node in await directory.nodes():
             status = await rpc.call(channels.to(node.control), api.GET_STATUS, Empty(), 30, str(node.address))

@@ -53,7 +53,8 @@ def _kvferry(*arguments: str) -> tuple[str, ...]:
 
 def test_a_cluster_over_redis_outlives_redis(tmp_path: Path) -> None:
     model = tiny_llama(tmp_path / "model", max_position_embeddings=2048)
-    redis_port, http_port = free_port("127.0.0.1", 0), free_port("127.0.0.1", 0)
+    redis_port = free_port("127.0.0.1", 0)
+    http_port = free_port("127.0.0.1", 0)
     redis = ("redis-server", "--port", str(redis_port), "--save", "", "--dir", str(tmp_path))
     directory = f"redis://127.0.0.1:{redis_port}"
     url = f"http://127.0.0.1:{http_port}"

@@ -11,7 +11,9 @@ from tests.tiny_models import tiny_llama
 pytestmark = [pytest.mark.e2e, pytest.mark.slow]
 
 PROMPT = "confidential " * 8
-SAMPLED, UNSAMPLED, REJECTED = "1" * 32, "2" * 32, "3" * 32
+SAMPLED = "1" * 32
+UNSAMPLED = "2" * 32
+REJECTED = "3" * 32
 ROOT = "router:completions"
 PUSH = f"{ROOT} > router:prefill > engine:Prefill > prefill-0:Push"
 CHAINS = {
@@ -39,7 +41,8 @@ def test_one_trace_covers_the_router_the_engines_and_the_sidecars(tmp_path):
             assert complete(traceparent(REJECTED), model=PROMPT).status_code == 404
             wait_until(lambda: receiver.list_chains(REJECTED) and receiver.list_chains(SAMPLED).keys() >= CHAINS, 30, "spans")
 
-    chains, request_id = receiver.list_chains(SAMPLED), response.headers["x-request-id"]
+    chains = receiver.list_chains(SAMPLED)
+    request_id = response.headers["x-request-id"]
     assert chains[ROOT].attributes["kvferry.request"] == request_id
     assert chains[PUSH].attributes["kvferry.bytes"] == response.json()["kvferry"]["kv_bytes"] > 0
     assert not any(span.is_error for span in chains.values())

@@ -126,7 +126,8 @@ _HANG_UP = pytest.param(
 @pytest.mark.parametrize("number", [pytest.param(signal.SIGINT, marks=pytest.mark.extended), signal.SIGTERM, _HANG_UP])
 def test_ending_leaves_nothing(number: signal.Signals, tmp_path: Path) -> None:
     mock = number != signal.SIGINT  # Workers get SIGTERM in every case, so one case covers the real worker's shutdown.
-    model, before = tiny_llama(tmp_path / "model"), set(SHM.iterdir())
+    model = tiny_llama(tmp_path / "model")
+    before = set(SHM.iterdir())
     with started(model, tmp_path / "run", "--pool-bytes=64MiB", env={MARK: str(tmp_path)}, mock=mock) as cluster:
         processes = children(cluster.process.pid)
         assert len(processes) == 5

@@ -10,7 +10,8 @@ pytestmark = pytest.mark.timeout(600)
 
 def run_bench(network, name, megabits, *flags):
     """Return the results from hosts whose egress is shaped to the given rates."""
-    hosts, processes = [network.add_host(f"{name}{rank}") for rank in range(len(megabits))], []
+    hosts = [network.add_host(f"{name}{rank}") for rank in range(len(megabits))]
+    processes = []
     for rank, (host, rate) in enumerate(zip(hosts, megabits, strict=True)):
         assert host.start("tc", *f"tc qdisc add dev eth0 root tbf rate {rate}mbit burst 32kb latency 100ms".split()).wait() == 0
         torchrun = f"-m torch.distributed.run --nnodes {len(hosts)} --node-rank {rank} --master-addr {hosts[0].ip}"

@@ -18,7 +18,10 @@ from tests.fakes import cluster
 from tests.fakes.failover import Cutter
 from tests.tiny_models import EOS, VOCAB_SIZE
 
-TEXT, CHAT, MESSAGES, RESPONSES = "/v1/completions", "/v1/chat/completions", "/v1/messages", "/v1/responses"
+TEXT = "/v1/completions"
+CHAT = "/v1/chat/completions"
+MESSAGES = "/v1/messages"
+RESPONSES = "/v1/responses"
 QUESTION = "Is it warmer in Oslo or in Lima today, and by how many degrees?"
 CITY = {"type": "object", "properties": {"city": {"type": "string"}}, "required": ["city"]}
 VERDICT = {
@@ -45,7 +48,8 @@ _DELTAS = ("delta", "text", "content", "reasoning", "reasoning_content", "thinki
 
 def build_case(path, max_tokens=12, **fields):
     """Return the path and the body of a greedy request."""
-    usage, messages = {"stream_options": {"include_usage": True}}, [{"role": "user", "content": QUESTION}]
+    usage = {"stream_options": {"include_usage": True}}
+    messages = [{"role": "user", "content": QUESTION}]
     defaults = {
         TEXT: {"prompt": QUESTION, "max_tokens": max_tokens, **usage},
         CHAT: {"messages": messages, "max_tokens": max_tokens, **usage},
@@ -119,7 +123,8 @@ def summarize(path, events):
         runs = itertools.groupby(events, _identify)
         return [each for (kind, *_), run in runs for each in ([functools.reduce(_join, run)] if "delta" in kind else run)]
     assert len({(event["id"], event["created"], event["model"]) for event in events}) == 1
-    choices, calls = {}, {}
+    choices = {}
+    calls = {}
     for choice in (choice for event in events for choice in event["choices"]):
         for call in choice.get("delta", {}).pop("tool_calls", None) or ():
             calls[choice["index"], call["index"]] = _join(calls.get((choice["index"], call["index"])), call)
@@ -185,7 +190,9 @@ def approximate(value):
 @contextlib.asynccontextmanager
 async def cutting(prefill, decode, **options):
     """Yield a router whose decode instances are ``decode`` behind a cutter, and that cutter."""
-    cutter, options = Cutter(decode, has_plugin=True), {"stall_timeout": 300, **options}  # Engines compile samplers on first use.
+    # Engines compile samplers on first use.
+    cutter = Cutter(decode, has_plugin=True)
+    options = {"stall_timeout": 300, **options}
     async with (
         cutter.listening(3) as urls,
         cluster.serving([], prefill=(prefill,), decode=urls, **options) as router,
@@ -203,7 +210,9 @@ async def check_cuts(url, cutter, case, plans=None):
     async with contextlib.aclosing(Sdks(url)) as sdks:
         whole = await sdks.read(*case)
         cache_hits = case[0] == RESPONSES and whole[-1]["response"]["usage"]["input_tokens_details"]
-        num_events, exact, slots = len(whole), summarize(case[0], whole), asyncio.Semaphore(4)
+        num_events = len(whole)
+        exact = summarize(case[0], whole)
+        slots = asyncio.Semaphore(4)
         expected = approximate(exact)
 
         async def check(plan):

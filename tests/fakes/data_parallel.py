@@ -40,7 +40,8 @@ class DataParallelVllm(FakeVllm):
         return response
 
     async def _generate(self, request):
-        body, num_ranks = await request.json(), self.num_ranks or len(self.loads)
+        body = await request.json()
+        num_ranks = self.num_ranks or len(self.loads)
         rank = int(request.headers.get("x-data-parallel-rank", next(self._turns) % num_ranks))
         if rank >= num_ranks:
             error = {"error": {"message": f"data_parallel_rank {rank} is out of range [0, {num_ranks}).", "code": 400}}

@@ -30,7 +30,8 @@ def swap_blocks_batch(sources, targets, sizes):
 
 class EmulatedEvent:
     def __init__(self, future):
-        self.query, self.synchronize = future.done, future.result
+        self.query = future.done
+        self.synchronize = future.result
 
 
 class EmulatedStream:
@@ -71,7 +72,8 @@ class EmulatedDevice(Device):
 
     def __init__(self, memory=(), compute_delay=0.01, copy_delay=0.003):
         self.compute = EmulatedStream(compute_delay)
-        self.downloads, self.uploads = EmulatedStream(copy_delay), EmulatedStream(copy_delay)
+        self.downloads = EmulatedStream(copy_delay)
+        self.uploads = EmulatedStream(copy_delay)
         self.pinned = {}
         self._host_arrays = {}  # the bounds of the first array of each pool that copies have used
         self.failure = None

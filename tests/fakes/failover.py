@@ -60,7 +60,8 @@ class Cutter:
     async def _handle(self, request):
         if request.match_info["instance"] in self.hung:
             await asyncio.Future()
-        url, headers = f"{self.target}/{request.match_info['path']}", {"content-type": "application/json"}
+        url = f"{self.target}/{request.match_info['path']}"
+        headers = {"content-type": "application/json"}
         headers |= self._select(request.headers)
         if headers.get("x-kvferry-trail", "").startswith("resume "):
             self.trails.append([*map(json.loads, (await request.json())["kvferry_trail"].splitlines())])
@@ -77,7 +78,8 @@ class Cutter:
                     self.withheld.append(body)
                     await asyncio.Future()
                 return web.Response(body=body, status=source.status, headers=headers)
-            response, cuts = web.StreamResponse(headers=headers), self.plans.get(request.headers.get("x-test-plan"), self.cuts)
+            response = web.StreamResponse(headers=headers)
+            cuts = self.plans.get(request.headers.get("x-test-plan"), self.cuts)
             num_left = cuts.pop(0) if cuts else -1
             await response.prepare(request)
             with contextlib.suppress(ConnectionError):

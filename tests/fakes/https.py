@@ -21,8 +21,10 @@ IS_ON = False
 def turn_on_everywhere():
     """Also make stock HTTP clients and child processes trust the certificate."""
     global IS_ON
-    IS_ON, trusted = True, str(_issue() / "ca.crt")
-    os.environ["SSL_CERT_FILE"], certifi.where = trusted, lambda: trusted
+    IS_ON = True
+    trusted = str(_issue() / "ca.crt")
+    os.environ["SSL_CERT_FILE"] = trusted
+    certifi.where = lambda: trusted
     aiohttp.connector._SSL_CONTEXT_VERIFIED.load_verify_locations(trusted)
 
 

@@ -21,10 +21,18 @@ class ModelledFabric:
 
     def __init__(self, names, seed=0, rails=("mlx5_0/1",)):
         self.nodes = [NodeInfo(NodeAddress(name, "1"), f"{name}:1", DataEndpoint(name, "", f"{name}:2"), None) for name in names]
-        self.time, self.effects, self.errors, self.trackers = 0.0, {}, {}, []
-        self.probes, self.transfers, self.num_polls = defaultdict(list), defaultdict(list), Counter()
-        self._rng, self._rails, self._schedules = Random(seed), rails, {}
-        self.tracker, self.clock = self.add_router(), self
+        self.time = 0.0
+        self.effects = {}
+        self.errors = {}
+        self.trackers = []
+        self.probes = defaultdict(list)
+        self.transfers = defaultdict(list)
+        self.num_polls = Counter()
+        self._rng = Random(seed)
+        self._rails = rails
+        self._schedules = {}
+        self.tracker = self.add_router()
+        self.clock = self
 
     def now(self):
         return self.time
@@ -56,7 +64,8 @@ class ModelledFabric:
 
     def _report(self, name, request):
         self._schedules.setdefault(name, ProbeSchedule(name)).add(request.orders, self.time)
-        probes, num_pending = self.probes[name], self._schedules[name].count_pending(self.time)
+        probes = self.probes[name]
+        num_pending = self._schedules[name].count_pending(self.time)
         return LinkReport(len(probes), probes[request.after :][-256:], self.transfers.pop(name, ()), num_pending)
 
     def _probe(self, sender, receiver, rail):

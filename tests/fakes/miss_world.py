@@ -23,7 +23,10 @@ from kvferry.router.misses.prompts import split
 
 needs_core = pytest.mark.skipif(not MissLedger.is_enabled, reason="the native core is not in use")
 
-CHAT, MESSAGES, RESPONSES, TEXT = "/v1/chat/completions", "/v1/messages", "/v1/responses", "/v1/completions"
+CHAT = "/v1/chat/completions"
+MESSAGES = "/v1/messages"
+RESPONSES = "/v1/responses"
+TEXT = "/v1/completions"
 EDITS = ("tools_changed", "system_changed", "message_changed", "history_truncated")
 VARIATIONS = ("adapter_changed", "options_changed", "other_tenant")
 FAULTS = ("routed_elsewhere", "evicted", "cache_reset", "weights_changed", "cache_off", "reasoning_dropped", "no_state")
@@ -71,11 +74,19 @@ class Chat:
 def create_monitor(name, block_tokens, num_blocks, **attributes):
     """Return what the tracker reads of an instance's monitor."""
     cache = EngineCache()
-    cache.models, cache.block_tokens, cache.num_blocks = ("base",), block_tokens, num_blocks
+    cache.models = ("base",)
+    cache.block_tokens = block_tokens
+    cache.num_blocks = num_blocks
     monitor = SimpleNamespace(instance=SimpleNamespace(name=name, label=name, models=("base", "tuned")), cache=cache)
-    monitor.adapters, monitor.rank_loads, monitor.weights, monitor.reset_at = ["tuned"], [0], "v0", -math.inf
+    monitor.adapters = ["tuned"]
+    monitor.rank_loads = [0]
+    monitor.weights = "v0"
+    monitor.reset_at = -math.inf
     monitor.store = monitor.mirror = monitor.reports_hits = None
-    monitor.hit_tokens, monitor.num_computed, monitor.has_states, monitor.has_prefix_cache = 0, 0, False, True
+    monitor.hit_tokens = 0
+    monitor.num_computed = 0
+    monitor.has_states = False
+    monitor.has_prefix_cache = True
     vars(monitor).update(attributes)
     return monitor
 
@@ -84,20 +95,25 @@ class Tracking:
     """A router's miss tracking, without the router."""
 
     def __init__(self):
-        self.clock, self.metrics = ManualClock(), Metrics()
+        self.clock = ManualClock()
+        self.metrics = Metrics()
         self.flushes = True
         self.ledger = MissLedger(SimpleNamespace(clock=self.clock, metrics=self.metrics))
 
     def dispatch(self, path, raw, monitor, *, drops_billing=False, rank=None):
         """Return a function that takes the engine's counts and response, and returns the request's misses."""
         self.clock.advance(2)
-        body, run = bodies.read(bytearray(raw)), SimpleNamespace(feedback=SimpleNamespace(flight=None), misses=())
+        body = bodies.read(bytearray(raw))
+        run = SimpleNamespace(feedback=SimpleNamespace(flight=None), misses=())
         prompt = split(body, bodies.encode_messages(body), self.ledger.seed, drops_billing)
         tracker = MissTracker(self.ledger, run, path, body, prompt, str(body.get("cache_salt", "")))
         tracker.dispatch(body.get("model", "base"), monitor, monitor.instance.label, rank)
 
         def finish(num_tokens, num_cached, response=None):
-            run.prompt_tokens, run.cached_tokens, run.completion_tokens, run.first_token_at = num_tokens, num_cached, 0, None
+            run.prompt_tokens = num_tokens
+            run.cached_tokens = num_cached
+            run.completion_tokens = 0
+            run.first_token_at = None
             tracker.annotate({} if response is None else response)
             tracker.finish()
             if self.flushes:
@@ -111,11 +127,13 @@ class Engine:
     """An LRU cache of blocks. With ``has_states``, a hit can end only where an earlier prompt had its last whole block."""
 
     def __init__(self, name, block_tokens, num_blocks, *, has_states):
-        self.blocks, self.states = OrderedDict(), set()
+        self.blocks = OrderedDict()
+        self.states = set()
         self.monitor = create_monitor(name, block_tokens, num_blocks, has_states=has_states)
 
     def compute(self, scope, tokens):
-        size, key = self.monitor.cache.block_tokens, hash(scope)
+        size = self.monitor.cache.block_tokens
+        key = hash(scope)
         keys = [key := hash((key, *tokens[end - size : end])) for end in range(size, len(tokens) + 1, size)]
         usable = keys[: (len(tokens) - 1) // size]
         num_hits = next((index for index, each in enumerate(usable) if each not in self.blocks), len(usable))
@@ -147,8 +165,11 @@ class World:
     def __init__(self, seed, *, hides_other_tenants=False):
         self._rng = rng = random.Random(seed)
         self._hides_other_tenants = hides_other_tenants
-        self.block_tokens, self._has_states = rng.choice((1, 16, 16, 64)), rng.random() < 0.25
-        self._has_tools_first, self._scale = rng.random() < 0.5, rng.choice((1, 1, 6))  # The larger bodies are not parsed.
+        self.block_tokens = rng.choice((1, 16, 16, 64))
+        self._has_states = rng.random() < 0.25
+        # The larger bodies are not parsed.
+        self._has_tools_first = rng.random() < 0.5
+        self._scale = rng.choice((1, 1, 6))
         self._num_tokens = 6000 * self._scale
         shape = self.block_tokens, self._num_tokens // self.block_tokens
         self._engines = [Engine(name, *shape, has_states=self._has_states) for name in "ab"]
@@ -169,7 +190,8 @@ class World:
         return replace(chat, turns=(*chat.turns, reply, (role, self._write(30, 120), "")))
 
     def _plant(self, cause):
-        rng, is_structured = self._rng, cause in (*EDITS, "options_changed", "reasoning_dropped")
+        rng = self._rng
+        is_structured = cause in (*EDITS, "options_changed", "reasoning_dropped")
         path = rng.choice((CHAT, MESSAGES, RESPONSES, *[TEXT] * (not is_structured and cause not in VARIATIONS)))
         tools = tuple(self._write(30, 60) for _ in range(rng.randint(2 * (cause == "tools_changed"), 3)))
         chat = Chat(path, f"t{rng.getrandbits(64)}", tools, self._write(100, 300), (("user", self._write(40, 200), ""),))
@@ -183,7 +205,9 @@ class World:
 
     def _apply(self, cause, chat):
         """Return the next turn, after planting a cause in it or in the engines."""
-        rng, engine, turns = self._rng, self._engines[0], list(chat.turns)
+        rng = self._rng
+        engine = self._engines[0]
+        turns = list(chat.turns)
         match cause:
             case "tools_changed":
                 return replace(chat, tools=rng.choice((chat.tools[::-1], chat.tools[1:], (self._write(30, 60), *chat.tools))))
@@ -218,7 +242,8 @@ class World:
         return replace(chat, **changes.get(cause, {}))
 
     def _send(self, planted, chat, earlier, *, is_hidden=False):
-        engine, tokens = self._engines[chat.engine], chat.render(has_tools_first=self._has_tools_first)
+        engine = self._engines[chat.engine]
+        tokens = chat.render(has_tools_first=self._has_tools_first)
         num_cached = engine.compute((chat.tenant, chat.adapter), tokens) * (not chat.needs_logprobs)
         if is_hidden:  # The engine is as busy, but the router has not seen the prompt.
             chat = replace(chat, system=f"other {chat.system}", tools=("other", *chat.tools))

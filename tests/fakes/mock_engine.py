@@ -70,11 +70,14 @@ class MockEngine:
                     listener.on_error(error)
 
     def _prefill(self, work, listener):
-        layout, owner, num_tokens = self._layout, prefill_owner(work.request), len(work.token_ids)
+        layout = self._layout
+        owner = prefill_owner(work.request)
+        num_tokens = len(work.token_ids)
         keys = block_keys(work.namespace, self.fingerprint, layout.block_tokens, work.token_ids)
         reusable = keys[: (num_tokens - 1) // layout.block_tokens]
         acquired = self._pool.acquire(owner, work.namespace, reusable, layout.blocks_for(num_tokens)).result()
-        blocks, num_cached = acquired.blocks, acquired.cached_blocks * layout.block_tokens
+        blocks = acquired.blocks
+        num_cached = acquired.cached_blocks * layout.block_tokens
         listener.on_blocks(blocks)
         for position in range(num_cached, num_tokens):
             self._view_kv(blocks, position).fill(work.token_ids[position])
@@ -100,7 +103,8 @@ class MockEngine:
 
 
 async def _serve(config):
-    service, model_dir = WorkerService(config.role), Path(config.model)
+    service = WorkerService(config.role)
+    model_dir = Path(config.model)
     server = await rpc.new_server([service.handlers()])
     info = WorkerInfo(
         role=config.role,

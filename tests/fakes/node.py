@@ -243,8 +243,10 @@ class FakeNode:
             Holding(OwnerId(f"{grant.request}/decode"), len(grant.blocks), 1.5, 30.0) for grant in self.grants.values()
         )
         pool = PoolCounts(free=self.layout.blocks - leased, owned=0, leased=leased, quarantined=0, cached=3)
-        refusals, reads = (RefusalCount(Port.DATA, "stale_grant", 3),), (ReadCount("complete", Path.TCP, 2, 9),)
-        disk, objects = DiskUse(written=8, restored=4, damaged=1, blocks=7, room=9), TierUse(written=16, restored=0, damaged=0)
+        refusals = (RefusalCount(Port.DATA, "stale_grant", 3),)
+        reads = (ReadCount("complete", Path.TCP, 2, 9),)
+        disk = DiskUse(written=8, restored=4, damaged=1, blocks=7, room=9)
+        objects = TierUse(written=16, restored=0, damaged=0)
         rails = (RailUse("mlx5_0/1", 2, 1, 4096),)
         return NodeStatus(
             self.info,

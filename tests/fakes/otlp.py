@@ -51,7 +51,8 @@ class Receiver:
 
     def list_chains(self, trace_id):
         """Return the spans that descend from the client's, each under the labels of its ancestors and itself."""
-        spans, chains = [span for span in self.spans if span.trace_id == trace_id], {}
+        spans = [span for span in self.spans if span.trace_id == trace_id]
+        chains = {}
         assert len({span.id for span in spans}) == len(spans), "span IDs collide"
 
         def visit(parent, labels):

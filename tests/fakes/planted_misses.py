@@ -12,7 +12,8 @@ from pydantic import TypeAdapter
 
 from tests.fakes.agent_streams import Sdks
 
-OPENAI, ANTHROPIC = "openai", "anthropic"
+OPENAI = "openai"
+ANTHROPIC = "anthropic"
 # Most requests have some of these, whatever was planted.
 _INCIDENTAL = {"new_content", "previous_output", "below_block", "no_state"}
 _TEMPLATE_START = (
@@ -62,7 +63,10 @@ class Caller:
     """A client that streams every other request."""
 
     def __init__(self, sdks, api, block_tokens):
-        self.api, self._sdks, self._block_tokens, self._streams = api, sdks, block_tokens, False
+        self.api = api
+        self._sdks = sdks
+        self._block_tokens = block_tokens
+        self._streams = False
         self.planted = {}  # The first reply that named each cause.
 
     async def send(self, chat, earlier=None):

@@ -16,7 +16,10 @@ class Event(NamedTuple):
 
 def parse(stream):
     """Return the events that a client dispatches. An unfinished last one is discarded."""
-    events, name, data, last_id = [], "", "", ""
+    events = []
+    name = ""
+    data = ""
+    last_id = ""
     for line in re.split(r"\r\n|\n|\r", stream.decode(errors="replace").removeprefix("\ufeff"))[:-1]:
         if not line:
             if data:
@@ -50,7 +53,8 @@ class Writer:
 
     def write(self, events):
         """Return the bytes of each event, with any keep-alive that precedes it."""
-        blocks, end = [], b""
+        blocks = []
+        end = b""
         for event in events:
             blocks.append(b"\xef\xbb\xbf" if "bom" in self._features and not blocks else b"")
             for line in self._list_lines(event):

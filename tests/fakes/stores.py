@@ -36,12 +36,20 @@ class StoreFleet(VllmCluster):
 
     def __init__(self, cluster, stack, folder):
         super().__init__(cluster.http, [], [], cluster)
-        self.stack, self.folder, self.target = stack, folder, f"unix:{folder}/directory.sock"
-        self.kept, self.servers, self.controls, self.workers = {}, {}, {}, {}
+        self.stack = stack
+        self.folder = folder
+        self.target = f"unix:{folder}/directory.sock"
+        self.kept = {}
+        self.servers = {}
+        self.controls = {}
+        self.workers = {}
 
     async def add(self, name, tp_size=1, pp_size=1, obstacle="", *, has_store=True, is_announced=True, **options):
-        enter, folder, role = self.stack.enter_async_context, self.folder / name, {"p": Role.PREFILL, "d": Role.DECODE}[name[0]]
-        self.servers[name], self.workers[name] = FakeVllm(self.kept), []
+        enter = self.stack.enter_async_context
+        folder = self.folder / name
+        role = {"p": Role.PREFILL, "d": Role.DECODE}[name[0]]
+        self.servers[name] = FakeVllm(self.kept)
+        self.workers[name] = []
         if is_announced:
             options |= {"role": role, "engine_url": await enter(listening(self.servers[name]))}
         store_bytes = STORE_BLOCKS * LAYOUT.block_bytes * has_store
@@ -50,7 +58,8 @@ class StoreFleet(VllmCluster):
         )
         self.controls[name] = (await enter(serve(config))).control
         for rank in range(tp_size * pp_size):
-            stage, first = rank // tp_size, rank - rank % tp_size
+            stage = rank // tp_size
+            first = rank - rank % tp_size
             wanted = OpenRank("vllm", rank, rank, tp_size, 1, not obstacle, pp_size, 0, tp_size, first, obstacle)
             pools = await call(f"unix:{folder}/control.sock", api.OPEN_RANK, wanted)
             engine = replace(worker_info(layout=replace(LAYOUT, blocks=9), context=8), model="m", target="")
@@ -76,7 +85,8 @@ class StoreFleet(VllmCluster):
     async def store(self, name, text, namespace=""):
         """Store a prompt on each pipeline stage of an instance."""
         for stage, worker in enumerate(self.workers[name]):
-            keys, owner = compute_keys(text, namespace, get_stage_fingerprint(stage)), "r/prefill"
+            keys = compute_keys(text, namespace, get_stage_fingerprint(stage))
+            owner = "r/prefill"
             held = await worker.call(api.ACQUIRE, Acquire(owner, keys, len(keys), namespace, skip_restore=True))
             await worker.call(api.SEAL, Seal(owner, held.blocks, keys))
             await worker.release(owner)
@@ -92,7 +102,8 @@ class StoreFleet(VllmCluster):
 @contextlib.asynccontextmanager
 async def store_fleet(folder, **options):
     async with serving([], wait_ready=False, admin_key=ADMIN_KEY, **options) as cluster, contextlib.AsyncExitStack() as stack:
-        fleet, server = StoreFleet(cluster, stack, folder), await rpc.new_server([DirectoryService(cluster.directory).handlers()])
+        fleet = StoreFleet(cluster, stack, folder)
+        server = await rpc.new_server([DirectoryService(cluster.directory).handlers()])
         rpc.bind(server, fleet.target)
         await server.start()
         stack.push_async_callback(server.stop, 0)

@@ -71,7 +71,8 @@ class StreamingEngine(TokenEngine):
         return await self._respond(request, body)
 
     async def _respond(self, request, body):
-        events, is_stream = self._list_route_events(request.path, body), body.get("stream")
+        events = self._list_route_events(request.path, body)
+        is_stream = body.get("stream")
         text = json.dumps({"id": "a", "choices": [{"index": 0, "text": "".join(WORDS), "finish_reason": "length"}]}).encode()
         if self.scripts:
             packets = self.scripts.pop(0)(events if is_stream else text)
@@ -125,9 +126,11 @@ async def _pace(packets):
 @contextlib.asynccontextmanager
 async def serve_streams(kind="vllm", **options):
     """Yield a router, and the engine behind both of its decode instances."""
-    prefill, decode = StreamingEngine({}), StreamingEngine({})
+    prefill = StreamingEngine({})
+    decode = StreamingEngine({})
     if kind == "sglang":
-        prefill.mode, decode.mode = "prefill", "decode"
+        prefill.mode = "prefill"
+        decode.mode = "decode"
     async with (
         listening(prefill) as first,
         listening(decode) as second,

@@ -31,7 +31,8 @@ class TokenEngine(FakeVllm):
     delta_field = "content"
     accepts_chat_ids = True
     order = range(len(_PIECES))
-    has_tool_parser, num_consumed = False, 0
+    has_tool_parser = False
+    num_consumed = 0
 
     async def _generate(self, request):
         body = await request.json()
@@ -45,7 +46,8 @@ class TokenEngine(FakeVllm):
         return web.Response(text="".join(f"data: {each}\n\n" for each in (*events, "[DONE]")), content_type="text/event-stream")
 
     def _list_events(self, body):
-        is_chat, has_ids = "messages" in body, body.get("return_token_ids") or None
+        is_chat = "messages" in body
+        has_ids = body.get("return_token_ids") or None
         given = self.accepts_chat_ids and body.get("kv_transfer_params", {}).get("prompt_token_ids")
         prompt = given or body.get("prompt", PROMPT)
         usage = {"prompt_tokens": len(prompt), "total_tokens": len(prompt), "completion_tokens": 0}
@@ -71,9 +73,11 @@ class TokenEngine(FakeVllm):
 def _decode(body, prompt, order):
     """Yield the text, token IDs and finish reason of each event."""
     assert prompt == list(order[: len(prompt)])
-    stream, stop = decoders.DecodeStream(prompt, skip_special_tokens=True), body.get("stop", "")
+    stream = decoders.DecodeStream(prompt, skip_special_tokens=True)
+    stop = body.get("stop", "")
     end = min(len(order), len(prompt) + body.get("max_tokens", 99 if "messages" in body else 16))
-    text, ids = "", []
+    text = ""
+    ids = []
     for index, token in list(enumerate(order))[len(prompt) : end]:
         text += stream.step(_TOKENIZER, token) or ""
         ids.append(token)
@@ -85,4 +89,5 @@ def _decode(body, prompt, order):
         elif len(ids) == body.get("stream_interval", 1):
             cut = max(len(text) - max(len(stop) - 1, 0), 0)
             yield text[:cut], ids, None
-            text, ids = text[cut:], []
+            text = text[cut:]
+            ids = []

@@ -177,15 +177,14 @@ class FakeVllm:
         if request.path == "/v1/responses" and body.get("store", True):
             answer["id"] = body.get("request_id", f"resp_{id(self)}{next(self._numbers)}")
             self.responses[answer["id"]] = answer["text"]
-        kind, parts = "application/json", [json.dumps(answer)]
+        kind = "application/json"
+        parts = [json.dumps(answer)]
         if body.get("stream"):
             events = [{"text": word} for word in answer["text"].split(" ")]
             if body.get("stream_options"):
                 events += [{"choices": [{"finish_reason": "stop"}]}, {"usage": answer["usage"]}]
-            kind, parts = (
-                "text/event-stream; charset=utf-8",
-                [f"data: {each}\n\n" for each in (*map(json.dumps, events), "[DONE]")],
-            )
+            kind = "text/event-stream; charset=utf-8"
+            parts = [f"data: {each}\n\n" for each in (*map(json.dumps, events), "[DONE]")]
         response = web.StreamResponse(headers={"content-type": kind, "x-engine": "fake"})
         await response.prepare(request)
         for number, part in enumerate(parts):
@@ -208,7 +207,8 @@ class FakeVllm:
                 await self.turns.acquire()
 
     def _complete(self, body: dict[str, Any]) -> dict[str, Any]:
-        params, prompt = body.get("kv_transfer_params") or {}, body.get("prompt", body.get("messages", body.get("input")))
+        params = body.get("kv_transfer_params") or {}
+        prompt = body.get("prompt", body.get("messages", body.get("input")))
         earlier = [text for salt, text in self._cache if salt == body.get("cache_salt")]
         common = max((len(commonprefix([text, str(prompt)])) for text in earlier), default=0)  # noqa: RUF071
         cached = params.get("remote_prefill_cached_tokens", common - common % self.block_size)  # A character is a token.
@@ -237,7 +237,8 @@ class FakeVllm:
 def _build_aborted(path: str, *, is_stream: bool) -> web.Response:
     body = event = {"choices": [{"text": "", "finish_reason": "abort"}]}
     if path == "/v1/messages":
-        body, event = {"type": "message", "content": []}, {"type": "message_delta", "delta": {"stop_reason": None}, "usage": {}}
+        body = {"type": "message", "content": []}
+        event = {"type": "message_delta", "delta": {"stop_reason": None}, "usage": {}}
     elif path == "/v1/responses":
         body = {"status": "completed", "usage": {}}
         event = {"type": "response.completed", "response": body}

@@ -71,13 +71,19 @@ class StoreEngine:
     def __init__(self, socket_dir, groups, ranks, *, has_events=False, is_remote=False):
         self.pool = BlockPool(ranks[0].share.layout.blocks)
         self.scheduler = StoreScheduler(groups, self.pool, len(ranks), MediaHasher(), AdapterFiles(), has_events=has_events)
-        self.workers, self.requests, self.loads = [], {}, {}
-        self._socket_dir, self._ranks, self._is_remote = socket_dir, ranks, is_remote
+        self.workers = []
+        self.requests = {}
+        self.loads = {}
+        self._socket_dir = socket_dir
+        self._ranks = ranks
+        self._is_remote = is_remote
 
     async def __aenter__(self):
-        loop, engine_id = asyncio.get_running_loop(), secrets.token_hex(4)
+        loop = asyncio.get_running_loop()
+        engine_id = secrets.token_hex(4)
         for number, rank in enumerate(self._ranks):
-            share, tp_size = rank.share, rank.share.layout.tp_size
+            share = rank.share
+            tp_size = rank.share.layout.tp_size
             opening = OpenRank("vllm", number, number, tp_size, 1, True, len(self._ranks) // tp_size)
             opening = replace(opening, num_store_ranks=share.num_ranks, store_rank=number - share.index)
             pools = await request_pool(self._socket_dir, api.OPEN_RANK, opening)
@@ -154,7 +160,8 @@ class StoreEngine:
             kv_connector_block_state=SimpleNamespace(get_block_ids=lambda _: tables),
             preempted_req_ids=(),
         )
-        plan, report = self.scheduler.build_plan(step, self.requests), StoreReport()
+        plan = self.scheduler.build_plan(step, self.requests)
+        report = StoreReport()
         for worker in self.workers:
             worker.begin(plan)
             worker.end(plan)

@@ -27,7 +27,8 @@ class DeviceRank:
 
     def __init__(self, daemon, num_slots=8, layout=CACHE, memory=None, fingerprint=None, device=None, role=Role.BOTH, **settings):
         memory = np.zeros(layout.pool_bytes, np.uint8) if memory is None else memory
-        self.daemon, self.layout = daemon, layout
+        self.daemon = daemon
+        self.layout = layout
         self.kv = memory.view(np.uint32).reshape(layout.pool_shape).swapaxes(0, layout.order.index(Axis.LAYER))
         self.device = device or EmulatedDevice([memory], 0.002, 0.001)
         settings = Settings(daemon.socket_dir, staging_bytes=num_slots * layout.block_bytes, **settings)
@@ -36,7 +37,11 @@ class DeviceRank:
         info = replace(worker_info(role, layout=self.cache.pool_layout), target="")
         info = replace(info, fingerprint=fingerprint or info.fingerprint)
         self.agent = TransferAgent(settings, info, shards, device_cache=self.cache)
-        self.sent, self.received, self.failed, self.holds, self.reports = set(), set(), set(), set(), []
+        self.sent = set()
+        self.received = set()
+        self.failed = set()
+        self.holds = set()
+        self.reports = []
         self.first_tokens = {}
         self.token_senders = {}
         self._rng = np.random.default_rng(layout.tp_rank)
@@ -60,7 +65,8 @@ class DeviceRank:
     def compute(self, request, blocks, prompt):
         """Run the step that fills ``blocks``, which are consecutive ones of ``prompt``."""
         self.holds.add(hold := next(_numbers))
-        first, is_last = list(prompt).index(blocks[0]), blocks[-1] == prompt[-1]
+        first = list(prompt).index(blocks[0])
+        is_last = blocks[-1] == prompt[-1]
         offer = Prompt(request, request, (tuple(prompt),) if is_last else (), has_all_tokens=True, num_blocks=(len(prompt),))
         chunks = (Chunk(request, tuple(blocks), hold if is_last else 0, first),)
         self.agent.begin(

@@ -11,8 +11,13 @@ from kvferry import CacheArray, CacheGroup, Client, KVSpec
 from kvferry.workers.client import direct_cache
 from tests.fakes.dmabufs import MemfdDevice
 
-NUM_LAYERS, NUM_BLOCKS, BLOCK_TOKENS, NUM_HEADS, HEAD_DIM = 3, 12, 4, 4, 64
-SOURCE, TARGET = [11, 3, 4, 7, 0], [5, 6, 11, 2, 1]
+NUM_LAYERS = 3
+NUM_BLOCKS = 12
+BLOCK_TOKENS = 4
+NUM_HEADS = 4
+HEAD_DIM = 64
+SOURCE = [11, 3, 4, 7, 0]
+TARGET = [5, 6, 11, 2, 1]
 SECONDS = 120
 POOL_BYTES = 2 << 20
 _names = (f"r{number}" for number in itertools.count())

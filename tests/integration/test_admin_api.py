@@ -38,7 +38,10 @@ QUERY = {"token_ids": TOKENS, "tenant": "acme"}
 
 class Admin:
     def __init__(self, router, sidecars, channel):
-        self.router, self.sidecars, self.channel, self.ranks = router, sidecars, channel, {}
+        self.router = router
+        self.sidecars = sidecars
+        self.channel = channel
+        self.ranks = {}
 
     def __call__(self, method, auth=KEY, **fields):
         request = METHODS[method].request.message(**fields)
@@ -83,10 +86,8 @@ class Admin:
 @contextlib.asynccontextmanager
 async def admin_api(folder, nodes=(), **options):
     async with serving(nodes, wait_ready=bool(nodes), admin_key=KEY, **options) as router, contextlib.AsyncExitStack() as stack:
-        sidecars, handlers = (
-            Cluster(folder, router.directory, stack),
-            create_grpc_handlers(router.router.admin, router.router.authenticator),
-        )
+        sidecars = Cluster(folder, router.directory, stack)
+        handlers = create_grpc_handlers(router.router.admin, router.router.authenticator)
         server = await rpc.new_server([handlers, DirectoryService(router.directory).handlers()])
         rpc.bind(server, sidecars.target)
         await server.start()
@@ -175,7 +176,8 @@ async def test_listings_and_their_clients(tmp_path, capsys, monkeypatch):
         for_admins = {*ACTIONS, "ProbeLinks", "AuditPrompt", "LiftSuspensions"}
         bodies = dict.fromkeys(METHODS.keys() - {*for_admins, "WatchEvents", "GetOperation"}, "{}")
         bodies |= {"ExplainRequest": '{"requestId": "r"}', "LocatePrefix": '{"prefix": {"requestId": "r"}}'}
-        bodies["GetBlockMap"], public = '{"instance": "a", "end": 64}', ""
+        bodies["GetBlockMap"] = '{"instance": "a", "end": 64}'
+        public = ""
         for name, body in bodies.items():
             public += (await admin.router.http.post(f"/admin/api/{name}", json=json.loads(body))).raise_for_status().text
         assert namespace_label("acme") in public

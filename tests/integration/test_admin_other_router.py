@@ -28,7 +28,8 @@ def _short_waits(monkeypatch):
 
 async def test_instances_and_hand_offs_are_shown_without_faults(tmp_path):
     async with store_fleet(tmp_path) as fleet:
-        cluster, registry = Cluster(tmp_path, None, fleet.stack), fleet.cluster.router.cluster.registry
+        cluster = Cluster(tmp_path, None, fleet.stack)
+        registry = fleet.cluster.router.cluster.registry
         for name, role in (("p", Role.PREFILL), ("d", Role.DECODE)):
             await cluster.sidecar(name, role=role, engine_url="none")
         await hand_off(*await asyncio.gather(cluster.engine("p", 2), cluster.engine("d", 2)))

@@ -55,7 +55,8 @@ async def test_a_rejected_engine_key_is_reported_until_it_is_accepted(tmp_path, 
     async with vllm_cluster([{"api_key": key}], [{"api_key": "rotated"}], engine_api_key_file=path) as router:
         message = f"{router.decode[0].url} rejects the key in --engine-api-key-file; it must equal the engine's --api-key"
         await eventually(lambda: message in caplog.messages, "the rejection is logged")
-        body, overview = (await router.http.get("/ready")).json(), await call(router, "GetCluster")
+        body = (await router.http.get("/ready")).json()
+        overview = await call(router, "GetCluster")
         assert (body["ready"], body["whole"], body["why"]) == (True, False, f"degraded: {message}")
         assert (overview["whole"], overview["warnings"][0]["message"]) == (False, message)
         router.decode[0].api_key = key

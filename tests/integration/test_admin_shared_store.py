@@ -19,7 +19,8 @@ from tests.fakes.stores import STORE_BLOCKS, call, compute_keys, get_stage_finge
 from tests.integration.daemons import LAYOUT, Worker, worker_info
 
 TEXT = ("the quick brown fox " * 9)[: 3 * LAYOUT.block_tokens]
-QUERY, KEY = {"token_ids": list(TEXT.encode())}, compute_keys(TEXT)[-1].hex()
+QUERY = {"token_ids": list(TEXT.encode())}
+KEY = compute_keys(TEXT)[-1].hex()
 
 
 @pytest.fixture(autouse=True)
@@ -115,7 +116,9 @@ async def test_each_pipeline_stage_keeps_its_own_pool(tmp_path, capsys):
 
 async def attach_ranks(fleet, name, ranks, **options):
     """Start a sidecar whose ranks each have their own store pool, if any, and return the workers of those pools."""
-    enter, folder, workers = fleet.stack.enter_async_context, fleet.folder / name, []
+    enter = fleet.stack.enter_async_context
+    folder = fleet.folder / name
+    workers = []
     await enter(serve(DaemonConfig(node=name, socket_dir=folder, directory=fleet.target, pool_bytes=64 << 10, **options)))
     for rank in ranks:
         pools = await call(f"unix:{folder}/control.sock", api.OPEN_RANK, rank)
@@ -163,7 +166,8 @@ async def test_an_unusable_store_is_a_warning(tmp_path):
         why = "its cache has <b>cross-attention</b> layers"
         await asyncio.gather(fleet.add("p"), fleet.add("d", obstacle=why), fleet.add("d2", obstacle=why, has_store=False))
         await eventually(lambda: len(fleet.cluster.router.cluster.registry.nodes()) == 4, "all pools are listed")
-        ready, expected = await fleet.http.get("/ready"), f"d cannot use the KV store that --store-bytes asks for: {why}"
+        ready = await fleet.http.get("/ready")
+        expected = f"d cannot use the KV store that --store-bytes asks for: {why}"
         assert (ready.status_code, ready.json()["whole"], ready.json()["warnings"]) == (200, True, [expected])
         assert {"severity": "warning", "instance": "d", "message": expected, "isSecurity": False} in (
             await fleet.admin("GetCluster")

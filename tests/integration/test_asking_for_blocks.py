@@ -30,7 +30,8 @@ from tests.tiny_models import tiny_llama
 from tests.unit.workers.engine_rig import Recorder
 
 LONG = SamplingParams(max_tokens=900, ignore_eos=True)
-PROMPT, OTHER = tuple(range(20)), tuple(range(20, 40))
+PROMPT = tuple(range(20))
+OTHER = tuple(range(20, 40))
 
 
 @dataclass
@@ -54,7 +55,8 @@ class Running:
 
 @pytest.fixture
 async def running(tmp_path: FilePath, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Running]:
-    asked, go = asyncio.Event(), asyncio.Event()
+    asked = asyncio.Event()
+    go = asyncio.Event()
 
     async def bring(_: PeerReader, __: Sequence[BlockKey], stored: int, ___: Namespace) -> int:
         asked.set()
@@ -84,7 +86,8 @@ async def running(tmp_path: FilePath, monkeypatch: pytest.MonkeyPatch) -> AsyncI
         thread = threading.Thread(target=engine.run, args=(stop,))
         thread.start()
         try:
-            request, generating = RequestId("running"), Recorder()
+            request = RequestId("running")
+            generating = Recorder()
             held = await tied.ask(api.ACQUIRE, Acquire(decode_owner(request), (), layout.blocks_for(len(PROMPT))))
             work = DecodeWork(request, NO_NAMESPACE, (*PROMPT, 1), len(PROMPT), LONG, GrantId(1), Epoch(1))
             engine.decode(work, held.blocks, generating)

@@ -65,7 +65,8 @@ def numbers(held: dict[str, Any]) -> set[int]:
 async def test_each_held_block_has_its_request_stage_and_end(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     async with scene(tmp_path) as world:
         assert world.daemon.info is not None
-        control, router = f"--daemon={world.daemon.info.control}", f"--router={world.cluster.url}"
+        control = f"--daemon={world.daemon.info.control}"
+        router = f"--router={world.cluster.url}"
         answers = [json.loads(await run_blocks(capsys, "--held", "--json", way)) for way in (control, router)]
         for (node,) in answers:
             assert node["node"] == "n0"
@@ -135,7 +136,8 @@ def test_unreachable_router_is_named(capsys):
 
 async def test_options_accept_ordinary_spellings(tmp_path, capsys):
     async with scene(tmp_path) as world:
-        url, control = world.cluster.url, world.daemon.info.control
+        url = world.cluster.url
+        control = world.daemon.info.control
         bare = url.removeprefix("http://")
         routers = [("--router", each) for each in (f"{url}/v1", f"{url}/v1/", f" {url}/ ", bare, f"{bare}/v1", url.upper())]
         for flags in (

@@ -25,7 +25,8 @@ from tests.integration.daemons import LAYOUT, LocalDaemon, Worker, all_free, dir
 
 POOL = replace(LAYOUT, blocks=9)
 R = RequestId("r")
-SOURCE, TARGET = tuple(map(BlockId, (4, 2, 7))), tuple(map(BlockId, (8, 0, 3)))
+SOURCE = tuple(map(BlockId, (4, 2, 7)))
+TARGET = tuple(map(BlockId, (8, 0, 3)))
 
 
 def engine(role: Role, layout: Layout) -> WorkerInfo:
@@ -142,7 +143,8 @@ async def test_an_engine_with_more_blocks_than_fit_is_refused(tmp_path: Path) ->
 
 
 async def test_an_engine_that_gives_blocks_out_inherits_none_that_are_cached(tmp_path: Path) -> None:
-    keys, owner = (BlockKey(b"k" * 16),), OwnerId("o")
+    keys = (BlockKey(b"k" * 16),)
+    owner = OwnerId("o")
     async with directory_server(tmp_path / "directory.sock"):
         daemon = LocalDaemon("d", tmp_path, f"unix:{tmp_path}/directory.sock", PathPolicy.AUTO, 64 << 10)
         await daemon.start()

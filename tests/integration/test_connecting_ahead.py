@@ -26,7 +26,8 @@ from tests.integration.test_sidecar import call, cluster_in, hand_off
 
 
 def make_pool(role, tp_rank=0, tp_size=1, num_heads=2, fingerprint=FINGERPRINT):
-    heads, copies = max(1, num_heads // tp_size), max(1, tp_size // num_heads)
+    heads = max(1, num_heads // tp_size)
+    copies = max(1, tp_size // num_heads)
     layout = replace(LAYOUT, heads=heads, head_copies=copies, tp_rank=tp_rank, tp_size=tp_size)
     return RankPool(role, Ticket(NO_GRANT, None, None, layout, fingerprint))
 
@@ -48,8 +49,12 @@ def test_no_link_goes_to_another_role_model_or_layout():
 
 
 async def test_first_hand_off_finds_its_links_and_channel_despite_a_frozen_sidecar(tmp_path, monkeypatch):
-    links, channels, thawed = [], [], asyncio.Event()
-    start_link, connect, locate = Engine._start_link, Peers._connect, ConnectorService.locate_pools
+    links = []
+    channels = []
+    thawed = asyncio.Event()
+    start_link = Engine._start_link
+    connect = Peers._connect
+    locate = ConnectorService.locate_pools
 
     def record_link(engine, target, *others):
         links.append((engine._address.node, target.node))
@@ -75,7 +80,8 @@ async def test_first_hand_off_finds_its_links_and_channel_despite_a_frozen_sidec
             NodeInfo(replace(p.address, node="a", incarnation="1"), "frozen:1", p.endpoint, None), 60
         )
         await cluster.sidecar("d", role=Role.DECODE, path=PathPolicy.TCP)
-        prefill, decode = await cluster.engine("p", 2), await cluster.engine("d", 2)
+        prefill = await cluster.engine("p", 2)
+        decode = await cluster.engine("d", 2)
         await eventually(is_connected, "connected", 60)
         await hand_off(prefill, decode)
     assert (sorted(links), channels) == ([("p", "d"), ("p.rank1", "d.rank1")], [(p.control, True)])

@@ -132,7 +132,8 @@ async def test_what_somebody_continues_while_it_is_copied_is_not_forgotten(
 
 
 async def test_what_cannot_be_copied_is_one_line(tmp_path: FilePath, capsys: pytest.CaptureFixture[str]) -> None:
-    other_size, other_model = replace(LAYOUT, block_tokens=8), Fingerprint("tiny", "r2", "float32")
+    other_size = replace(LAYOUT, block_tokens=8)
+    other_model = Fingerprint("tiny", "r2", "float32")
     async with (
         daemons(tmp_path, PathPolicy.SHM, "a", "size", "model", "full", "idle") as nodes,
         Worker(nodes[0].socket_dir, worker_info()) as source,

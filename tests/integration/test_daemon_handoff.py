@@ -101,7 +101,8 @@ async def test_pages_arrive_equal_by_the_path_asked_for(
 
 @pytest.mark.parametrize("path", [Path.SHM, Path.TCP])
 async def test_a_byte_that_changes_on_the_way_is_never_decoded(tmp_path: FilePath, path: Path) -> None:
-    tokens, owner = 19, OwnerId("s")
+    tokens = 19
+    owner = OwnerId("s")
     async with (
         processes(tmp_path, f"--path={path.value}", "--verify=full") as pair,
         Worker(pair.source.socket_dir, worker_info(Role.PREFILL)) as prefill,
@@ -111,7 +112,8 @@ async def test_a_byte_that_changes_on_the_way_is_never_decoded(tmp_path: FilePat
         prefill.fill(source, seed=1)
         sent = prefill.tokens(source, tokens)
         for request, changes in (("r1", True), ("r2", False)):
-            ticket, hold = await pair.target.open_grant(request, tokens), asyncio.Event()
+            ticket = await pair.target.open_grant(request, tokens)
+            hold = asyncio.Event()
             blocks = ticket.grant.blocks
 
             async def arrived(blocks: tuple[BlockId, ...] = blocks) -> bool:

@@ -25,7 +25,8 @@ def connect(tmp_path, monkeypatch):
     with contextlib.ExitStack() as stack:
 
         def run(*flags, **options):
-            within, sidecars = (sys.executable, "-m", "tests.integration.noop_daemon", str(tmp_path)), []
+            within = (sys.executable, "-m", "tests.integration.noop_daemon", str(tmp_path))
+            sidecars = []
             for name in "pd":
                 sidecars.append(Daemon(name, tmp_path, "", *flags, pool_bytes=POOL_BYTES, within=within))
                 stack.callback(sidecars[-1].kill)
@@ -60,7 +61,8 @@ def test_each_view_of_cache_groups_is_lent_and_written(connect):
 def test_rails_and_rate_cap_apply(connect, tmp_path):
     sender, receiver = connect("--streams=3", "--max-send-rate=200KB/s")
     hand_off(sender, receiver)
-    started, report = time.monotonic(), hand_off(sender, receiver)
+    started = time.monotonic()
+    report = hand_off(sender, receiver)
     assert report.bytes == sender.read()[:, :, SOURCE].nbytes
     assert time.monotonic() - started > (report.bytes - (64 << 10)) / 200e3  # The last frame need not wait for its own share.
     wait_until(lambda: (tmp_path / "p.log").read_text().count("RDMA rail connected") == 3)

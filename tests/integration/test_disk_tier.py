@@ -142,7 +142,8 @@ async def test_blocks_that_memory_had_no_room_for_come_back(tmp_path: Path) -> N
 
 async def found(running: Daemon, keys: Sequence[BlockKey]) -> tuple[int, int]:
     """How many blocks people are told of, with the disk and without."""
-    with_disk, in_memory = FindBlocks(tuple(keys), disk=True), FindBlocks(tuple(keys))
+    with_disk = FindBlocks(tuple(keys), disk=True)
+    in_memory = FindBlocks(tuple(keys))
     return await running.ask(api.FIND_BLOCKS, with_disk), await running.ask(api.FIND_BLOCKS, in_memory)
 
 

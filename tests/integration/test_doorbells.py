@@ -123,7 +123,8 @@ async def test_a_ring_that_counts_what_cannot_be_ends_the_attachment_and_the_nex
 async def test_the_memory_of_an_attachment_is_not_given_to_the_one_before(daemons: tuple[LocalDaemon, LocalDaemon]) -> None:
     source, _ = daemons
     async with Worker(source.socket_dir, worker_info()) as first:
-        number, size = first.attached.attachment, first.arena.size
+        number = first.attached.attachment
+        size = first.arena.size
     await eventually(lambda: _is_detached(source), "detached")
     with pytest.raises(PeerUnavailableError, match="while a worker is attached"):
         await asyncio.to_thread(attach_arena, source.socket_dir / "memory.sock", size, number, 5)

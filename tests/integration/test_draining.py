@@ -102,7 +102,8 @@ async def test_what_is_stored_is_found_at_the_successor(tmp_path: FilePath) -> N
 
 
 async def test_a_directory_that_was_silent_once_costs_no_block(tmp_path: FilePath, monkeypatch: pytest.MonkeyPatch) -> None:
-    listed, silent = GrpcDirectory.nodes, ["once"]
+    listed = GrpcDirectory.nodes
+    silent = ["once"]
 
     async def nodes(directory: GrpcDirectory) -> tuple[NodeInfo, ...]:
         if silent:

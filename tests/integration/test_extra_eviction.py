@@ -12,8 +12,11 @@ from tests.fakes.cluster import eventually
 from tests.integration.daemons import FINGERPRINT, LAYOUT
 
 HICACHE = replace(FINGERPRINT, dtype="float32, HiCache page_first")
-SIZE, STATE = LAYOUT.block_tokens, ExtraKeys("mamba", 8)  # Each state fills one object.
-TEXT, BRANCH = "a" * 3 * SIZE, "a" * SIZE + "b" * SIZE
+# Each state fills one object.
+SIZE = LAYOUT.block_tokens
+STATE = ExtraKeys("mamba", 8)
+TEXT = "a" * 3 * SIZE
+BRANCH = "a" * SIZE + "b" * SIZE
 PAGES, BRANCH_PAGES = (stores.compute_keys(text, fingerprint=HICACHE) for text in (TEXT, BRANCH))
 QUERY = {"token_ids": list(TEXT.encode())}
 
@@ -26,7 +29,8 @@ def test_keys_are_stable():
 async def test_extra_pools_are_evicted_with_their_pages(tmp_path, monkeypatch):
     monkeypatch.setattr("kvferry.router.fleet.cluster._POLL_SECONDS", 0.02)
     monkeypatch.setattr(stores, "get_stage_fingerprint", lambda _: HICACHE)
-    objects, state = tmp_path / "objects", STATE.derive(PAGES[-1:])
+    objects = tmp_path / "objects"
+    state = STATE.derive(PAGES[-1:])
 
     async def store(*chains):
         for keys in chains:
@@ -54,7 +58,8 @@ async def test_extra_pools_are_evicted_with_their_pages(tmp_path, monkeypatch):
 
     async with stores.store_fleet(tmp_path) as fleet:
         await fleet.add("p", disk_dir=tmp_path / "disk", disk_bytes=1 << 20, object_url=f"file://{objects}")
-        [worker], target = fleet.workers["p"], f"{fleet.controls['p']}#store0"
+        [worker] = fleet.workers["p"]
+        target = f"{fleet.controls['p']}#store0"
         await store(BRANCH_PAGES, STATE.derive(BRANCH_PAGES[-1:]), PAGES, state)
         await fleet.admin("EvictPrefix", prefix=QUERY, tier="host")
         assert await count_blocks() == (10, 20, 16)

@@ -66,7 +66,8 @@ class MockEnd:
     """One end of a channel, which sends anything."""
 
     def __init__(self, reader, writer):
-        self._reader, self._writer = reader, writer
+        self._reader = reader
+        self._writer = writer
 
     async def __aenter__(self):
         return self
@@ -126,7 +127,8 @@ async def engines(cluster):
 @pytest.fixture
 def rpcs(monkeypatch):
     """Counts the unary calls of the ranks and sidecars in this process, apart from those to the directory."""
-    counts, original = Counter(), rpc.call
+    counts = Counter()
+    original = rpc.call
 
     def count(channel, method, *arguments, **options):
         counts.update([method.method] * ("Directory" not in method.path))
@@ -138,9 +140,11 @@ def rpcs(monkeypatch):
 
 async def test_one_write_and_no_rpc_carry_the_tickets_of_all_ranks(cluster, rpcs, monkeypatch):
     monkeypatch.setattr(peers, "_GATHER_SECONDS", 60.0)
-    prefill, decode = await cluster.engine("p", 2), await cluster.engine("d", 4)
+    prefill = await cluster.engine("p", 2)
+    decode = await cluster.engine("d", 4)
     await hand_off(prefill, decode, "first")
-    writes, send = [], Channel.send
+    writes = []
+    send = Channel.send
     monkeypatch.setattr(Channel, "send", lambda self, batch, *rest: (writes.append(list(batch)), send(self, batch, *rest)))
     rpcs.clear()
     await hand_off(prefill, decode)
@@ -173,7 +177,8 @@ async def test_segments_cost_no_rpc_and_are_reported_once(tmp_path, rpcs, caplog
 
 async def test_outcomes_are_bounded_and_a_reused_name_starts_anew(monkeypatch):
     monkeypatch.setattr(connector, "_MAX_REQUESTS", 4)
-    table, report = connector.Outcomes(), m.HandoffReport("r", TICKET.target, TICKET.target, "tcp", 1, 100, 1, 0.0, 0.0)
+    table = connector.Outcomes()
+    report = m.HandoffReport("r", TICKET.target, TICKET.target, "tcp", 1, 100, 1, 0.0, 0.0)
 
     def send(name, num_segments):
         for number in range(num_segments):
@@ -189,7 +194,9 @@ async def test_outcomes_are_bounded_and_a_reused_name_starts_anew(monkeypatch):
 
 async def test_rpcs_replace_the_channel_while_the_data_port_is_unreachable(engines, rpcs, caplog, monkeypatch):
     monkeypatch.setattr(peers, "_RELEASED_SECONDS", 0.01)
-    is_probing, is_reachable, call_rpc = asyncio.Event(), asyncio.Event(), peers.Peers.call_rpc
+    is_probing = asyncio.Event()
+    is_reachable = asyncio.Event()
+    call_rpc = peers.Peers.call_rpc
 
     async def locate_elsewhere(self, address, method, *arguments):
         if method is api.LOCATE_CHANNEL and rpcs["HandOver"]:
@@ -232,7 +239,8 @@ async def test_invalid_frames_of_a_caller_close_only_its_channel(cluster, engine
 async def test_invalid_tickets_fail_only_their_request(cluster, engines):
     prefill, decode = engines
     await hand_off(prefill, decode, "before")
-    session, pool = prefill[0][0].connection.attachment, decode[0][0].connection.attachment.attached
+    session = prefill[0][0].connection.attachment
+    pool = decode[0][0].connection.attachment.attached
     good = Ticket(Grant(1, 1, "r", (1, 2, 3), 12, 0), pool.address, cluster.d.endpoint, pool.layout, worker_info().fingerprint)
     grants = [
         {"grant": -1},
@@ -270,7 +278,8 @@ async def test_invalid_tickets_fail_only_their_request(cluster, engines):
 
 async def test_invalid_answers_fail_only_the_loads_from_that_peer(cluster, engines):
     """A promise in place of the KV must not pass for its arrival."""
-    agent, accepted = engines[1][0][0], asyncio.Queue()
+    agent = engines[1][0][0]
+    accepted = asyncio.Queue()
 
     async def accept(reader, writer):
         await reader.readexactly(len(encode(StartTls("mock"))))
@@ -298,7 +307,8 @@ async def test_invalid_answers_fail_only_the_loads_from_that_peer(cluster, engin
 async def test_invalid_messages_of_a_rank_close_only_its_channel(cluster, engines, tmp_path, monkeypatch):
     monkeypatch.setattr("kvferry.kvstore.daemon.attachment.sockets._PAUSE_SECONDS", 0)
     pools = await call(f"unix:{tmp_path}/p/control.sock", api.OPEN_RANK, OpenRank("vllm", 0, 1, 1, 1, False, 1, 1))
-    pool_dir, marks = tmp_path / "p" / pools.transfer, Marks()
+    pool_dir = tmp_path / "p" / pools.transfer
+    marks = Marks()
     worker = await cluster.stack.enter_async_context(Worker(pool_dir, replace(worker_info(layout=CACHE), target="")))
     cluster.stack.callback(marks.close)
     hello = encode_frames([m.Hello(worker.attached.attachment)])
@@ -315,7 +325,8 @@ async def test_invalid_messages_of_a_rank_close_only_its_channel(cluster, engine
             rank.send(*invalid)
             while await rank.receive() is not None:
                 pass
-    receive, size = partial(Receive, "r"), CACHE.block_tokens
+    receive = partial(Receive, "r")
+    size = CACHE.block_tokens
     async with await connect_as_rank(pool_dir, hello, marks.fd) as rank:
         for wanted in (receive(size, (-1,), 0, 1), receive(0, (), -size, 1), receive(size, (0,), 0, np.nan)):
             rank.send(m.Fill(1, ((cluster.d.control, m.Request("r")),), wanted))
@@ -339,7 +350,8 @@ def test_error_with_a_long_invalid_name_can_be_decoded():
 @pytest.mark.parametrize("listen", ["127.0.0.1:0", "localhost:0"], ids=["sidecar", "own listener"])
 async def test_odd_names_harm_only_their_own_request(cluster, listen):
     prefill, decode = [await cluster.engine(name, 1, listen=listen) for name in "pd"]
-    p, d = prefill[0][0], decode[0][0]
+    p = prefill[0][0]
+    d = decode[0][0]
     sessions = [agent.connection.attachment for agent in (p, d)]
     for number, text in enumerate(["\ud800", "\0\n", "x" * 100_000, "\udfff" * 100_000]):
         for field in ("name", "salt", "request"):
@@ -362,8 +374,12 @@ async def test_odd_names_harm_only_their_own_request(cluster, listen):
 
 
 async def test_abort_that_overtakes_a_push_rpc_is_repeated(cluster, monkeypatch):
-    [(p, _)], [(d, _)] = await cluster.engine("p", 1, listen="localhost:0"), await cluster.engine("d", 1)
-    is_pushing, is_released, push, release = threading.Event(), asyncio.Event(), Attachment.push, Attachment.release
+    [(p, _)] = await cluster.engine("p", 1, listen="localhost:0")
+    [(d, _)] = await cluster.engine("d", 1)
+    is_pushing = threading.Event()
+    is_released = asyncio.Event()
+    push = Attachment.push
+    release = Attachment.release
 
     async def push_late(*arguments):
         is_pushing.set()

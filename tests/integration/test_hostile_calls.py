@@ -161,7 +161,8 @@ async def let_go(world: Scene, rpc: Rpc[Any, Any], answer: bytes) -> None:
 
 
 async def wrong_calls(world: Scene) -> None:
-    random, channel = world.random, world.target.channel()
+    random = world.random
+    channel = world.target.channel()
     for number in range(CALLS):
         with receiving(world.source.node, RequestId(f"reader-{number}"), READ, SECONDS) as ticket:
             requests = right(world, ticket)
@@ -193,7 +194,9 @@ async def calls_that_are_none(world: Scene) -> None:
 @pytest.mark.parametrize("seed", SEEDS)
 async def test_nonsense_harms_nobody_and_is_counted(tmp_path: FilePath, seed: int) -> None:
     async with scene(tmp_path, seed) as world:
-        target, receiver, sender = world.target, world.receiver, world.sender
+        target = world.target
+        receiver = world.receiver
+        sender = world.sender
         leaving = NodeInfo(LEAVING, "127.0.0.1:1", world.source.node.endpoint, worker_info(), draining=True)
         await world.directory.announce(leaving, 600)
         await store(sender, "stored", FETCHED, seed)

@@ -112,11 +112,13 @@ def greeting(world: Scene, path: Path) -> None:
 
 def writes(world: Scene, path: Path, grant: Grant) -> None:
     """In the name of other grants and epochs, and to bytes beside those granted: none lands."""
-    random, layout = world.random, world.receiver.layout
+    random = world.random
+    layout = world.receiver.layout
     granted = extents(layout, grant.blocks, replace(WHOLE, tokens=TOKENS))
     with world.peer(path).greet() as peer:
         for _ in range(20):
-            name, offsets = grant, granted.offsets.copy()
+            name = grant
+            offsets = granted.offsets.copy()
             match random.randrange(4):
                 case 0:
                     name = replace(grant, grant=GrantId(random.getrandbits(64)))
@@ -182,7 +184,9 @@ def scribbled_ring(world: Scene) -> None:
 @pytest.mark.parametrize("seed", SEEDS)
 async def test_nonsense_changes_nothing_and_is_counted(tmp_path: FilePath, seed: int) -> None:
     async with scene(tmp_path, seed) as world:
-        target, receiver, sender = world.target, world.receiver, world.sender
+        target = world.target
+        receiver = world.receiver
+        sender = world.sender
         receiver.arena.array[:] = np.frombuffer(world.random.randbytes(len(receiver.arena.array)), np.uint8)
         await receiver.acquire(OwnerId("neighbour/prefill"), 5)
         ticket = await target.open_grant("live", TOKENS, seconds=60)

@@ -129,7 +129,8 @@ def test_wait_ends_a_timeout_after_the_last_progress(tmp_path):
 
 def test_long_call_counts_as_progress_while_it_uses_cpu_time(tmp_path, monkeypatch):
     monkeypatch.setattr(progress, "_POLL_SECONDS", 0.001)
-    shown, deadline = progress.Progress(tmp_path), time.monotonic() + 60
+    shown = progress.Progress(tmp_path)
+    deadline = time.monotonic() + 60
     with shown.track(1), shown.watch_thread(1, "registering"):
         while shown.describe() != ["registering"]:
             assert time.monotonic() < deadline
@@ -140,7 +141,9 @@ def test_long_call_counts_as_progress_while_it_uses_cpu_time(tmp_path, monkeypat
 async def test_engine_retries_while_a_restarted_sidecar_lacks_memory(tmp_path, monkeypatch):
     """Its ranks may still be unpinning the previous sidecar's arenas."""
     monkeypatch.setattr(attachment, "_MEMORY_RETRY_SECONDS", 0.001)
-    config, sessions, refusals = DaemonConfig(socket_dir=tmp_path / "s", pool_bytes=4096, grow_pool=True), asyncio.Queue(), []
+    config = DaemonConfig(socket_dir=tmp_path / "s", pool_bytes=4096, grow_pool=True)
+    sessions = asyncio.Queue()
+    refusals = []
 
     def create(nbytes, arena_dir, **options):
         if nbytes > 4096 and refusals:
@@ -167,7 +170,8 @@ async def test_engine_retries_while_a_restarted_sidecar_lacks_memory(tmp_path, m
 @pytest.mark.parametrize("options", [{"pool_bytes": MIB}, {"pool_bytes": 4096, "grow_pool": True}])
 @pytest.mark.parametrize("num_store_ranks", [1, 4])
 async def test_pools_follow_their_gpus_and_a_shared_store_is_spread(tmp_path, monkeypatch, options, num_store_ranks):
-    nodes, placed = [NumaNode(each, frozenset({each})) for each in range(2)], []
+    nodes = [NumaNode(each, frozenset({each})) for each in range(2)]
+    placed = []
     gpus = {f"0000:{rank}b:00.0": SimpleNamespace(numa_node=rank // 2, path=()) for rank in range(4)}
 
     def create(nbytes, arena_dir, *, nodes, **_):
@@ -176,7 +180,8 @@ async def test_pools_follow_their_gpus_and_a_shared_store_is_spread(tmp_path, mo
 
     for name, replacement in (("list_nodes", lambda: nodes), ("locate_pci_device", gpus.get), ("create_arena", create)):
         monkeypatch.setattr(memory, name, replacement)
-    config, layout = DaemonConfig(socket_dir=tmp_path / "s", store_bytes=2 * MIB, **options), LAYOUT.sized(MIB)
+    config = DaemonConfig(socket_dir=tmp_path / "s", store_bytes=2 * MIB, **options)
+    layout = LAYOUT.sized(MIB)
     async with serve(config):
         placed.clear()
         for rank, address in enumerate(gpus):

@@ -92,7 +92,8 @@ async def test_an_idle_vllm_keeps_no_memory_of_daemons_that_came_and_went(tmp_pa
 
 async def _compute(runner: main._EngineRunner, name: str) -> None:
     """Have the engine write and read pages."""
-    loop, told = asyncio.get_running_loop(), asyncio.Event()
+    loop = asyncio.get_running_loop()
+    told = asyncio.Event()
 
     class Listener(Recorder):
         def on_token(self, token: Token, cached_tokens: int) -> None:

@@ -86,7 +86,8 @@ def rank(monkeypatch):
 @pytest.fixture
 def posts(monkeypatch):
     """A semaphore that counts the posted parts."""
-    posted, post = threading.Semaphore(0), NixlAgent.post
+    posted = threading.Semaphore(0)
+    post = NixlAgent.post
 
     def count(agent, handle):
         is_done = post(agent, handle)
@@ -111,9 +112,13 @@ def is_pending(end):
 
 
 def test_scattered_ranges_of_several_allocations_arrive_equal(rank, source):
-    rng, page = np.random.default_rng(0), 24 << 10  # Pages straddle the parts.
+    # Pages straddle the parts.
+    rng = np.random.default_rng(0)
+    page = 24 << 10
     num_pages = NBYTES // page
-    allocations, pages, slots = rng.integers(0, 2, num_pages), rng.permutation(num_pages), rng.permutation(num_pages)
+    allocations = rng.integers(0, 2, num_pages)
+    pages = rng.permutation(num_pages)
+    slots = rng.permutation(num_pages)
     remote = np.array(source.addresses)[allocations] + pages * page
     assert rank.read_ranges(source.metadata, remote, slots * page, [page] * num_pages).result(TIMEOUT) is None
     expected = np.stack(source.expected)[:, : num_pages * page].reshape(2, num_pages, page)[allocations, pages]
@@ -152,7 +157,8 @@ def test_a_cancelled_read_ends_only_when_its_frozen_source_resumes(rank, source,
 
 def test_a_frozen_source_delays_neither_other_sources_nor_unposted_reads(rank, source, sources, posts):
     freeze(source)
-    stuck, queued = rank.read(source, 0, 2 * MIB), rank.read(source, 2 * MIB, MIB)
+    stuck = rank.read(source, 0, 2 * MIB)
+    queued = rank.read(source, 2 * MIB, MIB)
     take(posts, 2)
     assert rank.read(sources[1], 3 * MIB, MIB).result(TIMEOUT) is None
     queued.cancel_read()
@@ -166,7 +172,10 @@ def test_a_frozen_source_delays_neither_other_sources_nor_unposted_reads(rank, s
 
 def test_a_post_that_blocks_delays_only_changes_to_the_table_of_peers(rank, source, sources):
     """As libfabric's does on first contact. NIXL would wait for it with the GIL held, or keep other reads out meanwhile."""
-    agent, is_posting, may_post, calls = rank.reader._agent, threading.Event(), threading.Event(), []
+    agent = rank.reader._agent
+    is_posting = threading.Event()
+    may_post = threading.Event()
+    calls = []
     library = agent._agent
 
     class Blocking:
@@ -179,7 +188,8 @@ def test_a_post_that_blocks_delays_only_changes_to_the_table_of_peers(rank, sour
 
     for each in sources:
         rank.connect(each)
-    agent._agent, newcomer = Blocking(), Rank()
+    agent._agent = Blocking()
+    newcomer = Rank()
     stuck = rank.read(source, 0, 8)
     assert is_posting.wait(TIMEOUT)
     first_contact = rank.read_ranges(newcomer.reader.metadata, [newcomer.memory.ctypes.data], [8], [8])
@@ -253,7 +263,8 @@ def test_a_source_with_another_backend_is_refused(rank, source):
 
 def test_a_source_that_returns_while_it_is_evicted_needs_room_again(rank, source, sources, monkeypatch):
     monkeypatch.setattr(nixl, "_MAX_SOURCES", 1)
-    may_disconnect, disconnect = threading.Event(), NixlAgent.disconnect
+    may_disconnect = threading.Event()
+    disconnect = NixlAgent.disconnect
     monkeypatch.setattr(NixlAgent, "disconnect", lambda *args: may_disconnect.wait(TIMEOUT) and disconnect(*args))
     for each in sources:
         rank.connect(each)

@@ -43,7 +43,10 @@ class Router:
     """A router process over one prefill and one decode server, whose responses wait for ``decode.hold``."""
 
     def __init__(self, http, port, pid, decode):
-        self.http, self.port, self.pid, self.decode = http, port, pid, decode
+        self.http = http
+        self.port = port
+        self.pid = pid
+        self.decode = decode
 
     async def get(self, path):
         async with self.http.get(path) as response:
@@ -66,7 +69,8 @@ class Router:
 
 @contextlib.asynccontextmanager
 async def router_with(nofile):
-    kept, port = {}, free_port()
+    kept = {}
+    port = free_port()
     async with listening(FakeVllm(kept)) as prefill_url, listening(decode := FakeVllm(kept)) as decode_url:
         flags = f"--port={port}", f"--prefill={prefill_url}", f"--decode={decode_url}", "--stall-timeout=600"
         command = "prlimit", f"--nofile={nofile}", sys.executable, "-m", "kvferry.cli", "router", *flags

@@ -76,7 +76,8 @@ async def test_an_https_certificate_that_fails_to_reload_is_reported(tmp_path):
 
 async def test_mtls_files_that_fail_to_reload_are_reported(tmp_path, monkeypatch):
     Authority.create().issue(folder := tmp_path / "mtls", "kvferry-sidecar", ["sidecar.kvferry.internal"], timedelta(days=1))
-    current, port = Credentials(folder), free_port()
+    current = Credentials(folder)
+    port = free_port()
     for module in ("kvferry.common.metrics", "kvferry.kvstore.daemon.pools.base"):  # The connections stay in plaintext.
         monkeypatch.setattr(f"{module}.get_credentials", lambda: current, raising=False)
     async with admin_api(tmp_path) as admin:
@@ -121,7 +122,8 @@ async def test_a_full_disk_tier_is_reported(tmp_path, monkeypatch, failing, disk
 async def test_evicting_a_hard_pinned_prefix_fails_and_changes_nothing(tmp_path, has_disk):
     async with admin_api(tmp_path) as admin:
         await admin.add_instance("a", **({"disk_dir": tmp_path / "disk", "disk_bytes": 1 << 20} if has_disk else {}))
-        key, longer = await admin.store("a"), await admin.store("a", LONGER)
+        key = await admin.store("a")
+        longer = await admin.store("a", LONGER)
         await admin("PinPrefix", prefix=QUERY, hard=True)
         for query in (QUERY, {"key": key[:12]}, QUERY | {"token_ids": TOKENS[: LAYOUT.block_tokens]}):
             with pytest.raises(grpc.aio.AioRpcError, match="pinned with --hard"):
@@ -154,7 +156,8 @@ async def test_evicting_a_prefix_that_is_in_use_does_not_report_success(tmp_path
 
 
 async def test_tenants_text_is_shown_literally_on_one_line(tmp_path, capsys):
-    name, literal = "x\x1b[2J\x9by\n:smile:[b]\u202eü\\", r"x\x1b[2J\x9by\n:smile:[b]\u202eü" + "\\"
+    name = "x\x1b[2J\x9by\n:smile:[b]\u202eü\\"
+    literal = r"x\x1b[2J\x9by\n:smile:[b]\u202eü" + "\\"
     async with admin_api(tmp_path) as admin:
         await admin.add_instance("a")
         await admin.store("a", request=f"r{name}", tenant=name)

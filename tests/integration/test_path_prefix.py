@@ -18,7 +18,8 @@ async def ingress():
     async with vllm_cluster([{}], [{}]) as router:
 
         async def forward(request):
-            path, headers = request.raw_path.removeprefix("/llm"), {"content-type": request.content_type}
+            path = request.raw_path.removeprefix("/llm")
+            headers = {"content-type": request.content_type}
             response = await router.http.request(request.method, path, content=await request.read(), headers=headers)
             headers = {name: response.headers[name] for name in ("content-type", "location") if name in response.headers}
             return web.Response(status=response.status_code, body=response.content, headers=headers)

@@ -27,9 +27,12 @@ def scrape(url):
 def test_pools_share_the_cap_and_metrics_report_it(caplog):
     caplog.set_level(logging.INFO)
     options = {"path": "tcp", "max_send_rate": "32Mbit", "metrics_listen": "127.0.0.1:0"}
-    received, weights = np.zeros_like(KV), np.zeros_like(KV)
+    received = np.zeros_like(KV)
+    weights = np.zeros_like(KV)
     with kvferry.Client(SPEC, sidecar=options) as sender, kvferry.Client(SPEC, sidecar={"node": "decode"}) as receiver:
-        source, target, handle = sender.register(KV), receiver.register(received), sender.publish_weights("1", {"w": KV})
+        source = sender.register(KV)
+        target = receiver.register(received)
+        handle = sender.publish_weights("1", {"w": KV})
         started = time.monotonic()
         source.send("request", len(BLOCKS)).write(BLOCKS)
         incoming = target.receive("request", BLOCKS, source.address)

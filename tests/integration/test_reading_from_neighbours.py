@@ -79,7 +79,8 @@ def patient(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.fixture
 def hangs(monkeypatch: pytest.MonkeyPatch) -> set[str]:
     """Names of daemons that never answer who reads from them."""
-    lend, names = ReadServer.lend, set[str]()
+    lend = ReadServer.lend
+    names = set[str]()
 
     async def lends(lender: ReadServer, *request: Any) -> BlocksRead:
         if lender._node.address.node in names:
@@ -392,7 +393,8 @@ async def test_the_part_of_one_that_is_killed_comes_from_another(tmp_path: FileP
     """In the middle: some of its pages have come."""
     layout = replace(LAYOUT, layers=16, heads=8, head_dim=32, block_tokens=16)  # 512 KiB a block
     keys = [BlockKey(number.to_bytes(16, "big")) for number in range(1, 257)]
-    info, pool = worker_info(Role.PREFILL, layout, context=16 * 300), 600 * layout.block_bytes
+    info = worker_info(Role.PREFILL, layout, context=16 * 300)
+    pool = 600 * layout.block_bytes
     socket = tmp_path / "directory.sock"
     async with directory_server(socket) as directory, contextlib.AsyncExitStack() as stack:
         there = [Daemon(name, tmp_path, f"unix:{socket}", "--path=tcp", pool_bytes=pool) for name in "ab"]
@@ -406,7 +408,8 @@ async def test_the_part_of_one_that_is_killed_comes_from_another(tmp_path: FileP
             await have(await stack.enter_async_context(Worker(daemon.socket_dir, info)), keys, pages)
         worker = await stack.enter_async_context(Worker(here.socket_dir, info))
         take_apart(here, *there)
-        call, killed = rpc.call, str(PLACES[0].address)
+        call = rpc.call
+        killed = str(PLACES[0].address)
 
         async def answered(*asked: Any) -> Any:
             """Where this process stood still, all may have come before the kill: then the answer is lost with its daemon."""

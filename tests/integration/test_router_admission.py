@@ -12,14 +12,17 @@ from tests.fakes.vllm import REQUEST, vllm_cluster
 
 @pytest.mark.parametrize("flooder", ["acme", ""])
 async def test_varying_the_salt_does_not_enlarge_a_keys_share_of_the_queue(tmp_path, flooder):
-    keys, hold = tmp_path / "keys.toml", asyncio.Event()
+    keys = tmp_path / "keys.toml"
+    hold = asyncio.Event()
     entries = (("flood", flooder), ("other", "other"))
     keys.write_text("".join(f'[[keys]]\nname = "{name}"\nkey = "{name * 8}"\ntenant = "{tenant}"\n' for name, tenant in entries))
     async with vllm_cluster([{"hold": hold}], [{}], max_requests=1, max_queue=4, api_keys_file=keys) as router:
-        state, tasks = router.cluster.router.cluster.gate.controller, []
+        state = router.cluster.router.cluster.gate.controller
+        tasks = []
 
         def post(name, salt):
-            body, headers = REQUEST | {"prompt": name, "cache_salt": salt}, {"authorization": f"Bearer {name * 8}"}
+            body = REQUEST | {"prompt": name, "cache_salt": salt}
+            headers = {"authorization": f"Bearer {name * 8}"}
             return asyncio.create_task(router.http.post("/v1/completions", json=body, headers=headers))
 
         for number in range(5):
@@ -51,9 +54,11 @@ async def test_retry_after_follows_the_duration_of_recent_requests(max_queue, du
 async def test_small_prompts_do_not_starve_one_that_needs_the_whole_pool(nodes, monkeypatch):
     monkeypatch.setattr(controller, "_STARVATION_SECONDS", 0.1)
     prefill, decode = nodes
-    prefill.script.prefill_seconds, decode.layout = 0.5, replace(decode.layout, blocks=32)
+    prefill.script.prefill_seconds = 0.5
+    decode.layout = replace(decode.layout, blocks=32)
     async with serving(nodes) as cluster:
-        small, large = [], None
+        small = []
+        large = None
         while large is None or not large.done():
             small.append(asyncio.create_task(cluster.complete(prompt=[5], max_tokens=2)))
             await asyncio.sleep(0.1)

@@ -151,7 +151,8 @@ async def test_tokens_after_a_stop_string_are_not_counted(nodes: list[FakeNode],
     nodes[0].script.report_seconds = 5.0  # for which the end of the request waits a little
     async with serving(nodes) as cluster:
         backend = cluster.router.backend.reference
-        now, sampling = backend.cluster.clock.now(), SamplingParams(max_tokens=100)
+        now = backend.cluster.clock.now()
+        sampling = SamplingParams(max_tokens=100)
         job = Job("r", MODEL, NO_NAMESPACE, tuple(tokenizer.encode("the fox")), sampling, ("quick",), True, now, now + 20)
         run = backend.create_run(job, lambda: TextStream(tokenizer.decode, job.stops))
         async for _ in run.pieces():

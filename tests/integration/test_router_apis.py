@@ -61,7 +61,8 @@ class ScriptedVllm(FakeVllm):
 
 @contextlib.asynccontextmanager
 async def serve_pair(**options):
-    prefill, decode = ScriptedVllm({}), ScriptedVllm({})
+    prefill = ScriptedVllm({})
+    decode = ScriptedVllm({})
     prefill.body = {"kv_transfer_params": {"do_remote_prefill": True}}
     async with (
         listening(prefill),
@@ -134,7 +135,8 @@ def build_usage(path, num_written, num_outputs):
 @pytest.mark.parametrize("path", ["/v1/messages", "/v1/responses", "/v1/chat/completions", "/inference/v1/generate"])
 async def test_usage_describes_the_prompt_as_prefill_saw_it_and_is_counted(path, stream):
     async with serve_pair() as (http, prefill, decode):
-        prefill.body["usage"], final = build_usage(path, 192, 1), {"usage": build_usage(path, 0, 9)}
+        prefill.body["usage"] = build_usage(path, 192, 1)
+        final = {"usage": build_usage(path, 0, 9)}
         decode.body = None if stream else final
         decode.events = {
             "/v1/messages": [

@@ -43,15 +43,18 @@ class AuditedVllm(vllm.FakeVllm):
         ]
 
     def _complete(self, body):
-        num_fetched, answer = self.fetched, super()._complete(body)
-        order, tokens = Order.decode(body.get("kv_transfer_params", {}).get(PARAM), self.audit_key), tuple(body["prompt"])
+        num_fetched = self.fetched
+        answer = super()._complete(body)
+        order = Order.decode(body.get("kv_transfer_params", {}).get(PARAM), self.audit_key)
+        tokens = tuple(body["prompt"])
         if order and order.action is Action.COLLECT:
             answer["kv_transfer_params"] = {PARAM: self.sketches.pop(order.id, Sketch(ENGINE, "not kept")).encode()}
         elif order and order.action.is_sketched:
             self.version += self.updates and order.action is Action.RECOMPUTE
             values = np.random.default_rng(zlib.crc32(repr((tokens, self.version)).encode())).normal(size=(2, 1, 9))
             values += self.noise * np.random.default_rng(len(self.asked)).normal(size=values.shape)
-            values[..., -1], num_loaded = 3, len(tokens) * (self.fetched > num_fetched or self.ignores_salts)
+            values[..., -1] = 3
+            num_loaded = len(tokens) * (self.fetched > num_fetched or self.ignores_salts)
             values[1] *= not (self.wrong == "hand-off" and num_loaded)
             part = Part("layer 0", "keys", 0, 0, 16, (0, 1), values.astype(np.float32))
             self.sketches[order.id] = Sketch(ENGINE, "", tokens, str(self.version), 0, num_loaded, "hand-off", 0, (part,))
@@ -65,7 +68,8 @@ def start(monkeypatch):
     @contextlib.asynccontextmanager
     async def start(rate=0.0, **decode):
         async with vllm.vllm_cluster(({},), (decode,), admin_key=ADMIN_KEY, audit_rate=rate) as cluster:
-            [prefill], [decode] = cluster.prefill, cluster.decode
+            [prefill] = cluster.prefill
+            [decode] = cluster.decode
             await eventually(lambda: len([*filter(None, (each.is_ready for each in records(cluster)))]) == 2, "both are ready")
             yield SimpleNamespace(http=cluster.http, prefill=prefill, decode=decode)
 
@@ -150,7 +154,10 @@ async def test_verify_passes_only_if_right_kv_took_the_route(start, tmp_path, de
 
 
 def test_budget_holds_when_most_tokens_are_cached():
-    budget, rng, num_computed, num_audited = Budget(0.01), random.Random(0), 0, 0
+    budget = Budget(0.01)
+    rng = random.Random(0)
+    num_computed = 0
+    num_audited = 0
     for _ in range(20_000):
         length = rng.randrange(100, 50_000)
         if rng.random() < 0.01 and budget.is_available:

@@ -20,7 +20,8 @@ class Reference:
         return serving(self.nodes, **options)
 
     def delay(self, prefill=0.0, token=0.0):
-        self.nodes[0].script.prefill_seconds, self.nodes[1].script.decode_seconds = prefill, token
+        self.nodes[0].script.prefill_seconds = prefill
+        self.nodes[1].script.decode_seconds = token
 
     def is_busy(self):
         return any(node.busy for node in self.nodes)
@@ -35,7 +36,8 @@ class Vllm:
             yield router.cluster
 
     def delay(self, prefill=0.0, token=0.0):
-        self.servers[0].token_seconds, self.servers[1].token_seconds = prefill, token
+        self.servers[0].token_seconds = prefill
+        self.servers[1].token_seconds = token
 
     def is_busy(self):
         return any(server.running for server in self.servers)

@@ -116,7 +116,10 @@ class Sglang:
         self.info = {"page_size": 16, "weight_version": "1", "served_model_name": "m", "disaggregation_mode": mode}
         self.info |= {"disaggregation_bootstrap_port": 9001, "disaggregation_transfer_backend": "kvferry"}
         self.info["data"] = [{"id": "m"}, {"id": "tuned", "parent": "m"}]
-        self.refusal, self.timestamp, self.num_asked, self.is_running = "", 0.0, 0, asyncio.Event()
+        self.refusal = ""
+        self.timestamp = 0.0
+        self.num_asked = 0
+        self.is_running = asyncio.Event()
         self.is_running.set()
 
     async def handle(self, request):
@@ -139,7 +142,8 @@ class Sglang:
 
 @contextlib.asynccontextmanager
 async def sglang_cluster(**options):
-    prefill, decode = Sglang("prefill"), Sglang("decode")
+    prefill = Sglang("prefill")
+    decode = Sglang("decode")
     decode.prefill = prefill
     async with RawTestServer(prefill.handle) as first, RawTestServer(decode.handle) as second:
         urls = {"prefill": (f"http://127.0.0.1:{first.port}",), "decode": (f"http://127.0.0.1:{second.port}",)}

@@ -35,10 +35,14 @@ def store(text, index, salt=""):
 
 @pytest.mark.parametrize("seed", range(4))
 def test_a_reader_has_exactly_the_cached_blocks_whenever_it_polls(seed):
-    rng, log, cursor, mirror = random.Random(seed), CacheLog(max_changes=6), "", {}
+    rng = random.Random(seed)
+    log = CacheLog(max_changes=6)
+    cursor = ""
+    mirror = {}
     lengths = {(letter * 8 * SIZE, salt): 0 for letter in "ab" for salt in ("", "secret")}
     for _ in range(300):
-        (text, salt), draw = rng.choice([*lengths]), rng.random()
+        (text, salt) = rng.choice([*lengths])
+        draw = rng.random()
         if draw < 0.5 and lengths[text, salt] < 8:
             log.apply([store(text, lengths[text, salt], salt)])
             lengths[text, salt] += 1
@@ -53,7 +57,8 @@ def test_a_reader_has_exactly_the_cached_blocks_whenever_it_polls(seed):
             assert b"secret" not in body
             changes = msgspec.msgpack.decode(body, type=CacheChanges)
             mirror = {name: block for name, block in mirror.items() if not changes.is_snapshot and name not in changes.removed}
-            mirror, cursor = mirror | changes.stored | changes.salted, changes.cursor
+            mirror = mirror | changes.stored | changes.salted
+            cursor = changes.cursor
             chains = (hash_blocks((salt,) * bool(salt), [*text.encode()], SIZE)[:n] for (text, salt), n in lengths.items())
             assert sorted(mirror.values()) == sorted(block for chain in chains for block in chain)
 
@@ -89,7 +94,8 @@ async def test_a_new_router_routes_by_blocks_from_before_its_start_and_sees_evic
     monkeypatch.setattr("kvferry.router.backends.proxy.prefixes.finder._TOKENIZE_SECONDS", 30)
     monkeypatch.setattr("kvferry.router.backends.vllm.cache_feed._POLL_SECONDS", 0.02)
     monkeypatch.setattr("kvferry.router.backends.proxy.prefixes.recent_blocks._RECENT_SECONDS", 1e-6)
-    logs, events = [CacheLog(64), CacheLog(64)], [store(PROMPT, index) for index in range(8)]
+    logs = [CacheLog(64), CacheLog(64)]
+    events = [store(PROMPT, index) for index in range(8)]
     logs[1].apply(events)
     async with vllm_cluster([{"cache_log": each} for each in logs], [{}]) as router:
         urls = [each.url for each in router.prefill]

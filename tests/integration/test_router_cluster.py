@@ -66,7 +66,8 @@ async def test_a_router_without_nodes() -> None:
 
 async def test_a_router_over_stores_says_that_it_serves_no_requests(model_dir: Path, hub: Hub) -> None:
     """As that of `kvferry up --engine vllm --store-bytes`: the daemons beside the engines have no worker for it."""
-    store, engine = FakeNode("store", Role.STORE, model_dir, hub), FakeNode("engine", Role.PREFILL, model_dir, hub)
+    store = FakeNode("store", Role.STORE, model_dir, hub)
+    engine = FakeNode("engine", Role.PREFILL, model_dir, hub)
     async with serving([store], wait_ready=False) as cluster:
         await cluster.directory.announce(replace(engine.info, worker=None), 600)
 

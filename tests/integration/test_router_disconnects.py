@@ -61,7 +61,8 @@ class Engine(StreamingEngine):
 
 def visit(port, context, rng):
     """Make a request, and leave at a random stage in a random way."""
-    stage, way = rng.choice(STAGES), rng.choice(WAYS)
+    stage = rng.choice(STAGES)
+    way = rng.choice(WAYS)
     body = json.dumps(CHAT | {"stream": True, "user": stage}).encode()
     head = b"POST /v1/chat/completions HTTP/1.1\r\nhost: a\r\ncontent-type: application/json\r\ncontent-length: %d\r\n\r\n" % len(
         body
@@ -129,7 +130,8 @@ async def test_the_router_outlives_clients_that_leave(scheme, run_seed, tmp_path
     async with listening(Engine({})) as prefill, listening(engine := Engine({})) as decode:
         monkeypatch.setattr(https, "IS_ON", scheme == "https")
         async with run_router(tmp_path / "log", f"--prefill={prefill}", f"--decode={decode}") as http:
-            seeds, context = iter(range(NUM_DISCONNECTS)), https.create_client_context()
+            seeds = iter(range(NUM_DISCONNECTS))
+            context = https.create_client_context()
 
             def keep_visiting():
                 for seed in seeds:

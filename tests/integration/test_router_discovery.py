@@ -35,8 +35,12 @@ class Fleet(VllmCluster):
 
     def __init__(self, cluster, stack, model_dir, hub):
         super().__init__(cluster.http, [], [], cluster)
-        self.stack, self.model_dir, self.hub = stack, model_dir, hub
-        self.kept, self.servers, self.nodes = {}, {}, {}
+        self.stack = stack
+        self.model_dir = model_dir
+        self.hub = hub
+        self.kept = {}
+        self.servers = {}
+        self.nodes = {}
 
     async def start_node(self, name, directory=None):
         role = {"p": Role.PREFILL, "d": Role.DECODE, "s": Role.STORE, "b": Role.BOTH}[name[0]]
@@ -49,7 +53,8 @@ class Fleet(VllmCluster):
     async def add(self, *names):
         for name in names:
             self.servers[name] = FakeVllm(self.kept)
-            url, info = await self.stack.enter_async_context(listening(self.servers[name])), await self.start_node(name)
+            url = await self.stack.enter_async_context(listening(self.servers[name]))
+            info = await self.start_node(name)
             self.nodes[name] = replace(info, worker=None, engine=EngineInfo("vllm", url, 1, replace(info.worker, model="m")))
             await self.cluster.directory.announce(self.nodes[name], 600)
         await self.until(lambda body: {each["node"] for each in body["instances"] if each["state"] == "ready"} >= set(names))
@@ -154,7 +159,9 @@ async def test_request_for_an_engine_that_is_not_announced_yet_can_be_retried(fl
 
 async def test_upgrade_script_restarts_an_instance_only_when_the_last_one_is_back(fleet):
     """The script's commands report to this test and wait for it. A restarted instance is back after two polls."""
-    names, drained, starting = ["p1", "p2", "d"], [], {}
+    names = ["p1", "p2", "d"]
+    drained = []
+    starting = {}
     await fleet.add(*names)
     await fleet.until(lambda body: body["whole"])
     [script] = re.findall(r"```sh\n(.*?)```", (Path(__file__).parents[2] / "docs/deploy/upgrading.md").read_text(), re.DOTALL)
@@ -291,7 +298,9 @@ async def test_dashboard_does_not_offer_a_model_whose_instances_are_gone(fleet):
 
 
 async def test_engine_behind_a_proxy_that_requires_the_key_on_every_route_is_monitored(monkeypatch, tmp_path):
-    handle, refused, key_file = FakeVllm.handle, [], tmp_path / "key"
+    handle = FakeVllm.handle
+    refused = []
+    key_file = tmp_path / "key"
 
     async def require_key(server, request):
         if request.headers.get("authorization") == "Bearer engine-key":

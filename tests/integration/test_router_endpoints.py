@@ -69,7 +69,8 @@ async def test_a_trailing_slash_redirect_keeps_the_query():
 @pytest.mark.parametrize(("closer", "code"), [("engine", 4001), ("client", 1000), ("router", 1001)])
 async def test_realtime_sessions_are_relayed(closer, code):
     async with vllm_cluster([{}], [{}, *[{"models": ("audio",)}] * 2]) as router, aiohttp.ClientSession() as session:
-        router.decode[1].status, engine = 500, router.decode[2]
+        router.decode[1].status = 500
+        engine = router.decode[2]
         async with session.ws_connect(str(router.http.base_url.join("/v1/realtime?model=audio"))) as socket:
             assert await socket.receive_str() == engine.url
             await socket.send_bytes(b"pcm")
@@ -87,7 +88,8 @@ async def test_realtime_sessions_are_relayed(closer, code):
 
 async def test_realtime_refusals():
     async with vllm_cluster([{}], [{"api_key": "k"}]) as router, aiohttp.ClientSession() as session:
-        url, key = str(router.http.base_url.join("/v1/realtime")), {"authorization": "Bearer k"}
+        url = str(router.http.base_url.join("/v1/realtime"))
+        key = {"authorization": "Bearer k"}
         assert (await router.http.get(url)).status_code == 400
         for headers, status in (({}, 401), (key | {"x-kvferry-namespace": "acme"}, 400)):
             with pytest.raises(aiohttp.WSServerHandshakeError) as refusal:

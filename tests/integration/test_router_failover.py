@@ -15,7 +15,8 @@ from tests.fakes.failover import Cutter, merge
 from tests.fakes.token_engine import PROMPT, TEXT, TokenEngine
 from tests.fakes.vllm import listening
 
-COMPLETION, CHAT = {"prompt": PROMPT}, {"messages": [{"role": "user", "content": "Tell me"}]}
+COMPLETION = {"prompt": PROMPT}
+CHAT = {"messages": [{"role": "user", "content": "Tell me"}]}
 USAGE = {"stream_options": {"include_usage": True}}
 
 
@@ -71,7 +72,8 @@ async def test_stream_continues_after_skipped_tokens_and_behind_a_tool_parser(bo
 
 async def test_stream_does_not_continue_if_a_parser_has_consumed_text():
     async with start() as rig:
-        rig.engine.has_tool_parser, rig.engine.num_consumed = True, 1
+        rig.engine.has_tool_parser = True
+        rig.engine.num_consumed = 1
         assert "reasoning or tool parser" in (await rig.stream(CHAT, 14))[-1]["error"]["message"]
 
 
@@ -89,7 +91,8 @@ async def test_reasoning_that_starts_after_a_failover_is_not_the_clients_fault(n
 @pytest.mark.parametrize("body", [COMPLETION, CHAT | {"max_tokens": 16, "stream_options": {"continuous_usage_stats": True}}])
 async def test_undisturbed_stream_is_unchanged_and_its_tokens_are_counted(body):
     async with start() as rig:
-        events, expected = await rig.stream(body), await rig.stream(body, url=rig.engine.url)
+        events = await rig.stream(body)
+        expected = await rig.stream(body, url=rig.engine.url)
         assert merge(events) == merge(expected)
         assert [each["choices"] for each in events] == [each["choices"] for each in expected]
         assert not any("kvferry" in each for each in events[:-2])
@@ -108,7 +111,9 @@ async def test_other_faults_fail_over(fault):
 
 async def test_stream_leaves_a_hung_instance():
     async with start() as rig:
-        rig.cutter.fault, rig.cutter.cuts, text = "hang", [3], ""
+        rig.cutter.fault = "hang"
+        rig.cutter.cuts = [3]
+        text = ""
         async with rig.http.stream("POST", "/v1/chat/completions", json={**CHAT, "model": "m", "stream": True}) as response:
             async for line in response.aiter_lines():
                 text += line

@@ -115,7 +115,8 @@ async def test_stored_response_is_visible_only_to_its_tenant(tmp_path):
 )
 async def test_cross_origin_requests(allowed, expected, tmp_path):
     (keys := tmp_path / "keys.toml").write_text('[[keys]]\nname="a"\nkey="a"\nrole="admin"\n')
-    origin, key = {"origin": "https://a.example"}, {"authorization": "Bearer a"}
+    origin = {"origin": "https://a.example"}
+    key = {"authorization": "Bearer a"}
     preflight = origin | {"access-control-request-method": "POST", "access-control-request-headers": "authorization"}
     async with vllm_cluster([{}], [{}], allowed_origins=allowed, api_keys_file=keys) as router:
         responses = [

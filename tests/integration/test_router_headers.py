@@ -22,7 +22,9 @@ OPTIONS = "X-Hop ,\tx-other-hop"
 @pytest.fixture
 def seen(monkeypatch):
     """Make the engines add RETURNED to their responses, and collect the headers of the requests that came from the client."""
-    seen, handle, prepare = [], FakeVllm.handle, web.StreamResponse.prepare
+    seen = []
+    handle = FakeVllm.handle
+    prepare = web.StreamResponse.prepare
 
     async def record(self, request):
         if "x-city" in request.headers:
@@ -106,10 +108,8 @@ async def test_a_websocket_handshake_forwards_only_end_to_end_fields(seen):
 async def test_a_client_cannot_remove_the_routers_own_fields(tmp_path):
     (tmp_path / "keys").write_text('keys = [{ name = "acme", key = "secret-acme" }]')
     (tmp_path / "engine").write_text("secret-engine")
-    engines, files = (
-        [{"api_key": "secret-engine"}],
-        {"api_keys_file": tmp_path / "keys", "engine_api_key_file": tmp_path / "engine"},
-    )
+    engines = [{"api_key": "secret-engine"}]
+    files = {"api_keys_file": tmp_path / "keys", "engine_api_key_file": tmp_path / "engine"}
     headers = {"authorization": "Bearer secret-acme", "x-request-id": "hop", "connection": "authorization, via, x-request-id"}
     async with vllm_cluster(engines, engines, **files) as router:
         assert (await router.http.post("/v1/completions", json=REQUEST, headers=headers)).status_code == 200

@@ -84,7 +84,8 @@ async def test_sglang_keeps_its_handoff_despite_a_queue():
 
 async def test_reference_worker_is_told_to_recompute(model_dir, hub):
     roles = {"p": Role.PREFILL, "d1": Role.DECODE, "d2": Role.DECODE}
-    nodes, prompt = [FakeNode(name, role, model_dir, hub) for name, role in roles.items()], list(range(1, 34))
+    nodes = [FakeNode(name, role, model_dir, hub) for name, role in roles.items()]
+    prompt = list(range(1, 34))
     async with serving(nodes, placement=Placement.JOINT) as cluster:
         keys = block_keys("", FINGERPRINT, nodes[1].info.worker.layout.block_tokens, prompt)
         await cluster.directory.report(InventoryReport(nodes[1].info.address, tuple(keys)))

@@ -179,7 +179,8 @@ def test_exposed_listener_warns(keys_file):
 
 
 async def test_https_certificate_reloads(keys_file, tmp_path):
-    old, new = Authority.create(), Authority.create()
+    old = Authority.create()
+    new = Authority.create()
     old.issue(tmp_path, "router", ["127.0.0.1"], timedelta(days=1))
     async with serving([], wait_ready=False, http_cert_file=tmp_path / "tls.crt", http_key_file=tmp_path / "tls.key") as cluster:
 

@@ -49,7 +49,8 @@ async def test_a_stall_while_the_body_arrives_is_not_the_clients_idle_time():
 
 async def test_a_grpc_deadline_that_passes_during_a_stall_is_retried_without_blame(nodes, monkeypatch, caplog):
     async with serving(nodes) as cluster:
-        call, stalls = rpc.call, [1.5]
+        call = rpc.call
+        stalls = [1.5]
 
         def stall_before_grant(channel, method, request, timeout, peer):
             if method is api.OPEN_GRANT and stalls:
@@ -69,8 +70,11 @@ def reserve_address():
 
 @pytest.mark.slow
 async def test_a_stopped_router_keeps_its_requests_instances_and_directory(tmp_path):
-    address, directory_address, kept = reserve_address(), reserve_address(), {}
-    prefill, decode = FakeVllm(kept), FakeVllm(kept)
+    address = reserve_address()
+    directory_address = reserve_address()
+    kept = {}
+    prefill = FakeVllm(kept)
+    decode = FakeVllm(kept)
     async with contextlib.AsyncExitStack() as stack:
         urls = [await stack.enter_async_context(listening(each)) for each in (prefill, decode)]
         flags = [f"--port={address.partition(':')[2]}", f"--directory-listen={directory_address}", "--admin-listen=127.0.0.1:0"]

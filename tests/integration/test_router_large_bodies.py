@@ -13,7 +13,8 @@ LONG = "x" * 300_000
 
 async def test_bytes_in_flight_are_bounded_and_released():
     async with serve_pair(max_inflight_bytes=200_000) as (cluster, prefill, decode):
-        decode.seconds, decode.result = 600, {"text": LONG, "output_ids": list(range(50_000))}
+        decode.seconds = 600
+        decode.result = {"text": LONG, "output_ids": list(range(50_000))}
         running = asyncio.create_task(cluster.http.post("/generate", json={"text": LONG}))  # Alone, it may exceed the bound.
         await eventually(lambda: decode.bodies, "the request is decoding")
         decode.seconds = 0

@@ -31,9 +31,14 @@ class Fleet:
     """A router, and fake engines that sidecars announce. The first letter of a name selects the role."""
 
     def __init__(self, cluster, stack, model_dir, hub):
-        self.cluster, self.registry = cluster, cluster.router.cluster.registry
-        self.engines, self.servers, self.nodes = {}, {}, {}
-        self._stack, self._node_arguments, self._kept = stack, (model_dir, hub), {}
+        self.cluster = cluster
+        self.registry = cluster.router.cluster.registry
+        self.engines = {}
+        self.servers = {}
+        self.nodes = {}
+        self._stack = stack
+        self._node_arguments = (model_dir, hub)
+        self._kept = {}
 
     async def add(self, name, engine="sglang", info=UNCHANGED_NAME, **options):
         role = Role.PREFILL if name[0] == "p" else Role.DECODE

@@ -18,7 +18,8 @@ from tests.integration.daemons import LAYOUT
 from tests.integration.test_router_sglang import serve_pair
 
 pytestmark = needs_core
-PROMPT, ADMIN_KEY = "0123456789abcdef" * 40, "an-admin-key-for-the-tests"
+PROMPT = "0123456789abcdef" * 40
+ADMIN_KEY = "an-admin-key-for-the-tests"
 STORED = PROMPT[: 8 * LAYOUT.block_tokens]
 
 
@@ -100,8 +101,11 @@ async def test_sidecar_says_when_it_evicted_a_prefix(tmp_path, monkeypatch):
     monkeypatch.setattr("kvferry.router.backends.proxy.miss_tracking._LOOKUP_SECONDS", 30)
     async with store_fleet(tmp_path) as fleet:
         await asyncio.gather(fleet.add("p"), fleet.add("d", has_store=False))
-        prefill, ledger, lookups = fleet.servers["p"], fleet.cluster.router.backend.vllm.misses, []
-        complete, request_lookup = prefill._complete, ledger.request_lookup
+        prefill = fleet.servers["p"]
+        ledger = fleet.cluster.router.backend.vllm.misses
+        lookups = []
+        complete = prefill._complete
+        request_lookup = ledger.request_lookup
         monkeypatch.setattr(prefill, "_complete", lambda body: {"id": "cmpl-again", **complete(body)})
         monkeypatch.setattr(ledger, "request_lookup", lambda *given: lookups.append(request_lookup(*given)) or lookups[-1])
         (await fleet.ask(prompt=STORED)).raise_for_status()
@@ -124,7 +128,8 @@ async def test_explanation_finds_a_lookup_under_the_responses_id_and_takes_its_c
         unexplained = [Miss(Cause.UNEXPLAINED, 32)]
         monkeypatch.setattr("kvferry.router.backends.proxy.miss_tracking.attribute", lambda *_: unexplained)
         response = (await fleet.http.post("/v1/responses", json={"model": "m", "input": STORED})).raise_for_status()
-        request_id, name = response.headers["x-request-id"], f"{response.json()['id']}-12345678"
+        request_id = response.headers["x-request-id"]
+        name = f"{response.json()['id']}-12345678"
         await fleet.store("p", STORED)
         await fleet.store("p", "x" * STORE_BLOCKS * LAYOUT.block_tokens)
         await fleet.workers["p"][0].call(api.ACQUIRE, Acquire(f"{name}/prefill", compute_keys(STORED), 8, ""))

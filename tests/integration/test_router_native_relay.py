@@ -34,9 +34,12 @@ class Stream:
     """A router, a blocking client, and an engine whose next stream the test writes event by event."""
 
     def __init__(self, engine, cluster):
-        self.engine, self.cluster, self.received = engine, cluster, []
+        self.engine = engine
+        self.cluster = cluster
+        self.received = []
         self.is_native = native.Relay is not None and not https.IS_ON
-        port, context = cluster.http.base_url.port, https.create_client_context()
+        port = cluster.http.base_url.port
+        context = https.create_client_context()
         kind, options = (http.client.HTTPSConnection, {"context": context}) if context else (http.client.HTTPConnection, {})
         self.client = kind("127.0.0.1", port, timeout=20, **options)
 
@@ -47,7 +50,8 @@ class Stream:
             self.client.request("POST", "/v1/chat/completions", json.dumps(BODY), {"content-type": "application/json"})
             return self.client.getresponse()
 
-        self.engine.opened, self.received = asyncio.Future(), []
+        self.engine.opened = asyncio.Future()
+        self.received = []
         posting = asyncio.create_task(asyncio.to_thread(post))
         self.source, self.writer, self.events, self.ended = await self.engine.opened
         await self.writer.write(self.events.pop(0))
@@ -94,7 +98,8 @@ class SteppedEngine(TokenEngine):
             return await super()._generate(request)
         head = {"id": "a", "object": "chat.completion.chunk", "created": 0, "model": "m"}
         events = [b"data: %b\n\n" % json.dumps(head | each, separators=(",", ":")).encode() for each in self._list_events(body)]
-        response, ended = web.StreamResponse(headers={"content-type": "text/event-stream"}), asyncio.Event()
+        response = web.StreamResponse(headers={"content-type": "text/event-stream"})
+        ended = asyncio.Event()
         await response.prepare(request)
         self.opened.set_result((request.transport, response, events, ended))
         await ended.wait()

@@ -31,7 +31,8 @@ def _short_waits(monkeypatch):
 @pytest.fixture
 def prefetches(monkeypatch):
     """Record the Prefetch calls that reach sidecars. An error in the list fails the calls that follow it."""
-    calls, dispatch = [], Sidecar._dispatch
+    calls = []
+    dispatch = Sidecar._dispatch
 
     def record(self, method, request, call):
         if method == api.PREFETCH.method:
@@ -48,8 +49,10 @@ def prefetches(monkeypatch):
 async def queued(fleet, *prompts, **fields):
     """Keep requests in the admission queue behind a running one. Yield a list that has their responses afterwards."""
     hold = fleet.servers["d"].hold = asyncio.Event()
-    waiting, num_asked = fleet.cluster.router.cluster.gate.controller.waiting, len(fleet.servers["d"].asked)
-    tasks, responses = [asyncio.create_task(fleet.ask())], []
+    waiting = fleet.cluster.router.cluster.gate.controller.waiting
+    num_asked = len(fleet.servers["d"].asked)
+    tasks = [asyncio.create_task(fleet.ask())]
+    responses = []
     try:
         await eventually(lambda: len(fleet.servers["d"].asked) > num_asked, "the first request is decoding")
         for prompt in prompts:
@@ -118,7 +121,8 @@ async def test_joint_placement_prefetches_only_what_it_would_fetch(tmp_path, pre
     async with store_fleet(tmp_path, placement=Placement.JOINT, **ONE_AT_A_TIME) as fleet:
         await asyncio.gather(fleet.add("p", tp_size=2), fleet.add("d"))
         await store_and_list(fleet, "d")
-        scheduler, previews = fleet.cluster.router.cluster.scheduler, []
+        scheduler = fleet.cluster.router.cluster.scheduler
+        previews = []
         preview = scheduler.preview
         scheduler.preview = lambda *arguments: previews.append(preview(*arguments)) or previews[-1]
         for seconds in (1e3, 0):

@@ -17,13 +17,16 @@ from tests.fakes.vllm import VllmCluster, listening
 from tests.integration.test_router_cache_feed import store
 from tests.integration.test_router_sglang import serve_pair
 
-TURN, KEY = 256, "an-admin-key-for-the-tests"
+TURN = 256
+KEY = "an-admin-key-for-the-tests"
 
 
 @contextlib.asynccontextmanager
 async def start(*, is_split=False, placement=None, **attributes):
-    kept, options = {}, {"placement": placement} if placement else {}
-    prefill, decode = DataParallelVllm(kept, **attributes), DataParallelVllm(kept, **attributes)
+    kept = {}
+    options = {"placement": placement} if placement else {}
+    prefill = DataParallelVllm(kept, **attributes)
+    decode = DataParallelVllm(kept, **attributes)
     async with (
         listening(prefill),
         listening(decode),
@@ -59,7 +62,8 @@ async def test_load_placement_leaves_the_choice_to_the_engine():
 
 async def test_popular_prefix_spreads_and_avoids_a_rank_that_others_keep_busy():
     async with start(loads=[0, 50, 0, 0]) as router:
-        [server], prompt = router.decode, "a" * 2 * TURN
+        [server] = router.decode
+        prompt = "a" * 2 * TURN
         await count_cached(router, prompt)
         server.hold = asyncio.Event()
         requests = [asyncio.create_task(count_cached(router, prompt)) for _ in range(18)]
@@ -115,7 +119,8 @@ async def test_turn_finds_its_rank_before_the_cache_feed_has_reported_the_previo
 
 async def test_kv_events_of_each_rank_override_the_history():
     with zmq.asyncio.Context() as context, contextlib.ExitStack() as stack:
-        publishers, sequences = [stack.enter_context(context.socket(zmq.XPUB)) for _ in range(3)], Counter()
+        publishers = [stack.enter_context(context.socket(zmq.XPUB)) for _ in range(3)]
+        sequences = Counter()
         endpoints = tuple(f"tcp://*:{each.bind_to_random_port('tcp://127.0.0.1')}" for each in publishers)
         async with start(endpoints=endpoints, loads=[0] * 3) as router:
             [server] = router.decode

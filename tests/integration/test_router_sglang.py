@@ -18,8 +18,13 @@ from tests.fakes.cluster import eventually, serving, stream_events
 class FakeSglang:
     def __init__(self, mode, num_ranks=1):
         self.num_ranks = num_ranks
-        self.mode, self.num_failures, self.bodies, self.headers = mode, 0, [], {}
-        self.result, self.seconds, self.cause = {"text": mode}, 0, "link down"
+        self.mode = mode
+        self.num_failures = 0
+        self.bodies = []
+        self.headers = {}
+        self.result = {"text": mode}
+        self.seconds = 0
+        self.cause = "link down"
         self.info = {}  # Overrides what all GET routes return.
         self.unready_features = None  # With these, /ready returns 503.
 
@@ -102,7 +107,8 @@ async def test_both_instances_get_the_routers_room_and_the_tenants_salt():
 async def test_failed_transfer_is_retried_twice_in_new_rooms(stream):
     async with serve_pair() as (cluster, _, decode):
         decode.num_failures = 5
-        failed, served = await cluster.complete(stream=stream), await cluster.complete(stream=stream)
+        failed = await cluster.complete(stream=stream)
+        served = await cluster.complete(stream=stream)
         assert (failed.status_code, served.status_code) == (502, 200)
         assert "link down" in failed.text
         assert "link down" not in served.text
@@ -128,8 +134,10 @@ async def test_decode_instance_never_serves_alone():
 @pytest.mark.parametrize("stream", [False, True])
 async def test_abort_on_the_prefill_instance_is_not_retried(stream):
     async with serve_pair() as (cluster, prefill, decode):
-        prefill.result, decode.num_failures = {"text": "", "meta_info": {"finish_reason": {"type": "abort"}}}, 1
-        prefill.seconds, decode.cause = 0.4, "the sender aborted or timed out"
+        prefill.result = {"text": "", "meta_info": {"finish_reason": {"type": "abort"}}}
+        decode.num_failures = 1
+        prefill.seconds = 0.4
+        decode.cause = "the sender aborted or timed out"
         response = await cluster.http.post("/generate", json={"text": "a", "stream": stream})
         assert json.loads(response.text.removeprefix("data: ").removesuffix("data: [DONE]\n\n")) == prefill.result
         assert len(prefill.bodies) == 1
@@ -138,7 +146,8 @@ async def test_abort_on_the_prefill_instance_is_not_retried(stream):
 @pytest.mark.parametrize("stream", [False, True])
 async def test_samples_run_in_their_own_rooms_and_are_retried_alone(stream):
     async with serve_pair() as (cluster, _, decode):
-        decode.result, decode.num_failures = {"id": "a", "created": 1, "choices": [{"index": 0, "text": "b"}]}, 1
+        decode.result = {"id": "a", "created": 1, "choices": [{"index": 0, "text": "b"}]}
+        decode.num_failures = 1
         response = await cluster.complete(n=20, stream=stream)
         bodies = stream_events(response) if stream else [response.json()]
         assert sorted(choice["index"] for body in bodies for choice in body["choices"]) == [*range(20)]

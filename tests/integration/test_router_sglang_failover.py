@@ -21,7 +21,10 @@ NUM_TOKENS = 20
 class ChattingSglang(FakeSglang):
     """Each token's ID is its position. A stream breaks after the next number of writes in ``cuts``."""
 
-    has_plugin, is_incremental, step, field = True, False, 1, "content"
+    has_plugin = True
+    is_incremental = False
+    step = 1
+    field = "content"
     cuts = ()
 
     async def handle(self, request):
@@ -34,7 +37,8 @@ class ChattingSglang(FakeSglang):
         ids = ChatIds()
         rewrite = ids.rewrite if self.has_plugin and HEADER in request.headers else str
         writes = [*filter(None, map(rewrite, self._list_events(body, ids)))]
-        response, cut = web.StreamResponse(headers={"content-type": "text/event-stream"}), next(iter(self.cuts), None)
+        response = web.StreamResponse(headers={"content-type": "text/event-stream"})
+        cut = next(iter(self.cuts), None)
         await response.prepare(request)
         await response.write("".join(writes[:cut]).encode())
         return response
@@ -50,7 +54,8 @@ class ChattingSglang(FakeSglang):
 
         prompt = body.get("input_ids", PROMPT)
         assert prompt == [*range(len(prompt))]
-        output, sent = [*range(len(prompt), NUM_TOKENS)][: body.get("max_tokens")], _TOKENIZER.decode(prompt)
+        output = [*range(len(prompt), NUM_TOKENS)][: body.get("max_tokens")]
+        sent = _TOKENIZER.decode(prompt)
         for start in range(0, len(output), self.step):
             end = min(start + self.step, len(output))
             meta = {"completion_tokens": end, "finish_reason": end == len(output)}
@@ -78,7 +83,8 @@ async def start():
         decode.cuts = iter(cuts)
         return stream_events(await cluster.http.post("/v1/chat/completions", json=body))
 
-    prefill, decode = ChattingSglang("prefill"), ChattingSglang("decode")
+    prefill = ChattingSglang("prefill")
+    decode = ChattingSglang("decode")
     async with contextlib.AsyncExitStack() as stack:
         servers = [await stack.enter_async_context(RawTestServer(each.handle)) for each in (prefill, decode, decode)]
         first, *others = (f"http://127.0.0.1:{each.port}" for each in servers)
@@ -91,7 +97,9 @@ async def start():
 @pytest.mark.parametrize(("step", "is_incremental", "limit"), [(1, False, {}), (3, True, {"max_tokens": 14})])
 async def test_chat_is_the_same_wherever_it_is_cut(step, is_incremental, limit):
     async with start() as (stream, decode):
-        decode.step, decode.is_incremental, decode.has_plugin = step, is_incremental, False
+        decode.step = step
+        decode.is_incremental = is_incremental
+        decode.has_plugin = False
         expected = await stream(CHAT | limit)
         assert merge(expected)["content"] == (TEXT.partition(" END")[0] if limit else TEXT)
         decode.has_plugin = True

@@ -17,7 +17,8 @@ from tests.fakes.streams import CHAT, DONE, TOOLS, WORDS, encode, frame, serve_s
 from tests.fakes.token_engine import TEXT
 
 KEEP_ALIVE = b": keep-alive\n\n"
-PATH, STREAM = "/v1/chat/completions", CHAT | {"stream": True}
+PATH = "/v1/chat/completions"
+STREAM = CHAT | {"stream": True}
 SDK_CALLS = {
     "completions": lambda gpt, _: gpt.completions.create(model="m", prompt="hi", n=1, presence_penalty=1, stream=True),
     "tools": lambda gpt, _: gpt.chat.completions.create(**CHAT, tools=TOOLS, stream=True),
@@ -80,7 +81,8 @@ async def test_router_fills_silences_with_comments(kind, api):
             await asyncio.sleep(0.001)
 
     async with serve_streams(kind, sse_keep_alive=0.1) as (cluster, engine), asyncio.timeout(20):
-        engine.scripts, received = [pause_twice], b""
+        engine.scripts = [pause_twice]
+        received = b""
         async with cluster.http.stream("POST", path, json=STREAM | {"tools": TOOLS}) as response:
             async for part in response.aiter_bytes():
                 received += part
@@ -118,7 +120,8 @@ async def test_each_event_arrives_before_the_next_is_sent(line_end):
             await received.acquire()
 
     async with serve_streams() as (cluster, engine), asyncio.timeout(10):
-        engine.scripts, body = [script], b""
+        engine.scripts = [script]
+        body = b""
         async with cluster.http.stream("POST", PATH, json=STREAM) as response:
             async for part in response.aiter_bytes():
                 body += part
@@ -219,7 +222,8 @@ async def open_raw_stream(cluster, **fields):
 )
 async def test_a_client_that_reads_steadily_gets_no_idle_timeout(kind, num_samples, bytes_per_second):
     async with serve_streams(kind, idle_timeout=2) as (cluster, engine):
-        engine.scripts, parts = [flood(2000, 20_000)] * num_samples, []
+        engine.scripts = [flood(2000, 20_000)] * num_samples
+        parts = []
         async with open_raw_stream(cluster, n=num_samples) as reader:
             for _ in range(100):
                 parts.append(await reader.readexactly(bytes_per_second // 20))

@@ -20,11 +20,14 @@ pytestmark = [pytest.mark.slow, pytest.mark.extended, pytest.mark.skipif(not nat
 
 async def measure_pause(peer, url, example):
     peer.stdin.write(f"{url} {example}\n".encode())
-    result, pause, before = asyncio.create_task(peer.stdout.readline()), 0.0, time.process_time()
+    result = asyncio.create_task(peer.stdout.readline())
+    pause = 0.0
+    before = time.process_time()
     while not result.done():
         await asyncio.sleep(0.001)
         now = time.process_time()
-        pause, before = max(pause, now - before), now
+        pause = max(pause, now - before)
+        before = now
     assert result.result() == b"ok\n"
     return pause
 

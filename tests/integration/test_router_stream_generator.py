@@ -40,7 +40,8 @@ class Scenario:
         self._rng = Random(seed)
 
     def __call__(self, events):
-        rng, self.whole = self._rng, events
+        rng = self._rng
+        self.whole = events
         chunks = sse.split_randomly(rng, sse.Writer(rng).write(events))
         if is_cut := rng.random() < 0.6:
             *chunks, last = chunks[: rng.choice([1, len(chunks), *[rng.randint(1, len(chunks))] * 4])]
@@ -59,7 +60,8 @@ def drop_annotations(events):
 
 
 def check(scenario, received, *, fails_over):
-    sent, whole = scenario.sent, scenario.whole
+    sent = scenario.sent
+    whole = scenario.whole
     if fails_over:
         assert received[-1].data == "[DONE]"
         merged = merge([each.data for each in received[:-1]])
@@ -85,7 +87,8 @@ async def test_relays_agree_with_a_standard_parser(relay, route, run_seed, monke
         monkeypatch.setattr(native, "Relay", None)
     elif native.Relay is None or https.IS_ON:
         pytest.skip("these streams take the Python relay")
-    (kind, path, body), num_native = ROUTES[route], 0
+    (kind, path, body) = ROUTES[route]
+    num_native = 0
     for seed in range(run_seed, run_seed + NUM_SEEDS):
         async with serve_streams(kind) as (cluster, engine):  # A new router has no memory of the earlier cuts.
             engine.scripts = [scenario := Scenario(f"{route} {seed}")]

@@ -23,7 +23,9 @@ async def test_tokens_arrive_in_order_and_final_events_are_annotated(version):
 
 
 async def test_a_client_that_stops_reading_blocks_the_engine_and_loses_nothing(monkeypatch):
-    sent, stopped, max_events = [], asyncio.Event(), 8000
+    sent = []
+    stopped = asyncio.Event()
+    max_events = 8000
 
     async def stream_until_blocked(_, request):
         response = web.StreamResponse(headers={"content-type": "text/event-stream"})

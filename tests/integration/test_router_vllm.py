@@ -49,7 +49,8 @@ async def test_a_request_is_split_between_prefill_and_decode() -> None:
         response = await router.http.post("/v1/completions", json=REQUEST, headers=headers)
         assert response.json()["text"] == ANSWER
         assert (response.headers["x-request-id"], response.headers["x-engine"]) == ("mine", "fake")
-        [first], [second] = router.prefill[0].asked, router.decode[0].asked
+        [first] = router.prefill[0].asked
+        [second] = router.decode[0].asked
         assert {name: first.headers[name] for name in headers} == {name: second.headers[name] for name in headers} == headers
         nothing = dict.fromkeys(("remote_engine_id", "remote_block_ids", "remote_host", "remote_port"))
         asked_for = {"do_remote_decode": True, "do_remote_prefill": False, **nothing}
@@ -281,7 +282,8 @@ async def test_prefill_failure_under_concurrent_dispatch(end: str) -> None:
     """The waiting decode request is aborted, and the request is retried unless it was refused."""
     async with fake_connector([]) as moved, concurrent_cluster() as router:
         first, second = router.prefill
-        first.hold, router.decode[0].hold = asyncio.Event(), asyncio.Event()
+        first.hold = asyncio.Event()
+        router.decode[0].hold = asyncio.Event()
         asked = asyncio.create_task(router.ask())
         await eventually(lambda: len(router.decode[0].asked) == 4, "both are asked")
         first.status = {"refused": 400, "fails": 500}.get(end, 200)
@@ -300,7 +302,8 @@ async def test_prefill_failure_under_concurrent_dispatch(end: str) -> None:
 
 async def queue_prefills(router: VllmCluster, count: int) -> list[asyncio.Task[httpx.Response]]:
     """Send requests to a prefill instance that waits for its ``turns``. The first finds it idle, and is dispatched at once."""
-    [prefill], [decode] = router.prefill, router.decode
+    [prefill] = router.prefill
+    [decode] = router.decode
     prefill.turns = asyncio.Semaphore(0)
     prefill.asked.clear()
     decode.asked.clear()
@@ -313,7 +316,9 @@ async def queue_prefills(router: VllmCluster, count: int) -> list[asyncio.Task[h
 
 async def count_early(router: VllmCluster, requests: list[asyncio.Task[httpx.Response]]) -> int:
     """Run the queued prefills one by one, and return how many decode requests arrived before their prefill had ended."""
-    [prefill], [decode], num_early = router.prefill, router.decode, 0
+    [prefill] = router.prefill
+    [decode] = router.decode
+    num_early = 0
     for number, request in enumerate(requests):
         assert len(decode.asked) == max(1, number), "a queued prefill holds no decode blocks"
         prefill.turns.release()
@@ -445,7 +450,8 @@ async def test_the_command_serves_and_ends() -> None:
 
 async def test_sigterm_lets_requests_finish() -> None:
     kept: dict[str, Any] = {}
-    server, stop = FakeVllm(kept, hold=asyncio.Event()), asyncio.Event()
+    server = FakeVllm(kept, hold=asyncio.Event())
+    stop = asyncio.Event()
     assert server.hold is not None
     async with (
         listening(FakeVllm(kept)) as prefill,
@@ -532,7 +538,8 @@ async def test_claude_codes_billing_header_does_not_scatter_a_conversation(path,
 @pytest.mark.parametrize(("placement", "num_instances"), [(Placement.PREFIX, 1), (Placement.LOAD, 4)])
 async def test_chat_turns_return_to_their_prefill_instance(placement, num_instances):
     async with vllm_cluster([{}] * 4, placement=placement) as router:
-        chats, used = {name: [] for name in "abcde"}, {name: set() for name in "abcde"}
+        chats = {name: [] for name in "abcde"}
+        used = {name: set() for name in "abcde"}
         for turn in range(4):
             for name, messages in chats.items():
                 messages.append({"role": "user", "content": f"{name}{turn} " * 80})
@@ -544,7 +551,9 @@ async def test_chat_turns_return_to_their_prefill_instance(placement, num_instan
 
 async def test_inference_endpoints_are_proxied_and_admin_routes_are_not():
     async with vllm_cluster([{}], [{}]) as router:
-        [prefill], [decode], tenant = router.prefill, router.decode, {"x-kvferry-namespace": "acme"}
+        [prefill] = router.prefill
+        [decode] = router.decode
+        tenant = {"x-kvferry-namespace": "acme"}
         for path in ("/v1/responses", "/v1/messages", "/tokenize", "/v1/embeddings", "/score"):
             response = await router.http.post(path, json={"model": "m", "input": "the fox"}, headers=tenant)
             assert (response.json()["text"], decode.asked[-1].path) == (ANSWER, path)
@@ -586,8 +595,11 @@ async def test_a_url_that_is_not_vllm_is_not_ready():
 async def test_handoff_reports_reach_the_response_and_the_metrics(stream, monkeypatch):
     for name in ("attempt._REPORT_WAIT", "backend._REPORT_PAUSE"):
         monkeypatch.setattr(f"kvferry.router.backends.proxy.{name}_SECONDS", 30)
-    corrupt, node = ChecksumMismatchError("corrupt", where=Where(Stage.HANDOFF, path=Path.TCP)), NodeAddress("n", "1" * 16)
-    errors, names, seen = [None, StaleGrantError("declined"), corrupt, None, ProtocolError("unsupported")], [], []
+    corrupt = ChecksumMismatchError("corrupt", where=Where(Stage.HANDOFF, path=Path.TCP))
+    node = NodeAddress("n", "1" * 16)
+    errors = [None, StaleGrantError("declined"), corrupt, None, ProtocolError("unsupported")]
+    names = []
+    seen = []
 
     async def get_handoff(name, _):
         names.append(name)
@@ -639,7 +651,8 @@ async def test_a_pair_whose_handoffs_all_fail_is_degraded_until_it_is_retried(mo
 async def test_a_request_that_crashes_an_engine_is_not_replayed(kind):
     async with vllm_cluster() as router:
         victim, other = getattr(router, kind)
-        victim.status, victim.message = 500, "EngineCore encountered an issue. See stack trace (above) for the root cause."
+        victim.status = 500
+        victim.message = "EngineCore encountered an issue. See stack trace (above) for the root cause."
         response = await router.ask(seed=5, temperature=1)
         assert f"stage={kind} peer={victim.url}" in error_of(response, 500, "internal")
         assert response.headers["x-should-retry"] == "false"

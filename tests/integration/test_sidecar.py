@@ -51,7 +51,9 @@ POOL_BYTES = 64 << 10
 
 class Cluster:
     def __init__(self, folder, directory, stack):
-        self.folder, self.directory, self.stack = folder, directory, stack
+        self.folder = folder
+        self.directory = directory
+        self.stack = stack
         self.target = f"unix:{folder}/directory.sock"
 
     async def sidecar(self, name, **options):
@@ -190,7 +192,8 @@ async def test_an_engine_that_has_shut_down_does_not_keep_the_arena(tmp_path):
 
 
 async def test_memory_is_registered_once_off_the_event_loop(tmp_path, monkeypatch):
-    threads, register = [], Regions.register
+    threads = []
+    register = Regions.register
 
     def record(*args, **kwargs):
         threads.append(threading.current_thread())
@@ -201,7 +204,8 @@ async def test_memory_is_registered_once_off_the_event_loop(tmp_path, monkeypatc
         await cluster.sidecar("p")
         await cluster.sidecar("d")
         for name in ("first", "restarted"):
-            prefill, decode = await cluster.engine("p", 1), await cluster.engine("d", 1)
+            prefill = await cluster.engine("p", 1)
+            decode = await cluster.engine("d", 1)
             await hand_off(prefill, decode, name)
             for agent, _ in (*prefill, *decode):
                 await asyncio.to_thread(agent.close)
@@ -310,7 +314,8 @@ async def test_released_daemons_hand_off_to_a_sidecar_and_back(path, tmp_path):
             cluster.stack.push_async_callback(daemon.close)
             await daemon.ready(cluster.directory)
         await cluster.sidecar("new", path=PathPolicy.parse(path))
-        old, new = await cluster.engine("old-{rank}", 2), await cluster.engine("new", 2)
+        old = await cluster.engine("old-{rank}", 2)
+        new = await cluster.engine("new", 2)
         assert all(agent.endpoint.is_direct for agent, _ in old)
         await hand_off(old, new, "forward")
         await hand_off(new, old, "back")

@@ -25,7 +25,8 @@ ROUTES = {"/health": lambda: json_response(HTTPStatus.OK, status="ok")}
 
 @contextlib.asynccontextmanager
 async def sidecar(name, folder):
-    daemon, address = LocalDaemon(name, folder, "", PathPolicy.AUTO, 64 << 10), f"127.0.0.1:{free_port()}"
+    daemon = LocalDaemon(name, folder, "", PathPolicy.AUTO, 64 << 10)
+    address = f"127.0.0.1:{free_port()}"
     daemon._config = replace(daemon._config, metrics_listen=address)
     await daemon.start()
     try:
@@ -43,7 +44,8 @@ async def scrape(daemon, name, **labels):
 
 
 async def probe(daemon):
-    health, ready = await daemon.http.get("/health"), await daemon.http.get("/ready")
+    health = await daemon.http.get("/health")
+    ready = await daemon.http.get("/ready")
     return health.status_code, ready.status_code, ready.json()["state"]
 
 
@@ -81,7 +83,9 @@ async def test_metrics_count_handoffs_failures_and_fallbacks(tmp_path, path):
         Worker(source.socket_dir, worker_info()) as prefill,
         Worker(target.socket_dir, worker_info()) as decode,
     ):
-        ticket, owner, spans = await target.open_grant("r", 8, seconds=90), prefill_owner("r"), prefill.layer_by_layer(8, 8)
+        ticket = await target.open_grant("r", 8, seconds=90)
+        owner = prefill_owner("r")
+        spans = prefill.layer_by_layer(8, 8)
         if path == "tcp":
             ticket = replace(ticket, endpoint=replace(ticket.endpoint, unix=str(tmp_path / "missing.sock")))
         await prefill.acquire(owner, 2)

@@ -27,7 +27,8 @@ BLOCKS = 48
 TOKENS = BLOCKS * LAYOUT.block_tokens
 CHUNK = 128
 DEADLINE = 1.5
-MIN_ROUNDS, MAX_ROUNDS = 3, 12
+MIN_ROUNDS = 3
+MAX_ROUNDS = 12
 
 
 @pytest.mark.parametrize("path", [Path.SHM, Path.TCP], ids=lambda path: path.value)
@@ -45,10 +46,12 @@ async def test_late_writes_change_nothing_that_was_reused(path: Path, tmp_path: 
         ended: list[tuple[KvferryError, float]] = []
         saw_daemon_timeout = False
         for number in range(MAX_ROUNDS):
-            first, second = OwnerId(f"first-{number}"), OwnerId(f"second-{number}")
+            first = OwnerId(f"first-{number}")
+            second = OwnerId(f"second-{number}")
             ticket = await pair.target.open_grant(f"first-{number}", TOKENS, seconds=rng.choice((DEADLINE, 10.0)))
             source = await _filled(prefill, first, seed=2 * number)
-            begun, stopped = time.monotonic(), asyncio.Event()
+            begun = time.monotonic()
+            stopped = asyncio.Event()
             pages = prefill.layer_by_layer(TOKENS, CHUNK)
             early = rng.randrange(len(pages))
             pushing = asyncio.create_task(prefill.push(first, ticket, pages[:early], stopped, pages[early:], DEADLINE))
@@ -61,7 +64,8 @@ async def test_late_writes_change_nothing_that_was_reused(path: Path, tmp_path: 
             try:
                 with pytest.raises(KvferryError) as caught:
                     await pushing
-                took, where = time.monotonic() - begun, caught.value.where
+                took = time.monotonic() - begun
+                where = caught.value.where
                 ended.append((caught.value, took))
                 is_from_daemon = (where.stage, where.peer, where.path) == (Stage.HANDOFF, str(ticket.target), path)
                 saw_daemon_timeout |= is_from_daemon and isinstance(caught.value, DeadlineExceededError)

@@ -32,9 +32,15 @@ from tests.tiny_models import tiny_llama
 
 async def test_a_step_ends_before_the_daemon_takes_the_blocks_back(tmp_path: FilePath, monkeypatch: pytest.MonkeyPatch) -> None:
     """The step goes on only once either has happened: the engine is told to end, or the worker has left."""
-    begun, go, order, said = threading.Event(), threading.Event(), list[str](), list[str]()
+    begun = threading.Event()
+    go = threading.Event()
+    order = list[str]()
+    said = list[str]()
     ready = asyncio.Event()
-    attach, compute, fail_all, detach = WorkerService.attach, Engine._compute, Engine.fail_all, CachePool.detach
+    attach = WorkerService.attach
+    compute = Engine._compute
+    fail_all = Engine.fail_all
+    detach = CachePool.detach
 
     def attached(service: WorkerService, engine: Engine, attachment: Attachment) -> None:
         attach(service, engine, attachment)

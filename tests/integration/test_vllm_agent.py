@@ -117,7 +117,8 @@ async def test_prompt_that_is_unwanted_before_its_prefill_is_not_kept(tmp_path: 
         agent = TransferAgent(Settings(pair.source.socket_dir, listen=listen), info)
         await asyncio.to_thread(agent.start)
         agent.connection.use(agent.connection.select_session())
-        channel, name = rpc.connect(agent.address), RequestId("name")
+        channel = rpc.connect(agent.address)
+        name = RequestId("name")
         try:
             agent.begin(StepPlan((Prompt(RequestId("s"), RequestId("other"), ((BlockId(2),),)),)))
             agent.end()
@@ -174,7 +175,8 @@ async def test_an_idle_step_lasts_until_there_is_news_of_a_prompt(monkeypatch: p
 @pytest.mark.parametrize(("senders", "receivers"), [(2, 1), (1, 2), (2, 4)])
 async def test_engines_of_different_numbers_of_ranks(senders: int, receivers: int, tmp_path: Path) -> None:
     """Each rank has its heads, whichever ranks had them before; and nobody keeps blocks."""
-    draw, blocks = np.random.default_rng(1), (BlockId(7), BlockId(2), BlockId(4))
+    draw = np.random.default_rng(1)
+    blocks = (BlockId(7), BlockId(2), BlockId(4))
     most = max(senders, receivers)
     async with directory_server(tmp_path / "directory.sock"), contextlib.AsyncExitStack() as stack:
 
@@ -256,7 +258,8 @@ async def test_heads_of_another_rank_are_not_taken_for_ours(tmp_path: Path) -> N
 async def test_a_part_that_does_not_come_fails_the_prompt_and_frees_the_others(tmp_path: Path) -> None:
     """One rank of the other engine has nothing."""
     async with directory_server(tmp_path / "directory.sock"), contextlib.AsyncExitStack() as stack:
-        agents, daemons = [], []
+        agents = []
+        daemons = []
         for name, rank, ranks in (("p", 0, 2), ("q", 1, 2), ("d", 0, 1)):
             daemon = LocalDaemon(name, tmp_path, f"unix:{tmp_path}/directory.sock", PathPolicy.AUTO, 64 << 10)
             await daemon.start()

@@ -19,7 +19,8 @@ from tests.integration.device_ranks import CACHE, DeviceRank
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not find_spec("nixl_cu12"), reason="nixl-cu12 is not installed")]
 
-SOURCE, TARGET = [3, 9, 4, 5], [20, 11, 12, 7]
+SOURCE = [3, 9, 4, 5]
+TARGET = [20, 11, 12, 7]
 
 
 @pytest.fixture
@@ -103,7 +104,8 @@ async def test_prefix_and_chunks_arrive_before_the_next_kernel_although_a_window
 
 @pytest.mark.parametrize("cause", ["abort", "another rank", "new session"])
 async def test_failed_load_is_reported_with_a_hold_that_lasts_until_its_read_ends(ranks, monkeypatch, cause):
-    (p, d), stalled = ranks, []
+    (p, d) = ranks
+    stalled = []
     with monkeypatch.context() as patch:
         patch.setattr(d.cache.direct.reader, "read", lambda *arguments: stalled.append(arguments) or (lambda: None))
         p.prefill("r", SOURCE)
@@ -144,7 +146,8 @@ async def test_cache_is_registered_again_after_its_memory_was_replaced(ranks, si
 async def test_unequal_blocks_keep_each_tokens_keys_and_values_together(start, sizes):
     fingerprint = replace(FINGERPRINT, dtype="float32, vLLM's, plain, test")
     p, d = [await start(layout=replace(CACHE, block_tokens=size), fingerprint=fingerprint) for size in sizes]
-    source, target = range(30, 30 - 24 // sizes[0], -1), range(9, 9 + 24 // sizes[1])
+    source = range(30, 30 - 24 // sizes[0], -1)
+    target = range(9, 9 + 24 // sizes[1])
     p.prefill("r", source)
     d.load("r", target, p)
     await d.until_received("r")

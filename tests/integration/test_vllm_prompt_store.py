@@ -38,7 +38,10 @@ class Engine(StoreEngine):
     """An engine whose ranks have random KV, and equal KV where they hold the same heads."""
 
     def __init__(self, socket_dir, tp_size=1, whole=WHOLE, groups=FULL, *, order=None, per_pool=0, on_device=False, **options):
-        heads, copies, seed, ranks = max(1, whole.heads // tp_size), max(1, tp_size // whole.heads), next(_seeds), []
+        heads = max(1, whole.heads // tp_size)
+        copies = max(1, tp_size // whole.heads)
+        seed = next(_seeds)
+        ranks = []
         self.caches = []
         for rank in range(tp_size):
             layout = replace(whole, heads=heads, tp_rank=rank, tp_size=tp_size, head_copies=copies)
@@ -94,14 +97,16 @@ async def test_restarted_engine_of_another_size_hits_one_copy(cluster, whole, si
 
 async def test_engine_reads_from_a_peer_of_another_size_and_order(cluster):
     await cluster.sidecar("b", store_bytes=STORE_BYTES)
-    first, second = await cluster.start(2, order=BLOCK_MAJOR), await cluster.start(4, at="b")
+    first = await cluster.start(2, order=BLOCK_MAJOR)
+    second = await cluster.start(4, at="b")
     await first.compute(range(3 * SIZE), [[3, 9, 4]])
     await eventually(lambda: second.load(range(4 * SIZE), [[1, 2, 7, 8]]), "a hit", 60)
     assert np.array_equal(second.get([1, 2, 7]), first.get([3, 9, 4]))
 
 
 async def test_engines_of_one_host_share_a_pool(cluster):
-    first, second = await cluster.start(2), await cluster.start(2)
+    first = await cluster.start(2)
+    second = await cluster.start(2)
     await first.compute(range(3 * SIZE), [[3, 9, 4]])
     await wait_for_counts(cluster.node, 3)
     assert await second.load(range(3 * SIZE), [[1, 2, 7]]) == 3 * SIZE
@@ -148,7 +153,8 @@ async def test_hybrid_resumes_only_where_its_window_and_state_are_stored(cluster
 
 async def test_response_is_stored_with_the_blocks_that_left_its_window(cluster):
     window = Groups.of([Group(SIZE), Group(SIZE, window=2 * SIZE - 1)])
-    engine, request = await cluster.start(groups=window), make_request(range(1))
+    engine = await cluster.start(groups=window)
+    request = make_request(range(1))
     await engine.add(request)
     for position in range(5 * SIZE - 1):
         first = max(0, position + 2 - 2 * SIZE) // SIZE
@@ -166,7 +172,8 @@ async def test_response_is_stored_with_the_blocks_that_left_its_window(cluster):
 
 
 async def test_prompt_that_grows_after_its_lookup_stores_the_tail_that_was_looked_up(cluster):
-    engine, request = await cluster.start(groups=Groups.of([Group(SIZE), Group(SIZE, window=SIZE)])), make_request(range(SIZE))
+    engine = await cluster.start(groups=Groups.of([Group(SIZE), Group(SIZE, window=SIZE)]))
+    request = make_request(range(SIZE))
     await engine.add(request)
     request.num_prompt_tokens = 3 * SIZE
     await engine.step(request, 3 * SIZE, [[1, 2, 3], [4, 5, 6]])
@@ -180,7 +187,8 @@ async def test_media_separate_keys_from_the_block_in_which_they_begin(cluster):
         position = SimpleNamespace(offset=2 * SIZE + 1, length=SIZE)
         return {"mm_features": [SimpleNamespace(modality="image", mm_position=position, identifier=identifier, data=None)]}
 
-    engine, tables = await cluster.start(), [[1, 2, 3, 4]]
+    engine = await cluster.start()
+    tables = [[1, 2, 3, 4]]
     await engine.compute(range(4 * SIZE), tables, **with_image("a" * 64))
     await wait_for_counts(cluster.node, 4)
     others = (with_image("a" * 64), with_image("b" * 64), {}, with_image("chosen by the client"))
@@ -189,7 +197,8 @@ async def test_media_separate_keys_from_the_block_in_which_they_begin(cluster):
 
 @pytest.mark.parametrize("is_remote", [False, True])
 async def test_events_follow_the_store(cluster, is_remote):
-    engine, prompt = await cluster.start(2, has_events=True, is_remote=is_remote), tuple(range(3 * SIZE))
+    engine = await cluster.start(2, has_events=True, is_remote=is_remote)
+    prompt = tuple(range(3 * SIZE))
     names = [b"A", b"B", b"C"]
 
     async def take_changes():

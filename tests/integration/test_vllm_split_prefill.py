@@ -22,9 +22,11 @@ from kvferry.workers.vllm.params import Source
 from kvferry.workers.vllm.settings import Settings
 from tests.integration.daemons import LAYOUT, Daemon, Pair, all_free, eventually, processes, worker_info
 
-R, NAME = RequestId("r"), RequestId("name")
+R = RequestId("r")
+NAME = RequestId("name")
 POOL = replace(LAYOUT, blocks=9)
-THERE, HERE = (BlockId(7), BlockId(2), BlockId(4)), (BlockId(1), BlockId(8), BlockId(3))
+THERE = (BlockId(7), BlockId(2), BlockId(4))
+HERE = (BlockId(1), BlockId(8), BlockId(3))
 
 
 @dataclass
@@ -61,7 +63,8 @@ async def engines(tmp_path: Path) -> AsyncIterator[Engines]:
 
 
 async def test_a_step_has_each_layer_when_it_needs_it(engines: Engines) -> None:
-    sent, come = engines.pages(engines.prefill), engines.pages(engines.decode)
+    sent = engines.pages(engines.prefill)
+    come = engines.pages(engines.decode)
     sent[:] = np.random.default_rng(1).random(sent.shape)
     engines.begin()
     for layer in range(POOL.layers):

@@ -21,7 +21,8 @@ from tests.integration.device_ranks import BLOCK_MAJOR, CACHE, DeviceRank
 
 pytestmark = pytest.mark.slow
 
-SOURCE, TARGET = [*range(40, 50), *range(21, 0, -2)], [*range(70, 49, -1)]
+SOURCE = [*range(40, 50), *range(21, 0, -2)]
+TARGET = [*range(70, 49, -1)]
 QUIET_SECONDS = 0.15  # how long a test watches for something that must not happen
 
 
@@ -59,7 +60,8 @@ async def test_prompt_larger_than_a_pool_arrives_with_all_checksums(tmp_path, se
 
 
 async def test_only_an_exported_cache_keeps_a_layer_major_pool_and_both_orders_pair(start):
-    exported, other = await start(gpudirect=True), await start(layout=BLOCK_MAJOR)
+    exported = await start(gpudirect=True)
+    other = await start(layout=BLOCK_MAJOR)
     assert replace(exported.cache.pool_layout, blocks=CACHE.blocks) == CACHE  # The sidecar reads the export with this layout.
     assert (await start()).cache.pool_layout.order == BLOCK_MAJOR.order
     for request, p, d in (("there", exported, other), ("back", other, exported)):
@@ -71,7 +73,8 @@ async def test_only_an_exported_cache_keeps_a_layer_major_pool_and_both_orders_p
 
 @pytest.mark.parametrize("is_prefetched", [True, False])
 async def test_load_waits_for_every_stream(start, is_prefetched):
-    p, d = await start(), await start()
+    p = await start()
+    d = await start()
     if not is_prefetched:
         p.prefill("unrequested", SOURCE)
         await p.until(lambda: p.device.downloads.num_queued == 2)
@@ -86,7 +89,8 @@ async def test_load_waits_for_every_stream(start, is_prefetched):
 
 
 async def test_earlier_chunks_arrive_while_the_last_is_computed(start):
-    p, d = await start(), await start()
+    p = await start()
+    d = await start()
     d.load("r", [5, 6, 7], p, early=True)
     p.compute("r", [1, 2], [1, 2, 3])
     await p.until(lambda: not p.holds)
@@ -98,7 +102,8 @@ async def test_earlier_chunks_arrive_while_the_last_is_computed(start):
 
 
 async def test_loads_of_queued_prefills_hold_no_slots(start):
-    p, d = await start(), await start()
+    p = await start()
+    d = await start()
     d.load("queued", TARGET, p, early=True)
     p.prefill("r", [1, 2])
     d.load("r", [1, 2], p)
@@ -130,7 +135,8 @@ async def test_engines_that_prefill_for_each_other_in_opposite_orders(start, max
 async def test_segments_need_not_align_with_the_senders_blocks(start, sizes):
     fingerprint = replace(FINGERPRINT, dtype="float32, vLLM's, plain, test")
     p, d = [await start(12, replace(CACHE, block_tokens=size), fingerprint=fingerprint) for size in sizes]
-    source, target = SOURCE[: 80 // sizes[0]], TARGET[: 80 // sizes[1]]
+    source = SOURCE[: 80 // sizes[0]]
+    target = TARGET[: 80 // sizes[1]]
     p.prefill("r", source)
     d.load("r", target, p)
     await d.until_received("r")
@@ -138,7 +144,8 @@ async def test_segments_need_not_align_with_the_senders_blocks(start, sizes):
 
 
 async def test_aborted_load_ends_only_after_its_upload(start):
-    p, d = await start(), await start()
+    p = await start()
+    d = await start()
     p.prefill("r", SOURCE)
     with d.device.uploads.paused():
         d.load("r", TARGET, p)
@@ -150,7 +157,8 @@ async def test_aborted_load_ends_only_after_its_upload(start):
 
 
 async def test_aborted_load_does_not_wait_for_its_sender(start):
-    p, d = await start(), await start()
+    p = await start()
+    d = await start()
     with p.device.downloads.paused():
         p.prefill("r", SOURCE)
         d.load("r", TARGET, p)
@@ -163,7 +171,8 @@ async def test_aborted_load_does_not_wait_for_its_sender(start):
 
 @pytest.mark.parametrize("prompt", [[1, 2, 9], [1, 2]], ids=["earlier chunk", "last chunk"])
 async def test_preempted_prefill_is_held_until_its_download_ends_and_is_never_sent(start, prompt):
-    p, d = await start(), await start()
+    p = await start()
+    d = await start()
     with p.device.downloads.paused():
         p.compute("r", [1, 2], prompt)
         await p.until(lambda: p.device.downloads.num_queued)
@@ -209,7 +218,8 @@ async def test_offers_end_with_their_sidecar_and_resume_with_its_successor(tmp_p
 async def test_refused_gpudirect_falls_back_and_is_reported(start, monkeypatch, cause):
     if cause != "cannot export":
         monkeypatch.setattr(EmulatedDevice, "export_dma_buf", lambda *_: (os.memfd_create("kv"), 0))
-    p, d = await start(gpudirect=True), await start()
+    p = await start(gpudirect=True)
+    d = await start()
     p.prefill("r", [1, 2])
     d.load("r", [3, 4], p)
     await d.until_received("r")

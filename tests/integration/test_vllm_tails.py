@@ -12,7 +12,8 @@ from tests.integration.test_sidecar import call, cluster_in
 from tests.integration.test_vllm_prompt_store import SIZE, STORE_BYTES, Engine
 
 WINDOW = Groups.of([Group(SIZE), Group(SIZE, window=2 * SIZE)])
-PROMPT, TABLES = range(5 * SIZE + 1), [range(1, 7), range(7, 13)]
+PROMPT = range(5 * SIZE + 1)
+TABLES = [range(1, 7), range(7, 13)]
 LAST = block_keys("", FINGERPRINT, SIZE, PROMPT)[-1]
 
 

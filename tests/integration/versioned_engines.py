@@ -20,7 +20,8 @@ from kvferry.workers.vllm.settings import Settings
 
 ORDER = (Axis.LAYER, Axis.BLOCK, Axis.HEAD, Axis.TENSOR, Axis.TOKEN)
 LAYOUT = Layout(layers=3, tensors=2, heads=4, head_dim=8, dtype=DType.FLOAT32, block_tokens=4, blocks=24, order=ORDER)
-SOURCE, TARGET = (7, 2, 4, 9, 10, 11, 20, 1, 3), (23, 22, 5, 6, 7, 0, 12, 14, 13)
+SOURCE = (7, 2, 4, 9, 10, 11, 20, 1, 3)
+TARGET = (23, 22, 5, 6, 7, 0, 12, 14, 13)
 NUM_SLOTS = {1: 12, 2: 8}  # by TP size. A prompt has several segments, and in the larger pool one credit covers them all.
 SECONDS = 60
 
@@ -54,8 +55,11 @@ class VllmRank:
     def __init__(self, socket_dir, rank, tp_size, max_tp_size, *, is_staged):
         self.layout = layout = replace(LAYOUT, heads=4 // tp_size, tp_rank=rank, tp_size=tp_size)
         settings = Settings(Path(socket_dir), attach_seconds=SECONDS, most_ranks=max_tp_size)
-        shards, memory = assign_shards(rank, tp_size, max_tp_size), np.zeros(layout.pool_bytes, np.uint8)
-        pool, self.cache, options = shards.layout(layout), None, {} if IS_FIRST_RELEASE else {"local_rank": rank}
+        shards = assign_shards(rank, tp_size, max_tp_size)
+        memory = np.zeros(layout.pool_bytes, np.uint8)
+        pool = shards.layout(layout)
+        self.cache = None
+        options = {} if IS_FIRST_RELEASE else {"local_rank": rank}
         if is_staged:
             settings = replace(settings, staging_bytes=NUM_SLOTS[tp_size] * layout.block_bytes)
             self.cache = options["device_cache"] = DeviceCache(find("device.base:HostDevice")(), memory, pool, settings)
@@ -70,14 +74,16 @@ class VllmRank:
         connection.use(session)
         self._arena = session.arena
         self.kv = (memory if is_staged else session.arena.array[: layout.pool_bytes]).view(np.float32).reshape(layout.pool_shape)
-        self.address, self.holds = agent.address, set()
+        self.address = agent.address
+        self.holds = set()
         self.take_finished = agent.take_ended if IS_FIRST_RELEASE else agent.take_finished
 
     def prefill(self, request, _):
         """Compute the prompt in two steps. A rank that can send a cached prefix early finds the first block cached."""
         kv = make_kv(request, self.layout.tp_rank, self.layout.tp_size)
         for first, end in ((0, 2), (2, len(SOURCE))):
-            blocks, plan = SOURCE[first:end], {"prompts": (Prompt(request, request, (SOURCE,)),)} if first else {}
+            blocks = SOURCE[first:end]
+            plan = {"prompts": (Prompt(request, request, (SOURCE,)),)} if first else {}
             if HAS_EARLY_OFFERS and not first:
                 plan["started"] = (Prompt(request, request, (), num_blocks=(len(SOURCE),)),)
             if HAS_EARLY_OFFERS or self.cache:
@@ -98,7 +104,8 @@ class VllmRank:
         self.agent.load([Load(request, Source("engine", tuple(addresses), request, early=is_early), TARGET, 0)])
 
     def wait(self, request, has_received):
-        deadline, finished = time.monotonic() + SECONDS, set() if has_received else self._finished
+        deadline = time.monotonic() + SECONDS
+        finished = set() if has_received else self._finished
         while request not in finished:
             assert time.monotonic() < deadline
             time.sleep(0.01)
@@ -123,7 +130,9 @@ class ClientRank:
         self.client = kvferry.Client(spec, socket_dir, timeout=SECONDS)
         tensors = np.zeros((3, 2, LAYOUT.blocks, 4, 4 // tp_size, 8), np.float32)
         self.cache = self.client.register(tensors, staging_bytes=NUM_SLOTS[tp_size] * spec.layout.block_bytes)
-        self.kv, self.address, self.close = tensors.transpose(0, 2, 4, 1, 3, 5), self.cache.address, self.client.close
+        self.kv = tensors.transpose(0, 2, 4, 1, 3, 5)
+        self.address = self.cache.address
+        self.close = self.client.close
 
     def prefill(self, request, num_decode_ranks):
         self.kv[:, SOURCE] = make_kv(request, self.spec.tp_rank, self.spec.tp_size)

@@ -89,7 +89,8 @@ def test_new_server_loads_what_a_closed_one_stored(sidecar, start_cache):
 
 
 def test_delete_reaches_another_server_of_the_sidecar(start_cache):
-    first, second = start_cache(), start_cache()
+    first = start_cache()
+    second = start_cache()
     first.store(list_keys(1, 2, 3))
     first.adapter.delete(list_keys(2))
     assert (second.load(list_keys(1, 2, 3)), second.load(list_keys(3))) == (1, 1)

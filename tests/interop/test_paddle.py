@@ -28,7 +28,8 @@ def assert_equal(ours, theirs):
 
 @pytest.mark.parametrize("dtype", [paddle.float32, paddle.float16, paddle.bfloat16, paddle.float8_e4m3fn, paddle.uint8], ids=str)
 def test_store(connect, dtype):
-    client, kv = connect(replace(SPEC, dtype=dtype)), to_paddle(abs(random_kv(8)) * 20, dtype)
+    client = connect(replace(SPEC, dtype=dtype))
+    kv = to_paddle(abs(random_kv(8)) * 20, dtype)
     assert client.get(range(8)).shape == [3, 2, 0, 4, 16]
     assert client.put(paddle.arange(8), kv) == 8
     assert_equal(client.get(range(8)), kv)
@@ -38,7 +39,8 @@ def test_store(connect, dtype):
 
 
 def test_head_major_blocks_are_read_by_a_torch_client(connect, start_sidecar):
-    sidecar, spec = start_sidecar(), replace(SPEC, dtype="bfloat16", block_tokens=8)
+    sidecar = start_sidecar()
+    spec = replace(SPEC, dtype="bfloat16", block_tokens=8)
     expected = torch.from_numpy(random_kv(2, 8)).bfloat16()
     by_head = expected.float().numpy().swapaxes(3, 4)
     with connect(replace(spec, head_major=True), sidecar) as client:
@@ -49,14 +51,18 @@ def test_head_major_blocks_are_read_by_a_torch_client(connect, start_sidecar):
 
 
 def test_strided_view_is_written_in_place(connect):
-    client, kv, memory = connect(), random_kv(8), paddle.zeros([3, 2, 4, 10, 16])
+    client = connect()
+    kv = random_kv(8)
+    memory = paddle.zeros([3, 2, 4, 10, 16])
     client.put(range(8), kv)
     client.get_into(range(8), memory.transpose([0, 1, 3, 2, 4])[:, :, 2:])
     assert np.array_equal(memory.numpy().swapaxes(2, 3)[:, :, 2:], kv)
 
 
 def test_value_round_trip(connect):
-    client, tensor, out = connect(None), paddle.randn([3, 5]).astype("bfloat16"), paddle.zeros([3, 5], "bfloat16")
+    client = connect(None)
+    tensor = paddle.randn([3, 5]).astype("bfloat16")
+    out = paddle.zeros([3, 5], "bfloat16")
     client.put_value("key", tensor)
     assert client.get_value_into("key", out) == 30
     assert_equal(out, tensor)
@@ -70,7 +76,9 @@ def build_model(seed):
 
 
 def test_weights_update_a_model_in_place(connect):
-    trained, served, worker = build_model(0), build_model(1), connect(None)
+    trained = build_model(0)
+    served = build_model(1)
+    worker = connect(None)
     handle = connect(None).publish_weights("v1", trained.state_dict())
     worker.fetch_weights(handle, served.state_dict())
     with worker.open_weights(handle) as weights:

@@ -148,7 +148,8 @@ def test_the_manager_updates_rollout_workers_on_ray(tmp_path):
 
 
 async def test_workers_relay_buckets_and_all_trainer_ranks_gather_every_tensor(create):
-    trainers, workers = [create(is_master=True), create()], [create() for _ in range(3)]
+    trainers = [create(is_master=True), create()]
+    workers = [create() for _ in range(3)]
     connect(trainers, workers, hosts="aab")
     sources = [make_weights(3) for _ in trainers]
     sending = [trainer.send_weights(source) for trainer, source in zip(trainers, sources, strict=True)]
@@ -158,7 +159,8 @@ async def test_workers_relay_buckets_and_all_trainer_ranks_gather_every_tensor(c
 
 
 async def test_a_failure_on_either_side_fails_the_other_and_the_next_update_works(create):
-    trainer, worker = create(is_master=True), create()
+    trainer = create(is_master=True)
+    worker = create()
 
     def fail_to_gather():
         yield from make_weights(1)

@@ -34,8 +34,12 @@ class Nic:
     """A host's interface and its switch port. Each method plants a fault for the duration of its context."""
 
     def __init__(self, host, number):
-        self.ip, self._name, self._port, self._within = f"198.51.100.{number}", f"rail{number}", f"switch{number}", host._within
-        name, port = self._name, self._port
+        self.ip = f"198.51.100.{number}"
+        self._name = f"rail{number}"
+        self._port = f"switch{number}"
+        self._within = host._within
+        name = self._name
+        port = self._port
         # Without segmentation offload, a drop loses one packet and not 64 KiB.
         _run(
             "ip",

@@ -37,9 +37,15 @@ async def wait_until(condition, seconds=2 * SECONDS):
 
 class Fleet:
     def __init__(self, network, folder):
-        self.folder, self.pki, self.hosts, self.nics, self.requests = folder, Pki(folder / "pki"), {}, {}, []
+        self.folder = folder
+        self.pki = Pki(folder / "pki")
+        self.hosts = {}
+        self.nics = {}
+        self.requests = []
         self.http = httpx.AsyncClient(trust_env=False, timeout=SECONDS)
-        self._network, self._fabric, self._salts = network, Fabric(), itertools.count()
+        self._network = network
+        self._fabric = Fabric()
+        self._salts = itertools.count()
         (folder / "mock").mkdir()
         Tokenizer(models.WordLevel({str(token): token for token in range(256)}, "0")).save(str(folder / "mock/tokenizer.json"))
         redis = network.add_host("redis")
@@ -98,7 +104,8 @@ class Fleet:
 
     async def _complete(self, router):
         """Time two tokens. The second is the first that needs the KV on the decode instance, as vLLM's first token does."""
-        prompt, started = [token % 256 for token in range(_NUM_PROMPT_TOKENS)], time.time()
+        prompt = [token % 256 for token in range(_NUM_PROMPT_TOKENS)]
+        started = time.time()
         body = {"model": "mock", "prompt": prompt, "max_tokens": 2, "cache_salt": str(next(self._salts))}
         response = await self.http.post(f"http://{router.ip}:{HTTP}/v1/completions", json=body)
         text = response.json()["choices"][0]["text"] if response.is_success else None
@@ -123,7 +130,8 @@ class Fleet:
 
     @contextlib.contextmanager
     def flooding(self, senders, receiver):
-        command, address = (sys.executable, "-S", Path(__file__).with_name("bulk.py")), self.nics[receiver].ip
+        command = (sys.executable, "-S", Path(__file__).with_name("bulk.py"))
+        address = self.nics[receiver].ip
         processes = [self.hosts[name].start("source", *command, "send", address) for name in senders]
         processes.append(self.hosts[receiver].start("sink", *command, "receive", address))
         yield

@@ -20,9 +20,15 @@ pytestmark = [pytest.mark.asyncio(loop_scope="session"), pytest.mark.timeout(180
 
 KINDS = ["cap sending"] * 3 + ["cap receiving"] * 3 + ["cap path"] * 5 + ["lose sending", "lose receiving", "flap"] * 3
 # A late detection counts as a miss. The longest delay is only printed, because random loss and a busy CPU leave it unbounded.
-MIN_PRECISION, MIN_RECALL, MAX_DELAY = 0.9, 0.9, 30
-_GIVE_UP_SECONDS, _HOLD_SECONDS, _QUIET_SECONDS = 40, 3, 20
-_NORMAL_LOAD, _HEAVY_LOAD = 3, 18  # requests per second; the prefill links carry at most 31
+MIN_PRECISION = 0.9
+MIN_RECALL = 0.9
+MAX_DELAY = 30
+_GIVE_UP_SECONDS = 40
+_HOLD_SECONDS = 3
+_QUIET_SECONDS = 20
+# requests per second; the prefill links carry at most 31
+_NORMAL_LOAD = 3
+_HEAVY_LOAD = 18
 
 
 @dataclass
@@ -38,7 +44,10 @@ class Fault:
 
     def plant(self, nics):
         """Return a description, and the context in which the fault exists."""
-        nic, cap, loss, period = nics[self.host], 0.3 - 0.2 * self.severity, 0.05 + 0.2 * self.severity, 5 - 2 * self.severity
+        nic = nics[self.host]
+        cap = 0.3 - 0.2 * self.severity
+        loss = 0.05 + 0.2 * self.severity
+        period = 5 - 2 * self.severity
         match self.kind:
             case "cap sending":
                 return f"to {cap:.0%}", nic.cap_sending(cap)
@@ -52,7 +61,8 @@ class Fault:
 
     def is_named_by(self, incident):
         """Require the exact culprit. Loss and flapping affect both directions of a port, because ACKs are lost too."""
-        sender, receiver = ("sender", self.host, ""), ("receiver", "", self.host)
+        sender = ("sender", self.host, "")
+        receiver = ("receiver", "", self.host)
         culprits = {"cap sending": [sender], "cap receiving": [receiver], "cap path": [("path", self.host, self.peer)]}
         is_right = (incident["scope"], incident["sender"], incident["receiver"]) in culprits.get(self.kind, [sender, receiver])
         return is_right and self.started <= incident["time"] <= self.cleared
@@ -63,10 +73,12 @@ async def _run_fault(fleet, fault):
         return next(filter(fault.is_named_by, await fleet.list_open(fleet.steering)), None)
 
     description, planted = fault.plant(fleet.nics)
-    fault.started, result = time.time(), "missed"
+    fault.started = time.time()
+    result = "missed"
     async with planted:
         if incident := await wait_until(find_incident, _GIVE_UP_SECONDS):
-            fault.detected, result = incident["time"], f"{incident['time'] - fault.started:4.1f} s  {incident['summary']}"
+            fault.detected = incident["time"]
+            result = f"{incident['time'] - fault.started:4.1f} s  {incident['summary']}"
             await asyncio.sleep(_HOLD_SECONDS)
     fault.lifted = time.time()
     assert await wait_until(fleet.is_settled), "the link was not readmitted"
@@ -93,7 +105,8 @@ async def _score(fleet, router, faults):
     wrong = [each for each in incidents if not any(fault.is_named_by(each) for fault in faults)]
     found = [[each["time"] - fault.started for each in incidents if fault.is_named_by(each)] for fault in faults]
     delays = [min(each) for each in found if each]
-    precision, recall = 1 - len(wrong) / len(incidents), sum(each <= MAX_DELAY for each in delays) / len(faults)
+    precision = 1 - len(wrong) / len(incidents)
+    recall = sum(each <= MAX_DELAY for each in delays) / len(faults)
     print(
         f"router {router.name}: precision {precision:.2f} of {len(incidents)} incidents, recall {recall:.2f} of {len(faults)} "
         f"faults, detection delay {median(delays):.1f} s median and {max(delays):.1f} s at most"
@@ -143,7 +156,8 @@ async def _check_rail_steering(fleet, rng):
 
 
 async def test_planted_faults_are_found_and_avoided(fleet, run_seed):
-    rng, arrivals = Random(run_seed), Random(f"arrivals {run_seed}")
+    rng = Random(run_seed)
+    arrivals = Random(f"arrivals {run_seed}")
     faults = [Fault(kind, *rng.sample(sorted(fleet.hosts), 2), rng.random()) for kind in rng.sample(KINDS, len(KINDS))]
     started = time.time()
     async with fleet.under_load(_NORMAL_LOAD, arrivals):

@@ -19,7 +19,8 @@ TOOLS = os.environ.get("KVFERRY_LOADGEN_BIN", "")
 COMMANDS = {
     each.split()[0]: each for each in re.findall(r"(?s)```sh\n(.*?)```", (ROOT / "docs/operate/load-testing.md").read_text())
 }
-NUM_REQUESTS, NUM_OUTPUT_TOKENS = 16, 32
+NUM_REQUESTS = 16
+NUM_OUTPUT_TOKENS = 32
 
 pytestmark = [
     pytest.mark.timeout(1200),
@@ -33,7 +34,8 @@ async def run_tool(tmp_path_factory):
     """Yield a function that runs a tool, checks that each request had a hand-off, and returns the report."""
 
     async def run(tool, report):
-        before, log = await fetched(decode, "kvferry_received_prompts"), folder / f"{tool}.log"
+        before = await fetched(decode, "kvferry_received_prompts")
+        log = folder / f"{tool}.log"
         environment = {"PATH": f"{TOOLS}:{os.defpath}", "HOME": str(folder), "HF_HUB_DISABLE_TELEMETRY": "1"}
         environment |= {"URL": str(router.base_url).rstrip("/"), "MODEL": "tiny", "TOKENIZER": str(model)}
         environment |= {f"AIPERF_SERVICE_{name}_TIMEOUT": "300" for name in ("REGISTRATION", "START")}  # For busy machines.

@@ -15,7 +15,13 @@ from kvferry.proto.codec import api, rpc
 from tests.certificates import Pki, mount_secret
 from tests.fakes import mock_engine
 
-HTTP, DIRECTORY, ADMIN, CONTROL, DATA, WORKER, REDIS = 8000, 7000, 7001, 7100, 7200, 7300, 6379
+HTTP = 8000
+DIRECTORY = 7000
+ADMIN = 7001
+CONTROL = 7100
+DATA = 7200
+WORKER = 7300
+REDIS = 6379
 SECONDS = 90
 KEYS = {role: f"{role}-key-0123456789abcdef" for role in ("user", "viewer")}
 REDIS_PASSWORD = "redis-0123456789abcdef"  # noqa: S105
@@ -36,11 +42,14 @@ class Deployment:
     """Every host mounts its own copy of its role's Secret. HTTPS and Redis have a separate CA, ``web``."""
 
     def __init__(self, network, folder):
-        self.network, self.folder = network, folder
-        self.pki, self.web = Pki(folder / "pki"), Pki(folder / "web", ADDRESSES)
+        self.network = network
+        self.folder = folder
+        self.pki = Pki(folder / "pki")
+        self.web = Pki(folder / "web", ADDRESSES)
         trust = ssl.create_default_context(cafile=self.web / "server/ca.crt")
         self.http = httpx.AsyncClient(verify=trust, trust_env=False, timeout=SECONDS, headers={"connection": "close"})
-        self._numbers, self._salts = itertools.count(), itertools.count()
+        self._numbers = itertools.count()
+        self._salts = itertools.count()
         self._write_files()
         self.redis = self._start_redis()
         self.routers = [self.start_router() for _ in range(2)]
@@ -60,7 +69,8 @@ class Deployment:
         draft.replace(self.folder / "keys.toml")
 
     def _start_redis(self):
-        host, files = self.network.add_host("redis"), self.web / "server"
+        host = self.network.add_host("redis")
+        files = self.web / "server"
         (config := self.folder / "redis.conf").write_text(f"""
             bind {host.ip}
             port 0
@@ -170,8 +180,12 @@ class Load:
     """Clients that never retry, behind a round-robin load balancer over ``deployment.routers``."""
 
     def __init__(self, deployment):
-        self.summaries, self.failures, self.in_flight, self.is_stopped = [], [], Counter(), False
-        self._deployment, self._turns = deployment, itertools.count()
+        self.summaries = []
+        self.failures = []
+        self.in_flight = Counter()
+        self.is_stopped = False
+        self._deployment = deployment
+        self._turns = itertools.count()
 
     async def run_client(self):
         routers = self._deployment.routers

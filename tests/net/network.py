@@ -24,7 +24,8 @@ class Network(contextlib.ExitStack):
 
     def __init__(self, logs):
         super().__init__()
-        self._logs, self._numbers = logs, itertools.count(2)
+        self._logs = logs
+        self._numbers = itertools.count(2)
         _ip(
             "link set lo up",
             "link add name hub address 02:00:00:00:00:02 type bridge",
@@ -40,7 +41,9 @@ class Network(contextlib.ExitStack):
 class Host(contextlib.ExitStack):
     def __init__(self, name, number, logs):
         super().__init__()
-        self.name, self.ip, self.log = name, f"192.0.2.{number}", logs / f"{name}.log"
+        self.name = name
+        self.ip = f"192.0.2.{number}"
+        self.log = logs / f"{name}.log"
         self.processes = {}
         # The namespace lives until this process sees its input close.
         command = ["unshare", "--net", "sh", "-c", "echo; read _"]

@@ -52,7 +52,8 @@ async def replace_instance(cluster, load, old):
 
 async def replace_router(cluster, load, number):
     await cluster.wait_until_ready(new := cluster.start_router())
-    old, cluster.routers[number] = cluster.routers[number], new
+    old = cluster.routers[number]
+    cluster.routers[number] = new
     await wait_for(lambda: not load.in_flight[old], "the load balancer has left the old router")
     old.processes["router"].terminate()
     assert await asyncio.to_thread(old.processes["router"].wait, SECONDS) == 0
@@ -60,7 +61,8 @@ async def replace_router(cluster, load, number):
 
 
 async def test_ca_and_certificate_rotation_loses_no_request(cluster, tmp_path):
-    old, new = cluster.pki, Pki(tmp_path / "pki")
+    old = cluster.pki
+    new = Pki(tmp_path / "pki")
     async with cluster.under_load() as load:
         cluster.web.authority.issue(tmp_path / "https", "renewed", ADDRESSES, DAY)
         mount_secret(tmp_path / "https", cluster.folder / "https")

@@ -66,7 +66,8 @@ async def count_missed(router):
 
 async def compare(router, engines, generate, seeds):
     """Return the CPU milliseconds per request of each run, with and without tracking."""
-    times, num_missed = {True: [], False: []}, await count_missed(router)
+    times = {True: [], False: []}
+    num_missed = await count_missed(router)
     for seed in seeds:
         chats = generate(seed)
         for is_tracked in (True, False) if seed % 2 else (False, True):
@@ -82,7 +83,8 @@ async def compare(router, engines, generate, seeds):
 
 async def measure(num_rounds):
     async with AsyncExitStack() as stack:
-        handoffs, run_dir = {}, Path(stack.enter_context(TemporaryDirectory()))
+        handoffs = {}
+        run_dir = Path(stack.enter_context(TemporaryDirectory()))
         engines = [await stack.enter_async_context(MockEngine(handoffs).serve()) for _ in range(6)]
         urls = [each.url for each in engines]
         command = build_own_command(urls[:4], urls[4:], run_dir)

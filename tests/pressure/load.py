@@ -103,7 +103,8 @@ class Load:
             self._demand += length
 
     def _serve(self, request: Request) -> None:
-        free, wanted = self._size - len(self._holders), len(request.keys)
+        free = self._size - len(self._holders)
+        wanted = len(request.keys)
         deadline = self._now + self._random.uniform(1, 200) if self._random.random() < 0.3 else None
         try:
             got = self._pool.acquire(request.owner, request.keys, wanted, deadline, self._now)
@@ -138,7 +139,8 @@ class Load:
             self._end(request)
         elif request.sealed < len(request.keys):
             end = min(len(request.keys), request.sealed + self._random.randint(1, 40))
-            blocks, keys = request.blocks[request.sealed : end], request.keys[request.sealed : end]
+            blocks = request.blocks[request.sealed : end]
+            keys = request.keys[request.sealed : end]
             self._pool.seal(request.owner, blocks, keys)
             self._written.update(zip(blocks, keys, strict=True))
             request.sealed = end

@@ -21,9 +21,12 @@ def measure(size: int, full: float, *, stored: bool) -> tuple[float, float]:
 
     With ``stored`` they leave what they computed, so that all the rest of the pool is cached blocks.
     """
-    random, pool = Random(size), BlockPool(size)
+    random = Random(size)
+    pool = BlockPool(size)
     live: list[tuple[OwnerId, int]] = []
-    held, runs, took = 0, [], []
+    held = 0
+    runs = []
+    took = []
     # As many requests as fill the pool twice, and then those that are measured.
     first = 2 * size // _PROMPT
     for turn in range(first + _REQUESTS):

@@ -42,7 +42,8 @@ UNSTEADY += ("Adaptive._runs", "Tree.leaves")
 
 def measure(roots):
     """Return the size of each container that ``roots`` refer to, directly or not, summed by its path of types and attributes."""
-    sizes, seen = Counter(), {}
+    sizes = Counter()
+    seen = {}
     pending = deque((each, type(each).__name__) for each in roots)
     while pending:
         item, path = pending.popleft()
@@ -70,7 +71,8 @@ async def measure_on_loop(roots):
 @contextmanager
 def collect_new(kind):
     """Yield a list that receives the instances of a class that the block has created."""
-    before, created = {id(each): each for each in gc.get_objects() if type(each) is kind}, []
+    before = {id(each): each for each in gc.get_objects() if type(each) is kind}
+    created = []
     yield created
     created += [each for each in gc.get_objects() if type(each) is kind and id(each) not in before]
 
@@ -101,7 +103,8 @@ async def test_a_router_keeps_nothing_beyond_its_histories(tmp_path, monkeypatch
     async with traffic.start_engines(tmp_path) as engines:
         urls = tuple(each.url for each in engines)
         async with serving([], prefill=urls[:2], decode=urls[2:]) as cluster, traffic.open_session(cluster.url) as session:
-            sizes, state = [], cluster.router.cluster
+            sizes = []
+            state = cluster.router.cluster
             for num_rounds in (10, NUM_ROUNDS):
                 for _ in range(num_rounds):
                     await traffic.send_requests(session, engines, long_bytes=17_000)
@@ -139,7 +142,8 @@ def test_sidecars_keep_nothing_beyond_their_histories(start_sidecar, monkeypatch
         paths = [start_sidecar(store_bytes="64KiB").path for _ in range(2)]
     with ExitStack() as stack:
         with collect_new(GrantLedger) as ledgers:
-            load, sizes = traffic.SidecarTraffic(stack, *paths), []
+            load = traffic.SidecarTraffic(stack, *paths)
+            sizes = []
         for num_rounds in (15, NUM_ROUNDS):
             for _ in range(num_rounds):
                 load.run_round()
@@ -177,7 +181,8 @@ def test_the_eviction_history_forgets_old_keys(monkeypatch):
 
 
 def test_owners_that_never_finish_are_forgotten():
-    costs, sizes = CostModel(), []
+    costs = CostModel()
+    sizes = []
     for batch in range(2):
         for number in range(10_000):
             costs.begin(f"{batch}-{number}", 0.0)

@@ -17,7 +17,8 @@ from tests.fakes.vllm import INVALID, FakeVllm, fake_connector, listening
 
 SPEC = kvferry.KVSpec("model-a", layers=2, heads=1, head_dim=8, dtype="float32", block_tokens=4)
 NUM_BLOCKS = 32
-REQUESTS_PER_ROUND, HANDOFFS_PER_ROUND = 9, 3
+REQUESTS_PER_ROUND = 9
+HANDOFFS_PER_ROUND = 3
 
 
 @contextlib.asynccontextmanager
@@ -92,7 +93,10 @@ class SidecarTraffic:
 
     def run_round(self):
         """Complete a hand-off, abort one, decline one, and put, get and miss new blocks and values."""
-        sender, receiver, client, blocks = self._sender, self._receiver, self._client, range(NUM_BLOCKS)
+        sender = self._sender
+        receiver = self._receiver
+        client = self._client
+        blocks = range(NUM_BLOCKS)
         for ending in ("complete", "abort", "decline"):
             outgoing = sender.send(name := secrets.token_hex(12), NUM_BLOCKS)
             outgoing.write(blocks if ending == "complete" else blocks[:3])

@@ -86,7 +86,8 @@ def railed_hosts(*mtus: int) -> Iterator[tuple[tuple[Host, Host], list[Host]]]:
             _run("ip", "-n", name, "link", "set", "lo", "up")
         cables = [_cable(names, cable, mtu) for cable, mtu in enumerate((1500, *mtus))]
         for host in (host for cable in cables[1:] for host in cable):
-            within, device = host.command, f"rxe_{host.netdev}"
+            within = host.command
+            device = f"rxe_{host.netdev}"
             _run(*within, "rdma", "link", "add", device, "type", "rxe", "netdev", host.netdev)
             _run("rdma", "dev", "set", device, "netns", host.name)
             stack.callback(_run, *within, "rdma", "link", "delete", device)

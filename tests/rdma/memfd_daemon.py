@@ -19,7 +19,9 @@ _address_lock = threading.Lock()  # The ranks of a sidecar use the same offsets.
 def register_memfd(adapter, fd, offset, nbytes, *, writable=False):
     """Return an MR like a dma-buf's: its addresses start at ``offset``, and the process cannot read them."""
     first = offset - offset % mmap.PAGESIZE
-    libc, address, size = ctypes.CDLL(None), ctypes.c_void_p(first), ctypes.c_size_t(offset + nbytes - first)
+    libc = ctypes.CDLL(None)
+    address = ctypes.c_void_p(first)
+    size = ctypes.c_size_t(offset + nbytes - first)
     libc.mmap.restype = ctypes.c_void_p
     with _address_lock:
         assert libc.mmap(address, size, mmap.PROT_READ | mmap.PROT_WRITE, mmap.MAP_SHARED, fd, ctypes.c_long(first)) == first

@@ -26,7 +26,9 @@ from tests.unit.transfer.hand_made import COMMAND, MAGIC, Writer
 
 __all__ = ["ANSWER", "RANGE", "SCOPE", "WRITE", "RawPeer"]
 
-WRITE, SCOPE = 1, 6  # commands
+# commands
+WRITE = 1
+SCOPE = 6
 CLOSED = 4  # an answer
 SLOT_BYTES = 128
 ANSWER = struct.Struct("<IBBHQIIQ")

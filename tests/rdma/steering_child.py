@@ -13,12 +13,14 @@ from tests.conformance import devices
 from tests.conformance.target_rig import PATIENCE, address
 from tests.conformance.transport_rig import RealEnds, offsets, statuses, wait_until
 
-PAGE, NUM_PAGES = 16384, 4
+PAGE = 16384
+NUM_PAGES = 4
 PORTS = [f"rxe_C{number}/1" for number in (1, 2, 3)]
 
 
 def check(ends):
-    adapters, batch_ids = ends.ours.adapters, itertools.count(1)
+    adapters = ends.ours.adapters
+    batch_ids = itertools.count(1)
     ends.open_window(1, 1, offsets(0), offsets(PAGE * NUM_PAGES))
 
     def write(link):

@@ -10,7 +10,8 @@ import pytest
 from tests.rdma.hosts import Host
 
 SUITE = ["-m", "pytest", "-q", "-p", "no:cacheprovider", "--color=no", "-k", "rdma", "--timeout=600"]
-TRANSPORTS, HANDOFFS = "tests/conformance/test_transports.py", "tests/conformance/test_transfer_paths.py"
+TRANSPORTS = "tests/conformance/test_transports.py"
+HANDOFFS = "tests/conformance/test_transfer_paths.py"
 
 
 def passes(process: subprocess.Popen[str]) -> None:

@@ -27,7 +27,8 @@ RETRANSMIT_SECONDS = 1.5
 @pytest.fixture(scope="module")
 def sidecars(tmp_path_factory, hosts):
     """One sidecar on each host. The arena of the first has region keys, and that of the second memory windows."""
-    folder, started = tmp_path_factory.mktemp("direct"), []
+    folder = tmp_path_factory.mktemp("direct")
+    started = []
     for name, host, protection in zip("ab", hosts, ("region", "window"), strict=True):
         flags = f"--listen={host.ipv4}:0", f"--data-listen={host.ipv4}:0", "--path=rdma", f"--rdma-timeout={ACK_TIMEOUT}"
         within = *host.command, sys.executable, "-m", "tests.rdma.memfd_daemon"
@@ -63,10 +64,8 @@ def count_resources(hosts):
 
 @pytest.mark.parametrize(("tp_size", "is_split"), [(1, False), (2, True)], ids=["split and block-major", "TP 2 and 1"])
 def test_bytes_are_equal_in_both_directions_and_bypass_host_memory(stack, sidecars, tp_size, is_split):
-    one, other = (
-        [Rank(stack, sidecars[0], rank, tp_size) for rank in range(tp_size)],
-        [Rank(stack, sidecars[1], is_split=is_split)],
-    )
+    one = [Rank(stack, sidecars[0], rank, tp_size) for rank in range(tp_size)]
+    other = [Rank(stack, sidecars[1], is_split=is_split)]
     ranks = one + other
     for _ in ("with the test pattern", "without"):
         before = [(rank.device.num_copies, rank.device.num_flushes) for rank in ranks]
@@ -77,11 +76,13 @@ def test_bytes_are_equal_in_both_directions_and_bypass_host_memory(stack, sideca
 
 
 def test_queue_pairs_and_registrations_are_gone_when_the_sidecar_confirms(stack, sidecars, hosts):
-    sender, receiver = Rank(stack, sidecars[0]), Rank(stack, sidecars[1])
+    sender = Rank(stack, sidecars[0])
+    receiver = Rank(stack, sidecars[1])
     hand_off([sender], [receiver])
     num_pairs, num_regions = count_resources(hosts[1:])
     receiver.cache._session._direct.exports[0].close().result(SECONDS)
-    num_rails, num_allocations = 2, 2 * NUM_LAYERS + 1
+    num_rails = 2
+    num_allocations = 2 * NUM_LAYERS + 1
     assert count_resources(hosts[1:]) == [num_pairs - num_rails, num_regions - num_rails - num_allocations]
 
 
@@ -100,7 +101,8 @@ class Cable:
         """Call ``begin``, and return its result once about ``nbytes`` have been lost."""
         self._run("rule add ipproto udp table 99")
         self._rule.callback(self._run, "rule delete ipproto udp table 99")
-        num_sent, result = self._count_sent(), begin()
+        num_sent = self._count_sent()
+        result = begin()
         wait_until(lambda: self._count_sent() > num_sent + nbytes)
         return result
 
@@ -119,7 +121,9 @@ def freeze(stack, sidecar):
 
 @pytest.mark.parametrize("fault", ["none", "sender frozen", "receiver frozen", "receiver killed"])
 def test_no_write_lands_after_an_aborted_load_has_ended(stack, sidecars, hosts, fault):
-    sender, receiver, cable = Rank(stack, sidecars[0]), Rank(stack, sidecars[1]), Cable(stack, *hosts)
+    sender = Rank(stack, sidecars[0])
+    receiver = Rank(stack, sidecars[1])
+    cable = Cable(stack, *hosts)
     hand_off([sender], [receiver])
     before = receiver.fill()
     (send,), (load,) = cable.hold_writes(lambda: start([sender], [receiver]), before[:, :, TARGET].nbytes // 2)

@@ -17,7 +17,8 @@ from kvferry.transfer.verbs.trial import write_and_read
 
 @pytest.mark.parametrize("source", ["sysfs", "netlink"])
 async def test_counters_follow_traffic(port, source, tmp_path):
-    monitor, samples = FabricMonitor("127.0.0.1", root=Path("/") if source == "sysfs" else tmp_path), []
+    monitor = FabricMonitor("127.0.0.1", root=Path("/") if source == "sysfs" else tmp_path)
+    samples = []
     monitor.on_sample = samples.append
     monitor.watch_ports([port])
     await monitor.refresh()

@@ -15,7 +15,8 @@ from tests.fakes.dmabufs import OFFSET
 from tests.integration.daemons import Daemon, directory_server
 from tests.integration.device_ranks import BLOCK_MAJOR, CACHE, DeviceRank
 
-SOURCE, TARGET = [70, 3, 4, 41, 9], [5, 6, 60, 2, 1]
+SOURCE = [70, 3, 4, 41, 9]
+TARGET = [5, 6, 60, 2, 1]
 
 
 @pytest.mark.parametrize(

@@ -23,7 +23,10 @@ from tests.conformance.target_rig import PATIENCE
 from tests.rdma.raw_peer import ANSWER, RANGE
 from tests.unit.transfer.hand_made import COMMAND, MAGIC
 
-ACK, SCOPE, CLOSED, LANDED = 1, 3, 4, 5
+ACK = 1
+SCOPE = 3
+CLOSED = 4
+LANDED = 5
 SIZE = 4096
 
 
@@ -37,7 +40,8 @@ class FalseTarget:
         gid = choose_gid(port, ip_address(ADDRESS))
         self.adapter = Adapter(port)
         self.registered = self.adapter.register(self.memory.ctypes.data, SIZE, readable=False)
-        self.near, self.far = Queue(self.adapter, SEND_DEPTH, 1), Queue(self.adapter, 1, 1)
+        self.near = Queue(self.adapter, SEND_DEPTH, 1)
+        self.far = Queue(self.adapter, 1, 1)
         self.near.connect(self.far.address(gid), gid)
         self.far.connect(self.near.address(gid), gid)
         sock, self.sock = socket.socketpair()

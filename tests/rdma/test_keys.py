@@ -40,7 +40,8 @@ def pack(kind, window, epoch, op=0, count=0):
 
 def test_fragmented_grant_gets_exact_windows_once_they_are_allocated(rig, port):
     target = rig.target()
-    offsets, windows = np.arange(600, dtype=np.uint64) * 64, iter(range(1, 1 << 20))
+    offsets = np.arange(600, dtype=np.uint64) * 64
+    windows = iter(range(1, 1 << 20))
     with RawPeer(target, port) as peer:
 
         @contextlib.contextmanager
@@ -71,9 +72,11 @@ def test_killed_target_exits_although_its_rails_share_windows(tmp_path):
 
 
 def test_region_keys_carry_completed_and_aborted_handoffs(rig, region_target):
-    source, gate = rig.source(POLICIES[Path.RDMA]), region_target.gate
+    source = rig.source(POLICIES[Path.RDMA])
+    gate = region_target.gate
     for is_aborted in (False, True, False):
-        grant, blocks = gate.open(40), source.blocks(40)
+        grant = gate.open(40)
+        blocks = source.blocks(40)
         handoff = source.engine.open(region_target.ticket(grant), blocks, PATIENCE)
         send(handoff, spans_by_layer(grant, 1 if is_aborted else LAYOUT.layers))
         if is_aborted:

@@ -104,7 +104,8 @@ def test_a_thousand_connections_leave_nothing(port: Port, gid: Gid) -> None:
     adapter = Adapter(port)
     opened = resources()
     for _ in range(500):  # pairs of them
-        one, other = Queue(adapter, 16, 16), Queue(adapter, 16, 16)
+        one = Queue(adapter, 16, 16)
+        other = Queue(adapter, 16, 16)
         one.connect(other.address(gid), gid)
         other.connect(one.address(gid), gid)
         one.close()

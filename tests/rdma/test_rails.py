@@ -21,7 +21,8 @@ from tests.rdma.pair import LAYOUT, SECONDS, daemons
 TOKENS = 4096
 BYTES = LAYOUT.layers * 2 * TOKENS * LAYOUT.token_bytes
 large_daemons = partial(daemons, pool_bytes=BYTES + (1 << 20), context=TOKENS + 16)
-FAST, SLOW = 4500, 400
+FAST = 4500
+SLOW = 400
 """MTUs of network devices. Soft devices have the same work with each packet, be it of 4096 bytes or of 256."""
 
 
@@ -54,7 +55,8 @@ async def test_a_hand_off_goes_on_by_the_other_port_and_later_by_both(tmp_path: 
             assert sum(use.sent_bytes for use in before) == BYTES
             await are_up(pair.source, True, True)
 
-            there, rest = pair.decode.pages()[..., 0, 0].copy(), asyncio.Event()
+            there = pair.decode.pages()[..., 0, 0].copy()
+            rest = asyncio.Event()
             moving = asyncio.create_task(pair.hand_off("cut", rest, TOKENS))
 
             async def some_have_arrived() -> bool:

@@ -74,15 +74,19 @@ class Attacker:
 
     def tell(self, peer: RawPeer) -> None:
         grant = self.random.choice(self.grants + self.others)
-        kind, tag = self.random.choice([WRITE] * 9 + [0, SCOPE, 255]), self.random.choice([tag_of(WHOLE), bytes(16)])
-        op, slices, nbytes = self.edge(self.random.randint(1, 4)), self.edge(2), self.edge(LAYOUT.block_bytes // 2)
+        kind = self.random.choice([WRITE] * 9 + [0, SCOPE, 255])
+        tag = self.random.choice([tag_of(WHOLE), bytes(16)])
+        op = self.edge(self.random.randint(1, 4))
+        slices = self.edge(2)
+        nbytes = self.edge(LAYOUT.block_bytes // 2)
         command = COMMAND.pack(MAGIC, kind, 0, 0, op, self.edge(0), slices, grant.grant, grant.epoch, 0, tag, 0, 0, nbytes)
         peer.tell(self.edge(self.random.randint(0, 511)), command)
 
     def babble(self, peer: RawPeer) -> None:
         """A frame of any kind, whole or not: what follows may be taken for the rest of it."""
         self.is_heard = False
-        kind, nbytes = self.random.randrange(8), self.random.choice(EDGES)
+        kind = self.random.randrange(8)
+        nbytes = self.random.choice(EDGES)
         frame = COMMAND.pack(MAGIC, kind, 0, 0, 1, 0, 1, 1, 1, 0, bytes(16), 0, 0, nbytes) + self.random.randbytes(nbytes % 1024)
         peer.sock.sendall(frame[: self.random.randint(1, len(frame))])
 

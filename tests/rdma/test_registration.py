@@ -42,13 +42,15 @@ def lets_others_run(call):
 
     False may also mean that the kernel did not schedule that thread in time.
     """
-    state, has_begun = {"in_call": False, "ran": False}, threading.Event()
+    state = {"in_call": False, "ran": False}
+    has_begun = threading.Event()
 
     def watch():
         has_begun.wait()
         state["ran"] = state["in_call"]
 
-    interval, watcher = sys.getswitchinterval(), threading.Thread(target=watch)
+    interval = sys.getswitchinterval()
+    watcher = threading.Thread(target=watch)
     gc.disable()  # The finalizers of earlier tests' sockets and regions release the GIL.
     sys.setswitchinterval(1000)
     watcher.start()
@@ -73,7 +75,8 @@ def test_a_call_that_holds_the_gil_is_noticed():
 def test_other_threads_run_meanwhile(port, memory, closed):
     def register_and_close():
         with contextlib.closing(Adapter(port)) as adapter:
-            regions, before = [], count_pinned_bytes()
+            regions = []
+            before = count_pinned_bytes()
             in_registration = lets_others_run(
                 lambda: regions.append(adapter.register(memory.ctypes.data, NBYTES, readable=False))
             )
@@ -87,7 +90,8 @@ def test_other_threads_run_meanwhile(port, memory, closed):
 
 
 def test_a_dropped_or_refused_registration_leaves_nothing(adapter):
-    memory, before = np.frombuffer(mmap.mmap(-1, mmap.PAGESIZE), np.uint8), resources()
+    memory = np.frombuffer(mmap.mmap(-1, mmap.PAGESIZE), np.uint8)
+    before = resources()
     adapter.register(memory.ctypes.data, len(memory), readable=False)
     with pytest.raises(KvferryError) as raised:
         adapter.register(memory.ctypes.data, 1 << 46, readable=False)
@@ -97,14 +101,17 @@ def test_a_dropped_or_refused_registration_leaves_nothing(adapter):
 
 def test_a_dma_buf_gets_the_keys_of_its_own_registration(adapter, monkeypatch):
     """Soft-RoCE has no dma-bufs, so host memory is registered at the requested IOVA in their place."""
-    library, memory, calls = registration.load_library(), np.zeros(mmap.PAGESIZE, np.uint8), []
+    library = registration.load_library()
+    memory = np.zeros(mmap.PAGESIZE, np.uint8)
+    calls = []
 
     def register(pd, offset, nbytes, iova, fd, access):
         calls.append((offset, nbytes, iova, fd))
         return library.ibv_reg_mr_iova2(pd, memory.ctypes.data, nbytes, iova, access)
 
     monkeypatch.setattr(library, "ibv_reg_dmabuf_mr", register)
-    before, offset = resources(), (5 << 32) + memory.ctypes.data % mmap.PAGESIZE
+    before = resources()
+    offset = (5 << 32) + memory.ctypes.data % mmap.PAGESIZE
     with contextlib.closing(adapter.register_dma_buf(7, offset, len(memory), writable=True)) as region:
         assert (calls, region.length) == ([(offset, len(memory), offset, 7)], len(memory))
     assert resources() == before

@@ -47,7 +47,8 @@ def start() -> Iterator[Start]:
 
 def connect(one: End, other: End) -> None:
     for _ in ("queues", "memory"):
-        of_one, of_other = one.told(), other.told()
+        of_one = one.told()
+        of_other = other.told()
         one.tell(of_other)
         other.tell(of_one)
 
@@ -55,7 +56,8 @@ def connect(one: End, other: End) -> None:
 @pytest.mark.parametrize("family", ["ipv4", "ipv6"])
 def test_each_writes_to_the_other(family: str, hosts: tuple[Host, Host], start: Start) -> None:
     a, b = hosts
-    one, other = start(a, getattr(b, family)), start(b, getattr(a, family))
+    one = start(a, getattr(b, family))
+    other = start(b, getattr(a, family))
     connect(one, other)
     for writer, reader in ((one, other), (other, one)):
         assert reader.ask("show") == [0]
@@ -66,7 +68,8 @@ def test_each_writes_to_the_other(family: str, hosts: tuple[Host, Host], start: 
 def test_a_killed_peer_is_noticed_and_leaves_nothing(hosts: tuple[Host, Host], start: Start) -> None:
     a, b = hosts
     before = resources(b)
-    one, other = start(a, b.ipv4), start(b, a.ipv4)
+    one = start(a, b.ipv4)
+    other = start(b, a.ipv4)
     connect(one, other)
     assert one.ask("write")[0] == "SUCCESS"
     assert resources(b) != before

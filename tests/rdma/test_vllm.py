@@ -15,7 +15,8 @@ from tests.vllm.engines import ENVIRONMENT, Engine, Pair
 
 PYTHON = os.environ.get("KVFERRY_VLLM_PYTHON", "")
 LENGTHS = (2, 32, 33, 200, 300)
-NUM_OUTPUT_TOKENS, BLOCK_TOKENS = 8, 32
+NUM_OUTPUT_TOKENS = 8
+BLOCK_TOKENS = 32
 
 pytestmark = [
     pytest.mark.extended,
@@ -31,9 +32,11 @@ async def test_tokens_equal_those_of_a_single_engine_in_both_directions(tmp_path
     if os.environ.get("RDMA_VM") == "uml":
         monkeypatch.setitem(ENVIRONMENT, "PYTHONPATH", f"{Path(__file__).with_name('guest')}:{ENVIRONMENT['PYTHONPATH']}")
         monkeypatch.setitem(ENVIRONMENT, "PYTHONMALLOC", "malloc")
-    model, rng = tiny_llama(tmp_path / "model", head_dim=32), random.Random(0)
+    model = tiny_llama(tmp_path / "model", head_dim=32)
+    rng = random.Random(0)
     async with directory_server(tmp_path / "directory.sock") as directory, contextlib.AsyncExitStack() as stack:
-        sidecars, engines = {}, {}
+        sidecars = {}
+        engines = {}
         for host in hosts:
             flags = f"--listen={host.ipv4}:0", f"--data-listen={host.ipv4}:0", "--path=rdma", "--rdma-timeout=18"
             within = *host.command, sys.executable, "-m", "tests.rdma.memfd_daemon"
@@ -44,7 +47,8 @@ async def test_tokens_equal_those_of_a_single_engine_in_both_directions(tmp_path
                 PYTHON, model, sidecar, "kv_both", BLOCK_TOKENS, as_on_gpu=True, gpu_module="tests.vllm.on_memfds", **options
             )
             stack.push_async_callback(engine.kill)
-            sidecars[host], engines[host] = sidecar, engine
+            sidecars[host] = sidecar
+            engines[host] = engine
         await asyncio.gather(*(engine.start() for engine in engines.values()))
 
         for source, target in (hosts, hosts[::-1]):

@@ -14,8 +14,11 @@ from kvferry.transfer.verbs.gid import choose_gid
 
 
 def main():
-    unused, ticks, (port,) = ip_address(sys.argv[1]), [], discover()
-    gid, queue = choose_gid(port, unused), sending_queue(Adapter(port))
+    unused = ip_address(sys.argv[1])
+    ticks = []
+    (port,) = discover()
+    gid = choose_gid(port, unused)
+    queue = sending_queue(Adapter(port))
     peer = replace(queue.address(gid), gid=IPv6Address(f"::ffff:{unused}").exploded)
 
     def tick():

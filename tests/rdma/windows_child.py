@@ -9,7 +9,8 @@ from tests.conformance.devices import PORTS
 from tests.conformance.ferry_rig import Rig
 from tests.rdma.raw_peer import RawPeer
 
-target, peers = Rig(Path(sys.argv[1])).target(), []
+target = Rig(Path(sys.argv[1])).target()
+peers = []
 for window in (1, 2):
     peers.append(RawPeer(target, PORTS[0]))
     target.regions.endpoint.open_window(window, 1, 0, np.zeros(1, np.uint64), np.full(1, 8, np.uint64))

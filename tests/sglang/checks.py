@@ -52,7 +52,8 @@ class Pair:
     """Drives two instances without a router, so that no retry can hide a failure."""
 
     def __init__(self, prefill, decode):
-        self.prefill, self.decode = prefill, decode
+        self.prefill = prefill
+        self.decode = decode
 
     def generate(self, *arguments, **fields):
         fields |= open_room(self.prefill)

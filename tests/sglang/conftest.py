@@ -39,7 +39,8 @@ def fleet(tmp_path_factory, model):
     Chunks and staging pools are small, so that long prompts move in several parts.
     """
     with Servers(tmp_path_factory.mktemp("fleet"), model) as servers:
-        router, single = servers.start_router("router"), servers.start_sglang("single")
+        router = servers.start_router("router")
+        single = servers.start_sglang("single")
         options = {"router": router, "KVFERRY_STAGING_BYTES": str(32 * PAGE_BYTES)}
         prefill = servers.start_instance("prefill", "prefill", "--chunked-prefill-size=128", **options)
         decode = servers.start_instance("decode", "decode", **options)

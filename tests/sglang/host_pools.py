@@ -125,9 +125,12 @@ class Rank:
 
     def _view(self, name, page):
         """Return the memory of a page in pieces, each with a name that is equal wherever a model has the same bytes."""
-        pool, rank, size = self.pools[name], self.config.tp_rank, self.config.tp_size
+        pool = self.pools[name]
+        rank = self.config.tp_rank
+        size = self.config.tp_size
         if type(pool) in (mha.MHATokenToKVPoolHost, mha.AsymmetricMHATokenToKVPoolHost):
-            tokens, first = slice(page * pool.page_size, (page + 1) * pool.page_size), rank * HEADS[name] // size
+            tokens = slice(page * pool.page_size, (page + 1) * pool.page_size)
+            first = rank * HEADS[name] // size
             index = {"layer_first": (slice(None), tokens), "page_first": tokens}.get(pool.layout, page)
             arrays = [each.view(torch.uint8).numpy()[index] for each in (pool.k_buffer, pool.v_buffer)]
             arrays = [each if pool.layout == "page_head" else np.moveaxis(each, 2, 0) for each in arrays]
@@ -143,7 +146,9 @@ class Rank:
 
     def _view_states(self, pool, slot):
         """Name each quarter of a state's heads, and of each section of its channels."""
-        (sections, axis), rank, size = pool.sections, self.config.tp_rank, self.config.tp_size
+        (sections, axis) = pool.sections
+        rank = self.config.tp_rank
+        size = self.config.tp_size
         conv = pool.conv_buffer[0][slot, :, 0].split([each // size for each in sections], 1 + axis)
         states = [*((each, 1 + axis) for each in conv), (pool.temporal_buffer[slot, :, 0], 1)]
         return [

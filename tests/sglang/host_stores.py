@@ -26,7 +26,9 @@ from tests.sglang.state_pools import STATE_DTYPES, make_typed_states
 
 _TARGET = {"revision": None, "quantization": None, "kv_cache_dtype": "auto"}
 KEYS = [f"page-{number}" for number in range(4)]
-WRITTEN, READ = [5, 1, 6], [2, 4, 3, 1]  # The last key is never stored.
+# The last key is never stored.
+WRITTEN = [5, 1, 6]
+READ = [2, 4, 3, 1]
 SIZES = [(1, 2), (4, 2), (2, 4), (2, 1), (4, 1), (1, 4)]
 CASES = [
     *((model, "page_first_direct") for model in MODELS if model != "MXFP8"),
@@ -183,7 +185,8 @@ def check_hosts(socket_dirs):
 
 
 def start_sidecar(servers, python, name, *flags, tree=None):
-    port, socket_dir = next(ports), servers.directory / name
+    port = next(ports)
+    socket_dir = servers.directory / name
     command = ["env", f"--chdir={tree}", "--unset=KVFERRY_REQUIRE_CORE", f"PYTHONPATH={tree}"] if tree else []
     command += [
         python,
@@ -251,7 +254,8 @@ def main(folder, python):
             results["errors"][name] = traceback.format_exc()
 
     with Servers(folder, None) as servers:
-        start, fork = partial(start_sidecar, servers, python), multiprocessing.get_context("fork").Process
+        start = partial(start_sidecar, servers, python)
+        fork = multiprocessing.get_context("fork").Process
         disks = {commit: (f"--disk-dir={folder / commit}-disk", "--disk-bytes=16MiB") for commit in RELEASED}
         earlier = {commit: start(f"old-{commit}", *disks[commit], tree=folder / commit) for commit in RELEASED}
         for commit, sidecar in earlier.items():

@@ -29,8 +29,11 @@ def _flip_bit(tensor):
 def _damage(scheduler, request, fault):
     from sglang.srt.runtime_context import get_parallel
 
-    start, pool = fault["block"] * _BLOCK, scheduler.tp_worker.model_runner.token_to_kv_pool
-    parallel, requests, layer = get_parallel(), scheduler.req_to_token_pool, fault["layer"]
+    start = fault["block"] * _BLOCK
+    pool = scheduler.tp_worker.model_runner.token_to_kv_pool
+    parallel = get_parallel()
+    requests = scheduler.req_to_token_pool
+    layer = fault["layer"]
     if parallel.pp_rank * parallel.attn_tp_size + parallel.attn_tp_rank != fault.get("rank", 0):
         return
     if len(request.origin_input_ids) < start + _BLOCK:
@@ -51,7 +54,8 @@ def _damage(scheduler, request, fault):
     else:
         pool = getattr(pool, "full_kv_pool", pool)
         layer = pool.model_layer_ids.index(layer)
-    block, before = slots[start : start + _BLOCK], slots[start - _BLOCK : start]
+    block = slots[start : start + _BLOCK]
+    before = slots[start - _BLOCK : start]
     buffers = (pool.kv_buffer,) if hasattr(pool, "kv_lora_rank") else (pool.k_buffer, pool.v_buffer)
     if fault["kind"] == "bit":
         _flip_bit(buffers[-1][layer][int(block[3])])

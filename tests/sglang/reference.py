@@ -14,7 +14,10 @@ class Reference:
     """The next ``num_tokens`` tokens of ``prompts``, and their log probabilities, which show errors that keep the top token."""
 
     def __init__(self, path, prompts, num_tokens=8):
-        model, self.prompts, self.tokens, logprobs = AutoModelForCausalLM.from_pretrained(path), prompts, [], []
+        model = AutoModelForCausalLM.from_pretrained(path)
+        self.prompts = prompts
+        self.tokens = []
+        logprobs = []
         model.generation_config.eos_token_id = None
         options = {"max_new_tokens": num_tokens, "do_sample": False, "output_logits": True, "return_dict_in_generate": True}
         for prompt in prompts:
@@ -24,7 +27,8 @@ class Reference:
         self.logprobs = torch.stack(logprobs).numpy()
 
     def check_pair(self, prefill, decode):
-        sent, pair = count_sent_bytes(prefill.wait()), Pair(prefill, decode.wait())
+        sent = count_sent_bytes(prefill.wait())
+        pair = Pair(prefill, decode.wait())
         with ThreadPoolExecutor(6) as pool:
             responses = list(pool.map(partial(pair.generate, num_tokens=len(self.tokens[0]), return_logprob=True), self.prompts))
         np.testing.assert_array_equal(list(map(read_tokens, responses)), self.tokens)

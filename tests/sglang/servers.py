@@ -75,9 +75,11 @@ class Server:
     """A process group with an HTTP port. It can be killed and started again."""
 
     def __init__(self, log, command, port, environment, ready_path):
-        self.log, self.url = log, f"http://127.0.0.1:{port}"
+        self.log = log
+        self.url = f"http://127.0.0.1:{port}"
         self._command = [each if isinstance(each, str) else str(each) for each in command]
-        self._environment, self._ready_path = environment, ready_path
+        self._environment = environment
+        self._ready_path = ready_path
         self.start()
 
     def start(self):
@@ -125,7 +127,8 @@ class Servers(contextlib.ExitStack):
 
     def __init__(self, directory, model):
         super().__init__()
-        self.directory, self.model = directory, model
+        self.directory = directory
+        self.model = model
 
     def start(self, name, command, port, environment=None, ready_path="/health"):
         server = Server(self.directory / f"{name}.log", command, port, environment or {}, ready_path)
@@ -134,7 +137,8 @@ class Servers(contextlib.ExitStack):
 
     def start_sglang(self, name, *arguments, tp_size=1, pp_size=1, port=None, overlaps=False, **environment):
         """Start SGLang. ``arguments`` override the defaults. ``overlaps`` selects the scheduler that GPUs use by default."""
-        port, cores = port or next(ports), sorted(os.sched_getaffinity(0))
+        port = port or next(ports)
+        cores = sorted(os.sched_getaffinity(0))
         command = [
             *(PRELOADED, "-m", "tests.sglang.launch_server"),
             *(f"--model-path={self.model}", "--served-model-name=tiny", "--dtype=float32"),
@@ -153,7 +157,9 @@ class Servers(contextlib.ExitStack):
         self, name, mode, *arguments, backend="kvferry", router=None, has_store=False, is_managed=False, disk=(), **options
     ):
         """Start a prefill or decode instance. With kvferry it has a ``sidecar``, which announces it to ``router``."""
-        port, bootstrap_port, sidecar = next(ports), next(ports), None
+        port = next(ports)
+        bootstrap_port = next(ports)
+        sidecar = None
         if backend == "kvferry" and not is_managed:
             announced = [f"--directory={router.directory}", f"--engine-url={port}"] if router else []
             store = ["--store-bytes=32MiB", *disk] if has_store else []
@@ -166,7 +172,8 @@ class Servers(contextlib.ExitStack):
         server = self.start_sglang(
             name, *(f"--disaggregation-{flag}={value}" for flag, value in flags.items()), *arguments, port=port, **options
         )
-        server.sidecar, server.bootstrap_port = sidecar, bootstrap_port
+        server.sidecar = sidecar
+        server.bootstrap_port = bootstrap_port
         server.mode = mode
         server.router = router
         return server
@@ -190,7 +197,8 @@ class Servers(contextlib.ExitStack):
 
     def start_sidecar(self, name, *arguments):
         """Start a sidecar. The result has its ``socket_dir``."""
-        port, socket_dir = next(ports), self.directory / name
+        port = next(ports)
+        socket_dir = self.directory / name
         command = [preload_sidecar(), "-m", "kvferry.cli", "daemon", f"--node={name}", f"--socket-dir={socket_dir}"]
         sidecar = self.start(
             f"{name}-sidecar", [*command, f"--metrics-listen=127.0.0.1:{port}", *arguments], port, ready_path="/metrics"
@@ -217,7 +225,8 @@ class Servers(contextlib.ExitStack):
 
     def start_router(self, name, *arguments):
         """Start kvferry's router. The result has the address of its ``directory``."""
-        port, directory = next(ports), f"127.0.0.1:{next(ports)}"
+        port = next(ports)
+        directory = f"127.0.0.1:{next(ports)}"
         command = [PRELOADED_ROUTER, "-m", "kvferry.cli", "router", f"--port={port}", f"--directory-listen={directory}"]
         if healthy_fleets.IS_ON:
             command.append(f"--admin-key={verify.ADMIN_KEY}")

@@ -49,13 +49,16 @@ class Rank:
     """``entries`` has the state type, or "kv", and the buffers and item sizes of each entry."""
 
     def __init__(self, tp_rank, tp_size, pool, draft=None, ring=None, corrector=None):
-        self.tp_rank, self.tp_size, self.pool = tp_rank, tp_size, pool
+        self.tp_rank = tp_rank
+        self.tp_size = tp_size
+        self.pool = pool
         allocator = SimpleNamespace(get_kvcache=lambda: pool, state=None)
         storage = StaticKVStorage(None, allocator, draft_token_to_kv_pool=draft, num_hidden_layers=4)
         args = self.args = KVArgs()
         drafted = draft.get_contiguous_buf_infos() if draft else ([], [], [])
         regions = [[*ours, *theirs] for ours, theirs in zip(utils.get_kv_transfer_buf_infos(storage), drafted, strict=True)]
-        (args.kv_data_ptrs, args.kv_data_lens, args.kv_item_lens), args.page_size = regions, pool.page_size
+        (args.kv_data_ptrs, args.kv_data_lens, args.kv_item_lens) = regions
+        args.page_size = pool.page_size
         utils.setup_state_kv_args(args, storage, draft, 4, draft_kv_ring=ring, corrector_context=corrector)
         self.is_latent = utils.is_mla_backend(pool) or args.is_hybrid_mla_backend
         ids = {"token_to_kv_pool": pool, "draft_token_to_kv_pool": draft, "num_hidden_layers": 4, "storage": storage}
@@ -94,7 +97,9 @@ class Rank:
 def list_copies(source, target, entry, index):
     """Return the source offset, target offset and size of what one rank sends to another within an item."""
     kind, _, sizes = source.entries[entry]
-    ours, theirs, larger = sizes[index], target.entries[entry][2][index], max(source.tp_size, target.tp_size)
+    ours = sizes[index]
+    theirs = target.entries[entry][2][index]
+    larger = max(source.tp_size, target.tp_size)
     num_heads = 0 if kind == "mamba" or source.tp_size == target.tp_size else source.count_heads(entry, index)
     if not num_heads:
         if source.tp_rank * larger // source.tp_size // (larger // min(source.tp_size, target.tp_size)) != (
@@ -153,7 +158,8 @@ def predict(senders, sent, target, wanted):
             zip(source.entries, target.entries, strict=True)
         ):
             if kind == "dsa_tail":
-                ptrs, their_ptrs = source.args.state_data_ptrs[entry - 1], target.args.state_data_ptrs[entry - 1]
+                ptrs = source.args.state_data_ptrs[entry - 1]
+                their_ptrs = target.args.state_data_ptrs[entry - 1]
                 copies = utils.build_dsa_tail_transfer_blocks(
                     ptrs, our_items, their_ptrs, sent[entry], wanted[entry], their_items
                 )
@@ -173,7 +179,8 @@ def hand_off(name, build, tp_sizes, sidecars, device_path="staged"):
     rng = random.Random(f"{name} {tp_sizes}")
     senders, receivers = ([Rank(rank, size, **build(size, side)) for rank in range(size)] for side, size in enumerate(tp_sizes))
     kinds = [kind for kind, _, _ in senders[0].entries]
-    counts, num_tokens = [rng.randint(1, 3) for _ in kinds], rng.choice([6, 7, 1003])
+    counts = [rng.randint(1, 3) for _ in kinds]
+    num_tokens = rng.choice([6, 7, 1003])
     sent = senders[0].draw_payloads(
         rng, [count + ("swa" in kind and "ring" not in kind) for count, kind in zip(counts, kinds, strict=True)], num_tokens
     )
@@ -230,7 +237,8 @@ def check_stages():
         return [groups.Groups(stage.registered, stage.geometry, mock.Mock(side_effect=gathered)) for stage in stages]
 
     for name, build in PIPELINES.items():
-        whole, stages = Rank(0, 1, build(0, 3)).groups, join([Rank(0, 1, build(*each)) for each in ((0, 1), (1, 3))])
+        whole = Rank(0, 1, build(0, 3)).groups
+        stages = join([Rank(0, 1, build(*each)) for each in ((0, 1), (1, 3))])
         assert {stage.dtypes for stage in stages} == {whole.dtypes}, name
         expected, first, second = map(describe, (whole, *stages))
         for group in zip(expected, first, second, strict=True):

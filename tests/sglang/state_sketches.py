@@ -28,8 +28,12 @@ class Placed:
     """A prompt of two pages and three tokens, at random places in a rank's pools."""
 
     def __init__(self, rank, seed):
-        self.rank, rng, size = rank, random.Random(seed), rank.args.page_size
-        self.num_tokens, self.row, self.state_slot = 2 * size + 3, 1 + seed, 3 + seed
+        self.rank = rank
+        rng = random.Random(seed)
+        size = rank.args.page_size
+        self.num_tokens = 2 * size + 3
+        self.row = 1 + seed
+        self.state_slot = 3 + seed
         self.pages, self.window_pages = (np.array(rng.sample(range(1, 8), 3)) for _ in range(2))
         slots, window_slots = torch.tensor(np.stack((self.pages, self.window_pages))[..., None] * size + range(size)).flatten(1)
         rank.pool.full_to_swa_index_mapping = torch.zeros(8 * size, dtype=torch.int64).index_put_((slots,), window_slots)
@@ -42,7 +46,9 @@ class Placed:
 
     def view(self, kind, buffer):
         """Return a buffer's items, and those of them that SGLang hands off."""
-        pool, items, positions = self.rank.pool, buffer.items, np.arange(self.num_tokens - WINDOW, self.num_tokens)
+        pool = self.rank.pool
+        items = buffer.items
+        positions = np.arange(self.num_tokens - WINDOW, self.num_tokens)
         match kind:
             case "dsa_tail":
                 payload = utils.get_dsa_tail_state_indices(
@@ -72,7 +78,8 @@ class Placed:
 
 def _fill(buffer, values):
     """Write bytes that are finite numbers of either sign in all formats, and scales in the format UE8M0 that are close to 1."""
-    items, holder = buffer.items, buffer.origin.holders[-1]
+    items = buffer.items
+    holder = buffer.origin.holders[-1]
     items.copy_(torch.from_numpy(values.integers(0, 256, items.shape, np.uint8) & 0x8F | 0x30))
     if buffer.origin.tensor.dtype is torch.float8_e8m0fnu:
         items.bitwise_and_(3).add_(126)
@@ -139,7 +146,8 @@ def check_unknown_format(build_rank):
 
 def check_formats(build_rank):
     """Write values with their scales as SGLang documents its formats, and read them back."""
-    values, slot = torch.linspace(-3, 3, 512).to(torch.float8_e4m3fn), torch.tensor([165])
+    values = torch.linspace(-3, 3, 512).to(torch.float8_e4m3fn)
+    slot = torch.tensor([165])
     data = values.view(torch.uint8)
 
     def find(pool, kind, index=0):
@@ -149,19 +157,23 @@ def check_formats(build_rank):
         torch.testing.assert_close(view_rows(buffer).read(slot)[0, -1], expected)
 
     index = find(state_pools.make_dsa(), "dsa")
-    page, row = index.items[165 // 64], 165 % 64
-    page[row * 128 :][:128], page[64 * 128 :].view(torch.float32)[row] = data[:128], 0.25
+    page = index.items[165 // 64]
+    row = 165 % 64
+    page[row * 128 :][:128] = data[:128]
+    page[64 * 128 :].view(torch.float32)[row] = 0.25
     require(index, values[:128].float() / 4)
 
     latent = find(state_pools.make_deepseek_v4(), "swa")
-    page, rope = latent.items[0], torch.arange(64).bfloat16()
+    page = latent.items[0]
+    rope = torch.arange(64).bfloat16()
     page[165 * 576 :][:576] = torch.cat((data[:448], rope.view(torch.uint8)))
     page[256 * 576 + 165 * 8 :][:7] = torch.arange(124, 131)
     require(latent, torch.cat((values[:448].float() * torch.exp2(torch.arange(448) // 64 - 3), rope.float())))
 
     for page_size in 16, 128:
         pool = state_pools.make_scaled(1, head_dim=128, size=1024, page_size=page_size)
-        pool.k_buffer[0][165], scales = values[:128], pool.k_scale_buffer[0]
+        pool.k_buffer[0][165] = values[:128]
+        scales = pool.k_scale_buffer[0]
         scales.view(torch.uint8).copy_(torch.randint(120, 130, scales.shape, generator=torch.manual_seed(0)))
         ours = pool._read_sf_interleaved(scales, slot) if pool.mxfp8_sf_interleaved else scales[165][None]
         require(find(pool, "kv"), values[:128].float() * ours[0, -1].float().repeat_interleave(32))

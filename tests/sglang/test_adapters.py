@@ -22,7 +22,8 @@ NUM_STORED = 288  # the full pages of a 300-token prompt
 
 class Adapter:
     def __init__(self, model, seed):
-        generator, self._tensors = torch.Generator().manual_seed(seed), {}
+        generator = torch.Generator().manual_seed(seed)
+        self._tensors = {}
         self._merged = AutoModelForCausalLM.from_pretrained(model).requires_grad_(requires_grad=False)
         for name, module in self._merged.named_modules():
             if name.endswith(MODULES):
@@ -58,7 +59,9 @@ def load(server, name, directory):
 @pytest.fixture(scope="module")
 def rig(servers, model):
     """A pair that has ``old`` as "fixed", from different directories. The prefill instance also has it as "ad", and a store."""
-    old, new, root = Adapter(model, 1), Adapter(model, 2), servers.directory
+    old = Adapter(model, 1)
+    new = Adapter(model, 2)
+    root = servers.directory
     flags = ("--lora-backend=torch_native", "--lora-paths")
     paths = (f"{name}={old.write(root / name)}" for name in ("fixed", "ad"))
     router = servers.start_router("router")
@@ -87,7 +90,8 @@ def count_hits(rig, name, adapter, prompt):
 
 @pytest.mark.healthy_fleet
 def test_restart_on_replaced_files_does_not_hit_older_kv(rig):
-    prompt, directory = make_prompt("restart"), rig.root / "ad"
+    prompt = make_prompt("restart")
+    directory = rig.root / "ad"
     load(rig.decode, "ad", rig.root / "copy")
     wait_until(lambda: count_hits(rig, "ad", rig.old, prompt) == NUM_STORED, "the prefix is stored")
     rig.prefill.kill()
@@ -140,7 +144,8 @@ def test_overwritten_files_do_not_change_a_loaded_adapter(rig, tmp_path):
 
 
 def test_retracted_request_is_prefilled_again_with_its_adapter(rig):
-    prompt, sent = make_prompt("retracted", 40), count_sent_bytes(rig.prefill)
+    prompt = make_prompt("retracted", 40)
+    sent = count_sent_bytes(rig.prefill)
     fields = {"lora_path": "fixed", "extra_key": "mine", "cache_salt": "salt"}
     rig.old.check(prompt, generate_with_retraction(rig.prefill, rig.decode, prompt, 40, **fields))
     wait_until(lambda: count_sent_bytes(rig.prefill) - sent >= 6 * PAGE_BYTES, "both hand-offs are counted", 10)

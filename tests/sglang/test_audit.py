@@ -39,7 +39,8 @@ def run_audited(pair, send, outcome):
     def count(labels=""):
         return pair.router.sum_metric("kvferry_audits_total" + labels)
 
-    num_audits, num_expected = count(), count(labels := f'{{outcome="{outcome}"}}')
+    num_audits = count()
+    num_expected = count(labels := f'{{outcome="{outcome}"}}')
     assert "kvferry_audit" not in send().raise_for_status().text
     wait_until(lambda: count() > num_audits, "the request is audited")
     assert count(labels) == num_expected + 1
@@ -143,7 +144,8 @@ def test_windows_are_evicted_with_their_prefix(tmp_path):
         return sum(each["cached"] for each in counts), sum(each.is_file() for each in objects.rglob("*"))
 
     with Servers(tmp_path, tiny_gemma3(tmp_path / "model", window=200)) as servers:
-        router, objects = servers.start_router("router", *AUDITING), tmp_path / "objects"
+        router = servers.start_router("router", *AUDITING)
+        objects = tmp_path / "objects"
         tiers = f"--disk-dir={tmp_path / 'disk'}", "--disk-bytes=64MiB", f"--object-url=file://{objects}"
         options = {"router": router, **servers.audit_options}
         prefill = servers.start_instance("prefill", "prefill", has_store=True, disk=tiers, **options)
@@ -164,7 +166,8 @@ def test_windows_are_evicted_with_their_prefix(tmp_path):
         assert count_stored(router.url, prompt) >= 20
 
         flush(prefill)
-        before, other = count_blocks(), draw("other", 325)
+        before = count_blocks()
+        other = draw("other", 325)
         prefill.generate(other, 1).raise_for_status()
         flush(prefill)
         wait_until(lambda: count_blocks() == (before[0] + 20 + 39, before[1] + 1 + 4), "the prompt and its window are stored")
@@ -179,7 +182,8 @@ def test_continuous_audit_suspends_a_pair_with_a_wrong_handoff(servers, pair):
     router = servers.start_router(
         "other", "--engine=sglang", f"--prefill={pair.prefill.url}", f"--decode={pair.decode.url}", *AUDITING
     ).wait()
-    own, chat = SimpleNamespace(router=router), {"model": "tiny", "messages": [{"role": "user", "content": "Hello"}]}
+    own = SimpleNamespace(router=router)
+    chat = {"model": "tiny", "messages": [{"role": "user", "content": "Hello"}]}
     run_audited(own, lambda: router.post("/v1/chat/completions", **chat, max_tokens=2), "right")
     with servers.planting(when="received", kind="foreign", layer=0, block=1):
         run_audited(own, lambda: router.generate(draw("wrong", 40), 2), "wrong")

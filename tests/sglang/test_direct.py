@@ -47,7 +47,8 @@ def direct(servers):
     decode = servers.start_instance("decode", "decode", "--disaggregation-decode-enable-radix-cache", tp_size=2, **options)
     servers.verify_fleet(prefill, other, decode)
     expected, refill = (read_tokens(single.wait().generate(prompts)) for prompts in (PROMPTS[:8], REFILL))
-    prefix, long = read_tokens(single.generate(PROMPTS[-2])), read_tokens(single.generate(PROMPTS[4], 40))
+    prefix = read_tokens(single.generate(PROMPTS[-2]))
+    long = read_tokens(single.generate(PROMPTS[4], 40))
     single.kill()
     return SimpleNamespace(
         prefill=prefill.wait(),
@@ -98,9 +99,11 @@ def has_unread_bytes(pid, sender):
 @contextmanager
 def aborted_mid_read(direct):
     """Abort a request while prefill rank 1 is frozen and owes its KV. Rank 0 delivers, so only one decode rank has a hold."""
-    prefill, decode = direct.prefill, direct.decode
+    prefill = direct.prefill
+    decode = direct.decode
     assert read_tokens(Pair(prefill, decode).generate(PROMPTS[2])) == direct.expected[2]  # The pair verifies its path.
-    source, reader = find_rank(prefill, 1), find_rank(decode, 1)
+    source = find_rank(prefill, 1)
+    reader = find_rank(decode, 1)
     fields = open_room(prefill) | {"cache_salt": str(next(rooms))}
     with ThreadPoolExecutor() as pool:
         response = pool.submit(decode.generate, ABORTED, **fields)
@@ -123,7 +126,8 @@ def aborted_mid_read(direct):
 @pytest.mark.healthy_fleet
 def test_tokens_equal_a_single_server_and_the_path_is_nixl(direct, source):
     prefill = getattr(direct, source)
-    sent, by_nixl = count_sent_bytes(prefill), count_nixl_bytes(prefill)
+    sent = count_sent_bytes(prefill)
+    by_nixl = count_nixl_bytes(prefill)
     assert generate_all(Pair(prefill, direct.decode), PROMPTS[:8]) == direct.expected
     assert_idle(prefill, direct.decode)
     wait_until(lambda: count_nixl_bytes(prefill) - by_nixl >= count_pages(PROMPTS[:8]) * PAGE_BYTES, "NIXL is reported", 30)
@@ -165,7 +169,8 @@ def test_held_pages_outlast_flushes_memory_release_and_retraction(direct):
 
 @pytest.mark.parametrize("side", ["prefill", "decode"])
 def test_released_memory_is_registered_again(direct, side):
-    prefill, pair = direct.prefill, Pair(direct.prefill, direct.decode)
+    prefill = direct.prefill
+    pair = Pair(direct.prefill, direct.decode)
     assert read_tokens(pair.generate(PROMPTS[3])) == direct.expected[3]
     assert_idle(prefill, direct.decode)
     for step in "release", "resume":

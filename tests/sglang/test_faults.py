@@ -27,7 +27,9 @@ from tests.sglang.servers import wait_until
 def mid_transfer(fleet, *starts):
     """Call each of ``starts`` with a long uncached prompt, and yield their futures once a part of its KV has arrived."""
     count_segments = partial(fleet.decode.sidecar.sum_metric, "kvferry_sidecar_receives_total")
-    received, sent, salt = count_segments(), count_sent_bytes(fleet.prefill), str(next(rooms))
+    received = count_segments()
+    sent = count_sent_bytes(fleet.prefill)
+    salt = str(next(rooms))
     fleet.prefill.post("/slow_down", forward_sleep_time=1.5).raise_for_status()
     with ThreadPoolExecutor() as pool:
         try:
@@ -48,7 +50,8 @@ def assert_recovered(fleet):
 
 @pytest.mark.parametrize("side", ["prefill", "decode"])
 def test_abort_on_one_side_ends_the_request_on_the_other(fleet, side):
-    room, other = open_room(fleet.prefill), fleet.decode if side == "prefill" else fleet.prefill
+    room = open_room(fleet.prefill)
+    other = fleet.decode if side == "prefill" else fleet.prefill
     starts = [partial(each.generate, **room) for each in (getattr(fleet, side), other)]
     with mid_transfer(fleet, *starts) as (_, response):
         getattr(fleet, side).post("/abort_request", abort_all=True).raise_for_status()
@@ -70,11 +73,9 @@ def send(client, path, **fields):
 @pytest.mark.parametrize("stream", [False, True])
 @pytest.mark.parametrize("path", ["/generate", "/v1/completions"])
 def test_kv_is_free_two_seconds_after_the_client_leaves(fleet, path, stream, point):
-    prompt, sampling, sent = (
-        PROMPTS[0][: 20 if point == "decoding" else 700],
-        {"ignore_eos": True},
-        count_sent_bytes(fleet.prefill),
-    )
+    prompt = PROMPTS[0][: 20 if point == "decoding" else 700]
+    sampling = {"ignore_eos": True}
+    sent = count_sent_bytes(fleet.prefill)
     body = {
         "/generate": {"input_ids": prompt, "sampling_params": sampling | {"max_new_tokens": 300}},
         "/v1/completions": {"model": "tiny", "prompt": prompt, "max_tokens": 300} | sampling,
@@ -114,7 +115,8 @@ def test_client_disconnect_aborts_a_request_that_waits_for_kv(fleet):
 @pytest.mark.parametrize("side", ["prefill", "decode"])
 def test_death_gives_a_clean_error_and_returns_all_blocks(fleet, side, process):
     instance, survivor = (fleet.prefill, fleet.decode)[:: 1 if side == "prefill" else -1]
-    victim, version = instance.sidecar if process == "sidecar" else instance, instance.get("/model_info").json()["weight_version"]
+    victim = instance.sidecar if process == "sidecar" else instance
+    version = instance.get("/model_info").json()["weight_version"]
     with mid_transfer(fleet, fleet.router.generate) as [future]:
         victim.kill()
     try:

@@ -18,7 +18,8 @@ NUM_STORED = 288  # the full pages of a 300-token prompt
 
 @pytest.fixture(scope="module")
 def instances(servers):
-    directory, started = servers.start_router("directory").directory, []
+    directory = servers.start_router("directory").directory
+    started = []
     for name in "ab":
         sidecar = servers.start_sidecar(name, f"--directory={directory}", "--pool-bytes=1MiB", "--store-bytes=32MiB")
         server = servers.start_sglang(name, *build_hicache_arguments(sidecar.socket_dir), f"--admin-api-key={ADMIN_KEY}")
@@ -77,7 +78,8 @@ def test_requests_survive_a_sidecar_restart(instances, model):
 
 
 def test_updated_weights_never_hit_older_kv(instances, model, tmp_path):
-    server, updated = instances[0], tiny_llama(tmp_path / "updated", seed=1)
+    server = instances[0]
+    updated = tiny_llama(tmp_path / "updated", seed=1)
     wait_until(lambda: count_hits(server, model, "update") == NUM_STORED, "the prefix is stored")
     update_weights(server, updated)
     assert [count_hits(server, updated, "update") for _ in range(2)] == [0, 0]

@@ -30,15 +30,15 @@ def store(server, first_token):
 
 
 def test_ranks_share_a_pool_and_keep_the_pages_of_a_released_sidecar(servers, tmp_path):
-    servers.model, disk = tiny_deepseek(tmp_path / "model"), tmp_path / "disk"
+    servers.model = tiny_deepseek(tmp_path / "model")
+    disk = tmp_path / "disk"
     config = json.loads((servers.model / "config.json").read_text())
     config["rope_parameters"] |= {"rope_type": "yarn", "factor": 1.0, "original_max_position_embeddings": 1024}  # Needed on CPUs.
     (servers.model / "config.json").write_text(json.dumps(config | {"moe_layer_freq": 1}))
-    flags, socket_dir = (
-        ["--pool-bytes=1MiB", "--store-bytes=8MiB", f"--disk-dir={disk}", "--disk-bytes=16MiB"],
-        servers.directory / "s",
-    )
-    command, port = [*released.check_out(tmp_path / "old", "7078a28"), sys.executable, "-m", "kvferry.cli", "daemon"], next(ports)
+    flags = ["--pool-bytes=1MiB", "--store-bytes=8MiB", f"--disk-dir={disk}", "--disk-bytes=16MiB"]
+    socket_dir = servers.directory / "s"
+    command = [*released.check_out(tmp_path / "old", "7078a28"), sys.executable, "-m", "kvferry.cli", "daemon"]
+    port = next(ports)
     command += [f"--socket-dir={socket_dir}", f"--metrics-listen=127.0.0.1:{port}", *flags]
     sidecar = servers.start("old", command, port, ready_path="/metrics")
     server = servers.start_sglang("engine", *build_hicache_arguments(socket_dir), tp_size=2).wait()

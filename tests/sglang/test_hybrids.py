@@ -109,16 +109,19 @@ async def move_stream(gemma, old, new, caplog, *, is_far_behind=False):
     The old instance is then ahead by a few tokens, or by more than a page.
     """
     case = build_case(TEXT, 120, prompt=QUESTION * 3, logprobs=1, ignore_eos=True, **ONLY_BYTES)
-    source, target = Cutter(old.wait().url, has_plugin=True, fault="hold"), Cutter(new.wait().url, has_plugin=True)
+    source = Cutter(old.wait().url, has_plugin=True, fault="hold")
+    target = Cutter(new.wait().url, has_plugin=True)
     async with (
         source.listening(1) as first,
         target.listening(1) as second,
         cluster.serving([], prefill=(gemma.prefill.wait().url,), decode=first + second, engine=Engine.SGLANG) as router,
         contextlib.aclosing(Sdks(router.url)) as sdks,
     ):
-        expected, events = summarize(TEXT, await sdks.read(*case)), []
+        expected = summarize(TEXT, await sdks.read(*case))
+        events = []
         record = router.router.cluster.registry.records[second[0]]
-        source.cuts, target.is_leaving = [20], True
+        source.cuts = [20]
+        target.is_leaving = True
         await cluster.eventually(lambda: not record.is_ready, "only the old instance takes requests", 60)
         old.post("/slow_down", forward_sleep_time=0.1).raise_for_status()
         try:
@@ -126,7 +129,8 @@ async def move_stream(gemma, old, new, caplog, *, is_far_behind=False):
             await cluster.eventually(lambda: len(events) == 20, "the stream has stopped", 120)
             await cluster.eventually(lambda: source.num_held > 3 * PAGE_SIZE * is_far_behind, "the instance is ahead", 120)
             old.post("/slow_down", forward_sleep_time=0.5).raise_for_status()
-            source.is_leaving, target.is_leaving = True, False
+            source.is_leaving = True
+            target.is_leaving = False
             await cluster.eventually(lambda: len(events) > 20, "the stream has moved", 120)
         finally:
             old.post("/slow_down", forward_sleep_time=None).raise_for_status()
@@ -169,7 +173,8 @@ def test_windows_take_a_direct_path(gemma):
     decode = gemma.start_instance("nixl-decode", "decode", overlaps=True, **NIXL)
     gemma.verify_fleet(prefill, decode)
     check_pair(gemma, prefill, decode)
-    sent, by_nixl = count_sent_bytes(prefill), count_nixl_bytes(prefill)
+    sent = count_sent_bytes(prefill)
+    by_nixl = count_nixl_bytes(prefill)
     assert read_tokens(Pair(prefill, decode).generate(PROMPTS[0], cache_salt="alone")) == gemma.tokens[0]
     num_pages = 2 * len(PROMPTS[0]) // PAGE_SIZE + 5 * -(-WINDOW // PAGE_SIZE)  # of 2 full and 5 sliding-window layers
     wait_until(lambda: count_nixl_bytes(prefill) - by_nixl >= num_pages * LAYER_PAGE_BYTES, "NIXL is reported", 30)

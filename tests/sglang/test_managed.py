@@ -35,7 +35,8 @@ def test_servers_run_and_clean_up_their_own_sidecars(servers, model):
     prompts = PROMPTS[4:7]
     assert generate_all(router, prompts) == [expected_tokens(model, [prompt])[0] for prompt in prompts]
 
-    (first, first_dir), (_, second_dir) = find_sidecar(prefill), find_sidecar(decode)
+    (first, first_dir) = find_sidecar(prefill)
+    (_, second_dir) = find_sidecar(decode)
     os.kill(get_parent(first), signal.SIGKILL)
     os.kill(decode.process.pid, signal.SIGKILL)
     wait_until(lambda: not any(each.exists() or find_processes(str(each)) for each in (first_dir, second_dir)), "nothing is left")

@@ -26,7 +26,8 @@ CHAT = {"model": "tiny", "messages": [{"role": "user", "content": "What is a KV 
 
 @pytest.mark.sglang_ci
 def test_fifty_concurrent_prompts_equal_a_single_server(fleet):
-    sent, retries = count_sent_bytes(fleet.prefill), fleet.router.sum_metric("kvferry_request_retries_total")
+    sent = count_sent_bytes(fleet.prefill)
+    retries = fleet.router.sum_metric("kvferry_request_retries_total")
     assert generate_all(fleet.router, PROMPTS) == fleet.expected
     assert len(set(map(tuple, fleet.expected))) == 50
     assert_idle(fleet.prefill, fleet.decode)
@@ -148,13 +149,15 @@ def test_handoffs_need_equal_identified_weights(fleet, model):
 
 @pytest.mark.sglang_ci
 def test_request_that_a_pause_retracts_is_prefilled_again(fleet):
-    expected, sent = read_tokens(fleet.single.generate(PROMPTS[4], 40)), count_sent_bytes(fleet.prefill)
+    expected = read_tokens(fleet.single.generate(PROMPTS[4], 40))
+    sent = count_sent_bytes(fleet.prefill)
     assert read_tokens(generate_with_retraction(fleet.prefill, fleet.decode, PROMPTS[4], 40)) == expected
     assert count_sent_bytes(fleet.prefill) - sent >= 4 * PAGE_BYTES
 
 
 def test_sglang_router_drives_the_pair(fleet, servers):
-    port, sent = next(ports), count_sent_bytes(fleet.prefill)
+    port = next(ports)
+    sent = count_sent_bytes(fleet.prefill)
     command = [
         *(PYTHON, "-m", "sglang_router.launch_router", "--pd-disaggregation", "--host=127.0.0.1", f"--port={port}"),
         *("--prefill", fleet.prefill.url, fleet.prefill.bootstrap_port, "--decode", fleet.decode.url),

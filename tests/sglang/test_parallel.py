@@ -45,7 +45,8 @@ def test_tp1_to_tp2_sends_only_what_decode_has_not_cached(fleet, servers):
 
 @pytest.mark.healthy_fleet
 def test_dp_attention_on_both_sides(servers):
-    flags, options = ("--attn-dp-size=2",), {"tp_size": 2}
+    flags = ("--attn-dp-size=2",)
+    options = {"tp_size": 2}
     servers.model = tiny_qwen3(servers.directory / "qwen3")
     prefill, decode = (servers.start_instance(mode, mode, *flags, **options) for mode in ("prefill", "decode"))
     servers.verify_fleet(prefill, decode)

@@ -24,7 +24,8 @@ CACHE_HITS = ("cached_tokens", "cached_tokens_details")
 
 def build_body(name, path):
     """Return a request whose prompt starts with ``name``, so that it is not cached whatever the order of the tests."""
-    text, common = f"{name}: the quick brown fox jumps over the lazy dog.", {"model": "tiny", "temperature": 0}
+    text = f"{name}: the quick brown fox jumps over the lazy dog."
+    common = {"model": "tiny", "temperature": 0}
     chat = common | {"messages": [{"role": "user", "content": text}], "max_tokens": 6}
     return {
         "/generate": {"text": text, "sampling_params": GREEDY},
@@ -48,7 +49,8 @@ def build_corpus():
         invalid = {"sampling_params": {"temperature": -1}} if path == "/generate" else {"temperature": -1}
         add("invalid", path, invalid, status=400, handoffs=0)
     for mode, stream in (("whole", {}), ("streamed", {"stream": True})):
-        batch, usage = {"text": ["first of two", "second"]} | stream, STREAM if stream else {}
+        batch = {"text": ["first of two", "second"]} | stream
+        usage = STREAM if stream else {}
         samples = {"sampling_params": GREEDY | {"n": 2}}
         add(f"{mode} logprobs", "/generate", LOGPROBS | stream)
         add(f"{mode} output logprobs", "/generate", LOGPROBS | stream | {"logprob_start_len": -1})
@@ -91,7 +93,8 @@ CORPUS = build_corpus()
 
 @pytest.mark.parametrize("name", CORPUS)
 def test_router_answers_as_a_single_server(fleet, name):
-    case, sent = CORPUS[name], count_sent_bytes(fleet.prefill)
+    case = CORPUS[name]
+    sent = count_sent_bytes(fleet.prefill)
     case.compare(fleet.single.url, fleet.router.url)
     if case.handoffs:
         wait_until(lambda: count_sent_bytes(fleet.prefill) > sent, "KV was transferred", 10)

@@ -31,7 +31,8 @@ def find_prefill_ranks(router, decode, prompt):
 @pytest.mark.parametrize("rank", [0, 1])
 @pytest.mark.parametrize("name", ["routed_dp_rank", "disagg_prefill_dp_rank", "x-data-parallel-rank"])
 def test_batch_is_prefilled_on_the_rank_that_it_names(moe, name, rank):
-    prompts, retries = draw_prompts(f"{name} {rank}"), moe.router.sum_metric("kvferry_request_retries_total")
+    prompts = draw_prompts(f"{name} {rank}")
+    retries = moe.router.sum_metric("kvferry_request_retries_total")
     fields, headers = ({}, {name: str(rank)}) if name.startswith("x-") else ({name: rank}, {})
     body = {"model": "tiny", "prompt": prompts, "max_tokens": 2, "n": 2} | fields
     response = http.post(moe.router.url + "/v1/completions", json=body, headers=headers)
@@ -43,7 +44,8 @@ def test_batch_is_prefilled_on_the_rank_that_it_names(moe, name, rank):
 
 @pytest.mark.sglang_ci
 def test_named_rank_gives_the_same_tokens_with_any_placement(moe, servers):
-    urls, prompts = (f"--prefill={moe.prefill.url}", f"--decode={moe.decode.url}"), draw_prompts("placement")
+    urls = (f"--prefill={moe.prefill.url}", f"--decode={moe.decode.url}")
+    prompts = draw_prompts("placement")
     by_load = servers.start_router("by-load", "--engine=sglang", *urls, "--placement=load").wait()
     expected = read_tokens(moe.router.generate(prompts))
     for router in (moe.router, by_load):
@@ -55,7 +57,8 @@ def test_named_rank_gives_the_same_tokens_with_any_placement(moe, servers):
 @pytest.mark.extended
 @pytest.mark.healthy_fleet
 def test_conversations_stay_on_their_ranks(servers):
-    router, options = servers.start_router("router", f"--admin-key={ADMIN_KEY}"), {"SGLANG_CPU_OMP_THREADS_BIND": "0|1"}
+    router = servers.start_router("router", f"--admin-key={ADMIN_KEY}")
+    options = {"SGLANG_CPU_OMP_THREADS_BIND": "0|1"}
     events = json.dumps({"publisher": "zmq", "endpoint": f"tcp://*:{next(ports)}"})
     next(ports)  # The second rank publishes on the next port.
     prefill = servers.start_instance(
@@ -65,7 +68,8 @@ def test_conversations_stay_on_their_ranks(servers):
     servers.verify_fleet(prefill, decode)
     for server in (prefill, decode, router):
         server.wait()
-    rng, decode_ranks = random.Random(0), set()
+    rng = random.Random(0)
+    decode_ranks = set()
 
     def count_cached(prompt, **fields):
         """Return the prompt's hit on the prefill instance, and the tokens that it generates."""

@@ -74,7 +74,8 @@ def test_states_leave_two_stages_and_the_audit_locates_a_zeroed_one(qwen):
 )
 async def test_request_moves_with_its_state(qwen, caplog, stream, fields):
     """The router sees the decode instance under two addresses."""
-    case, decode = build_case(TEXT, 40, logprobs=1, ignore_eos=True, **ONLY_BYTES, **fields), qwen.decode.wait()
+    case = build_case(TEXT, 40, logprobs=1, ignore_eos=True, **ONLY_BYTES, **fields)
+    decode = qwen.decode.wait()
     source, target = (Cutter(decode.url, has_plugin=True) for _ in range(2))
 
     async def read():
@@ -88,14 +89,16 @@ async def test_request_moves_with_its_state(qwen, caplog, stream, fields):
         cluster.serving([], prefill=(qwen.prefill.wait().url,), decode=first + second, engine=Engine.SGLANG) as router,
         contextlib.aclosing(Sdks(router.url)) as sdks,
     ):
-        expected, record = await read(), router.router.cluster.registry.records[second[0]]
+        expected = await read()
+        record = router.router.cluster.registry.records[second[0]]
         target.is_leaving = True
         await cluster.eventually(lambda: not record.is_ready and not count_held(decode), "only one address takes requests", 60)
         decode.post("/slow_down", forward_sleep_time=0.3).raise_for_status()
         try:
             reading = asyncio.create_task(read())
             await cluster.eventually(lambda: count_held(decode) > 4 * PAGE_SIZE, "the output has started a page", 120)
-            source.is_leaving, target.is_leaving = True, False
+            source.is_leaving = True
+            target.is_leaving = False
             await cluster.eventually(lambda: target.num_offers, "the request moves", 60)
             await wait_for_outcome([router], "moved", 1)
         finally:

@@ -61,12 +61,15 @@ async def test_tokens_without_events_are_in_the_trail(agents, number):
 @pytest.mark.parametrize("number", [0, 1], ids=["cumulative", "incremental"])
 async def test_results_that_pile_up_are_parsed_one_by_one(agents, number):
     """The API server freezes after a failover, while the scheduler generates the text and the tool call that follows it."""
-    decode, case, events = agents.decodes[number], build_case(CHAT, 40, tools=TOOLS[CHAT]), []
+    decode = agents.decodes[number]
+    case = build_case(CHAT, 40, tools=TOOLS[CHAT])
+    events = []
     async with (
         cutting(agents.prefill.url, decode.url, engine=Engine.SGLANG) as (router, cutter),
         contextlib.aclosing(Sdks(router.url)) as sdks,
     ):
-        expected, cutter.plans["once"] = summarize(CHAT, await sdks.read(*case)), [2]
+        expected = summarize(CHAT, await sdks.read(*case))
+        cutter.plans["once"] = [2]
         assert expected["choices"][0]["delta"]["content"] == "I will look both up."
         decode.post("/slow_down", forward_sleep_time=0.1).raise_for_status()
         reading = asyncio.create_task(sdks.read(*case, headers={"x-test-plan": "once"}, events=events))
@@ -137,7 +140,9 @@ async def test_request_moves_with_its_kv_or_else_through_a_prefill(agents, strea
 
 @pytest.mark.parametrize("drains", [True, False], ids=["drain", "sigterm"])
 async def test_leaving_instance_moves_its_requests(agents, drains):
-    router, leaving, long = agents.router, agents.decodes[drains], {"ignore_eos": True, **ONLY_BYTES}
+    router = agents.router
+    leaving = agents.decodes[drains]
+    long = {"ignore_eos": True, **ONLY_BYTES}
     cases = [build_case(CHAT, 300, presence_penalty=1, **long), build_case(RESPONSES, 300, **long)] * 2
     unstreamed = [build_case(TEXT, 300, logprobs=1, **long)] * 2
     wait_until(lambda: (ready := router.get("/ready").json())["whole"] and len(ready["instances"]) == 3, "all are ready")
@@ -148,7 +153,8 @@ async def test_leaving_instance_moves_its_requests(agents, drains):
                 return number_ids((await sdks.send(*case, stream=False)).to_dict(), {})
             return summarize(case[0], await sdks.read(*case, events=events))
 
-        expected, streams = await asyncio.gather(*map(read, cases + unstreamed)), [[] for _ in cases]
+        expected = await asyncio.gather(*map(read, cases + unstreamed))
+        streams = [[] for _ in cases]
         for each in agents.decodes:
             each.post("/slow_down", forward_sleep_time=0.1).raise_for_status()
         before = router.sum_metric('kvferry_stream_failovers_total{outcome="moved"}')

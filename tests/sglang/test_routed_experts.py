@@ -98,7 +98,8 @@ def test_store_hit_on_a_server_without_handoffs(moe, servers, tp_size):
 
 @pytest.mark.sglang_ci
 def test_rows_survive_two_retracting_pauses(moe):
-    prompt, decode = draw_prompt("pause", 40), moe.decode
+    prompt = draw_prompt("pause", 40)
+    decode = moe.decode
     body = {"input_ids": prompt, "sampling_params": {"temperature": 0, "max_new_tokens": 30, "ignore_eos": True}, "stream": True}
     decode.post("/slow_down", forward_sleep_time=0.3).raise_for_status()
     try:

@@ -14,7 +14,10 @@ from tests.parity import Case
 from tests.sglang.servers import PYTHON
 from tests.sglang.test_parity import ASCII, CACHE_HITS, GREEDY, VERSIONS, build_body
 
-GENERATE, COMPLETIONS, CHAT, RESPONSES = "/generate", "/v1/completions", "/v1/chat/completions", "/v1/responses"
+GENERATE = "/generate"
+COMPLETIONS = "/v1/completions"
+CHAT = "/v1/chat/completions"
+RESPONSES = "/v1/responses"
 REQUESTS = {
     GENERATE: ("managers/io_struct.py", "GenerateReqInput"),
     COMPLETIONS: ("entrypoints/openai/protocol.py", "CompletionRequest"),
@@ -28,8 +31,10 @@ LOGPROBS = {"return_logprob": True, "logprob_start_len": 0, "top_logprobs_num": 
 FLAT = {"return_flat_raw_top_logprobs": True, "return_flat_raw_output_top_logprobs": True}
 MASK = {"return_sampling_mask": True}
 FLAT_MASK = MASK | {"return_flat_raw_sampling_mask": True}
-EXPERTS, DETAILS = {"return_routed_experts": True}, {"return_meta_info": True}
-LAST_STATE, ALL_STATES = {"return_hidden_states": "last"}, {"return_hidden_states": True}
+EXPERTS = {"return_routed_experts": True}
+DETAILS = {"return_meta_info": True}
+LAST_STATE = {"return_hidden_states": "last"}
+ALL_STATES = {"return_hidden_states": True}
 STREAM = {"stream": True}
 CHAT_LOGPROBS = {"logprobs": True, "top_logprobs": 2} | ASCII
 COMMON = [EXPERTS, EXPERTS | STREAM, *(EXPERTS | {"routed_experts_start_len": start} for start in (5, -1))]

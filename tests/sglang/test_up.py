@@ -31,7 +31,8 @@ def test_up_serves_and_fills_the_store(fleet, up):
 
 @pytest.mark.parametrize("tenant", ["", "acme"])
 def test_dashboard_finds_a_prompt_in_the_engine_and_the_store(up, tenant):
-    prompt, fields = tenant + TEXT, {"kv_namespace": tenant} if tenant else {}
+    prompt = tenant + TEXT
+    fields = {"kv_namespace": tenant} if tenant else {}
     up.post("/v1/completions", model="default", prompt=prompt, max_tokens=4, **fields).raise_for_status()
     with launch_browser() as browser, open_dashboard(browser, up.url) as ui:
         expect(ui.row("Prefixes", "96").first).to_contain_text("prefill-0")

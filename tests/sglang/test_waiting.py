@@ -8,10 +8,8 @@ from tests.sglang.servers import wait_until
 
 def test_requests_outlast_a_long_step_of_the_only_prefill_instance(fleet, servers):
     urls = f"--prefill={fleet.prefill.url}", f"--decode={fleet.decode.url}"
-    router, sent = (
-        servers.start_router("impatient", "--engine=sglang", *urls, "--stall-timeout=4").wait(),
-        count_sent_bytes(fleet.prefill),
-    )
+    router = servers.start_router("impatient", "--engine=sglang", *urls, "--stall-timeout=4").wait()
+    sent = count_sent_bytes(fleet.prefill)
     fleet.prefill.post("/slow_down", forward_sleep_time=15).raise_for_status()
     with ThreadPoolExecutor() as pool:
         try:
@@ -27,7 +25,8 @@ def test_requests_outlast_a_long_step_of_the_only_prefill_instance(fleet, server
 
 
 def test_ready_explains_unidentified_weights_and_requests_wait_for_the_version(fleet, model):
-    instances, sent = (fleet.prefill, fleet.decode), count_sent_bytes(fleet.prefill)
+    instances = (fleet.prefill, fleet.decode)
+    sent = count_sent_bytes(fleet.prefill)
     with ThreadPoolExecutor() as pool:
         try:
             for instance in instances:

@@ -38,7 +38,8 @@ __all__ = ["DataNet", "DataPort", "SimLink", "SimTransport", "Violation"]
 
 Bytes = npt.NDArray[np.uint8]
 
-MOST_BYTES_ON_WAY, MOST_BYTES_OF_LINK = 300, 200
+MOST_BYTES_ON_WAY = 300
+MOST_BYTES_OF_LINK = 200
 """of one daemon, and of the hand-offs over one link; and one frame beyond. Bounds that the few pages here come to."""
 
 _MOST_WRITES = 16
@@ -239,7 +240,8 @@ class SimLink:
         target.process.at_end(lambda: net.later(source.process, self._lose))
 
     def submit(self, *batches: Batch) -> int:
-        faults, chance = self._net.faults, self._net.chance
+        faults = self._net.faults
+        chance = self._net.chance
         most = min(len(batches), _MOST_WRITES - len(self._under_way))
         if most and chance.random() < faults.full:
             most = chance.randint(0, most)
@@ -259,7 +261,8 @@ class SimLink:
         return most
 
     def poll(self, seconds: float) -> list[Completion]:
-        done, self._done = self._done, []
+        done = self._done
+        self._done = []
         return done
 
     def cancel(self, batch: int) -> None:
@@ -381,7 +384,8 @@ class SimLink:
         """The network has kept what has just landed, and brings it once more: soon, or when its window is long closed."""
         rows = zip(write.batch.remote_offsets.tolist(), write.batch.lengths.tolist(), strict=True)
         landed = [self.target.memory[at : at + length].copy() for at, length in rows]
-        now, chance = self._net.loop.time(), self._net.chance
+        now = self._net.loop.time()
+        chance = self._net.chance
         again = _Write(self, write.batch, now, landed, given_up=True, ended=True)  # its sender has its answer, and gets no other
         self._net.at(now + chance.random() * chance.choice((0.002, 0.05, 2.0)), self.target.process, self._land, again)
 

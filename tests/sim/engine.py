@@ -118,7 +118,8 @@ class SimEngine:
 
     async def _acquire(self, sequence: _Sequence) -> int:
         """Blocks for all tokens, as soon as there are any; how many tokens they hold already."""
-        layout, tokens = self._layout, sequence.tokens
+        layout = self._layout
+        tokens = sequence.tokens
         keys = block_keys(sequence.namespace, self.fingerprint, layout.block_tokens, tokens)
         reusable = keys[: (len(tokens) - 1) // layout.block_tokens]
         asked = Acquire(sequence.owner, tuple(reusable), layout.blocks_for(len(tokens)), sequence.namespace)
@@ -142,7 +143,9 @@ class SimEngine:
             more: tuple[BlockId, ...] = await self._attachment.ask(api.EXTEND, Extend(sequence.owner, needed))
             sequence.blocks += more
         except OutOfBlocksError:
-            sequence.blocks, sequence.computed, sequence.sealed = [], 0, 0
+            sequence.blocks = []
+            sequence.computed = 0
+            sequence.sealed = 0
             await self._attachment.release(sequence.owner)
             await self._acquire(sequence)
 

@@ -18,7 +18,9 @@ __all__ = ["VOCABULARY", "KvMemory", "answer", "layout", "next_token", "states"]
 
 VOCABULARY = 50
 _EOS = 0
-_LAYERS, _TENSORS, _CELL_BYTES = 2, 2, 8
+_LAYERS = 2
+_TENSORS = 2
+_CELL_BYTES = 8
 
 
 def layout(block_tokens: int) -> Layout:
@@ -47,7 +49,8 @@ def next_token(cache: bytes, number: int, most: int) -> Token:
 
 def answer(fingerprint: Fingerprint, prompt: Sequence[int], most: int) -> list[int]:
     """What the model says to ``prompt``, from the tokens alone."""
-    cache, tokens = states(fingerprint, prompt), list[Token]()
+    cache = states(fingerprint, prompt)
+    tokens = list[Token]()
     while not tokens or tokens[-1].finish is None:
         tokens.append(next_token(b"".join(cache), len(tokens) + 1, most))
         cache.append(_next_state(cache[-1], tokens[-1].token_id))

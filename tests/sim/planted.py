@@ -67,7 +67,8 @@ def _epoch_not_compared() -> Iterator[Patch]:
 def _double_free() -> Iterator[Patch]:
     """A block that is let go is put among the free ones twice: who gets it is not the only one."""
     yield native_pool, "IS_AVAILABLE", False  # The core's free list cannot be patched.
-    drop, take = BlockPool._drop, FreeRuns.take
+    drop = BlockPool._drop
+    take = FreeRuns.take
     twice: WeakKeyDictionary[FreeRuns, set[BlockId]] = WeakKeyDictionary()
 
     def dropped(self: BlockPool, owner: OwnerId, hold: Hold) -> None:
@@ -103,7 +104,8 @@ def _credit_not_asked_for() -> Iterator[Patch]:
 
 def _completion_counted_twice() -> Iterator[Patch]:
     """Pages whose arrival is told twice count twice, in place of others that are still missing."""
-    arrived, claim = GrantTable.arrived, Arrivals.add_pages
+    arrived = GrantTable.arrived
+    claim = Arrivals.add_pages
 
     def claimed(self: Arrivals, span: PagesReady, nbytes: int, source: Any) -> None:
         writer = self._get_writer(source)
@@ -183,7 +185,8 @@ def _retried_after_a_token() -> Iterator[Patch]:
     plain = Attempts._may_retry
 
     def may_retry(self: Attempts, event: Any, now: float) -> bool:
-        self._has_token, self._seen = False, None
+        self._has_token = False
+        self._seen = None
         return plain(self, event, now)
 
     yield Attempts, "_may_retry", may_retry

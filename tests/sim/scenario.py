@@ -50,7 +50,8 @@ class Scenario:
         return Scenario(about, tuple(steps.splitlines()), tuple(story.splitlines()))
 
     def write(self, path: FilePath) -> None:
-        steps, story = "\n".join(self.steps), "\n".join(self.story)
+        steps = "\n".join(self.steps)
+        story = "\n".join(self.story)
         path.write_text(f"{self.about}\n\n{steps}\n{_DASHES}\n{story}\n")
 
 
@@ -70,7 +71,8 @@ def story_of(scenario: Scenario) -> tuple[str, ...]:
     return (*told, *(f"VIOLATED: {what}" for what in result.violations))
 
 
-_BEGIN, _END = "the steps begin", "the steps are done"
+_BEGIN = "the steps begin"
+_END = "the steps are done"
 
 
 def _sized() -> Layout:

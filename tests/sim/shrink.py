@@ -19,7 +19,8 @@ def shrunk(result: Result) -> Result:
         for plan in _smaller(result.plan):
             attempt = run(plan)
             if attempt.violations:
-                result, smaller = attempt, True
+                result = attempt
+                smaller = True
                 break
     return result
 

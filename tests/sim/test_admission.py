@@ -31,7 +31,9 @@ async def send(world, num_chunks=4, tenant="", max_tokens=1, delay=0.0, timeout=
     await asyncio.sleep(delay)
     body = {"model": "m", "prompt": "x" * num_chunks, "max_tokens": max_tokens, "stream": True}
     body["system"] = f"{next(_ids):04}" * 256 * num_chunks  # The engines take one step per "x"; the router measures this.
-    call, now, error = Call("/v1/completions", {"authorization": "key"}, body, 100), world.clock.now(), ""
+    call = Call("/v1/completions", {"authorization": "key"}, body, 100)
+    now = world.clock.now()
+    error = ""
     run = VllmRequest(str(next(_ids)), call, world.backend, now, now + timeout, 1000).run
     run.permit.tenant = tenant
     try:
@@ -196,7 +198,8 @@ def test_a_dead_pool_does_not_look_idle(run, role):
 @pytest.mark.parametrize("seed", range(3))
 def test_disconnects_and_a_dead_instance_leave_no_slot_taken(run, seed):
     async def scenario(world):
-        rng, loop = Random(seed), asyncio.get_running_loop()
+        rng = Random(seed)
+        loop = asyncio.get_running_loop()
         tasks = [loop.create_task(send(world, rng.randint(1, 8), rng.choice("abc"), delay=rng.randrange(20))) for _ in range(100)]
         for task in tasks[::2]:
             loop.call_later(rng.randrange(80) / 4, task.cancel)

@@ -73,12 +73,15 @@ async def check_bad_client(seed, world):
 
 async def check_faulty_instance(seed, world):
     rng = Random(seed)
-    engine, num_timeouts, num_retries = world.engines[NAMES[seed % 4]], 0, 0
+    engine = world.engines[NAMES[seed % 4]]
+    num_timeouts = 0
+    num_retries = 0
     await warm_up(world)
     for each in world.engines.values():
         each.requires_key = seed >= 8
     await asyncio.sleep(rng.uniform(0, 3))
-    engine.fault, until = ("hung", "erring")[seed // 4 % 2], world.clock.now() + 30
+    engine.fault = ("hung", "erring")[seed // 4 % 2]
+    until = world.clock.now() + 30
     async with allowing_blame(world, engine.name):
         while world.clock.now() < until:
             try:
@@ -145,7 +148,8 @@ def test_a_starved_router_blames_nobody_and_fails_no_request(seed):
 def test_a_starved_router_still_ejects_a_faulty_instance():
     async def scenario(world):
         await warm_up(world)
-        world.engines["d0"].fault, world.engines["p0"].fault = "frozen", "dead"
+        world.engines["d0"].fault = "frozen"
+        world.engines["p0"].fault = "dead"
         async with allowing_blame(world, "p0", "d0"):
             for _ in range(400):
                 asyncio.get_running_loop().block(1)
@@ -204,7 +208,8 @@ def test_a_hung_prefill_is_ejected_and_not_the_decode_instance_that_waits_for_it
     async def scenario(world):
         await warm_up(world)
         for engine in world.engines.values():
-            engine.requires_key, engine.max_wait_seconds = True, max_wait_seconds
+            engine.requires_key = True
+            engine.max_wait_seconds = max_wait_seconds
         await asyncio.sleep(3)
         world.engines["p0"].fault = "hung"
         async with allowing_blame(world, "p0"):
@@ -233,7 +238,8 @@ def test_requests_leave_an_instance_that_has_stopped_listening(name, stream):
 
 def test_a_broken_adapter_does_not_affect_the_base_model():
     async def scenario(world):
-        world.engines["d0"].fault, world.engines["d0"].broken_model = "erring", "adapter"
+        world.engines["d0"].fault = "erring"
+        world.engines["d0"].broken_model = "adapter"
         async with allowing_blame(world):
             while not world.list_blamed("adapter"):
                 await world.complete(model="adapter")

@@ -114,8 +114,11 @@ def test_a_planted_fault_is_found(name: str) -> None:
 
 def test_hot_prefixes_are_copied_whatever_goes_wrong(monkeypatch: pytest.MonkeyPatch) -> None:
     """Three nodes that compute prompts, and can use each other's blocks: few seeds draw that. Some pools are warm by then."""
-    shape, copies, worlds = layout(2), 0, []
-    replaced, give_way = list[bool](), BlockPool.give_way
+    shape = layout(2)
+    copies = 0
+    worlds = []
+    replaced = list[bool]()
+    give_way = BlockPool.give_way
 
     def noted(pool: BlockPool, count: int, may_go: Callable[[Block], bool]) -> bool:
         replaced.append(give_way(pool, count, may_go))

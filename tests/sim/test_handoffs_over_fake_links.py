@@ -121,7 +121,8 @@ all_faults = st.builds(
 @settings(max_examples=150)
 def test_every_hand_off_ends_once_in_time_and_rightly(faults: Faults, seed: int, data: st.DataObject) -> None:
     world = World(SMALL, faults, seed)
-    random, blocks = world.random, list(range(SMALL.blocks))
+    random = world.random
+    blocks = list(range(SMALL.blocks))
     random.shuffle(blocks)
     live = []
     for number in range(1, data.draw(st.integers(1, 5), label="hand-offs") + 1):
@@ -229,7 +230,8 @@ def test_hand_offs_take_turns_a_frame_each() -> None:
 @pytest.mark.parametrize("traffic", [TrafficClass.HANDOFF, TrafficClass.BACKGROUND])
 def test_namespaces_that_flood_a_link_have_shares_of_it_by_weight(traffic: TrafficClass) -> None:
     """However many hand-offs each has, and though one of them was there first."""
-    acme, other = Namespace("acme"), Namespace("other")
+    acme = Namespace("acme")
+    other = Namespace("other")
     world = World(replace(LAYOUT, layers=24, blocks=10), Faults(delay=1.0, delay_seconds=0.05), weights={acme: 3.0})
     handoffs = []
     for number, namespace in enumerate([other, other, other, other, acme]):
@@ -273,7 +275,8 @@ def test_a_hand_off_waits_for_one_frame_of_a_migration_at_most(steps: int, most_
 
 def test_a_hand_off_overtakes_a_store_read_and_that_overtakes_a_migration() -> None:
     world = World(replace(LAYOUT, layers=16, blocks=6), Faults(delay=1.0, delay_seconds=0.05))
-    running, ended = list[Handoff](), list[TrafficClass]()
+    running = list[Handoff]()
+    ended = list[TrafficClass]()
     for number, traffic in enumerate(reversed(TrafficClass)):
         handoff, _ = world.open(number, [2 * number, 2 * number + 1], 4, 60.0, traffic)
         assert announce(handoff, [PagesReady(layer, 1, 0, 4) for layer in reversed(range(16))]) is None

@@ -30,7 +30,8 @@ FEATURES = "resume, samples"
 
 def list_samples(body):
     """Return the sample of each token. They take turns in the first half of a response, and then only the last goes on."""
-    n, length = body.get("n", 1), body["max_tokens"]
+    n = body.get("n", 1)
+    length = body["max_tokens"]
     return [number % n if number < length // 2 else n - 1 for number in range(length)]
 
 
@@ -39,7 +40,9 @@ class Engine(vllm_world.Engine):
 
     def __init__(self, name, kept):
         super().__init__(name, kept)
-        self.features, self.refuses_trails, self.progress = FEATURES, False, {}
+        self.features = FEATURES
+        self.refuses_trails = False
+        self.progress = {}
         self.sends_silent = True
         self.cuts_next_event = False
         self.num_resume_steps = 0  # Before a resumed request's first token, as if it recomputed a long prompt.
@@ -81,7 +84,10 @@ class Engine(vllm_world.Engine):
             self.fetched += self.kept.pop(own.get("remote_request_id"), None) is not None
 
     async def _record(self, stream, trail_id, body):
-        prompt, outputs, is_stream, samples = body["prompt"], [*stream.earlier_outputs], body.get("stream"), list_samples(body)
+        prompt = body["prompt"]
+        outputs = [*stream.earlier_outputs]
+        is_stream = body.get("stream")
+        samples = list_samples(body)
         earlier = [token for each in outputs for token in each.tokens]
         assert earlier == [*range(len(earlier))]
         self._fetch_other_samples(stream, body)
@@ -112,7 +118,8 @@ class Engine(vllm_world.Engine):
 
     async def leave(self, seconds=math.inf):
         """Shut down as on SIGTERM, and return how long the requests took to go away."""
-        loop, self.features = asyncio.get_running_loop(), f"{FEATURES}, leaving"
+        loop = asyncio.get_running_loop()
+        self.features = f"{FEATURES}, leaving"
         started = busy_at = loop.time()
         while loop.time() < min(started + seconds, busy_at + 3):
             await asyncio.sleep(0.1)
@@ -121,7 +128,9 @@ class Engine(vllm_world.Engine):
         return busy_at - started
 
     def restart(self):
-        self.fault, self.features, self.cached = None, FEATURES, set()
+        self.fault = None
+        self.features = FEATURES
+        self.cached = set()
 
 
 async def _yield(body):
@@ -150,7 +159,8 @@ async def start_long_requests(world, number=8):
 
 def test_leaving_instance_hands_its_requests_off(simulate):
     async def scenario(world):
-        old, new = world.engines["d0"], world.engines["d1"]
+        old = world.engines["d0"]
+        new = world.engines["d1"]
         running = await start_long_requests(world)
         prefilled = world.engines["p0"].steps + world.engines["p1"].steps
         assert await old.leave() < 3
@@ -195,12 +205,15 @@ def test_tokens_without_events_are_not_generated_again(simulate, fault):
 @pytest.mark.parametrize("obstacle", ["full", "dead", "refusing", "without plug-in"])
 def test_requests_finish_in_place_if_they_cannot_move(simulate, obstacle):
     async def scenario(world):
-        old, new = world.engines["d0"], world.engines["d1"]
+        old = world.engines["d0"]
+        new = world.engines["d1"]
         new.fault = "dead"
         await asyncio.sleep(5)
         running = await start_long_requests(world, 4)
-        new.fault, new.kv_tokens = None, 2 if obstacle == "full" else new.kv_tokens
-        new.refuses_trails, new.features = obstacle == "refusing", "" if obstacle == "without plug-in" else new.features
+        new.fault = None
+        new.kv_tokens = 2 if obstacle == "full" else new.kv_tokens
+        new.refuses_trails = obstacle == "refusing"
+        new.features = "" if obstacle == "without plug-in" else new.features
         await asyncio.sleep(20)
         new.fault = "dead" if obstacle == "dead" else None
         assert await old.leave() > 60
@@ -472,7 +485,8 @@ def test_stream_that_cannot_resume_ends_with_a_server_error(simulate):
 
 @pytest.mark.parametrize("seed", range(20))
 def test_responses_survive_random_restarts_and_faults(simulate, seed):
-    rng, has_faults = Random(seed), seed % 2
+    rng = Random(seed)
+    has_faults = seed % 2
 
     async def roll(world):
         for name in rng.choices(("d0", "d1", "d2"), k=4):

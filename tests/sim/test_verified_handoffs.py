@@ -43,14 +43,16 @@ from kvferry.types import BlockId, Epoch, GrantId, Incarnation, NodeAddress, Nod
 OURS = Layout(layers=3, tensors=2, heads=2, head_dim=4, dtype=DType.FLOAT32, block_tokens=2, blocks=20)
 THEIRS = Layout(layers=3, tensors=2, heads=2, head_dim=4, dtype=DType.FLOAT32, block_tokens=3, blocks=20, order=HND)
 SOURCE, TARGET = (NodeAddress(NodeId(name), Incarnation("0" * 16)) for name in ("p", "d"))
-STEP, SECONDS = 0.01, 1.0
+STEP = 0.01
+SECONDS = 1.0
 
 
 class World:
     """A link, and at its end a table of grants that hears of what lands and of what is told."""
 
     def __init__(self, faults: Faults, seed: int) -> None:
-        self.random, self.clock = Random(seed), ManualClock()
+        self.random = Random(seed)
+        self.clock = ManualClock()
         numbers = np.random.default_rng(seed)
         self.ours, self.theirs = (numbers.integers(0, 256, each.pool_bytes, dtype=np.uint8) for each in (OURS, THEIRS))
         self.peer = FakePeer()
@@ -89,11 +91,13 @@ class World:
         self.link.turn(0.0)
         while self._telling:
             self._telling.popleft()()
-        arrivals, self.peer.arrivals = self.peer.arrivals, []
+        arrivals = self.peer.arrivals
+        self.peer.arrivals = []
         for (grant, epoch), tag, nbytes in arrivals:
             span = PagesReady(*np.frombuffer(tag, dtype="<u4").tolist())
             self.do(self.table.arrived(grant, epoch, span, nbytes, self.clock.now()))
-        notes, self.peer.notes = self.peer.notes, []
+        notes = self.peer.notes
+        self.peer.notes = []
         for note in notes:
             match decode(decode_head(note[:HEAD_BYTES])[0], note[HEAD_BYTES:]):
                 case Checksums(grant, epoch, values):
@@ -161,7 +165,8 @@ def test_no_changed_prompt_completes_where_all_blocks_are_checked(
     for handoff, grant, ours in sent:
         assert handoff.future.done()
         handoff.session.check_invariants()
-        right, ended = world.is_as_sent(ours, grant), world.failed.get(grant.grant)
+        right = world.is_as_sent(ours, grant)
+        ended = world.failed.get(grant.grant)
         assert ended is None or isinstance(ended, ChecksumMismatchError)
         assert (ended is None) == (grant.grant in world.complete)
         if right:

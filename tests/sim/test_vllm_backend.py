@@ -26,7 +26,8 @@ def test_a_hung_instance_is_ejected_within_30_seconds_and_readmitted(simulate, n
     async def scenario(world):
         for _ in range(8):  # Enables concurrent dispatch, so a decode instance waits for the hung prefill.
             await world.complete()
-        world.engines[name].fault, world.engines[name].requires_key = fault, requires_key
+        world.engines[name].fault = fault
+        world.engines[name].requires_key = requires_key
         assert (await world.complete(seconds=30)).attempts == 2
         assert world.list_unready() == [name]
         assert [(await world.complete()).attempts for _ in range(3)] == [1] * 3
@@ -81,7 +82,8 @@ def test_a_long_prefill_is_not_a_hang(simulate, has_metrics):
 def test_default_timeouts_bound_silence_but_not_duration(simulate, stream):
     async def scenario(world):
         await world.complete(tokens=1200, stream=stream)
-        started, world.engines["d0"].fault = world.clock.now(), "hung"
+        started = world.clock.now()
+        world.engines["d0"].fault = "hung"
         with pytest.raises(KvferryError, match="timed out"):
             await world.complete(stream=stream)
         assert started > 300
@@ -98,7 +100,8 @@ def test_invariants_hold_under_random_faults(simulate, seed):
         await asyncio.sleep(rng.uniform(0, 30))
         engine.fault = rng.choice(("dead", "hung", "frozen", "failing", None))
         await asyncio.sleep(rng.choice((0.3, 5, 40)))
-        engine.fault, engine.port = None, rng.randrange(2)
+        engine.fault = None
+        engine.port = rng.randrange(2)
 
     async def client(world, number):
         await asyncio.sleep(rng.uniform(0, 40))

@@ -49,13 +49,20 @@ class Engine:
     """
 
     def __init__(self, name, kept):
-        self.name, self.kept = name, kept
-        self.fault, self.requires_key, self.has_metrics = None, False, True
+        self.name = name
+        self.kept = kept
+        self.fault = None
+        self.requires_key = False
+        self.has_metrics = True
         self.port = self.steps = self.running = self.fetched = 0
-        self.models, self.broken_model = ["m", "adapter"], None
+        self.models = ["m", "adapter"]
+        self.broken_model = None
         self.max_wait_seconds = math.inf  # For KV, after which it computes the prompt itself.
-        self.prefilling, self.started = asyncio.Lock(), defaultdict(asyncio.Event)
-        self.kv_tokens, self.features, self.cached = 32_000, "", set()
+        self.prefilling = asyncio.Lock()
+        self.started = defaultdict(asyncio.Event)
+        self.kv_tokens = 32_000
+        self.features = ""
+        self.cached = set()
         self.dp_ranks = ()
         self._transfers = count()
         self.waited_seconds = []  # How long each load waited for its prefill.
@@ -78,7 +85,8 @@ class Engine:
         return 200, {}, self.generate(body)
 
     async def generate(self, body, first=0):
-        params, prompt = body.get("kv_transfer_params", {}), None
+        params = body.get("kv_transfer_params", {})
+        prompt = None
         if params.get("do_remote_prefill"):
             since = asyncio.get_running_loop().time()
             until = since + self.max_wait_seconds
@@ -123,8 +131,11 @@ class Response:
     """The router's view of a response. Its engine generates only while the router waits for a part."""
 
     def __init__(self, engine, status, is_stream, parts, is_counted):
-        self.status, self.headers = status, {"content-type": "text/event-stream" if is_stream else "application/json"}
-        self._engine, self._parts, self._is_counted = engine, parts, is_counted
+        self.status = status
+        self.headers = {"content-type": "text/event-stream" if is_stream else "application/json"}
+        self._engine = engine
+        self._parts = parts
+        self._is_counted = is_counted
         engine.running += is_counted
 
     def __enter__(self):
@@ -149,7 +160,8 @@ class World:
     """A router over engines. It stands in for the router's HTTP session."""
 
     def __init__(self, prefill=("p0", "p1"), decode=("d0", "d1"), engine=Engine):
-        self.kept, self.clock = {}, SimClock(asyncio.get_running_loop())
+        self.kept = {}
+        self.clock = SimClock(asyncio.get_running_loop())
         self.engines = {name: engine(name, self.kept) for name in prefill + decode}
         self.config = RouterConfig(prefill=prefill, decode=decode)
         self.cluster = Cluster(EmbeddedDirectory(self.clock), Channels(self.clock, 60), self.clock, Metrics())
@@ -160,7 +172,8 @@ class World:
         self.watching = asyncio.create_task(self.cluster.run(self.backend))
 
     async def request(self, url, path, headers, data):
-        engine, body = self.engines[url], json.loads(data or "{}")
+        engine = self.engines[url]
+        body = json.loads(data or "{}")
         if engine.fault == "closed":
             raise create_disconnect(url)
         await engine.wait(0.001, stopped_by=("frozen",))
@@ -183,9 +196,11 @@ class World:
     async def complete(self, prompt="abc", tokens=3, stream=True, seconds=math.inf, model="m", **fields):
         """Run a request, checking that its output is correct and that it ends by its deadline."""
         body = {"model": model, "prompt": prompt, "max_tokens": tokens, "stream": stream, **fields}
-        call, now = Call("/v1/completions", {"authorization": "key"}, body, 100), self.clock.now()
+        call = Call("/v1/completions", {"authorization": "key"}, body, 100)
+        now = self.clock.now()
         run = VllmRequest(prompt, call, self.backend, now, now + seconds, get_idle_seconds(self.config)).run
-        expected, received = "".join(format_token(prompt, number, body) for number in range(tokens)), ""
+        expected = "".join(format_token(prompt, number, body) for number in range(tokens))
+        received = ""
         try:
             async with contextlib.aclosing(run.pieces()) as pieces:
                 async for piece in pieces:
@@ -199,7 +214,8 @@ class World:
 
     def list_blamed(self, model="m"):
         """Return the instances and pairs that requests for a model avoid."""
-        registry, now = self.cluster.registry, self.clock.now()
+        registry = self.cluster.registry
+        now = self.clock.now()
         cooling = [name for name, record in registry.records.items() if record.cooldown_until > now]
         return {*cooling, *self.list_unready(), *registry.ledger.find_suspended(model, now)}
 

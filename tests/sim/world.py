@@ -187,7 +187,8 @@ class World:
         """What clients ask while things go wrong."""
         self.control.faults = self.data.faults = self.plan.faults
         troubles = [asyncio.create_task(self._trouble(work)) for work in self._troubles()]
-        chance, clients = self.chance("clients"), []
+        chance = self.chance("clients")
+        clients = []
         for number in range(self.plan.requests):
             await asyncio.sleep(chance.expovariate(4.0))
             clients.append(asyncio.create_task(self._client(f"r{number}", chance)))
@@ -214,7 +215,8 @@ class World:
 
         Two of these are left that serve together: one alone needs each prompt twice, and its pool may be small for that.
         """
-        places, chance = self.plan.places, self.chance("misfit")
+        places = self.plan.places
+        chance = self.chance("misfit")
         spare = [a for a in places if _is_pair([b for b in places if b is not a and _can_share(a, b)])]
         if not spare or chance.random() >= self.plan.faults.misfit:
             return places
@@ -323,7 +325,8 @@ class World:
     async def _oversleep(self, chance: Random) -> None:
         await asyncio.sleep(chance.random() * 3)
         name = chance.choice(sorted(name for name, host in self.hosts.items() if host.place.role.decodes))
-        host, (router, _) = self.hosts[name], self.routers[chance.choice(sorted(self.routers))]
+        host = self.hosts[name]
+        (router, _) = self.routers[chance.choice(sorted(self.routers))]
         assert host.daemon is not None
         self.log(f"{router.name} stands still, {name}/daemon is replaced")
         router.stop()
@@ -337,7 +340,8 @@ class World:
 
     async def _part(self, chance: Random) -> None:
         await asyncio.sleep(chance.random() * 4)
-        (one, first, _), (other, second, _) = self._victim(chance), self._victim(chance)
+        (one, first, _) = self._victim(chance)
+        (other, second, _) = self._victim(chance)
         seconds = chance.choice((0.5, 5.0, 15.0)) * chance.random()
         self.log(f"nothing gets from {one} to {other} for {seconds:.1f} s")
         self.control.part(first, second, seconds)
@@ -400,7 +404,8 @@ class World:
             self.loop.call_soon(asked.task.cancel, context=asked.router.context.copy())
 
     async def answered_or_late(self, asked: Asked) -> None:
-        router, task = asked.router, asked.task
+        router = asked.router
+        task = asked.task
         while task is not None and asked.ended_at is None and router.life is not Life.DEAD:
             await asyncio.wait({task}, timeout=0.25)
             if self.loop.time() > max(asked.ends_by, router.woken_at) + _LATE_SECONDS and router.life is Life.RUNNING:
@@ -443,7 +448,8 @@ class World:
             untold = _untold(asked.error)
             if untold:
                 self.violate(f"{name} is not told {', '.join(untold)}: {asked.error!r} {asked.error}")
-            in_time, alike = asked.ended_at < asked.ends_by, len({place.fingerprint for place in self.plan.places}) == 1
+            in_time = asked.ended_at < asked.ends_by
+            alike = len({place.fingerprint for place in self.plan.places}) == 1
             if asked.error.reason is Reason.CHECKSUM_MISMATCH and in_time and alike:
                 self.violate(f"{name} was not computed again: {asked.error}")
 
@@ -508,7 +514,8 @@ class World:
         for name, host in self.hosts.items():
             if host.node is None or host.node.generation_or_none is None:
                 continue  # which was said before
-            engine, store = host.node.generation_or_none.engine, host.node.generation_or_none.store
+            engine = host.node.generation_or_none.engine
+            store = host.node.generation_or_none.store
             left = {
                 "bytes on their way": engine._credit.used,
                 "hand-offs": sum(len(link._handoffs) for link in engine._links.values()),
@@ -584,8 +591,10 @@ def _logged_errors(world: World) -> Iterator[None]:
                 f"logged: {record.getMessage()} {record.exc_info[1]!r}" if record.exc_info else f"logged: {record.getMessage()}"
             )
 
-    logger, handler = logging.getLogger("kvferry"), Handler(logging.ERROR)
-    level, propagate = logger.level, logger.propagate
+    logger = logging.getLogger("kvferry")
+    handler = Handler(logging.ERROR)
+    level = logger.level
+    propagate = logger.propagate
     logger.setLevel(logging.ERROR)
     logger.propagate = False
     logger.addHandler(handler)

@@ -7,7 +7,9 @@ from types import SimpleNamespace
 
 from kvferry.workers import vllm_plugin
 
-OURS, NIXL, LMCACHE = "KvferryConnector", "NixlConnector", "LMCacheMPConnector"
+OURS = "KvferryConnector"
+NIXL = "NixlConnector"
+LMCACHE = "LMCacheMPConnector"
 
 
 def choose(*children, wrapper="MultiConnector"):

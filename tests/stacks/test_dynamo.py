@@ -27,7 +27,9 @@ def start_dynamo(servers, configure):
     hosts = ("DYN_SYSTEM_HOST", "DYN_TCP_RPC_HOST", "DYN_TCP_RESPONSE_STREAM_HOST", "DYN_EVENT_PLANE_HOST")
     environment = ENVIRONMENT | dict.fromkeys((*hosts, "VLLM_NIXL_SIDE_CHANNEL_HOST"), "127.0.0.1")
     environment["DYN_FILE_KV"] = str(servers.directory / "discovery")
-    router, port, workers = servers.start_router("router"), next(ports), []
+    router = servers.start_router("router")
+    port = next(ports)
+    workers = []
     command = [DYNAMO_PYTHON, "-m", "dynamo.frontend", "--discovery-backend=file", "--http-host=127.0.0.1", f"--http-port={port}"]
     frontend = servers.start("frontend", command, port, environment)
     for mode, role in (("prefill", "kv_producer"), ("decode", "kv_consumer")):

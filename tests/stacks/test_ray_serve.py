@@ -69,7 +69,8 @@ def build_config(model, port, directory):
 
 def start_cluster(servers):
     """Start a Ray head. Return the URL of its metrics, and the environment of its clients."""
-    address, metrics = f"127.0.0.1:{next(ports)}", next(ports)
+    address = f"127.0.0.1:{next(ports)}"
+    metrics = next(ports)
     scratch = servers.enter_context(tempfile.TemporaryDirectory(prefix="ray-", ignore_cleanup_errors=True))  # short, for sockets
     command = [
         *(RAY_PYTHON, "-m", "ray.scripts.scripts", "start", "--head", "--block", "--disable-usage-stats", "--num-cpus=8"),
@@ -93,7 +94,8 @@ def start_cluster(servers):
 
 def test_colocated_replicas_hand_off_through_their_own_sidecars(tmp_path, model, expected):
     with Servers(tmp_path, model) as servers:
-        router, port = servers.start_router("router"), next(ports)
+        router = servers.start_router("router")
+        port = next(ports)
         metrics, environment = start_cluster(servers)
         (config := tmp_path / "serve.yaml").write_text(yaml.safe_dump(build_config(model, port, router.directory)))
         command = [Path(RAY_PYTHON).with_name("serve"), "run", config]

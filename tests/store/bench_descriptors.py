@@ -48,7 +48,10 @@ MODELS = {
 
 
 class CountingDevice(CudaDevice):
-    bind_thread, record_event, pin, unpin = HostDevice.bind_thread, HostDevice.record_event, HostDevice.pin, HostDevice.unpin
+    bind_thread = HostDevice.bind_thread
+    record_event = HostDevice.record_event
+    pin = HostDevice.pin
+    unpin = HostDevice.unpin
 
     def __init__(self):
         super().__init__(torch.device("cpu"))
@@ -73,9 +76,12 @@ class CountingDevice(CudaDevice):
 
 async def measure(model, order, nbytes):
     """Return the descriptors with which the store and staging load ``nbytes`` from consecutive slots into random blocks."""
-    num_blocks, rng = nbytes // model.block_bytes, np.random.default_rng(0)
-    layout, device = replace(model, blocks=2 * num_blocks), CountingDevice()
-    blocks, slots = tuple(rng.permutation(layout.blocks)[:num_blocks].tolist()), tuple(range(num_blocks))
+    num_blocks = nbytes // model.block_bytes
+    rng = np.random.default_rng(0)
+    layout = replace(model, blocks=2 * num_blocks)
+    device = CountingDevice()
+    blocks = tuple(rng.permutation(layout.blocks)[:num_blocks].tolist())
+    slots = tuple(range(num_blocks))
     memory = CacheMemory([torch.from_numpy(rng.integers(1 << 63, size=layout.pool_bytes // 8).view(np.uint8))], order)
     pages = memory.view_pages(layout)
     expected = [each[list(blocks)] for each in pages]
@@ -97,7 +103,8 @@ async def measure(model, order, nbytes):
         )
         store_bytes = -(-nbytes // model.head_copies)
         async with serve(DaemonConfig(socket_dir=Path(folder), pool_bytes=4096, store_bytes=store_bytes)):
-            share, size = Share(layout, layout.tp_size), layout.tp_size
+            share = Share(layout, layout.tp_size)
+            size = layout.tp_size
             opening = OpenRank("vllm", layout.tp_rank, layout.tp_rank, size, 1, True, num_store_ranks=size)
             directory = Path(folder, (await request_pool(Path(folder), api.OPEN_RANK, opening)).store)
             info = replace(worker_info(Role.STORE, share.pool_layout), target="engine", engine_id="bench")
@@ -118,7 +125,8 @@ def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--mib", type=int, default=128, help="Size of each rank's copy. The store takes this much for each rank.")
     parser.add_argument("--json", action="store_true")
-    options, rows = parser.parse_args(), []
+    options = parser.parse_args()
+    rows = []
     for name, model in MODELS.items():
         for cache, order in {"block-major": BLOCK_MAJOR, "layer-major": LAYER_MAJOR}.items():
             if order is LAYER_MAJOR or not model.layer_dims:

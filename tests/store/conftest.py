@@ -18,7 +18,8 @@ from tests.client.conftest import run, start_sidecar, wait_until  # noqa: F401
 
 LAYOUT = Layout(layers=2, tensors=2, heads=4, head_dim=16, dtype=DType.FLOAT32, block_tokens=4)  # 4 KiB per block
 WORKER = WorkerInfo(Role.PREFILL, "store", "m", "/nowhere", 16, LAYOUT, Fingerprint("m", "r", "float32"))
-POOL, SOCKET = "store0", "control.sock"
+POOL = "store0"
+SOCKET = "control.sock"
 
 
 def chain(name, num_blocks):
@@ -99,7 +100,8 @@ def attach(start_sidecar):  # noqa: F811
 @pytest.fixture
 def slow_disk(monkeypatch):
     """Make each restore from disk wait for ``resume``. ``calls`` lists the number of keys of each."""
-    gate, bring = SimpleNamespace(resume=threading.Event(), calls=[]), DiskTier.bring
+    gate = SimpleNamespace(resume=threading.Event(), calls=[])
+    bring = DiskTier.bring
 
     async def bring_later(self, keys, *args, **options):
         gate.calls.append(len(keys))

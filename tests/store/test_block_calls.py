@@ -9,7 +9,8 @@ from kvferry.proto.codec import api
 from tests.client.conftest import wait_until
 from tests.store.conftest import POOL, chain, restart
 
-KEYS, OTHER = chain("prompt", 6), chain("other", 200)
+KEYS = chain("prompt", 6)
+OTHER = chain("other", 200)
 
 
 @pytest.fixture
@@ -36,7 +37,8 @@ def test_probe_reports_each_key_in_memory_or_on_disk(worker):
 
 
 def test_delete_removes_descendants_but_not_ancestors_or_held_blocks(attach):
-    worker, held = attach(), chain("held", 2)
+    worker = attach()
+    held = chain("held", 2)
     worker.store(KEYS)
     worker.store(held)
     worker.call(api.LEASE, Lease("reader", held))

@@ -153,7 +153,9 @@ def test_a_wrong_path_or_the_loss_of_every_drive_is_refused_at_start(tmp_path, b
 
 
 def test_a_drive_that_hangs_costs_only_its_blocks_until_its_io_ends(worker, monkeypatch):
-    resume, preadv, wait = threading.Event(), os.preadv, futures.wait
+    resume = threading.Event()
+    preadv = os.preadv
+    wait = futures.wait
     is_hanging = threading.Event()
 
     def hang(fd, *args):

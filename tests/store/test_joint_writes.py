@@ -84,8 +84,12 @@ def test_blocks_of_a_frozen_writer_stay_in_quarantine(ranks, monkeypatch, num_le
 @pytest.mark.parametrize("seed", range(30))
 async def test_only_blocks_with_every_part_are_cached(seed):
     """Writers of overlapping prompts start, write, commit and abort in any order, in a pool that must evict."""
-    rng, pool, num_parts = random.Random(seed), BlockPool(12), 2 + seed % 3
-    memory, writers, num_cached = np.full((12, num_parts), None), {}, 0
+    rng = random.Random(seed)
+    pool = BlockPool(12)
+    num_parts = 2 + seed % 3
+    memory = np.full((12, num_parts), None)
+    writers = {}
+    num_cached = 0
     store = SimpleNamespace(
         acquire=lambda owner, keys, num_blocks, namespace: pool.acquire(owner, keys, num_blocks, None, 0.0, namespace),
         ask=lambda question: question(pool, 0.0),
@@ -98,7 +102,8 @@ async def test_only_blocks_with_every_part_are_cached(seed):
         pool.release(owner)
 
     node = SimpleNamespace(generation=SimpleNamespace(store=store), serves=lambda _: True, address="n")
-    writes, prompts = joint_writes.JointWrites(node, release), [chain(name, size) for name in "abcde" for size in (2, 4)]
+    writes = joint_writes.JointWrites(node, release)
+    prompts = [chain(name, size) for name in "abcde" for size in (2, 4)]
     queued = []
     for number in range(400):
         if not queued:  # Some prompts are written twice, and some lack a part.

@@ -34,7 +34,8 @@ def test_quota_in_bytes_applies_to_each_rank(start_sidecar, attach):
 
 def test_engines_hit_each_others_blocks(attach):
     first = attach(None, "a", 2)
-    second, other = attach(first.sidecar, "a", 2), attach(first.sidecar, "b", 2)
+    second = attach(first.sidecar, "a", 2)
+    other = attach(first.sidecar, "b", 2)
     assert first.attached == second.attached == replace(other.attached, membership=first.attached.membership)
     assert other.attached.membership != first.attached.membership
     first.store(KEYS)
@@ -43,8 +44,10 @@ def test_engines_hit_each_others_blocks(attach):
 
 def test_holds_end_with_the_last_worker_of_their_engine(attach):
     first = attach(None, "a")
-    second, other = attach(first.sidecar, "a"), attach(first.sidecar, "b")
-    ours, theirs = hold(first, "r"), hold(other, "r")
+    second = attach(first.sidecar, "a")
+    other = attach(first.sidecar, "b")
+    ours = hold(first, "r")
+    theirs = hold(other, "r")
     first.close()
     third = attach(first.sidecar, "c")
     marker = hold(third, "r")

@@ -16,7 +16,9 @@ from kvferry.types import Pin
 from tests.client.conftest import wait_until
 from tests.store.conftest import POOL, chain, restart
 
-KEYS, TAIL, OTHER = chain("prompt", 6), tuple(map(mark_tail, chain("tail", 4))), chain("other", 5)
+KEYS = chain("prompt", 6)
+TAIL = tuple(map(mark_tail, chain("tail", 4)))
+OTHER = chain("other", 5)
 
 
 @pytest.fixture

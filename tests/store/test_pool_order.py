@@ -21,7 +21,9 @@ from tests.integration.test_sidecar import call, cluster_in
 from tests.integration.test_vllm_prompt_store import LATENT, SIZE, STORE_BYTES, WHOLE, Engine, wait_for_counts
 from tests.store import bench_descriptors as bench
 
-PROMPT, BLOCKS, OTHER_BLOCKS = range(8 * SIZE), [3, 9, 4, 17, 1, 30, 31, 2], list(range(10, 18))
+PROMPT = range(8 * SIZE)
+BLOCKS = [3, 9, 4, 17, 1, 30, 31, 2]
+OTHER_BLOCKS = list(range(10, 18))
 
 
 @contextlib.contextmanager

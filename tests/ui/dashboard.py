@@ -96,7 +96,9 @@ def open_dashboard(browser, url, key=ADMIN_KEY, view="placement", **options):
     """Open the dashboard at laptop size. Fails on exit if the page logged an error or contacted another origin."""
     expect.set_options(timeout=_TIMEOUT_SECONDS * 1000)
     with browser.new_context(viewport={"width": 1280, "height": 800}, **options) as context:
-        page, errors, requests = context.new_page(), [], []
+        page = context.new_page()
+        errors = []
+        requests = []
         page.set_default_timeout(_TIMEOUT_SECONDS * 1000)
         page.on("console", lambda message: message.type == "error" and errors.append(f"{message.text} {message.location['url']}"))
         page.on("pageerror", lambda error: errors.append(error.stack))

@@ -18,7 +18,9 @@ _POST = """([url, body, options]) =>
 @pytest.fixture
 def locked_router(tmp_path):
     """Yield the URL and process of a router without instances that needs API keys and warns of its plaintext listener."""
-    keys, log, port = tmp_path / "keys.toml", tmp_path / "log", free_port("127.0.0.1", 0)
+    keys = tmp_path / "keys.toml"
+    log = tmp_path / "log"
+    port = free_port("127.0.0.1", 0)
     keys.write_text(
         "".join(f'[[keys]]\nname="{role}"\nrole="{role}"\nkey="{role}+0123456789/abcdef="\n' for role in ("user", "viewer"))
     )

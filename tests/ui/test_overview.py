@@ -40,7 +40,8 @@ def test_first_screen_shows_health_savings_and_predictions(browser, cluster, tmp
 
 
 def test_every_cause_of_a_miss_is_named_and_explained(ui, cluster, tmp_path):
-    misses, savings = [Miss(cause, 100 + index, f"detail {index}") for index, cause in enumerate(Cause)], Savings(Metrics())
+    misses = [Miss(cause, 100 + index, f"detail {index}") for index, cause in enumerate(Cause)]
+    savings = Savings(Metrics())
     for miss in misses:
         savings.add_miss("m", miss)
     explained = pb.ExplainRequestResponse(miss_descriptions={cause.value: cause.description for cause in Cause})

@@ -96,7 +96,8 @@ def test_dragging_zooms_and_the_back_button_returns(ui, cluster):
     holder = cluster.store("drag", 2).holder
     ui.grid(holder).click()
     expect(ui.panel("Block map")).to_contain_text("click a block")
-    grid, slots = ui.grid(holder), []
+    grid = ui.grid(holder)
+    slots = []
     for position, action in (({"x": 200, "y": 30}, ui.page.mouse.down), ({"x": 500, "y": 120}, ui.page.mouse.up)):
         grid.hover(position=position)
         slots.append(ui.page.locator(".tooltip strong").inner_text().removeprefix("Block "))
@@ -107,7 +108,8 @@ def test_dragging_zooms_and_the_back_button_returns(ui, cluster):
 
 
 def test_keyboard_search_zoom_and_block_selection(ui, cluster):
-    stored, keyboard = cluster.store("keyboard", 3), ui.page.keyboard
+    stored = cluster.store("keyboard", 3)
+    keyboard = ui.page.keyboard
     ui.show("Cluster")
     keyboard.press("/")
     expect(ui.page.get_by_role("textbox", name="Search")).to_be_focused()

@@ -96,7 +96,8 @@ def test_held_load_shows_its_source_and_cause(ui):
 
 @pytest.mark.parametrize("scheme", ["light", "dark"])
 def test_views_are_accessible_unclipped_and_show_markup_as_text(browser, cluster, scheme):
-    tenant, request_id = f"tenant{MARKUP}".ljust(256, "W"), f"request{MARKUP}"
+    tenant = f"tenant{MARKUP}".ljust(256, "W")
+    request_id = f"request{MARKUP}"
     stored = cluster.store(scheme, 4, kv_namespace=tenant)
     with open_dashboard(browser, cluster.url, color_scheme=scheme) as ui:
 

@@ -89,9 +89,11 @@ class AuditExtension(TrainerExtension):
         The kind "weights" instead computes prompts with the ``layer``'s parameters negated. A "computed" fault ends with the
         first cache hit, so that only what the caches have kept differs from a recomputation.
         """
-        runner, connector = self.model_runner, get_kv_transfer_group()
+        runner = self.model_runner
+        connector = get_kv_transfer_group()
         execute, save = vars(self).setdefault("_undamaged", (runner.execute_model, connector.wait_for_save))
-        pending, is_active = [], bool(kind) and (kind == "weights" or self.rank == int(rank))
+        pending = []
+        is_active = bool(kind) and (kind == "weights" or self.rank == int(rank))
         scaled = set()
 
         def damage():
@@ -124,7 +126,8 @@ class AuditExtension(TrainerExtension):
             damage()
             save()
 
-        runner.execute_model, connector.wait_for_save = execute_model, wait_for_save
+        runner.execute_model = execute_model
+        connector.wait_for_save = wait_for_save
 
     def overlook_writes_while_waking(self, is_overlooked=""):
         """Take a new checksum of the parameters at each handshake, as the connector once did."""

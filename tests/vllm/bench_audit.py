@@ -71,13 +71,16 @@ async def run_round(router, name, prefill, prompts):
 
 
 async def measure(args, folder):
-    os.environ["KVFERRY_ADMIN_KEY"], model = ADMIN_KEY, resolve_model(args.model)
+    os.environ["KVFERRY_ADMIN_KEY"] = ADMIN_KEY
+    model = resolve_model(args.model)
     async with contextlib.AsyncExitStack() as stack:
-        deployment, flags = Deployment(folder, stack), ("--max-num-batched-tokens=1024",)
+        deployment = Deployment(folder, stack)
+        flags = ("--max-num-batched-tokens=1024",)
         prefill = await start(deployment, "prefill", model, managed_config("kv_producer", pool_bytes="512MiB"), *flags)
         decode = await start(deployment, "decode", model, managed_config("kv_consumer", pool_bytes="512MiB"), *flags)
         await ready([prefill.url, decode.url])
-        routers, rounds = {}, {name: [] for name in RATES}
+        routers = {}
+        rounds = {name: [] for name in RATES}
         for name, rate in RATES.items():
             extra = f"--audit-rate={rate}", "--share-prompts=never", "--log-level=warning"
             routers[name] = Server(await stack.enter_async_context(router_process([prefill.url], [decode.url], extra=extra)))

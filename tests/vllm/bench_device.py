@@ -32,7 +32,8 @@ async def measure(args, folder):
         "gpu_module": "tests.vllm.timed_connector",
     }
     flags = ["--store-bytes=128MiB"] if args.store else []
-    rng, prompts = random.Random(0), {"prefill": [], "decode": []}
+    rng = random.Random(0)
+    prompts = {"prefill": [], "decode": []}
     async with device_pair(os.environ["KVFERRY_VLLM_PYTHON"], model, folder, BLOCK_TOKENS, *flags, **options) as pair:
         for _ in range(args.prompts + 1):
             await pair.ask(rng.choices(range(VOCAB_SIZE), k=args.tokens), 8)

@@ -46,9 +46,11 @@ class Instance(Server):
 
 class Deployment:
     def __init__(self, folder, stack):
-        self.folder, self.stack = folder, stack
+        self.folder = folder
+        self.stack = stack
         self.target = f"unix:{folder}/directory.sock"
-        self.connector, self.settings = {}, {}
+        self.connector = {}
+        self.settings = {}
         self._running = {}  # by log
 
     async def start(self, name, model, flags, python=PYTHON):

@@ -60,7 +60,9 @@ def edited_copy(checkpoint, directory):
 
 def make_adapter(checkpoint, directory, seed):
     """Write a LoRA adapter to ``directory``, and return a checkpoint that has it merged in."""
-    generator, rank, adapter = torch.Generator().manual_seed(seed), 8, {}
+    generator = torch.Generator().manual_seed(seed)
+    rank = 8
+    adapter = {}
     merged = directory.with_name(f"{directory.name}-merged-{seed}")
     with edited_copy(checkpoint, merged) as tensors:
         for name, weight in tensors.items():
@@ -136,7 +138,8 @@ class Server:
         async def read():
             return {name: await self.read_counter(f"kvferry_{name}_prompts") for name in expected}
 
-        before, starts = await read(), {log: log.stat().st_size for log in list_logs()}
+        before = await read()
+        starts = {log: log.stat().st_size for log in list_logs()}
         yield
         actual = {name: int(count - before[name]) for name, count in (await read()).items()}
         assert actual == expected, (
@@ -193,12 +196,14 @@ async def start_fleet(folder):
     }
     socket = folder / "directory.sock"
     async with directory_server(socket, knows_blocks=True) as directory, contextlib.AsyncExitStack() as stack:
-        servers, urls = {}, {}
+        servers = {}
+        urls = {}
         for name, (model, *flags) in plans.items():
             sidecar = Daemon(name, folder, f"unix:{socket}", f"--store-bytes={POOL_BYTES}", pool_bytes=POOL_BYTES)
             stack.push_async_callback(sidecar.close)
             await sidecar.ready(directory)
-            log, transfer = folder / f"{name}.serve.log", minimal_config(sidecar)
+            log = folder / f"{name}.serve.log"
+            transfer = minimal_config(sidecar)
             urls[name] = await stack.enter_async_context(serving(model, log, transfer, *_FLAGS, *flags))
             no_reuse = httpx.Limits(max_keepalive_connections=0)  # vLLM closes idle connections, which would race with a request
             http = await stack.enter_async_context(

@@ -16,7 +16,8 @@ from tests.vllm import corrupting
 
 class ConnectorAsOnGpu(corrupting.ConnectorAsOnGpu):
     def register_kv_caches(self, kv_caches):
-        read, flag = NixlReader.read, self._settings.socket_dir / "freeze"
+        read = NixlReader.read
+        flag = self._settings.socket_dir / "freeze"
 
         def freeze_and_read(reader, *arguments):
             if not flag.exists():
@@ -32,7 +33,8 @@ class ConnectorAsOnGpu(corrupting.ConnectorAsOnGpu):
 
     def update_connector_output(self, connector_output):
         if (report := connector_output.kv_connector_worker_meta) and (self._settings.socket_dir / "no-holds").exists():
-            report.held, report.released = (), tuple(hold for hold in report.released if not isinstance(hold, LoadHold))
+            report.held = ()
+            report.released = tuple(hold for hold in report.released if not isinstance(hold, LoadHold))
         for request in connector_output.finished_recving or ():
             print(f"load ended: {request}", flush=True)
         for request in connector_output.failed_recving:

@@ -48,9 +48,13 @@ def get_traits(group):
 
 
 def configure(engine, config):
-    parallel, cache = engine.parallel_config, engine.cache_config
-    cache.cache_dtype, cache.kv_cache_layout, cache.block_size = config.cache_dtype, config.layout, config.block
-    parallel.tensor_parallel_size, parallel.decode_context_parallel_size = config.tp, config.dcp
+    parallel = engine.parallel_config
+    cache = engine.cache_config
+    cache.cache_dtype = config.cache_dtype
+    cache.kv_cache_layout = config.layout
+    cache.block_size = config.block
+    parallel.tensor_parallel_size = config.tp
+    parallel.decode_context_parallel_size = config.dcp
     parallel.cp_kv_cache_interleave_size = config.interleave or config.block
     engine.attention_config.hisparse_config = engine.kv_transfer_config = None
     if config.hisparse:
@@ -140,7 +144,8 @@ def describe_layers(layers, cache_config, tensors, memory):
     described = {}
     for number, group in enumerate(cache_config.kv_cache_groups):
         for name in layers.keys() & group.layer_names:
-            view, traits = tensors[name].view(torch.uint8), get_traits(group)
+            view = tensors[name].view(torch.uint8)
+            traits = get_traits(group)
             described[name] = SimpleNamespace(
                 view=(memory.find_offset(view), tuple(view.shape), view.stride()),
                 group=number,
@@ -186,7 +191,8 @@ def build_engine(engine, config):
     for topology, cache in open_ranks(engine, config, stages):
         memory = cache.find_memory()
         assert cache.is_packed or cache.format.layout.pool_bytes == memory.nbytes, config
-        base, shards = Fingerprint("tiny", "1", "bfloat16"), HeadShards(topology.tp_rank, config.tp)
+        base = Fingerprint("tiny", "1", "bfloat16")
+        shards = HeadShards(topology.tp_rank, config.tp)
         fingerprint = cache.build_fingerprint(base, shards)
         share = cache.store_layout and Share.fit(cache.store_layout, topology.num_store_ranks)
         ranks.append(

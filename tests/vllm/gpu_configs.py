@@ -2,7 +2,8 @@
 
 from typing import NamedTuple
 
-NUM_BLOCKS, TOTAL_HEADS = 48, 4
+NUM_BLOCKS = 48
+TOTAL_HEADS = 4
 PROMPT_LENGTHS = range(5, 100)
 # A state's projections and recurrent part: the number of heads or groups in the whole model, and the width of each.
 STATES = {"mamba": ((8, 4), (1, 8), (1, 8), (8, 32)), "gdn": ((4, 8), (4, 8), (8, 4), (8, 32))}

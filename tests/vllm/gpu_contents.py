@@ -38,14 +38,17 @@ def list_contents(config, rank, memory, tables, tokens):
     topology = rank.topology
     for name, layer in rank.layers.items():
         offset, shape, strides = layer.view
-        view, table, wanted = np.ndarray(shape, np.uint8, memory, offset, strides), np.array(tables[layer.group]), tokens(layer)
+        view = np.ndarray(shape, np.uint8, memory, offset, strides)
+        table = np.array(tables[layer.group])
+        wanted = tokens(layer)
         if layer.content in ("state", "ring"):
             expected = draw(name, *shape[1:]) if layer.content == "ring" else build_state(name, config, topology)[None, None]
             if wanted.stop > 64:
                 yield view, (table[-1], slice(None), slice(None), slice(expected.shape[-1])), expected
             continue
         positions = np.array(wanted, np.int64)
-        size, step = config.dcp if layer.is_dcp_sharded else 1, config.interleave or layer.block_tokens
+        size = config.dcp if layer.is_dcp_sharded else 1
+        step = config.interleave or layer.block_tokens
         positions = positions[positions // step % size == (topology.tp_rank * config.pcp + topology.pcp_rank) % size]
         local = positions // (step * size) * step + positions % step
         blocks = table[local // layer.block_tokens]

@@ -90,7 +90,9 @@ def make_layers(config):
         roles = specs.SparseCacheRole
         return [latent(576, cache_role=roles.SPARSE, topk_buffer_width=64), latent(128, cache_role=roles.INDEXER)]
 
-    full, sliding, mla = heads(), heads("sliding", sliding_window=40), latent(576)
+    full = heads()
+    sliding = heads("sliding", sliding_window=40)
+    mla = latent(576)
     replayed = {"sliding_window": 40, "bounded_replay": True}
     indexer = latent(132, dtype=torch.uint8, kv_quant_mode=specs.KVQuantMode.NONE)
     layers = {
@@ -119,6 +121,7 @@ def make_layers(config):
 def make_module(config):
     """Return what vLLM's static forward context has for any layer."""
     module = attention_layer("FLASH_ATTN")
-    module._k_scale, module.num_kv_heads = torch.tensor(config.scale), max(1, TOTAL_HEADS // config.tp)
+    module._k_scale = torch.tensor(config.scale)
+    module.num_kv_heads = max(1, TOTAL_HEADS // config.tp)
     module.norm = SimpleNamespace(n_groups=STATES["mamba"][1][0])
     return module

@@ -33,7 +33,8 @@ from tests.vllm.gpu_layers import make_layers
 from tests.vllm.held_cases import HELD_LOADS
 
 RANKS = range(2)
-PROMPT, NUM_CACHED = list(range(100)), 32
+PROMPT = list(range(100))
+NUM_CACHED = 32
 
 
 class Engine:
@@ -57,10 +58,12 @@ class Engine:
             {rank: RankHandshake({rank: SidecarStatus("d:1", False)}, (WeightReport(rank, identity),)) for rank in RANKS}
         )
         self.pool = self.scheduler.kv_cache_manager.block_pool
-        self.plans, self.used = [], set()
+        self.plans = []
+        self.used = set()
         self._hasher = kv_cache_utils.get_request_block_hasher(hashed, sha256)
         self._aggregator = KVOutputAggregator(len(RANKS))
-        self._in_flight, self._num_ahead = deque(), int(case.is_async)
+        self._in_flight = deque()
+        self._num_ahead = int(case.is_async)
         self._numbers = count()
 
     def add(self, tokens, params=None):
@@ -111,12 +114,14 @@ def report(*, held=(), released=(), received=(), failed=()):
 
 def play(vllm_config, case):
     """Fail a load on rank 0, and some steps later on rank 1. The ranks in ``case.holders`` hold its blocks."""
-    engine, seen = Engine(vllm_config, case), SimpleNamespace()
+    engine = Engine(vllm_config, case)
+    seen = SimpleNamespace()
     engine.run(engine.add(PROMPT[: NUM_CACHED + 1]))
     request = engine.add(PROMPT, build_response_params(Source("p", ("p:1",), "transfer"), []))
     engine.step()
     [load] = chain.from_iterable(plan.loads for plan in engine.plans)
-    name, seen.blocks = load.request, load.blocks[-sum(load.num_missing) :]
+    name = load.request
+    seen.blocks = load.blocks[-sum(load.num_missing) :]
     seen.num_cached = len(load.blocks) - len(seen.blocks)
     holds = {rank: [LoadHold(name, rank, seen.blocks)] * (rank in case.holders) for rank in RANKS}
     engine.used.clear()
@@ -128,7 +133,8 @@ def play(vllm_config, case):
         engine.step({rank: report(held=holds[rank], received=[name], failed=[name] * (case.ending != "abort"))})
     engine.run(request)
     seen.status = request.status.name
-    seen.is_awake, seen.num_unavailable = [], []
+    seen.is_awake = []
+    seen.num_unavailable = []
     for rank in case.holders or [0]:
         engine.refill()
         seen.used = set(engine.used)

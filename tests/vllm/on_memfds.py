@@ -7,7 +7,8 @@ import torch
 from kvferry.workers.vllm.connector import KvferryConnector
 from tests.fakes.dmabufs import MemfdDevice
 
-_device, _zeros = MemfdDevice(), torch.zeros
+_device = MemfdDevice()
+_zeros = torch.zeros
 
 
 def _allocate(*shape, **options):

@@ -39,8 +39,10 @@ def _apply_local_experts(self, *, topk_ids, topk_weights, expert_map, **others):
     _apply(self, topk_ids=local_ids.clamp(min=0), topk_weights=topk_weights * (local_ids >= 0), expert_map=None, **others)
 
 
-_apply, CPUUnquantizedExperts.apply = CPUUnquantizedExperts.apply, _apply_local_experts
-CpuCommunicator.all_gatherv, CpuCommunicator.reduce_scatterv = _all_gatherv, _reduce_scatterv
+_apply = CPUUnquantizedExperts.apply
+CPUUnquantizedExperts.apply = _apply_local_experts
+CpuCommunicator.all_gatherv = _all_gatherv
+CpuCommunicator.reduce_scatterv = _reduce_scatterv
 with suppress(ImportError):  # The GPU model runner, which later releases use on CPUs too, needs no help.
     from vllm.v1.worker.cpu_model_runner import CPUModelRunner
 

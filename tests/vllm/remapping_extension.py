@@ -5,7 +5,8 @@ from vllm.distributed.kv_transfer import get_kv_transfer_group
 
 class Extension:
     def replace_cache_memory(self):
-        connector, cache = get_kv_transfer_group(), getattr(self.model_runner, "extensible_kv_cache", None)
+        connector = get_kv_transfer_group()
+        cache = getattr(self.model_runner, "extensible_kv_cache", None)
         connector.unregister_kv_caches()
         if cache is not None:
             cache.release_physical()

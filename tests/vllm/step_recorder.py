@@ -30,7 +30,9 @@ class CountingScheduler(AsyncScheduler):
 
     def __init__(self, *args, **kwargs):
         super().__init__(*args, **kwargs)
-        self._num_steps, self._load_steps, get_output = 0, {}, AsyncOutput.get_output
+        self._num_steps = 0
+        self._load_steps = {}
+        get_output = AsyncOutput.get_output
         AsyncOutput.get_output = lambda output: time.sleep(_KERNEL_SECONDS) or get_output(output)
 
     def schedule(self, *args, **kwargs):
@@ -49,7 +51,10 @@ class TimingScheduler(AsyncScheduler):
 
     def __init__(self, *args, **kwargs):
         super().__init__(*args, **kwargs)
-        self._started, self._batch, self._hook_seconds, self._is_in_hook = 0.0, 0, 0.0, False
+        self._started = 0.0
+        self._batch = 0
+        self._hook_seconds = 0.0
+        self._is_in_hook = False
         hooks = inspect.getmembers(KVConnectorBase_V1, inspect.isfunction) + inspect.getmembers(SupportsHMA, inspect.isfunction)
         for connector in (self.connector, get_kv_transfer_group()):
             for name in {name for name, _ in hooks if not name.startswith("_")}:
@@ -58,7 +63,8 @@ class TimingScheduler(AsyncScheduler):
     def schedule(self, *args, **kwargs):
         if self._batch:
             _log(batch=self._batch, cpu=time.thread_time() - self._started, hooks=self._hook_seconds)
-        self._started, self._hook_seconds = time.thread_time(), 0.0
+        self._started = time.thread_time()
+        self._hook_seconds = 0.0
         step = super().schedule(*args, **kwargs)
         self._batch = len(step.num_scheduled_tokens)
         return step
@@ -66,7 +72,8 @@ class TimingScheduler(AsyncScheduler):
     def _time(self, hook, *args, **kwargs):
         if self._is_in_hook:
             return hook(*args, **kwargs)
-        self._is_in_hook, started = True, time.thread_time()
+        self._is_in_hook = True
+        started = time.thread_time()
         result = hook(*args, **kwargs)
         self._hook_seconds += time.thread_time() - started
         self._is_in_hook = False

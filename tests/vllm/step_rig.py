@@ -49,7 +49,8 @@ async def start_routes(model, folder, scheduler, setups):
         stack.enter_context(mock.patch.dict(os.environ, _UCX))
 
         async def start(setup, role, *flags):
-            log, flags = folder / f"{setup}-{role}.log", (f"--worker-extension-cls={_RECORDER}.TunedNixl", *flags)
+            log = folder / f"{setup}-{role}.log"
+            flags = (f"--worker-extension-cls={_RECORDER}.TunedNixl", *flags)
             url = await stack.enter_async_context(serving(model, log, _configure(setup, role), *flags, forks=True))
             limits = httpx.Limits(max_keepalive_connections=0)  # vLLM may close an idle connection just as it is reused.
             http = httpx.AsyncClient(base_url=url, timeout=600, limits=limits, trust_env=False)

@@ -46,11 +46,13 @@ GPU_PAGES = "--attention-backend=CUSTOM" if IS_OFFICIAL else ""
 async def start_fleet(folder, model, configure, prefill_flags, decode_flags, tiers=()):
     """Yield a pair behind a router that audits every request. ``configure`` gets a vLLM role and a sidecar."""
     async with contextlib.AsyncExitStack() as stack:
-        deployment, instances = Deployment(folder, stack), []
+        deployment = Deployment(folder, stack)
+        instances = []
         for name, role, flags in (("prefill", "kv_producer", prefill_flags), ("decode", "kv_consumer", decode_flags)):
             options = f"--role={name}", f"--engine-url={(port := free_port())}", "--store-bytes=32MiB", *tiers
             stack.push_async_callback((sidecar := Daemon(name, folder, deployment.target, *options, pool_bytes=POOL_BYTES)).close)
-            log, tiers = folder / f"{name}.serve.log", ()
+            log = folder / f"{name}.serve.log"
+            tiers = ()
             server = serving(model, log, configure(role, sidecar), EXTENSION, *flags.split(), port=port)
             with mock.patch.dict(os.environ, KVFERRY_AUDIT_KEY=AUDIT_KEY):
                 http = httpx.AsyncClient(base_url=await stack.enter_async_context(server), timeout=600, trust_env=False)
@@ -182,7 +184,9 @@ async def test_continuous_audit_evicts_what_has_a_valid_checksum(fleet):
 
 @pytest.mark.skipif(not IS_OFFICIAL, reason="vLLM 0.32 does not repeat the handshake when it wakes")
 async def test_write_to_the_weights_that_the_connector_overlooks_is_found(fleet, tmp_path):
-    [prompt], instance, name = make_prompts("sleep", 1), fleet.decode, "model.layers.1.input_layernorm.weight"
+    [prompt] = make_prompts("sleep", 1)
+    instance = fleet.decode
+    name = "model.layers.1.input_layernorm.weight"
     with edited_copy(fleet.model, changed := tmp_path / "changed") as tensors:
         tensors[name] = -tensors[name]
 
@@ -246,7 +250,8 @@ async def test_verify_finds_a_token_that_is_applied_twice_beside_nixl(beside_nix
 async def test_verify_passes_with_the_readme_recipe_for_nixl(tmp_path, monkeypatch):
     for name, value in (TUNED_UCX | {"KVFERRY_ADMIN_KEY": ADMIN_KEY}).items():
         monkeypatch.setenv(name, value)
-    model, directory = tiny_llama(tmp_path / "model", head_dim=32), f"127.0.0.1:{free_port()}"
+    model = tiny_llama(tmp_path / "model", head_dim=32)
+    directory = f"127.0.0.1:{free_port()}"
     async with contextlib.AsyncExitStack() as stack:
         deployment = Deployment(tmp_path, stack)
         pair = [

@@ -32,7 +32,8 @@ pytestmark = [
     pytest.mark.asyncio(loop_scope="module"),
 ]
 
-TEXT, CHAT = "/v1/completions", "/v1/chat/completions"
+TEXT = "/v1/completions"
+CHAT = "/v1/chat/completions"
 KEY = {"authorization": "Bearer test-key"}
 GREEDY = {"model": "tiny", "temperature": 0}
 QUESTION = "What does the quick brown fox do, and why does the lazy dog put up with it?"
@@ -44,7 +45,9 @@ PAD = VOCAB_SIZE - 1
 async def fleet(tmp_path_factory):
     """One prefill and two decode instances with an API key and a tool parser. The model never ends a response by itself."""
     folder = tmp_path_factory.mktemp("blame")
-    model, socket, urls = folder / "model", folder / "directory.sock", []
+    model = folder / "model"
+    socket = folder / "directory.sock"
+    urls = []
     with edited_copy(tiny_llama(folder / "base", head_dim=32), model) as tensors:
         tensors["lm_head.weight"][EOS] = 0
     flags = ("--api-key=test-key", "--enable-auto-tool-choice", "--tool-call-parser=hermes")
@@ -128,7 +131,9 @@ async def test_the_peer_completes_the_requests_of_an_engine_that_goes_away(fleet
 
     fleet.expected = fleet.expected or await send_all(fleet.http, fleet.prefill[0])
     async with start_router(fleet) as router:
-        received, [server], core = await count_received(survivor), children(get_pid(victim)), find_core(victim)
+        received = await count_received(survivor)
+        [server] = children(get_pid(victim))
+        core = find_core(victim)
         router.router.cluster.registry.records[survivor].load += 100
         sending = asyncio.create_task(send_all(router.http))
         await eventually(are_running, "all requests are decoding", 60)
@@ -162,7 +167,8 @@ async def test_an_operators_abort_is_passed_on(fleet):
 @pytest.mark.parametrize("fields", [{"stop": "never said"}, {"stream_interval": 3}])
 async def test_a_chat_continues_behind_a_tool_parser_and_after_skipped_tokens(fleet, fields):
     body = {**GREEDY, "messages": MESSAGES, "max_tokens": 24, "stream": True, **fields}
-    url, cutter = fleet.decode[1], Cutter(fleet.decode[1])
+    url = fleet.decode[1]
+    cutter = Cutter(fleet.decode[1])
     for bias in range(10, 60):  # Finds a bias under which the model mixes special tokens into its text.
         body["logit_bias"] = {PAD: bias / 10}
         probe = await fleet.http.post(url + CHAT, json=body | {"return_token_ids": True})
@@ -171,7 +177,8 @@ async def test_a_chat_continues_behind_a_tool_parser_and_after_skipped_tokens(fl
     assert 3 <= merge(stream_events(probe))["token_ids"].count(PAD) < 20
     expected = merge(stream_events(await fleet.http.post(url + CHAT, json=body)))
     async with cutter.listening(2) as urls, start_router(fleet, decode=urls) as router:
-        received, cuts = await count_received(url), range(1, 24 // fields.get("stream_interval", 1))
+        received = await count_received(url)
+        cuts = range(1, 24 // fields.get("stream_interval", 1))
         for num_events in cuts:
             cutter.cuts = [num_events]
             assert merge(stream_events(await router.http.post(CHAT, json=body))) == expected, num_events
@@ -183,7 +190,9 @@ async def test_a_chat_continues_behind_a_tool_parser_and_after_skipped_tokens(fl
 async def test_a_frozen_prefill_is_ejected_and_not_the_decode_instance_that_waits_for_it(fleet, path, monkeypatch):
     if path != TEXT:
         monkeypatch.setattr(Overlap, "decide", lambda *_: Obstacle.DECODE_FULL)
-    [prefill], decode, text = fleet.prefill, fleet.decode[1], f"{path} {QUESTION}"
+    [prefill] = fleet.prefill
+    decode = fleet.decode[1]
+    text = f"{path} {QUESTION}"
     body = {"prompt": text} if path == TEXT else {"messages": [{"role": "user", "content": text}]}
 
     async def is_ejected():
@@ -215,7 +224,8 @@ async def test_a_frozen_decode_instance_is_avoided_after_two_timeouts(fleet):
 
 
 async def test_no_kv_is_stranded_wherever_the_client_leaves(fleet, run_seed, monkeypatch):
-    rng, cutter = random.Random(run_seed), Cutter(fleet.prefill[0])
+    rng = random.Random(run_seed)
+    cutter = Cutter(fleet.prefill[0])
 
     async def assert_free():
         for url in (*fleet.prefill, *fleet.decode):
@@ -230,9 +240,11 @@ async def test_no_kv_is_stranded_wherever_the_client_leaves(fleet, run_seed, mon
             await asyncio.wait_for(complete(router, prompt), seconds)
 
     async with cutter.listening(1) as urls, start_router(fleet, prefill=urls) as router:
-        started, prompts = time.monotonic(), make_prompts("leave", 64)
+        started = time.monotonic()
+        prompts = make_prompts("leave", 64)
         assert (await complete(router, prompts.pop())).json()["kvferry"]["kv_bytes"]
-        seconds, cutter.withheld = time.monotonic() - started, []
+        seconds = time.monotonic() - started
+        cutter.withheld = []
         body = {**GREEDY, "messages": MESSAGES, "max_tokens": 4}
         with monkeypatch.context() as patch:  # No decode instance may take the KV.
             patch.setattr(Overlap, "decide", lambda *_: Obstacle.DECODE_FULL)
@@ -249,12 +261,11 @@ async def test_no_kv_is_stranded_wherever_the_client_leaves(fleet, run_seed, mon
 async def test_input_that_makes_the_engine_fail_costs_other_requests_nothing(fleet):
     """vLLM 0.32 responds to this with 500, as it does to a ``file:`` image, for which the test environments lack torchvision."""
     empty = {"type": "message", "role": "assistant", "id": "a", "status": "completed", "content": []}
-    body, prompts = {**GREEDY, "input": [empty], "max_output_tokens": 1}, make_prompts("invalid", 6, 40)
+    body = {**GREEDY, "input": [empty], "max_output_tokens": 1}
+    prompts = make_prompts("invalid", 6, 40)
     async with start_router(fleet) as router:
-        direct, received = (
-            await fleet.http.post(f"{fleet.prefill[0]}/v1/responses", json=body),
-            await count_received(*fleet.decode),
-        )
+        direct = await fleet.http.post(f"{fleet.prefill[0]}/v1/responses", json=body)
+        received = await count_received(*fleet.decode)
         if not direct.is_server_error:
             pytest.skip("this vLLM has no internal error for the input")
         for prompt in prompts:

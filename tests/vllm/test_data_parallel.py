@@ -26,7 +26,8 @@ pytestmark = [
     pytest.mark.skipif(not PYTHON, reason="needs vLLM: run make test-vllm"),
 ]
 
-TURN, KEY = 64, "an-admin-key-for-the-tests"
+TURN = 64
+KEY = "an-admin-key-for-the-tests"
 
 
 async def converse(server, model, seed):

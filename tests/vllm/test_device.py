@@ -13,7 +13,8 @@ from tests.vllm.device_pair import device_pair
 
 pytestmark = [pytest.mark.slow, pytest.mark.asyncio(loop_scope="module"), pytest.mark.timeout(900)]
 
-NUM_BLOCKS, BLOCK_TOKENS = 80, 32
+NUM_BLOCKS = 80
+BLOCK_TOKENS = 32
 BLOCK_BYTES = 3 * 2 * 2 * BLOCK_TOKENS * 32 * 4
 
 

@@ -29,7 +29,8 @@ pytestmark = [
 ]
 
 LOOPBACK_TCP = {"UCX_TLS": "tcp", "UCX_NET_DEVICES": "lo"}
-NUM_BLOCKS, BLOCK_TOKENS = 21, 32
+NUM_BLOCKS = 21
+BLOCK_TOKENS = 32
 NUM_PROMPT_BLOCKS = 4
 LENGTH = NUM_PROMPT_BLOCKS * BLOCK_TOKENS - NUM_OUTPUT_TOKENS
 LOAD_SECONDS = 6
@@ -80,7 +81,8 @@ async def frozen_load(pair, seed):
     await pair.ask(contact, 1)  # The next read is not that of the test pattern.
     await eventually(pair.all_free, "all blocks are free", 30)
     pair.decode.forget()
-    params, flag = await pair.compute(prompt), pair.target.socket_dir / "freeze"
+    params = await pair.compute(prompt)
+    flag = pair.target.socket_dir / "freeze"
     num_ended = pair.decode.log.read_text().count("frozen read ended: None")
 
     async def is_posted():

@@ -28,7 +28,8 @@ pytestmark = [
     pytest.mark.asyncio(loop_scope="module"),
 ]
 
-TEXT, CHAT = "/v1/completions", "/v1/chat/completions"
+TEXT = "/v1/completions"
+CHAT = "/v1/chat/completions"
 QUESTION = "What does the quick brown fox do, and why does the lazy dog put up with it?"
 PROMPTS = {TEXT: {"prompt": QUESTION}, CHAT: {"messages": [{"role": "user", "content": QUESTION}]}}
 # The model emits random bytes, so half of all seams follow an incomplete character. It must not emit special tokens.
@@ -44,7 +45,9 @@ GREEDY = {
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
 async def fleet(tmp_path_factory):
     folder = tmp_path_factory.mktemp("failover")
-    model, socket, urls = tiny_llama(folder / "model", head_dim=32), folder / "directory.sock", []
+    model = tiny_llama(folder / "model", head_dim=32)
+    socket = folder / "directory.sock"
+    urls = []
     async with directory_server(socket) as directory, contextlib.AsyncExitStack() as stack:
         for name in ("p", "d0", "d1"):
             sidecar = Daemon(name, folder, f"unix:{socket}", pool_bytes=POOL_BYTES)
@@ -64,7 +67,8 @@ async def stream_directly(fleet, path, body):
 
 async def disturb(fleet, path, num_events, fault, **options):
     """Call ``fault`` with the decode instance's process ID after ``num_events`` events, and check the stream."""
-    body, events = {**GREEDY, **PROMPTS[path], "max_tokens": 250}, []
+    body = {**GREEDY, **PROMPTS[path], "max_tokens": 250}
+    events = []
     if path not in fleet.undisturbed:
         fleet.undisturbed[path] = merge(await stream_directly(fleet, path, body))
     await ready(fleet.decode)
@@ -115,7 +119,8 @@ async def test_engine_core_fails_behind_a_live_api_server(fleet, number):
     ],
 )
 async def test_connection_is_cut_twice_at_every_event(fleet, path, fields):
-    body, cutter = {**GREEDY, **PROMPTS[path], **fields, "stop": None}, Cutter(fleet.decode[1])
+    body = {**GREEDY, **PROMPTS[path], **fields, "stop": None}
+    cutter = Cutter(fleet.decode[1])
     if "stop" in fields:
         body["stop"] = merge(await stream_directly(fleet, path, body))["text" if path == TEXT else "content"][fields["stop"]]
     expected = await stream_directly(fleet, path, body)

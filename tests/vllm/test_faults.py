@@ -21,7 +21,8 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(900)]
 @pytest.mark.parametrize(("role", "is_staged"), [("kv_producer", True), ("kv_both", False)])
 async def test_cache_is_staged_if_vllm_would_reuse_blocks_too_early(tmp_path: Path, role: str, is_staged: bool) -> None:
     """With several steps in flight, vLLM defers freeing blocks only on an engine that consumes KV."""
-    model, overrides = tiny_llama(tmp_path / "model", head_dim=32), {"pipeline_parallel_size": 2}
+    model = tiny_llama(tmp_path / "model", head_dim=32)
+    overrides = {"pipeline_parallel_size": 2}
     socket = tmp_path / "directory.sock"
     async with directory_server(socket) as directory, contextlib.AsyncExitStack() as stack:
         daemon = Daemon("d", tmp_path, f"unix:{socket}", pool_bytes=POOL_BYTES)

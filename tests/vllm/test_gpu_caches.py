@@ -44,7 +44,8 @@ pytestmark = [
     pytest.mark.skipif(not PYTHON, reason="needs vLLM: run make test-vllm"),
 ]
 
-NUM_TOKENS, NUM_CACHED = 90, 64
+NUM_TOKENS = 90
+NUM_CACHED = 64
 # The slots of the prefill and the decode ranks. With few of them, prompts move in segments.
 POOLS = {"in the arena": (0, 0), "small decode pool": (NUM_BLOCKS, 4), "small prefill pool": (4, NUM_BLOCKS), "nixl": (4, 4)}
 
@@ -87,9 +88,12 @@ async def attach(cluster, name, engine, num_slots=0, device_path=DevicePath.STAG
     await cluster.sidecar(name, pool_bytes=16 << 20, verify=Verify.FULL)
     attached = []
     for rank in engine.ranks:
-        layout, topology = rank.format.layout, rank.topology
+        layout = rank.format.layout
+        topology = rank.topology
         settings = Settings(cluster.folder / name, staging_bytes=num_slots * layout.block_bytes, device_path=device_path)
-        shards, memory, cache = HeadShards(topology.tp_rank, topology.tp_size), np.zeros(sum(rank.sizes), np.uint8), None
+        shards = HeadShards(topology.tp_rank, topology.tp_size)
+        memory = np.zeros(sum(rank.sizes), np.uint8)
+        cache = None
         if num_slots:
             cache = stage(rank, memory, settings)
             cluster.stack.callback(cache.close)
@@ -122,7 +126,8 @@ def iterate_contents(engine, attached, tables, tokens):
 
 
 def start_handoff(prefill, senders, decode, receivers, name, num_cached=0):
-    groups, first = prefill.groups, prefill.ranks[0]
+    groups = prefill.groups
+    first = prefill.ranks[0]
     blocks = groups.blocks(mirror(prefill.tables[NUM_TOKENS]), NUM_TOKENS)
     prompt = Prompt(name, name, blocks, has_all_tokens=groups.has_all_tokens, ends=groups.find_ends(NUM_TOKENS))
     for agent, _ in senders:
@@ -133,7 +138,8 @@ def start_handoff(prefill, senders, decode, receivers, name, num_cached=0):
     source = source_of(build_response_params(replace(source, sharding=first.model.sharding if first.is_packed else None), []))
     num_missing = decode.groups.count_missing(NUM_TOKENS, num_cached)
     order = order_blocks(decode.groups.blocks(decode.tables[NUM_TOKENS], NUM_TOKENS), num_missing)
-    cached_tokens, ends = order.there * decode.ranks[0].format.layout.block_tokens, decode.groups.find_ends(NUM_TOKENS)
+    cached_tokens = order.there * decode.ranks[0].format.layout.block_tokens
+    ends = decode.groups.find_ends(NUM_TOKENS)
     for agent, _ in receivers:
         agent.load([Load(name, source, order.blocks, cached_tokens, num_missing=num_missing, ends=ends)])
 
@@ -152,15 +158,14 @@ async def test_bytes_are_equal(allocated, tmp_path_factory, caplog, monkeypatch,
         pytest.skip("this vLLM allocates the cache differently")
     prefill, decode = (allocated[config] for config in COMPATIBLE[case])
     assert find_router_mismatch(prefill, decode) is None
-    whole, tables = range(decode.groups.tokens(NUM_TOKENS)), decode.tables[NUM_TOKENS]
+    whole = range(decode.groups.tokens(NUM_TOKENS))
+    tables = decode.tables[NUM_TOKENS]
     path = DevicePath.NIXL if pools == "nixl" else DevicePath.STAGED
     monkeypatch.setenv("UCX_TLS", "tcp")
     monkeypatch.setenv("UCX_NET_DEVICES", "lo")
     async with cluster_in(tmp_path_factory.mktemp("pair")) as cluster:
-        senders, receivers = (
-            await attach(cluster, "p", prefill, POOLS[pools][0], path),
-            await attach(cluster, "d", decode, POOLS[pools][1], path),
-        )
+        senders = await attach(cluster, "p", prefill, POOLS[pools][0], path)
+        receivers = await attach(cluster, "d", decode, POOLS[pools][1], path)
         for view, index, expected in iterate_contents(prefill, senders, mirror(prefill.tables[NUM_TOKENS]), lambda _: whole):
             view[index] = expected
         for num_cached in (0, NUM_CACHED):
@@ -184,7 +189,8 @@ async def test_mismatch_is_refused_by_name(allocated, tmp_path_factory, caplog, 
     assert case in REFUSED_LATE or cause in str(find_router_mismatch(prefill, decode))
     num_slots = NUM_BLOCKS * any(map(is_packed, configs))
     async with cluster_in(tmp_path_factory.mktemp("pair")) as cluster:
-        senders, receivers = await attach(cluster, "p", prefill, num_slots), await attach(cluster, "d", decode, num_slots)
+        senders = await attach(cluster, "p", prefill, num_slots)
+        receivers = await attach(cluster, "d", decode, num_slots)
         start_handoff(prefill, senders, decode, receivers, "r")
         for agent, _ in receivers:
 

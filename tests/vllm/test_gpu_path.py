@@ -32,7 +32,8 @@ pytestmark = [
 async def pair(tmp_path_factory):
     folder = tmp_path_factory.mktemp("gpu-path")
     async with contextlib.AsyncExitStack() as stack:
-        deployment, flags = Deployment(folder, stack), "--attention-backend=CUSTOM" * IS_OFFICIAL
+        deployment = Deployment(folder, stack)
+        flags = "--attention-backend=CUSTOM" * IS_OFFICIAL
         deployment.connector = AS_ON_GPU
         model = tiny_llama(folder / "model", head_dim=32)
         prefill = await deployment.start("prefill", model, f"{flags} -tp 2")
@@ -84,7 +85,8 @@ async def test_prompt_logprobs_use_no_external_kv(pair):
 
 async def test_reloaded_weights_get_neither_old_blocks_nor_an_old_peers_kv(pair, tmp_path):
     _, old, prefill, decode = pair
-    new, prompts = tiny_llama(tmp_path, 1, head_dim=32), make_prompts("reload", 3)
+    new = tiny_llama(tmp_path, 1, head_dim=32)
+    prompts = make_prompts("reload", 3)
     expected = expected_tokens(new, prompts)
     await prefill.generate(prompts[:1], max_tokens=1)
     try:

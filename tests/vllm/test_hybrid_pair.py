@@ -242,7 +242,8 @@ async def test_stream_is_cut_at_every_event(pair, name):
 
 @pytest.mark.vllm_ci
 async def test_stream_resumes_without_the_plugin(pair):
-    body, cutter = {**GREEDY, **PROMPTS[TEXT], "max_tokens": 12}, Cutter(pair.decode.url, cuts=[4])
+    body = {**GREEDY, **PROMPTS[TEXT], "max_tokens": 12}
+    cutter = Cutter(pair.decode.url, cuts=[4])
     await pair.prefill.post(TEXT, **body)  # Both responses then report the same cache hits.
     expected = stream_events(await pair.prefill.post(TEXT, **body))
     async with cutter.listening(2) as urls, cluster.serving([], prefill=(pair.prefill.url,), decode=urls) as router:
@@ -253,7 +254,8 @@ async def test_stream_resumes_without_the_plugin(pair):
 @pytest.mark.vllm_ci
 @pytest.mark.skipif(not IS_OFFICIAL, reason="vLLM 0.32 saves no recurrent state at the end of a response")
 async def test_response_that_a_stop_string_ends_is_stored(pair):
-    [prompt], instance = make_prompts("stop", 1, 120), pair.decode
+    [prompt] = make_prompts("stop", 1, 120)
+    instance = pair.decode
     prompt[-1] = 70  # After an incomplete character, the detokenizer would repeat the prompt in the text.
     letters = {"max_tokens": 24, "logit_bias": dict.fromkeys(range(70, 86), 100)}  # Each of these tokens is one character.
     [whole] = (await pair.prefill.complete(prompt, **letters))["choices"]
@@ -268,7 +270,9 @@ async def test_response_that_a_stop_string_ends_is_stored(pair):
 
 @pytest.mark.vllm_ci
 async def test_parameter_that_is_written_while_waking_invalidates_the_store(pair, tmp_path):
-    prompts, instance, name = make_prompts("sleep", 1), pair.decode, "model.layers.0.input_layernorm.weight"
+    prompts = make_prompts("sleep", 1)
+    instance = pair.decode
+    name = "model.layers.0.input_layernorm.weight"
     with edited_copy(pair.model, changed := tmp_path / "changed") as tensors:
         tensors[name] = -tensors[name]
     assert await instance.generate(prompts) == expected_tokens(pair.model, prompts)
@@ -291,7 +295,8 @@ async def test_parameter_that_is_written_while_waking_invalidates_the_store(pair
 async def test_prompt_that_nixl_shortens_resumes_before_its_end(tmp_path, monkeypatch):
     monkeypatch.setenv("UCX_NET_DEVICES", "lo")
     monkeypatch.setenv("VLLM_SSM_CONV_STATE_LAYOUT", "DS")
-    model, [prompt] = tiny_hybrid(tmp_path / "model"), make_prompts("NIXL", 1, 140)
+    model = tiny_hybrid(tmp_path / "model")
+    [prompt] = make_prompts("NIXL", 1, 140)
     nixl = {"kv_connector": "NixlConnector", "kv_role": "kv_producer", "kv_buffer_device": "cpu"}
     connectors = [managed_config("kv_producer", store_bytes="16MiB"), nixl]
     transfer = {

@@ -30,11 +30,13 @@ async def fleet(tmp_path, monkeypatch):
     old, new = (tiny_llama(tmp_path / name, seed, head_dim=32) for seed, name in enumerate(("old", "new")))
     async with routers.serving([], wait_ready=False, placement=Placement.JOINT) as cluster, contextlib.AsyncExitStack() as stack:
         directory = await rpc.new_server([DirectoryService(cluster.directory).handlers()])
-        address, servers = rpc.bind(directory, "127.0.0.1:0"), {}
+        address = rpc.bind(directory, "127.0.0.1:0")
+        servers = {}
         await directory.start()
         stack.push_async_callback(directory.stop, 0)
         for role in ("prefill", "decode"):
-            port, log = free_port(), tmp_path / f"{role}.serve.log"
+            port = free_port()
+            log = tmp_path / f"{role}.serve.log"
             flags = (
                 f"--store-bytes={4 * POOL_BYTES}",
                 f"--role={role}",
@@ -63,9 +65,11 @@ async def fleet(tmp_path, monkeypatch):
 @pytest.mark.healthy_fleet
 async def test_pair_local_prefill_fetch_and_recompute(fleet):
     checkpoint, cluster, prefill, decode = fleet
-    router, scheduler = Server(cluster.http), cluster.router.cluster.scheduler
+    router = Server(cluster.http)
+    scheduler = cluster.router.cluster.scheduler
     records = {each.instance.rack: each for each in scheduler.registry.records.values()}
-    sender, receiver = records["prefill-rack"], records["decode-rack"]
+    sender = records["prefill-rack"]
+    receiver = records["decode-rack"]
 
     async def check(prompts):
         assert await router.generate(prompts) == expected_tokens(checkpoint, prompts)

@@ -128,7 +128,8 @@ async def test_streamed_update_drops_stored_kv_and_resumes_sharing(fleet):
 
 
 async def test_reloaded_engine_matches_engine_started_on_that_checkpoint(fleet):
-    prompts, others = make_prompts("newcomer"), make_prompts("newcomer's store")
+    prompts = make_prompts("newcomer")
+    others = make_prompts("newcomer's store")
     await fleet.prefill.reload(fleet.new)
     async with fleet.newcomer.counts(received=3):
         assert await split(fleet.prefill, fleet.newcomer, prompts) == expected_tokens(fleet.new, prompts)
@@ -217,7 +218,9 @@ async def test_edit_between_checkpoint_samples_is_seen(fleet, tmp_path):
 
 
 async def test_direct_parameter_write_suspends_sharing_until_version_is_set(fleet, tmp_path):
-    prompts, name, edited = make_prompts("direct"), "model.layers.0.input_layernorm.weight", tmp_path / "edited"
+    prompts = make_prompts("direct")
+    name = "model.layers.0.input_layernorm.weight"
+    edited = tmp_path / "edited"
     with edited_copy(fleet.old, edited) as tensors:
         tensors[name] *= -1
     await assert_shares_kv(fleet, fleet.old, prompts)

@@ -31,7 +31,8 @@ pytestmark = [
 
 
 async def start(deployment, name, model, transfer, *flags):
-    log, stack = deployment.folder / f"{name}.log", deployment.stack
+    log = deployment.folder / f"{name}.log"
+    stack = deployment.stack
     url = await stack.enter_async_context(serving(model, log, transfer, *flags))
     return Instance(await stack.enter_async_context(httpx.AsyncClient(base_url=url, timeout=120, trust_env=False)), log)
 
@@ -70,7 +71,8 @@ async def test_replicas_on_one_host_run_and_clean_up_their_own_sidecars(tmp_path
     model = tiny_llama(tmp_path / "tiny", head_dim=32)
     async with contextlib.AsyncExitStack() as stack:
         deployment = Deployment(tmp_path, stack)
-        options, same = {"directory": deployment.target, "store_bytes": "16MiB"}, {"engine_id": "same"}
+        options = {"directory": deployment.target, "store_bytes": "16MiB"}
+        same = {"engine_id": "same"}
         prefill = await start(deployment, "prefill", model, managed_config("kv_producer", **options) | same, parallelism)
         decode = await start(deployment, "decode", model, managed_config("kv_consumer", **options) | same)
         await ready([prefill.url, decode.url])

@@ -59,7 +59,8 @@ async def test_staging_on_the_emulated_device(deployment, tmp_path, make_model, 
 
 @pytest.mark.healthy_fleet
 async def test_recurrent_states_are_resharded(deployment, tmp_path):
-    model, flags = tiny_hybrid(tmp_path), f"{MAMBA} --no-enable-prefix-caching --block-size=64"
+    model = tiny_hybrid(tmp_path)
+    flags = f"{MAMBA} --no-enable-prefix-caching --block-size=64"
     deployment.settings = {"reshard": True}
     await check_both_directions(deployment, model, *await deployment.start_pair(model, f"{flags} -tp 2", flags))
 
@@ -103,7 +104,8 @@ async def test_pooling_over_all_tokens_reads_no_stored_kv(deployment, tmp_path, 
 
 @pytest.mark.healthy_fleet
 async def test_pipeline_stages_and_tensor_parallel_ranks_on_two_nodes(deployment, tmp_path):
-    model, nodes = llama(tmp_path), f"-tp 2 --nnodes=2 --master-addr=127.0.0.1 --master-port={free_port()}"
+    model = llama(tmp_path)
+    nodes = f"-tp 2 --nnodes=2 --master-addr=127.0.0.1 --master-port={free_port()}"
     await deployment.start("follower", model, f"{nodes} --node-rank=1 --headless")
     prefill, decode = await deployment.start_pair(model, "-pp 2", nodes)
     await check_both_directions(deployment, model, prefill, decode)
@@ -150,7 +152,8 @@ async def test_latents_reach_every_rank_of_an_unequal_peer(deployment, tmp_path)
 
 
 async def test_packed_blocks_of_unequal_size_are_refused_by_name(deployment, tmp_path):
-    model, prompts = llama(tmp_path), make_prompts("blocks", 1)
+    model = llama(tmp_path)
+    prompts = make_prompts("blocks", 1)
     prefill, decode = await deployment.start_pair(model, "", "--block-size=64")
     async with decode.counts(received=0, lost=1):
         assert [await hand_off(prefill, decode, prompts[0])] == expected_tokens(model, prompts)

@@ -20,7 +20,8 @@ CONNECTOR = {"kv_connector": "MooncakeStoreConnector", "kv_role": "kv_both"}
 
 
 async def test_connector_hits_and_resets(start_sidecar, tmp_path, monkeypatch):  # noqa: F811
-    sidecar, model = start_sidecar(store_bytes="64MiB"), tiny_llama(tmp_path / "model", head_dim=32)
+    sidecar = start_sidecar(store_bytes="64MiB")
+    model = tiny_llama(tmp_path / "model", head_dim=32)
     (config := tmp_path / "mooncake.json").write_text(json.dumps({"protocol": "tcp"}))
     monkeypatch.setenv("MOONCAKE_CONFIG_PATH", str(config))
     monkeypatch.setenv("KVFERRY_SOCKET_DIR", str(sidecar.path))

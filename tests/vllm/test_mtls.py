@@ -23,11 +23,14 @@ pytestmark = [pytest.mark.timeout(900), pytest.mark.skipif(not PYTHON, reason="n
 @pytest.mark.healthy_fleet
 async def test_secured_instances_hand_off_both_ways(tmp_path):
     """One engine has no certificate and relies on its sidecar. The other has its own listener."""
-    model, socket, pki = tiny_llama(tmp_path / "model", head_dim=32), tmp_path / "directory.sock", Pki(tmp_path / "pki")
+    model = tiny_llama(tmp_path / "model", head_dim=32)
+    socket = tmp_path / "directory.sock"
+    pki = Pki(tmp_path / "pki")
     listener = {"listen": f"127.0.0.1:{free_port()}", "mtls_dir": str(pki / "sidecar")}
     flags = ("--path=tcp", f"--mtls-dir={pki / 'sidecar'}", f"--store-bytes={POOL_BYTES}")
     async with directory_server(socket, knows_blocks=True) as directory, contextlib.AsyncExitStack() as stack:
-        servers, urls = [], []
+        servers = []
+        urls = []
         for name, settings in (("relayed", {}), ("direct", listener)):
             sidecar = Daemon(name, tmp_path, f"unix:{socket}", *flags, pool_bytes=POOL_BYTES)
             stack.push_async_callback(sidecar.close)

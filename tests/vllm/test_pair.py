@@ -86,7 +86,8 @@ async def test_split_prefill_recomputes_a_stalled_prefix(client: str, engines: P
     """The prefill sidecar stalls while the decode engine computes the suffix."""
     await skip_unless_prompts_are_split(engines)
     draw = random.Random(client)
-    tokens, name = [draw.randrange(VOCAB_SIZE) for _ in range(400)], f"client-{client}"
+    tokens = [draw.randrange(VOCAB_SIZE) for _ in range(400)]
+    name = f"client-{client}"
     params = (await engines.prefill.ask(tokens, 1, {"do_remote_decode": True, "may_share": True})).params
     assert 0 < params["remote_tokens"] < len(tokens)
     source = engines.source.process

@@ -166,7 +166,8 @@ async def test_cold_and_warm_usage_is_reported_and_counted(fleet, path, stream):
         return sum(float(line.split()[-1]) for line in lines if line.startswith("kvferry_tokens_total"))
 
     body = CORPUS[f"stream {path}" if stream else path].body
-    case, before = Case(path, body | {"cache_salt": f"warm-{stream}"}), await count_tokens()
+    case = Case(path, body | {"cache_salt": f"warm-{stream}"})
+    before = await count_tokens()
     async with expect_handoffs(fleet, 2):
         for _ in range(2):
             response = await asyncio.to_thread(case.compare, fleet.plain, fleet.router)
@@ -178,10 +179,8 @@ async def test_stored_response_is_visible_only_to_its_tenant(fleet):
     owner = {"x-kvferry-namespace": "acme"}
     async with expect_handoffs(fleet, 1):
         created = (await fleet.http.post("/v1/responses", json=CORPUS["/v1/responses"].body, headers=owner)).json()
-    path, follow_up = (
-        f"/v1/responses/{created['id']}",
-        {"input": "go", "max_output_tokens": 2, "previous_response_id": created["id"]},
-    )
+    path = f"/v1/responses/{created['id']}"
+    follow_up = {"input": "go", "max_output_tokens": 2, "previous_response_id": created["id"]}
     for other in ({"x-kvferry-namespace": "rival"}, {}):
         assert (await fleet.http.get(path, headers=other)).status_code == 404
         assert (await fleet.http.post(f"{path}/cancel", headers=other)).status_code == 404
@@ -204,10 +203,8 @@ async def test_encoder_transfer_params_do_not_reach_the_engines(fleet):
 @pytest.mark.parametrize("api", ["messages", "responses"])
 async def test_sdk_raises_when_decode_freezes_in_a_stream(fleet, api):
     async with router_process([fleet.prefill], [fleet.decode], extra=["--idle-timeout=8"]) as http:
-        options, common = (
-            {"api_key": "none", "max_retries": 0},
-            {"model": "tiny", "stream": True, "extra_body": {"temperature": 0}},
-        )
+        options = {"api_key": "none", "max_retries": 0}
+        common = {"model": "tiny", "stream": True, "extra_body": {"temperature": 0}}
         if api == "messages":
             client = anthropic.AsyncAnthropic(base_url=str(http.base_url), **options)
             stream = await client.messages.create(messages=[{"role": "user", "content": "Count."}], max_tokens=900, **common)

@@ -23,7 +23,8 @@ async def count_steps(route, prompts, expected):
 
 
 async def test_a_load_is_seen_as_soon_as_with_nixl_alone(tmp_path):
-    model, prompts = tiny_llama(tmp_path / "tiny", head_dim=32), make_prompts("polling", count=5, length=100)
+    model = tiny_llama(tmp_path / "tiny", head_dim=32)
+    prompts = make_prompts("polling", count=5, length=100)
     expected = expected_tokens(model, prompts)
     async with start_routes(model, tmp_path, "CountingScheduler", ("kvferry", "nixl", "both")) as routes:
         steps = {setup: await count_steps(route, prompts, expected) for setup, route in routes.items()}

@@ -24,7 +24,10 @@ from tests.vllm.verifying import verify_fleet
 pytestmark = [pytest.mark.extended, pytest.mark.timeout(900), pytest.mark.asyncio(loop_scope="module")]
 
 STACKS = Path(__file__).parents[2] / "docker/stacks"
-COMPLETIONS, CHAT, RESPONSES, MESSAGES = "/v1/completions", "/v1/chat/completions", "/v1/responses", "/v1/messages"
+COMPLETIONS = "/v1/completions"
+CHAT = "/v1/chat/completions"
+RESPONSES = "/v1/responses"
+MESSAGES = "/v1/messages"
 GENERATE = "/inference/v1/generate"
 STREAM = {"stream": True, "stream_options": {"include_usage": True}}
 NUM_TOKENS = 12
@@ -47,10 +50,12 @@ async def pair(tmp_path_factory):
     model = tiny_llama(folder / "tiny", head_dim=32)
     nixl = {"kv_connector": "NixlConnector", "kv_role": "kv_both"}  # llm-d's own flag, which ours follows
     async with contextlib.AsyncExitStack() as stack:
-        deployment, instances = Deployment(folder, stack), []
+        deployment = Deployment(folder, stack)
+        instances = []
         for name, flag in zip(("prefill", "decode"), read_flags(), strict=True):
             local = flag.replace("kv-directory:7000", deployment.target).replace("4GiB", "16MiB")
-            log, metrics = folder / f"{name}.log", tmp_path_factory.mktemp(name)
+            log = folder / f"{name}.log"
+            metrics = tmp_path_factory.mktemp(name)
             within = "env", f"PROMETHEUS_MULTIPROC_DIR={metrics}"  # as in production-stack's chart
             url = await stack.enter_async_context(serving(model, log, nixl, local, "--enable-scale-out", within=within))
             http = httpx.AsyncClient(base_url=url, timeout=120, trust_env=False, limits=httpx.Limits(max_keepalive_connections=0))
@@ -64,7 +69,8 @@ async def pair(tmp_path_factory):
 def make_request(path, seed, /, **fields):
     """Return a greedy request whose prompt spans several blocks."""
     text = "".join(random.Random(seed).choices(string.ascii_letters, k=100))
-    messages, limit = [{"role": "user", "content": text}], {"max_tokens": NUM_TOKENS}
+    messages = [{"role": "user", "content": text}]
+    limit = {"max_tokens": NUM_TOKENS}
     if path == GENERATE:
         return {"model": "tiny", "token_ids": list(text.encode()), "sampling_params": {"temperature": 0, **limit, **fields}}
     bodies = {

@@ -104,7 +104,8 @@ async def test_one_rank_and_two_hand_over_to_each_other(tmp_path: Path) -> None:
     """Either computes what the other answers; the single one has all heads, and the two half of them each."""
     if not PYTHON:
         pytest.skip("needs vLLM: run make test-vllm")
-    socket, draws = tmp_path / "directory.sock", prompts(20, seed=3)
+    socket = tmp_path / "directory.sock"
+    draws = prompts(20, seed=3)
     model = tiny_llama(tmp_path / "model", head_dim=32)
     async with directory_server(socket) as directory, contextlib.AsyncExitStack() as stack:
         daemons = [Daemon(name, tmp_path, f"unix:{socket}", pool_bytes=POOL_BYTES) for name in ("one-0", "two-0", "two-1")]

@@ -29,7 +29,8 @@ pytestmark = [pytest.mark.timeout(900), pytest.mark.skipif(not PYTHON, reason="n
 
 def check_dashboard(router, instances, num_prompts, *, has_store):
     """Each prompt was found once in the prefill engine, and once in its store. The decode engine's hits save no prefill."""
-    url, tiers = str(router.http.base_url).rstrip("/"), ("Engine cache", "Host memory") if has_store else ("Engine cache",)
+    url = str(router.http.base_url).rstrip("/")
+    tiers = ("Engine cache", "Host memory") if has_store else ("Engine cache",)
     with launch_browser() as browser, open_dashboard(browser, url, key=None, view=None) as ui:
         for tier in tiers:
             expect(ui.row("Saved by caches", tier)).to_contain_text(re.compile(rf"%{192 * num_prompts:,}[\d.]+ [µm]?s"))
@@ -45,7 +46,8 @@ def check_dashboard(router, instances, num_prompts, *, has_store):
 
 async def test_pair_hands_off_fills_the_dashboard_and_passes_verify(tmp_path, monkeypatch):
     monkeypatch.setenv("KVFERRY_AUDIT_KEY", "a secret of routers and engines")
-    model, directory = tiny_llama(tmp_path / "tiny", head_dim=32), f"127.0.0.1:{free_port()}"
+    model = tiny_llama(tmp_path / "tiny", head_dim=32)
+    directory = f"127.0.0.1:{free_port()}"
     prompts = make_prompts("README")  # Each fills 6 blocks of 32 tokens.
     async with contextlib.AsyncExitStack() as stack:
         deployment = Deployment(tmp_path, stack)
@@ -65,7 +67,8 @@ async def test_pair_hands_off_fills_the_dashboard_and_passes_verify(tmp_path, mo
 
 async def test_nixl_pair_gains_the_store_and_the_dashboard(tmp_path, monkeypatch):
     monkeypatch.setenv("UCX_NET_DEVICES", "lo")
-    model, directory = tiny_llama(tmp_path / "tiny", head_dim=32), f"127.0.0.1:{free_port()}"
+    model = tiny_llama(tmp_path / "tiny", head_dim=32)
+    directory = f"127.0.0.1:{free_port()}"
     prompts = make_prompts("beside NIXL")  # Each fills 6 blocks of 32 tokens.
     expected = expected_tokens(model, prompts)
     async with contextlib.AsyncExitStack() as stack:

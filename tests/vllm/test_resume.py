@@ -95,7 +95,8 @@ CASES = {
 @contextlib.asynccontextmanager
 async def running(folder, model, names, *flags):
     async with contextlib.AsyncExitStack() as stack:
-        urls, directory = [], f"unix:{folder}/directory.sock"
+        urls = []
+        directory = f"unix:{folder}/directory.sock"
         for name in names:
             transfer = managed_config("kv_producer" if name == "p" else "kv_consumer", directory=directory, node=name)
             server = serving(model, folder / f"{name}.log", transfer, *flags, module="tests.vllm.respawning")
@@ -186,7 +187,8 @@ async def test_clients_cannot_supply_output(fleet):
 
 
 async def test_samples_share_one_handoff(fleet):
-    [decode, other], case = fleet.decode, CASES["samples"]
+    [decode, other] = fleet.decode
+    case = CASES["samples"]
     async with cutting(fleet.prefill[0], decode) as (router, _), contextlib.aclosing(Sdks(router.url)) as sdks:
         before = await fetched(decode, "kvferry_received_prompts")
         response = (await sdks.send(*case, stream=False)).to_dict()
@@ -271,7 +273,8 @@ async def test_samples_move_with_their_kv(fleet, stream):
         expected = await read()
         lengths = [len(expected["choices"][index]["text"]) for index in range(8)]
         assert (set(lengths), (num_long := lengths.count(301)) > 1) == ({1, 4, 301}, True), lengths
-        num_generated, reading = await count_generated(), asyncio.create_task(read())
+        num_generated = await count_generated()
+        reading = asyncio.create_task(read())
         await eventually(have_short_samples_ended, "the short samples have ended", 120)
         old = (await count_generated() - num_generated).argmax()
         num_computed = sum([await count_computed(url) for url in fleet.decode])
@@ -300,10 +303,8 @@ async def test_drain_moves_requests_with_their_kv(fleet):
         streams = [[] for _ in cases[1:]]
         reading = asyncio.gather(*map(read, [*cases, cases[4]], [None, *streams, None]))
         await eventually(lambda: all(len(events) > 20 for events in streams), "all streams have started", 120)
-        before, num_received = (
-            sum([await count_computed(url) for url in fleet.decode]),
-            await fetched(fleet.decode[1], "kvferry_received_prompts"),
-        )
+        before = sum([await count_computed(url) for url in fleet.decode])
+        num_received = await fetched(fleet.decode[1], "kvferry_received_prompts")
         await drain(router, "d0")
         assert not reading.done()
         assert await reading == approximate(expected)
@@ -327,7 +328,8 @@ async def test_rolling_restart_changes_no_response(fleet, drains):
             while not is_done:
                 assert await read(case) == approximate(expected)
 
-        is_done, expected = False, await asyncio.gather(*map(read, cases))
+        is_done = False
+        expected = await asyncio.gather(*map(read, cases))
         async with asyncio.TaskGroup() as group:
             for pair in zip(cases, expected, strict=True):
                 group.create_task(converse(*pair))

@@ -80,7 +80,8 @@ async def test_tokens_are_those_of_a_single_server(connector: str, tmp_path: Pat
         ]
         await ready((prefill, decode))
         async with httpx.AsyncClient(base_url=prefill, timeout=60, trust_env=False) as http:
-            single, other_single = await tokens_of(http, prompts), await tokens_of(http, others)
+            single = await tokens_of(http, prompts)
+            other_single = await tokens_of(http, others)
             chat = (await http.post("/v1/chat/completions", json=CHAT)).json()
         assert len(set(map(tuple, single))) > 40, "the prompts matter"
         http = await stack.enter_async_context(router_process([prefill], [decode]))
@@ -119,7 +120,9 @@ async def test_both_servers_compute_long_prompts(tmp_path: Path) -> None:
         answers = [await tokens_of(http, [prompt]) for prompt in prompts]
         assert "kvferry_undivided_requests_total{" not in (await http.get("/metrics")).text
         assert await fetched(decode, "kvferry_lost_prompts") == 0
-        whole, beginning = 900, 768  # two steps of 256 tokens, and .62 of the rest in whole blocks
+        # two steps of 256 tokens, and .62 of the rest in whole blocks
+        whole = 900
+        beginning = 768
         assert await fetched(decode) == 3 * whole + 5 * beginning
         async with httpx.AsyncClient(base_url=prefill, timeout=60, trust_env=False) as alone:
             assert answers == [await tokens_of(alone, [prompt]) for prompt in prompts]

@@ -133,9 +133,11 @@ async def start_engines(folder):
 
     async def restart(*names):
         for name in names:
-            (role, checkpoint, *flags), stack = plans[name], stacks[name]
+            (role, checkpoint, *flags) = plans[name]
+            stack = stacks[name]
             await stack.aclose()
-            log, transfer = folder / f"{name}.serve.log", kvferry_of(SimpleNamespace(socket_dir=folder / name))
+            log = folder / f"{name}.serve.log"
+            transfer = kvferry_of(SimpleNamespace(socket_dir=folder / name))
             url = await stack.enter_async_context(serving(checkpoint, log, transfer, *_FLAGS, *flags))
             announced = (f"--role={role}", f"--engine-url={url}") if role else ()
             sidecar = Daemon(
@@ -268,7 +270,8 @@ async def test_prompt_logprobs_skip_the_prefill_instance(fleet, router):
 
 
 async def test_requests_are_routed_by_model_and_adapter(fleet, tmp_path):
-    prompts, merged = make_prompts(7, 4), make_adapter(fleet.model, tmp_path / "adapter", 1)
+    prompts = make_prompts(7, 4)
+    merged = make_adapter(fleet.model, tmp_path / "adapter", 1)
     async with start_router([fleet.p1, fleet.p2], [fleet.d, fleet.odd]) as router:
         for engine in (fleet.p1, fleet.d):
             await engine.post("/v1/load_lora_adapter", lora_name="tuned", lora_path=str(tmp_path / "adapter"))
@@ -282,7 +285,8 @@ async def test_requests_are_routed_by_model_and_adapter(fleet, tmp_path):
 
 
 async def test_different_block_sizes_are_reported_and_waste_no_prefill(fleet):
-    prompts, before = make_prompts(8), await fleet.p1.read_counter("prompt_tokens")
+    prompts = make_prompts(8)
+    before = await fleet.p1.read_counter("prompt_tokens")
     async with start_router([fleet.p1], [fleet.odd]) as router, fleet.odd.counts(received=0, lost=0):
         assert await router.generate(prompts) == expected_tokens(fleet.other, prompts)
         state = await router.get()
@@ -307,7 +311,8 @@ async def test_kv_events_reveal_prefixes_that_the_router_never_sent(fleet):
 
 @pytest.mark.parametrize("side", ["prefill", "decode"])
 async def test_hung_engine_is_ejected_and_readmitted(fleet, side):
-    prompts, engines = make_prompts(side, 6), {"prefill": [fleet.d], "decode": [fleet.d], side: [fleet.p1, fleet.p2]}
+    prompts = make_prompts(side, 6)
+    engines = {"prefill": [fleet.d], "decode": [fleet.d], side: [fleet.p1, fleet.p2]}
     async with start_router(engines["prefill"], engines["decode"]) as router:
         await router.warm_up(10)
         async with fleet.p1.suspended():
@@ -339,7 +344,8 @@ async def test_slow_prefill_is_not_a_hang(fleet, count, length, step_seconds, st
 
 
 async def test_request_survives_steps_longer_than_the_stall_timeout(fleet):
-    [prompt], seconds = make_prompts(12, 1), 2.5 * STALL_SECONDS
+    [prompt] = make_prompts(12, 1)
+    seconds = 2.5 * STALL_SECONDS
     async with start_router([fleet.p1], [fleet.d], SHORT_STALL) as router:
         async with fleet.p1.slowed(seconds):
             assert await router.generate([prompt]) == expected_tokens(fleet.model, [prompt])
@@ -359,7 +365,8 @@ async def test_requests_avoid_a_paused_engine(fleet, mode):
 
 @pytest.mark.parametrize("is_announced", [False, True])
 async def test_requests_wait_out_a_weight_update_of_all_engines(fleet, is_announced):
-    prompts, engines = make_prompts(f"update {is_announced}", 4), (fleet.p1, fleet.p2, fleet.d)
+    prompts = make_prompts(f"update {is_announced}", 4)
+    engines = (fleet.p1, fleet.p2, fleet.d)
     sources = ([], [], f"--directory-listen={fleet.directory}") if is_announced else ([fleet.p1, fleet.p2], [fleet.d])
     async with start_router(*sources, SHORT_STALL) as router:
         await router.until(lambda state: state["whole"] and len(state["instances"]) == 3)
@@ -415,7 +422,8 @@ async def test_announced_instances_are_shown_and_drained(fleet):
 
 
 async def test_request_that_crashes_an_engine_is_not_replayed(fleet):
-    prompts, engines = make_prompts(16), (fleet.p2, fleet.p1, fleet.d)
+    prompts = make_prompts(16)
+    engines = (fleet.p2, fleet.p1, fleet.d)
     for engine in engines:
         await engine.call_extension("set_faults", fatal_length=77)
     try:

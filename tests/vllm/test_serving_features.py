@@ -24,7 +24,9 @@ LEASE_SECONDS = 6
 
 class Pair:
     def __init__(self, http, urls, daemons):
-        self.http, (self.prefill, self.decode), self.daemons = http, urls, daemons
+        self.http = http
+        (self.prefill, self.decode) = urls
+        self.daemons = daemons
 
     async def post(self, url, prompt, max_tokens, **fields):
         body = {"prompt": prompt, "max_tokens": max_tokens, "temperature": 0, "ignore_eos": True, "return_token_ids": True}
@@ -49,7 +51,8 @@ class Pair:
 async def start_pair(folder, configure):
     model = tiny_llama(folder / "model", head_dim=32)
     async with directory_server(folder / "dir", knows_blocks=True) as directory, contextlib.AsyncExitStack() as stack:
-        urls, daemons = [], []
+        urls = []
+        daemons = []
         for role in ("prefill", "decode"):
             daemons.append(Daemon(role, folder, f"unix:{folder}/dir", f"--store-bytes={POOL_BYTES}", pool_bytes=POOL_BYTES))
             stack.push_async_callback(daemons[-1].close)

@@ -184,7 +184,8 @@ async def test_who_listens_to_vllm_hears_what_is_stored(engines: tuple[Stored, S
 async def test_it_takes_less_time(engines: tuple[Stored, Stored]) -> None:
     """Medians of prompts that differ; each is computed once, then found."""
     first, _ = engines
-    computed, found = [], []
+    computed = []
+    found = []
     for seed in range(20, 27):
         tokens = prompt(1000, seed)
         computed.append(await first.seconds(tokens))

@@ -87,7 +87,8 @@ async def hits(instance, num_tokens):
 async def test_other_instances_hit_prompts_and_responses(
     deployment, tmp_path, make_model, flags, other_flags, block_tokens, connector
 ):
-    deployment.connector, model = connector, make_model(tmp_path)
+    deployment.connector = connector
+    model = make_model(tmp_path)
     prompts = [make_prompts(length, 1, length)[0] for length in (200, 300, 507)]
     cold = [expected_tokens(model, [prompt])[0] for prompt in prompts]
     # The response to the last prompt fills a block, which its next turn hits too.
@@ -112,7 +113,8 @@ async def test_other_instances_hit_prompts_and_responses(
 
 @pytest.mark.healthy_fleet
 async def test_adapter_hits_until_its_files_change(deployment, tmp_path):
-    model, prompts = llama(tmp_path / "model"), make_prompts("adapter", 2)
+    model = llama(tmp_path / "model")
+    prompts = make_prompts("adapter", 2)
     first, second = await start(deployment, model, first="--enable-lora", second="--enable-lora")
 
     async def load(instance, name, seed):
@@ -143,7 +145,8 @@ async def test_adapter_hits_until_its_files_change(deployment, tmp_path):
 
 @pytest.mark.healthy_fleet
 async def test_image_hits_by_its_content(deployment, tmp_path):
-    model, flags = tiny_blip2(tmp_path), "--chat-template-content-format=string"
+    model = tiny_blip2(tmp_path)
+    flags = "--chat-template-content-format=string"
     first, second = await start(deployment, model, first=flags, second=flags)
 
     async def describe(instance, seed):
@@ -167,7 +170,9 @@ async def test_image_hits_by_its_content(deployment, tmp_path):
 
 async def test_latents_of_two_ranks_are_stored_once(deployment, tmp_path):
     """On CPUs, vLLM decodes MLA differently than it prefills, so the KV bytes are compared instead of tokens."""
-    model, flags, [prompt] = tiny_deepseek(tmp_path), "--attention-backend=CPU_MLA --block-size=16 -tp 2", make_prompts("mla", 1)
+    model = tiny_deepseek(tmp_path)
+    flags = "--attention-backend=CPU_MLA --block-size=16 -tp 2"
+    [prompt] = make_prompts("mla", 1)
     [instance] = await start(deployment, model, first=flags)
 
     async def hash_blocks(instance):
@@ -196,7 +201,8 @@ async def test_latents_of_two_ranks_are_stored_once(deployment, tmp_path):
 
 @pytest.mark.healthy_fleet
 async def test_data_parallel_engines_share_one_pool(deployment, tmp_path):
-    model, prompts = llama(tmp_path), make_prompts("engines", 2)
+    model = llama(tmp_path)
+    prompts = make_prompts("engines", 2)
     [instance] = await start(deployment, model, first="-dp 2")
     for rank, num_stored in enumerate((0, 2 * 192)):
         async with hits(instance, num_stored):

@@ -19,7 +19,8 @@ from tests.vllm.verifying import verify_fleet
 pytestmark = [pytest.mark.timeout(900), pytest.mark.skipif(not PYTHON, reason="needs vLLM: run make test-vllm")]
 
 TRACE = "1" * 32
-PREFILL, DECODE = "router:completions > router:prefill", "router:completions > router:decode"
+PREFILL = "router:completions > router:prefill"
+DECODE = "router:completions > router:decode"
 PUSH = f"{DECODE} > d-vllm:kv.load > p:Push"
 CHAINS = {
     f"{PREFILL} > p-vllm:llm_request",
@@ -31,9 +32,11 @@ CHAINS = {
 
 @pytest.mark.healthy_fleet
 async def test_one_trace_covers_the_router_both_vllms_and_both_sidecars(tmp_path, monkeypatch):
-    model, port = tiny_llama(tmp_path / "tiny", head_dim=32), free_port()
+    model = tiny_llama(tmp_path / "tiny", head_dim=32)
+    port = free_port()
     async with contextlib.AsyncExitStack() as stack:
-        receiver, enter = stack.enter_context(receiving()), stack.enter_async_context
+        receiver = stack.enter_context(receiving())
+        enter = stack.enter_async_context
         for name, value in (receiver.environment | {"OTEL_BSP_SCHEDULE_DELAY": "50"}).items():
             monkeypatch.setenv(name, value)
         pair = await enter(processes(tmp_path, "--store-bytes=16MiB", "--metrics-listen=127.0.0.1:0", pool_bytes=64 << 20))

@@ -49,7 +49,8 @@ async def check_rolling_update(router, prefill, decode, checkpoint, prompts):
 
 
 async def test_one_router_and_two_sidecars_serve_mixed_tp_sizes(tmp_path):
-    model, prompts = tiny_llama(tmp_path / "tiny", head_dim=32), make_prompts("up")
+    model = tiny_llama(tmp_path / "tiny", head_dim=32)
+    prompts = make_prompts("up")
     expected = expected_tokens(model, prompts)
     flags = (
         *("--engine=vllm", f"--model={model}", "--port=0", f"--run-dir={tmp_path / 'run'}", "--context=1024"),

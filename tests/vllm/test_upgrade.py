@@ -20,10 +20,12 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(900), pytest.mark.skipif(not
 async def test_released_and_current_instances_hand_off_both_ways(tmp_path, commit, has_windows):
     """The first two releases run on vLLM 0.32 at most."""
     model = tiny_gemma3(tmp_path / "model", window=97) if has_windows else tiny_llama(tmp_path / "model", head_dim=32)
-    socket, checkout = tmp_path / "directory.sock", released.check_out(tmp_path / "released", commit)
+    socket = tmp_path / "directory.sock"
+    checkout = released.check_out(tmp_path / "released", commit)
     versions = (("old", checkout, kvferry_of, OTHER_PYTHON or PYTHON), ("new", (), minimal_config, PYTHON))
     async with directory_server(socket) as directory, contextlib.AsyncExitStack() as stack:
-        servers, urls = [], []
+        servers = []
+        urls = []
         for name, within, configure, python in versions:
             sidecar = Daemon(name, tmp_path, f"unix:{socket}", "--path=tcp", pool_bytes=POOL_BYTES, within=within)
             stack.push_async_callback(sidecar.close)

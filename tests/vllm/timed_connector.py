@@ -11,7 +11,9 @@ import torch
 from kvferry.workers.vllm.connector import KvferryConnector
 from tests.fakes.device import EmulatedDevice
 
-_cpu, _step = Counter(), Counter()  # shared by the scheduler's and the worker's connector, which run on one thread
+# shared by the scheduler's and the worker's connector, which run on one thread
+_cpu = Counter()
+_step = Counter()
 
 
 def _count_waits(wait):
@@ -51,9 +53,11 @@ class ConnectorAsOnGpu(KvferryConnector):
 def _time(hook):
     def timed(*args, **kwargs):
         _step["depth"] += 1
-        cpu, wall = time.thread_time(), time.perf_counter()
+        cpu = time.thread_time()
+        wall = time.perf_counter()
         result = hook(*args, **kwargs)
-        wall, cpu = time.perf_counter() - wall, time.thread_time() - cpu
+        wall = time.perf_counter() - wall
+        cpu = time.thread_time() - cpu
         _step["depth"] -= 1
         is_idle_poll = hook.__name__ == "has_pending_push_work" and not result  # No step follows, and a server would sleep.
         if not (_step["depth"] or is_idle_poll):

@@ -21,7 +21,8 @@ def folder():
 def wheel(folder, request):
     """The manylinux wheel. A run without the extended tests uses this host's compiler, and so the objects of ``make setup``."""
     is_extended = any(item.get_closest_marker("extended") for item in request.session.items)
-    python, compiler = PYTHON, {} if is_extended else {"CXX": sysconfig.get_config_var("CXX")}
+    python = PYTHON
+    compiler = {} if is_extended else {"CXX": sysconfig.get_config_var("CXX")}
     if IS_OLDEST:
         builder = Environment(folder / "build")
         builder.install("pip", *pin_lower_bounds(PYPROJECT["build-system"]["requires"]))

@@ -36,7 +36,9 @@ class Cluster:
     """A router from the environment that has only the ``router`` extra, and other processes. All end when ``stack`` closes."""
 
     def __init__(self, stack, installed, *router_flags):
-        self._stack, self._processes, port = stack, [], free_port()
+        self._stack = stack
+        self._processes = []
+        port = free_port()
         self.http = stack.enter_context(httpx.Client(base_url=f"http://127.0.0.1:{port}", trust_env=False, timeout=60))
         self.start(installed["router"], "kvferry", "router", f"--port={port}", *router_flags)
 
@@ -96,7 +98,8 @@ def test_router_and_sidecars_serve_a_disaggregated_request(installed, model):
 
 async def test_router_splits_a_request_between_vllm_servers(installed):
     kept = {}
-    prefill, decode = FakeVllm(kept), FakeVllm(kept)
+    prefill = FakeVllm(kept)
+    decode = FakeVllm(kept)
 
     def serve(*flags):
         with contextlib.ExitStack() as stack:

@@ -21,7 +21,9 @@ REPORT = "import kvferry, kvferry.transfer.code as module; print(kvferry.__versi
     ids=", ".join,
 )
 def test_upgrade_replaces_the_code(tmp_path, forms):
-    repository, python, versions = Repository(tmp_path / "repository"), tmp_path / "venv/bin/python", [Version("0.2.0.dev0")]
+    repository = Repository(tmp_path / "repository")
+    python = tmp_path / "venv/bin/python"
+    versions = [Version("0.2.0.dev0")]
     run(sys.executable, "-m", "venv", "--without-pip", tmp_path / "venv")
     for number, form in enumerate(forms):
         repository.commit(number, 10 * number)

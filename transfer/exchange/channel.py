@@ -32,7 +32,8 @@ _SIZE = struct.Struct("<I")
 _MAX_FRAME_BYTES = 16 << 20
 _MAX_BACKLOG_BYTES = 64 << 20
 _READ_BYTES = 64 << 10
-_LAST, _MORE = int(socket.MSG_NOSIGNAL), int(socket.MSG_NOSIGNAL | socket.MSG_MORE)
+_LAST = int(socket.MSG_NOSIGNAL)
+_MORE = int(socket.MSG_NOSIGNAL | socket.MSG_MORE)
 _MAX_HELLO_BYTES = 4096
 _PING_SECONDS = 2.0
 _MAX_MISSED_PINGS = 3
@@ -171,7 +172,8 @@ class Channel:
         if self._cipher is not None:
             with self._lock:
                 data = self._cipher.decrypt(data)
-        received, messages = self._received, []
+        received = self._received
+        messages = []
         received += data
         while len(received) >= 4:
             [size] = _SIZE.unpack_from(received)

@@ -226,7 +226,8 @@ class Exchange:
                     self._pushes[command.call] = push
                     push.feed(command.num_layers)
                 case sends.Respond():
-                    call, answer = command.call, command.answer
+                    call = command.call
+                    answer = command.answer
                     (self._replies.pop(call) if answer.promised is None else self._replies[call])(answer)
                 case Released():
                     self._outbox.append(command)
@@ -255,8 +256,11 @@ class Exchange:
         for command in commands:
             match command:
                 case fills.OpenGrant():
-                    fill, wanted, path = command.fill, command.wanted, command.path
-                    on_open, on_end = partial(run, self._open_grant, fill), partial(run, self._end_grant, fill)
+                    fill = command.fill
+                    wanted = command.wanted
+                    path = command.path
+                    on_open = partial(run, self._open_grant, fill)
+                    on_end = partial(run, self._end_grant, fill)
                     if path is DevicePath.STAGED:
                         on_progress = partial(run, self._take_progress, fill) if command.reports_progress else None
                         self._revokers[fill] = self._plane.open_grant(wanted, on_open, on_end, on_progress=on_progress)
@@ -293,7 +297,8 @@ class Exchange:
 
     def _flush(self) -> None:
         if self._outbox:
-            messages, self._outbox = self._outbox, []
+            messages = self._outbox
+            self._outbox = []
             self._rank.send(messages)
 
     def _keep_ticking(self) -> None:

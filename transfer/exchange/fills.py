@@ -272,7 +272,8 @@ class FillTable:
             del fill.pending[source]
             fill.answers[source] = answer
         if answer.error is not None and (answer.may_retry or answer.blames_path):
-            fill.setback, fill.blames_path = answer.error, True
+            fill.setback = answer.error
+            fill.blames_path = True
         if answer.error is None or answer.may_retry:
             self._advance(fill)
         else:
@@ -295,7 +296,9 @@ class FillTable:
         tokens: tuple[int, ...] = ()
         metadata = b""
         for _, answer in sorted(fill.answers.items()):
-            reports, metadata, tokens = reports + answer.reports, metadata or answer.metadata, tokens + answer.tokens
+            reports = reports + answer.reports
+            metadata = metadata or answer.metadata
+            tokens = tokens + answer.tokens
         if detail := order.sources[0][1].detail:  # A source that was asked by RPC does not know it.
             reports = tuple([_explain(report, detail) for report in reports])
         if order.num_bytes and (nbytes := sum([report.bytes for report in reports])) != order.num_bytes:

@@ -67,13 +67,17 @@ class Loans:
         return lambda: None
 
     def lend(self, order: StartPush, exposed: Exposed | None, reply: Reply, on_end: _OnEnd) -> _Lending:
-        pool, ticket, started_at = self._pool, order.ticket, self._now()
+        pool = self._pool
+        ticket = order.ticket
+        started_at = self._now()
         assert pool and exposed  # noqa: S101, PT018 - other ranks refuse the request
-        key, grant = next(self._numbers), ticket.grant
+        key = next(self._numbers)
+        grant = ticket.grant
 
         def end(returned: Returned | None, error: KvferryError | None) -> None:
             if self._open.pop(key, None) is not None:
-                done, seconds = returned or Returned(0), self._now() - started_at
+                done = returned or Returned(0)
+                seconds = self._now() - started_at
                 sizes = grant.tokens, done.num_bytes, done.num_pages
                 on_end(HandoffReport(grant.request, pool.target, ticket.target, Path.NIXL, *sizes, seconds, seconds), error)
 

@@ -39,7 +39,8 @@ class Marks:
         return self.fd < 0 or self._entries[key % _NUM_ENTRIES] >= key
 
     def close(self, *, revokes_all: bool = False) -> None:
-        fd, self.fd = self.fd, -1
+        fd = self.fd
+        self.fd = -1
         if fd >= 0:
             if revokes_all:
                 self._entries.cast("B")[:] = b"\xff" * _NUM_BYTES

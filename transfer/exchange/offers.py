@@ -162,13 +162,15 @@ class OfferTable:
 
     def handle(self, event: object, now: float) -> list[Command]:
         """Apply a rank's message, an action or an event of :mod:`.sends`. Raises ProtocolError if a message is invalid."""
-        self._now, self._commands = now, []
+        self._now = now
+        self._commands = []
         _HANDLERS[type(event)](self, event)
         return self._commands
 
     def close(self, error: KvferryError, now: float) -> list[Command]:
         """End all offers and fail all requests, because the rank has left."""
-        self._now, self._commands = now, []
+        self._now = now
+        self._commands = []
         for offer in list(self._offers.values()):
             self._close(offer, error)
         for send in list(self._sends.values()):
@@ -243,7 +245,8 @@ class OfferTable:
             offer.pages.update(event)
             offer.metadata = event.metadata or offer.metadata
             if offer.computed_at == inf and offer.pages.is_computed:
-                offer.num_layers, offer.computed_at = self._layout.layers, self._now
+                offer.num_layers = self._layout.layers
+                offer.computed_at = self._now
                 self._renew(offer)
         for send in list(offer.sends.values()) if offer.sends else ():
             if send.state is SendState.PUSHING and send.source is PageState.COMPUTING:
@@ -258,8 +261,10 @@ class OfferTable:
     def _close(self, offer: _Offer, error: KvferryError | None, *, may_return: bool = False) -> None:
         if offer.is_closed:
             return
-        terms, policy = offer.terms, offer.policy
-        offer.is_closed, offer.error = True, error
+        terms = offer.terms
+        policy = offer.policy
+        offer.is_closed = True
+        offer.error = error
         del self._named[terms.name]
         if offer.has_readers if may_return else error or not terms.is_reusable:
             self._commands += self._names.end(terms.name, blocks_offers=policy.has_unique_names)
@@ -331,7 +336,9 @@ class OfferTable:
 
     def _admit(self, action: Wait, ticket: Ticket | None = None) -> None:
         """Match a request with its offer, or let it wait for one."""
-        call, request, name = action.call, action.request, action.request.name
+        call = action.call
+        request = action.request
+        name = action.request.name
         if (offer := self._named.get(name)) is None:
             self._pass_note(POLICIES[request.kind], name, request.note)
         if len(self._sends) >= _MAX_SENDS:
@@ -357,7 +364,9 @@ class OfferTable:
         return True
 
     def _match(self, send: _Send, offer: _Offer) -> None:
-        request, ticket, terms = send.request, send.ticket, offer.terms
+        request = send.request
+        ticket = send.ticket
+        terms = offer.terms
         if ticket is not None and (error := self._find_intrusion(offer, request)):
             self._fail(send, error)  # The offer's own readers are unaffected.
             return
@@ -421,7 +430,8 @@ class OfferTable:
 
     def _advance(self, send: _Send, offer: _Offer) -> None:
         """Take a matched request's next step, if its pages allow one."""
-        request, ticket = send.request, send.ticket
+        request = send.request
+        ticket = send.ticket
         if isinstance(send.action, Finish):
             if offer.pages.is_promised:
                 self._finish(send, Answer(metadata=offer.metadata))
@@ -435,7 +445,10 @@ class OfferTable:
         elif request.path is not DevicePath.STAGED:
             self._choose_resident(send, offer, ticket)
         elif (ahead := send.ahead) is not None:
-            send.ahead, send.source, send.job, send.end = None, PageState.ON_DEMAND, ahead.job, ahead.end
+            send.ahead = None
+            send.source = PageState.ON_DEMAND
+            send.job = ahead.job
+            send.end = ahead.end
             if ahead.slots is None:
                 self._move(send, Event.NEEDS_SLOTS)
             else:
@@ -488,11 +501,13 @@ class OfferTable:
         if source.state is PageState.ON_DEMAND:
             self._stage(send, offer, source.runs)
             return
-        send.source, send.runs = source.state, source.runs
+        send.source = source.state
+        send.runs = source.runs
         self._push(send, offer.pages.get_blocks(source.runs))
 
     def _find_source(self, send: _Send, offer: _Offer, ticket: Ticket, cursor: int) -> Source | None:
-        request, max_staged = send.request, self._max_staged
+        request = send.request
+        max_staged = self._max_staged
         if request.segment_blocks:  # One more, because the peer's blocks need not start where ours do.
             theirs = ticket.layout.block_tokens
             max_staged = min(max_staged, -(-request.segment_blocks * theirs // self._size) + (theirs != self._size))
@@ -516,7 +531,8 @@ class OfferTable:
                 self._commands.append(m.Stage(offer.terms.key, send.ahead.job, tuple(source.runs)))
 
     def _choose_resident(self, send: _Send, offer: _Offer, ticket: Ticket) -> None:
-        resident, request = offer.pages.resident, send.request
+        resident = offer.pages.resident
+        request = send.request
         if offer.pages.is_scattered:
             self._fail_path(send, offer, make_path_error(request.path, "the sender's layers are in different blocks"))
             return
@@ -524,25 +540,31 @@ class OfferTable:
         shift = request.first_block * self._size
         if resident and (found := choose_any_resident(resident, send.reading, ticket, shift, send.unsent)):
             send.cursor, source = found
-            send.source, send.end, send.push_deadline = source.state, source.end, self._now + request.transfer_seconds
+            send.source = source.state
+            send.end = source.end
+            send.push_deadline = self._now + request.transfer_seconds
             self._push(send, resident.get_blocks(source.runs))
 
     def _choose_group_blocks(self, send: _Send, offer: _Offer, ticket: Ticket) -> None:
         """Push the computed blocks of a view that have not been sent. The two sides' tables are aligned at their ends."""
-        group, size, num_wanted = self.exposed[send.request.view].group, ticket.layout.block_tokens, len(ticket.grant.blocks)
+        group = self.exposed[send.request.view].group
+        size = ticket.layout.block_tokens
+        num_wanted = len(ticket.grant.blocks)
         if (found := offer.pages.list_resident(group)) is None:
             return
         computed, length = found
         if length < num_wanted:
             self._reject(send, offer, make_length_error(group, length, num_wanted))
         elif blocks := tuple(computed[length - num_wanted + send.cursor // size :]):
-            send.source, send.end = PageState.ON_DEVICE, send.cursor + len(blocks) * size
+            send.source = PageState.ON_DEVICE
+            send.end = send.cursor + len(blocks) * size
             send.push_deadline = self._now + send.request.transfer_seconds
             self._push(send, blocks)
 
     def _fail_path(self, send: _Send, offer: _Offer, error: KvferryError) -> None:
         """Fail a direct request but keep its offer, so that the reader can try another path."""
-        request, ticket = send.request, send.ticket
+        request = send.request
+        ticket = send.ticket
         self._move(send, Event.FAILED)
         self._commands.append(Respond(send.call, Answer(error=error, may_retry=True)))
         offer.requested.discard((request.reader, request.number))
@@ -558,12 +580,14 @@ class OfferTable:
         self._commands.append(m.Stage(offer.terms.key, send.job, tuple(runs), send.request.pieces, is_computed))
 
     def _push(self, send: _Send, blocks: list[int] | tuple[int, ...]) -> None:
-        offer, ticket = send.offer, send.ticket
+        offer = send.offer
+        ticket = send.ticket
         assert offer is not None and ticket is not None  # noqa: S101, PT018 - only a matched request for KV gets here
         self._move(send, Event.READABLE)
         if (tally := offer.tallies.get(ticket.target)) is None:
             tally = offer.tallies[ticket.target] = Tally(self._now, send.request.trace, send.request.detail)
-        send.tally, path = tally, send.request.path
+        send.tally = tally
+        path = send.request.path
         offer.is_direct = path is not DevicePath.STAGED and offer.is_direct is not False
         tally.begin(self._now)
         grant = ticket.grant
@@ -576,18 +600,25 @@ class OfferTable:
         view = send.request.view
         table = cast("list[BlockId]", [0] * (send.cursor // (ticket.layout.block_tokens if view else self._size)) + list(blocks))
         num_layers = offer.num_layers if send.source is PageState.COMPUTING else self._layout.layers
-        terms, seconds, from_device = offer.terms, send.deadline - self._now, send.source is PageState.ON_DEVICE
+        terms = offer.terms
+        seconds = send.deadline - self._now
+        from_device = send.source is PageState.ON_DEVICE
         self._commands.append(
             StartPush(send.call, terms.key, ticket, table, num_layers, terms.namespace, seconds, from_device, path, view)
         )
 
     def _end_push(self, event: PushEnded) -> None:
-        send, report, error = self._sends[event.call], event.report, event.error
-        offer, ticket = send.offer, send.ticket
+        send = self._sends[event.call]
+        report = event.report
+        error = event.error
+        offer = send.offer
+        ticket = send.ticket
         assert offer and ticket and send.tally  # noqa: S101, PT018 - only a matched request for KV has a push
         send.tally.end(report, self._now)
         has_stalled = send.push_deadline <= self._now
-        send.runs, send.push_deadline, is_direct = [], inf, send.request.path is not DevicePath.STAGED
+        send.runs = []
+        send.push_deadline = inf
+        is_direct = send.request.path is not DevicePath.STAGED
         if send.job:
             self._unstage(send, offer)
         self._move(send, Event.PUSHED)
@@ -628,7 +659,9 @@ class OfferTable:
 
     def _serve(self, send: _Send, offer: _Offer, ticket: Ticket) -> None:
         """Confirm a request whose pages have all arrived, and end the offer if it was the last."""
-        request, terms, grant = send.request, offer.terms, ticket.grant
+        request = send.request
+        terms = offer.terms
+        grant = ticket.grant
         num_blocks = -(-(grant.tokens - grant.cached_tokens) // ticket.layout.block_tokens)
         num_missing = request.num_blocks - request.num_cached
         share = num_blocks / num_missing if num_missing > 0 and not request.is_redundant else 1 / max(1, request.num_segments)
@@ -669,7 +702,8 @@ class OfferTable:
 
     def _abandon(self, send: _Send, error: KvferryError) -> None:
         """Fail a request and its whole hand-off, because a reader does not retry."""
-        offer, request = send.offer, send.request
+        offer = send.offer
+        request = send.request
         self._fail(send, error)
         if offer is not None:
             self._close(offer, error)

@@ -10,7 +10,8 @@ from kvferry.transfer.exchange.reading import WHERE, Run
 
 __all__ = ["PageTable"]
 
-_UNKNOWN, _ON_DEMAND = bytes([PageState.UNKNOWN]), bytes([PageState.ON_DEMAND])
+_UNKNOWN = bytes([PageState.UNKNOWN])
+_ON_DEMAND = bytes([PageState.ON_DEMAND])
 _ADDRESSED = (PageState.READY, PageState.COMPUTING, PageState.ON_DEVICE)
 _READABLE = bytes([PageState.READY, PageState.ON_DEMAND, PageState.ON_DEVICE])
 
@@ -42,7 +43,8 @@ class PageTable:
 
     def update(self, pages: Pages) -> None:
         """Raises ProtocolError if the message does not fit the offer."""
-        first, end = pages.first, pages.first + pages.count
+        first = pages.first
+        end = pages.first + pages.count
         if end > len(self._states) or len(pages.blocks) != pages.count * (pages.state in _ADDRESSED):
             raise ProtocolError("the rank reported pages outside its offer", where=WHERE)
         self.end_token = max(self.end_token, min(pages.end_token, MAX_BLOCKS))
@@ -76,9 +78,11 @@ class PageTable:
 
     def cover(self, token_runs: Iterable[Run]) -> list[Run]:
         """Return the positions that hold the tokens. Beyond the offer, its last block is repeated."""
-        runs, total = [], len(self._states)
+        runs = []
+        total = len(self._states)
         for low, high in token_runs:
-            first, end = low // self.block_tokens, -(-high // self.block_tokens)
+            first = low // self.block_tokens
+            end = -(-high // self.block_tokens)
             runs += [(first, min(end, total))] * (first < total) + [(total - 1, total)] * (end - max(first, total))
         return runs
 
@@ -119,7 +123,8 @@ class PageTable:
 
     def take_drained(self, num_readers: int, in_use: Sequence[Run]) -> list[int]:
         """End the leases that ``num_readers`` readers are done with, and return their first positions."""
-        drained, size = [], self.block_tokens
+        drained = []
+        size = self.block_tokens
         for first, end in self._leases.items():
             is_served = _sum_overlaps(self._served, first * size, end * size) >= num_readers * (end - first) * size
             if is_served and end < len(self._states) and not _sum_overlaps(in_use, first, end):  # The last block may repeat.

@@ -39,7 +39,8 @@ class Reading(Struct, frozen=True):
 
     def find_runs(self, first: int, end: int) -> list[Run]:
         """Return the runs of the offer's tokens that hold the reader's tokens [first, end)."""
-        runs, start = [], self.first
+        runs = []
+        start = self.first
         for low, high in self.missing:
             if max(first, start) < min(end, start + high - low):
                 runs.append((low + max(0, first - start), min(high, low + end - start)))
@@ -54,7 +55,8 @@ def locate(offer: Offer, block_tokens: int, request: Request, ticket: Ticket | N
         _check_ticket(offer, block_tokens, request, ticket)
     if request.pieces or not request.num_blocks:
         return Reading(0, (), ())
-    first, end = request.num_cached * theirs, request.num_blocks * theirs
+    first = request.num_cached * theirs
+    end = request.num_blocks * theirs
     if theirs != block_tokens:
         if not (offer.has_all_tokens and -block_tokens < end - offer.lengths[0] * block_tokens < theirs <= MAX_BLOCKS):
             why = f"blocks have {block_tokens} tokens on the prefill instance and {theirs} on the decode instance"
@@ -62,7 +64,9 @@ def locate(offer: Offer, block_tokens: int, request: Request, ticket: Ticket | N
         return Reading(first, ((first, end),), ((0, first),))
     if offer.lengths == (request.num_blocks,) and request.num_missing in ((), ((end - first) // theirs,)) and first <= end:
         return Reading(first, ((first, end),), ((0, first),))
-    start, missing, cached = 0, [], []
+    start = 0
+    missing = []
+    cached = []
     for length, count in zip(offer.lengths, _count_missing(offer, request), strict=True):
         cached.append((start * theirs, (start + length - count) * theirs))
         missing.append((cached[-1][1], (start := start + length) * theirs))
@@ -86,15 +90,19 @@ def make_ended_error(name: RequestId, *, is_client: bool) -> KvferryError:
 
 
 def _check_ticket(offer: Offer, block_tokens: int, request: Request, ticket: Ticket) -> None:
-    grant, size = ticket.grant, ticket.layout.block_tokens
-    obstacle, hint = offer.packing_obstacle if request.pieces else "", ""
+    grant = ticket.grant
+    size = ticket.layout.block_tokens
+    obstacle = offer.packing_obstacle if request.pieces else ""
+    hint = ""
     if request.pieces and size != block_tokens and not obstacle:
-        obstacle, hint = f"blocks have {block_tokens} tokens here and {size} there", "Use the same --block-size on both."
+        obstacle = f"blocks have {block_tokens} tokens here and {size} there"
+        hint = "Use the same --block-size on both."
     if offer.needs_pieces and not request.pieces:
         obstacle = "the request lacks remote_sharding, because the router or the decode instance is older than this instance"
     if obstacle:
         raise LayoutMismatchError("the KV cache cannot be resharded", where=WHERE, why=obstacle, hint=hint)
-    first, end = grant.cached_tokens // size, -(-grant.tokens // size)
+    first = grant.cached_tokens // size
+    end = -(-grant.tokens // size)
     is_inside = (
         request.pieces or request.num_cached <= request.first_block + first < request.first_block + end <= request.num_blocks
     )
@@ -106,7 +114,8 @@ def _check_ticket(offer: Offer, block_tokens: int, request: Request, ticket: Tic
 
 def _count_missing(offer: Offer, request: Request) -> Sequence[int]:
     """Return the number of trailing blocks that the reader lacks in each group. Version 0.1 sends only their sum."""
-    lengths, total = offer.lengths, request.num_blocks - request.num_cached
+    lengths = offer.lengths
+    total = request.num_blocks - request.num_cached
     limits: Sequence[int] = request.num_missing
     if len(limits) != len(lengths):
         longest = bisect_left(range(max(lengths)), total, key=lambda limit: sum(min(limit, length) for length in lengths))

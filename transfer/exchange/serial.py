@@ -33,7 +33,8 @@ class Serial:
             if self._is_running:
                 self._steps.append((step, arguments))
                 return
-            self._is_running, steps = True, self._steps
+            self._is_running = True
+            steps = self._steps
             try:
                 while True:
                     try:

@@ -31,13 +31,16 @@ def choose_source(
 
     ``shift`` is the reader's token at which the grant starts. Raises ConfigError if ``max_staged`` blocks are too few.
     """
-    ours, theirs, num_tokens = pages.block_tokens, ticket.layout.block_tokens, ticket.grant.tokens
+    ours = pages.block_tokens
+    theirs = ticket.layout.block_tokens
+    num_tokens = ticket.grant.tokens
     if ours == theirs and len(reading.missing) == 1:  # Nearly always, the rest is one run that is ready.
         low = (reading.missing[0][0] - reading.first + shift + cursor) // ours
         if pages.is_ready(low, high := low - (cursor - num_tokens) // ours):
             return Source(PageState.READY, [(low, high)], num_tokens)
     runs = pages.cover(reading.find_runs(shift + cursor, shift + num_tokens))
-    states, first = pages.get_states(runs), cursor // ours
+    states = pages.get_states(runs)
+    first = cursor // ours
     choices = [
         (PageState.READY, _count_leading(states, PageState.READY)),
         (PageState.COMPUTING, _count_leading(states, PageState.READY, PageState.COMPUTING)),
@@ -57,7 +60,8 @@ def choose_source(
 
 def choose_resident(resident: PageTable, reading: Reading, ticket: Ticket, shift: int, cursor: int) -> Source | None:
     """Like :func:`choose_source`, for a direct path."""
-    runs, ours = resident.cover(reading.find_runs(shift + cursor, shift + ticket.grant.tokens)), resident.block_tokens
+    runs = resident.cover(reading.find_runs(shift + cursor, shift + ticket.grant.tokens))
+    ours = resident.block_tokens
     num_blocks = _count_leading(resident.get_states(runs), PageState.ON_DEVICE)
     source = _cut_source(PageState.ON_DEVICE, runs, cursor // ours, num_blocks, ours, ticket)
     return source if source.end > cursor else None
@@ -95,7 +99,8 @@ def remove_run(runs: Iterable[Run], first: int, end: int) -> list[Run]:
 
 def _cut_source(state: PageState, runs: list[Run], first: int, num_blocks: int, block_tokens: int, ticket: Ticket) -> Source:
     """Return as much of ``num_blocks`` source blocks from ``first`` on as fills whole blocks of the ticket."""
-    end, theirs = (first + num_blocks) * block_tokens, ticket.layout.block_tokens
+    end = (first + num_blocks) * block_tokens
+    theirs = ticket.layout.block_tokens
     end = ticket.grant.tokens if end >= ticket.grant.tokens else end // theirs * theirs
     return Source(state, _take_runs(runs, -(-end // block_tokens) - first), end)
 

@@ -23,7 +23,8 @@ class Ticker:
         self._subscribers.append(tick)
 
     def _tick(self) -> None:
-        due, self._subscribers = self._subscribers, []
+        due = self._subscribers
+        self._subscribers = []
         for tick in due:
             if tick():
                 self.subscribe(tick)

@@ -102,14 +102,17 @@ _ASSUMED_PACKETS = 100_000
 
 def classify(counts: Counts) -> Diagnosis:
     """Diagnose the counter increases of one interval. The counts of both ends of a link may be added up."""
-    causes, evidence = [], []
+    causes = []
+    evidence = []
     for rule in _RULES:
         # A TCP sender learns of ECN marks from ACKs, and counts no received packets.
-        count, num_packets = counts.get(rule.signal, 0), counts.get(rule.per) or counts.get(Signal.SENT_PACKETS, 0)
+        count = counts.get(rule.signal, 0)
+        num_packets = counts.get(rule.per) or counts.get(Signal.SENT_PACKETS, 0)
         if count >= max(rule.min_count, rule.min_ratio * (num_packets or _ASSUMED_PACKETS)):
             causes.append(rule.cause)
             evidence.append(f"{rule.text}: {count:,}" + (f" in {num_packets:,} packets" if rule.min_ratio * num_packets else ""))
-    busy, limited = counts.get(Signal.BUSY_MICROSECONDS, 0), counts.get(Signal.RECEIVER_LIMITED_MICROSECONDS, 0)
+    busy = counts.get(Signal.BUSY_MICROSECONDS, 0)
+    limited = counts.get(Signal.RECEIVER_LIMITED_MICROSECONDS, 0)
     if 2 * limited > busy > 0:
         evidence.append(f"the receiver's TCP window was full for {limited / busy:.0%} of the sending time")
     if throttled := counts.get(Signal.THROTTLED_MICROSECONDS, 0):

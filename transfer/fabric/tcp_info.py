@@ -105,7 +105,8 @@ def _subtract(info: _Info, last: _Info) -> Counter[Signal]:
 
 
 def _read_info(connection: _Connection) -> _Info | None:
-    buffer, length = ctypes.create_string_buffer(_TCP_INFO.size), ctypes.c_uint32(_TCP_INFO.size)
+    buffer = ctypes.create_string_buffer(_TCP_INFO.size)
+    length = ctypes.c_uint32(_TCP_INFO.size)
     failed = _LIBC.getsockopt(connection.fd, socket.IPPROTO_TCP, socket.TCP_INFO, buffer, ctypes.byref(length))
     if failed or _read_link(connection.fd) != connection.name:  # The descriptor may have been closed and reused.
         return None

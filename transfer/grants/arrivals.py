@@ -101,7 +101,8 @@ class Arrivals:
     def add_pages(self, span: PagesReady, nbytes: int, source: Layout | None) -> None:
         """Record a write, whose layer indices are model-wide. Raises ProtocolError if it is invalid or a duplicate."""
         writer = self._get_writer(source)
-        layout, (layers, heads) = self._layout, writer.shard
+        layout = self._layout
+        (layers, heads) = writer.shard
         local_span = replace(span, first_layer=span.first_layer - layers.start) if layers.start else span
         require_span(local_span, len(layers), self._grant.cached_tokens, self._grant.tokens)
         num_rows = span.layers * span.tokens * len(heads)
@@ -183,7 +184,8 @@ class Arrivals:
 
 def _take_next(writer: _Writer, placed: PlacedChecksums, where: Where) -> Sequence[int]:
     """Return the checksums that now continue the writer's, and keep those that are early. Raises ProtocolError."""
-    checked, num_received = writer.checked, len(writer.checksums)
+    checked = writer.checked
+    num_received = len(writer.checksums)
     if placed.first_block not in checked or (first := checked.index(placed.first_block)) + len(placed) > len(checked):
         why = "they do not match the blocks that the grant checks"
         raise ProtocolError(f"received {len(placed)} checksums from block {placed.first_block} on", where=where, why=why)

@@ -321,7 +321,8 @@ class GrantTable:
         """Return why ``grant`` cannot be opened, or an empty string. The other arguments are masks of its blocks."""
         if grant.grant in self._entries:
             return "its ID is already in use"
-        layout, table = self._layout, grant.blocks
+        layout = self._layout
+        table = grant.blocks
         if not 0 <= grant.cached_tokens <= grant.tokens:
             return f"cached_tokens is {grant.cached_tokens}, outside [0, {grant.tokens}]"
         first = grant.cached_tokens // layout.block_tokens  # Only cached blocks may repeat, or be shared with other grants.

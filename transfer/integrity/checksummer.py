@@ -200,7 +200,8 @@ class RunningChecksums:
 
     def finish_inline(self, *, is_awaited: bool = True) -> Sequence[int] | None:
         """Like :meth:`finish`, but start nothing if too much work remains."""
-        hashers, num_remaining = self._list_hashers(), 0
+        hashers = self._list_hashers()
+        num_remaining = 0
         for hasher in hashers:
             num_remaining += hasher.num_remaining
         return None if num_remaining > (_MAX_AWAITED_BYTES if is_awaited else _MAX_INLINE_BYTES) else self._hash(hashers)
@@ -227,7 +228,8 @@ class RunningChecksums:
         return native.Hasher(offsets.view(np.uint64), lengths.view(np.uint64), ends.view(np.uint64))
 
     def _hash(self, hashers: Sequence[native.Hasher]) -> list[int]:
-        memory, checksums = self._checks.memory, []
+        memory = self._checks.memory
+        checksums = []
         for hasher in hashers:
             checksums += hasher.advance(memory, 1, 1)
         return checksums

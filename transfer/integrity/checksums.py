@@ -93,13 +93,15 @@ def checksummed(pool: Layout, blocks: Blocks, target: Layout, grant: Grant) -> S
     if not (chosen := find_whole_blocks(pool, blocks, target, grant)):
         return _plan_blocks(pool, blocks, target, grant)
     (offsets, lengths, _), stride = plan_first_block(pool, target)
-    origins, ends = np.array(chosen, np.int64) * stride, np.arange(1, len(chosen) + 1) * len(lengths)
+    origins = np.array(chosen, np.int64) * stride
+    ends = np.arange(1, len(chosen) + 1) * len(lengths)
     return Summed(np.add.outer(origins, offsets).ravel(), np.tile(lengths, len(chosen)), ends)
 
 
 def find_whole_blocks(pool: Layout, blocks: Blocks, target: Layout, grant: Grant) -> Sequence[int]:
     """Return the local block that each checksum covers, or nothing unless :func:`plan_first_block` describes them all."""
-    size, checked = target.block_tokens, checked_blocks(target, grant)
+    size = target.block_tokens
+    checked = checked_blocks(target, grant)
     is_whole = checked and checked[0] * size >= grant.cached_tokens and (checked[-1] + 1) * size <= grant.tokens
     if not is_whole or pool.block_tokens != size or pool.windows or pool.layer_dims or checked[-1] >= len(blocks):
         return ()
@@ -126,7 +128,8 @@ def plan_first_block(pool: Layout, target: Layout) -> tuple[Summed, int]:
 def _plan_blocks(pool: Layout, blocks: Blocks, target: Layout, grant: Grant) -> Summed:
     if len(grant.blocks) > target.blocks:  # The grant is a segment of a prompt that exceeds a staging pool.
         target = replace(target, blocks=1 << len(grant.blocks).bit_length())
-    checked, spaced = checked_blocks(target, grant), _make_spaced_layout(target)
+    checked = checked_blocks(target, grant)
+    spaced = _make_spaced_layout(target)
     even_blocks = 2 * np.arange(len(grant.blocks), dtype=np.int64)
     plans = Plans(pool, blocks, spaced, even_blocks, grant.tokens)
     ranges = joined_runs([plans.of(span).one_by_one() for span in _list_checked_spans(target, grant, checked)], 2)

@@ -29,8 +29,10 @@ class Coverage:
 
     def claim(self, span: PagesReady) -> None:
         """Add ``span``. If it overlaps the set, raise ProtocolError and leave the set unchanged."""
-        first, end = span.first_token, span.first_token + span.tokens
-        starts, stop = self._band_starts, span.first_layer + span.layers
+        first = span.first_token
+        end = span.first_token + span.tokens
+        starts = self._band_starts
+        stop = span.first_layer + span.layers
         if starts == [span.first_layer, stop] and not _overlaps(self._intervals[0], first, end):  # all layers at once
             self._intervals[0] = _insert_interval(self._intervals[0], first, end)
             self.cells += span.layers * span.tokens
@@ -39,7 +41,8 @@ class Coverage:
             starts[1] = stop
             self.cells += span.layers * span.tokens
             return
-        low, high = self._split_band(span.first_layer), self._split_band(span.first_layer + span.layers)
+        low = self._split_band(span.first_layer)
+        high = self._split_band(span.first_layer + span.layers)
         bands = self._intervals[low:high]
         duplicates = [
             layer for layer, bounds in zip(self._band_starts[low:high], bands, strict=True) if _overlaps(bounds, first, end)

@@ -123,7 +123,8 @@ class _Session:
     def __init__(self, sock: socket.socket, context: ssl.SSLContext, seconds: float) -> None:
         self._sock = sock
         self._deadline = time.monotonic() + seconds
-        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._incoming = ssl.MemoryBIO()
+        self._outgoing = ssl.MemoryBIO()
         self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=context.protocol is ssl.PROTOCOL_TLS_SERVER)
 
     def shake_hands(self) -> Steps[Principal]:

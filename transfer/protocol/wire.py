@@ -299,7 +299,8 @@ def encode_checksums(grant: GrantId, epoch: Epoch, values: Sequence[int], first_
 
 
 def _encode_checksums(grant: GrantId, epoch: Epoch, values: Sequence[int], first_block: int | None) -> tuple[_FrameType, bytes]:
-    scope, packed = _SCOPE.pack(grant, epoch), struct.pack(f"<{len(values)}Q", *values)
+    scope = _SCOPE.pack(grant, epoch)
+    packed = struct.pack(f"<{len(values)}Q", *values)
     if first_block is None:
         return _FrameType.CHECKSUMS, scope + packed
     return _FrameType.CHECKSUMS_AT, scope + _BLOCK.pack(first_block) + packed
@@ -386,7 +387,8 @@ def _read_checksums(body: bytes) -> Checksums:
 
 
 def _read_checksums_at(body: bytes) -> Checksums:
-    (grant, epoch), (first_block,) = _SCOPE.unpack_from(body), _BLOCK.unpack_from(body, _SCOPE.size)
+    (grant, epoch) = _SCOPE.unpack_from(body)
+    (first_block,) = _BLOCK.unpack_from(body, _SCOPE.size)
     return Checksums(grant, epoch, PlacedChecksums(_unpack_checksums(body[_SCOPE.size + _BLOCK.size :]), first_block))
 
 
@@ -408,7 +410,8 @@ def _read_hello(body: bytes) -> Hello:
         raise ValueError("the link ID must be 16 hex digits")
     stream = checked.number(fields["stream"], 1 << 16)
     queue = read_queue(fields["queue"]) if "queue" in fields else None
-    regions, checksums = _read_regions(fields["regions"]), checked.flag(fields.get("checksums", False))
+    regions = _read_regions(fields["regions"])
+    checksums = checked.flag(fields.get("checksums", False))
     if not isinstance(target := fields.get("target", ""), str):
         raise ValueError("the target must be a node name")
     survey = _read_list(fields["survey"], MAX_TRIALS, _read_trial_request) if "survey" in fields else None
@@ -519,7 +522,9 @@ def _read_regions(value: Any) -> tuple[RegionInfo, ...]:
 def _read_region(value: Any) -> RegionInfo:
     if not isinstance(value, list) or len(value) != 4 or type(value[3]) is not bool:
         raise ValueError("a region must be [size, kind, address, readable]")
-    size, kind, address = checked.number(value[0], 1 << 63), checked.number(value[1], 1 << 8), checked.number(value[2], 1 << 63)
+    size = checked.number(value[0], 1 << 63)
+    kind = checked.number(value[1], 1 << 8)
+    address = checked.number(value[2], 1 << 63)
     if address + size >= 1 << 63:
         raise ValueError("a region extends beyond the address space")
     return RegionInfo(size, RegionKind(kind), address, value[3])

@@ -114,7 +114,8 @@ class _Acceptor:
                 except RuntimeError as error:
                     raise OSError(f"{error}; raise the process limit") from error
                 stack.pop_all()
-            self._epoll, self._wake = epoll, wake
+            self._epoll = epoll
+            self._wake = wake
         self._epoll.register(sock, events)
 
     def _run(self, epoll: select.epoll) -> None:

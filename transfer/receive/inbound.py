@@ -281,7 +281,8 @@ class InboundHandshake:
     def _authenticate(self, credentials: security.Credentials) -> Steps[bool]:
         """Require the peer to be a sidecar. Return False for a port probe. The kernel discards descriptors sent this early."""
         yield wait_for_frame(FRAME_SECONDS)
-        frame, address = read_frame(self._sock, first_seconds=FRAME_SECONDS), self._identity.address
+        frame = read_frame(self._sock, first_seconds=FRAME_SECONDS)
+        address = self._identity.address
         if frame is None:
             return False
         self._peer_name = None if self._path is Path.SHM else self._sock.getpeername()[0]
@@ -357,7 +358,8 @@ class InboundHandshake:
             return None
         if len(fds) < _RING_DESCRIPTORS:
             raise ProtocolError(f"HELLO has only {len(fds)} descriptors", where=self._where(), why="a shared-memory ring needs 3")
-        ring, files = (fds[0], fds[1], fds[2]), fds[_RING_DESCRIPTORS:]
+        ring = (fds[0], fds[1], fds[2])
+        files = fds[_RING_DESCRIPTORS:]
         if not all(_is_eventfd(fd) for fd in ring[1:]):
             raise ProtocolError("the ring's notification descriptors are not eventfds", where=self._where())
         memories = peer_memories(hello.regions, files, peer_process(self._sock), readable_only=False)
@@ -371,7 +373,8 @@ class InboundHandshake:
             if self._disclosed is not None:
                 send_all(self._sock, [memoryview(encode(Refuse(self._disclosed, error)))])
             self._sock.shutdown(socket.SHUT_WR)
-            deadline, num_left = time.monotonic() + _LINGER_SECONDS, _MAX_LINGER_BYTES
+            deadline = time.monotonic() + _LINGER_SECONDS
+            num_left = _MAX_LINGER_BYTES
             while num_left > 0 and (seconds := deadline - time.monotonic()) > 0:
                 yield Wait(deadline)
                 num_left -= discard_some(self._sock, seconds)

@@ -81,7 +81,9 @@ class BlockPlanner:
 
     def plan(self, batch: int, blocks: Sequence[BlockId], grant: Grant) -> Batch | None:
         """Return the batch that fills ``grant`` from ``blocks``, or None unless they are valid, whole and fit into one frame."""
-        size, first, end = self.target.block_tokens, grant.cached_tokens, grant.tokens
+        size = self.target.block_tokens
+        first = grant.cached_tokens
+        end = grant.tokens
         if first % size or end % size or not 0 <= first < end <= first + self._max_blocks * size:
             return None
         if (runs := self._runs.place(blocks, grant.blocks, first // size, end // size)) is None:

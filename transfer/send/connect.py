@@ -181,7 +181,8 @@ def _authenticate(
 
 def _verify_address(found: NodeAddress, target: NodeAddress, where: Where) -> None:
     if found != target:
-        what, hint = "the peer is not the sidecar that issued the ticket", "Request a new ticket."
+        what = "the peer is not the sidecar that issued the ticket"
+        hint = "Request a new ticket."
         if found.node != target.node:
             raise OtherNodeError(what, where=where, why=f"{found} is listening at its address", hint=hint)
         raise PeerUnavailableError(what, where=where, why=f"it was restarted and is now {found}", hint=hint)

@@ -55,4 +55,5 @@ class FrameSizer:
             # The frames of different hand-offs are interleaved, and end in quick succession even on a slow link.
             rate = self._bytes / max(self._seconds, latency / _MAX_FULL_FRAMES)
             self.scale = max(1, min(MAX_SCALE, int(rate * _FRAME_SECONDS / FRAME_BYTES)))
-            self._bytes, self._seconds = 0, 0.0
+            self._bytes = 0
+            self._seconds = 0.0

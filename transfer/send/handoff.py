@@ -128,7 +128,9 @@ class Handoff:
     def resolve(self) -> None:
         """Complete the future of an ended session. This runs callbacks, so the caller must not hold the link's lock."""
         if self._on_end is not None:
-            on_end, self._on_end = self._on_end, None  # It usually refers to this hand-off.
+            # It usually refers to this hand-off.
+            on_end = self._on_end
+            self._on_end = None
             on_end(self.session.report(), self.session.error)
         elif self.session.error is not None:
             self._future.set_exception(self.session.error)

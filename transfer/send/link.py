@@ -111,7 +111,8 @@ class Link:
     @property
     def detail(self) -> str:
         """The reasons why this link is slower than expected, or an empty string."""
-        missed, slow = self._fallback_reason, self.carrier.detail
+        missed = self._fallback_reason
+        slow = self.carrier.detail
         return f"{missed}; {slow}" if missed and slow else missed or slow
 
     @property
@@ -192,11 +193,15 @@ class Link:
         on_end: OnEnd,
     ) -> BlockSend | None:
         """Submit all of a ticket's pages as one frame, or return None if they need a session."""
-        planner, grant, sends = self._planner, ticket.grant, self._sends
+        planner = self._planner
+        grant = ticket.grant
+        sends = self._sends
         if planner is None or (planner.target is not ticket.layout and planner.target != ticket.layout):
             planner = self._planner = BlockPlanner(self._layout, ticket.layout)
         num_blocks = (grant.tokens - grant.cached_tokens) // ticket.layout.block_tokens
-        num_bytes, num_pages, now = num_blocks * planner.block_bytes, num_blocks * planner.block_pages, self._clock.now()
+        num_bytes = num_blocks * planner.block_bytes
+        num_pages = num_blocks * planner.block_pages
+        now = self._clock.now()
         with self._lock:
             if self._error is not None or (sends and next(iter(sends.values())).namespace != namespace):
                 return None
@@ -218,7 +223,8 @@ class Link:
         """Turn the transfers of :meth:`send_blocks` that are in flight into hand-offs."""
         with self._lock:
             for batch, send in self._sends.items():
-                ticket, started_at = send.ticket, send.started_at
+                ticket = send.ticket
+                started_at = send.started_at
                 session = Session(self._layout, ticket, self._source, self.path, self.detail, send.num_bytes)
                 session.ready_all(started_at)
                 session.take(batch, started_at)
@@ -242,7 +248,8 @@ class Link:
 
     def ready(self, handoff: Handoff, span: PagesReady) -> bool:
         with self._lock:
-            session, now = handoff.session, self._clock.now()
+            session = handoff.session
+            now = self._clock.now()
             idle = not session.has_frames
             if not session.ready(span, now):
                 return False
@@ -252,7 +259,8 @@ class Link:
             return True
 
     def send_all(self, handoff: Handoff) -> None:
-        session, handoff.is_whole = handoff.session, True
+        session = handoff.session
+        handoff.is_whole = True
         with self._lock:
             session.ready_all(now := self._clock.now())
             if has_frames := session.has_frames:
@@ -307,10 +315,13 @@ class Link:
             now = self._clock.now()
             if self._sends and (done or any(now >= send.deadline for send in self._sends.values())):
                 self.promote_sends()
-            touched, nbytes, latency = [], 0, 0.0
+            touched = []
+            nbytes = 0
+            latency = 0.0
             for completion in done:
                 touched.append(self._handle_completion(completion, now))
-                nbytes, latency = nbytes + completion.bytes, max(latency, completion.seconds)
+                nbytes = nbytes + completion.bytes
+                latency = max(latency, completion.seconds)
             if done:
                 self._out.record_rate(nbytes, latency, now)
             for handoff in self._handoffs:
@@ -369,7 +380,8 @@ class Link:
         """End the transfer of :meth:`send_blocks` that a completion belongs to. Return False if it needs a session to do so."""
         batch, status, num_bytes, latency = completion
         with self._lock:
-            send, now = self._sends.get(batch), self._clock.now()
+            send = self._sends.get(batch)
+            now = self._clock.now()
         if send is None or status is not _OK:
             return False
         checksums = send.checksums.finish_inline() if send.checksums else ()
@@ -381,8 +393,11 @@ class Link:
             self._out.end_unqueued(send.num_bytes)
             self._out.record_rate(num_bytes, latency, now)
             del self._sends[batch]
-            self._used_at, send.on_end = now, None  # The callback usually refers to this transfer.
-        grant, seconds = send.ticket.grant, now - send.started_at
+            # The callback usually refers to this transfer.
+            self._used_at = now
+            send.on_end = None
+        grant = send.ticket.grant
+        seconds = now - send.started_at
         sizes = grant.tokens, send.num_bytes, send.num_pages
         on_end(HandoffReport(grant.request, self._source, self.target, self.path, *sizes, seconds, seconds, self.detail), None)
         return True
@@ -404,7 +419,8 @@ class Link:
 
         Those that are computed in the background are collected with the last frame's completion, which saves a wake-up.
         """
-        session, running = handoff.session, handoff.running_checksums
+        session = handoff.session
+        running = handoff.running_checksums
         if handoff.has_claimed_checksums or not session.needs_checksums:
             return False
         handoff.has_claimed_checksums = running is None or not session.is_sending or not running.advance_all()

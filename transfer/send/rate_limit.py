@@ -66,7 +66,8 @@ class Pacer:
             is_reserved, start = self.limiter.reserve(nbytes - self._reserved_bytes, now, is_background=is_background)
             if not is_reserved:
                 return start
-            self._reserved_bytes, self._start = nbytes, start
+            self._reserved_bytes = nbytes
+            self._start = start
         return self._start
 
     def consume(self, nbytes: int) -> None:

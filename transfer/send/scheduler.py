@@ -102,7 +102,8 @@ class TrafficScheduler(Generic[T]):
         if traffic is TrafficClass.BACKGROUND or not self._frames[traffic]:
             return not self._frames[traffic]
         urgent = _HANDOFF_FIRST[: _HANDOFF_FIRST.index(traffic) + 1]
-        nbytes, num_frames = sum(self._bytes[each] for each in urgent), sum(self._frames[each] for each in urgent)
+        nbytes = sum(self._bytes[each] for each in urgent)
+        num_frames = sum(self._frames[each] for each in urgent)
         return nbytes < _MAX_BYTES_IN_FLIGHT * max(1, self.scale / 2) and num_frames < _MAX_FRAMES_IN_FLIGHT
 
 

@@ -180,7 +180,8 @@ class Session:
         require_span(span, self._layout.layers, grant.cached_tokens, grant.tokens)
         if len(self._layers) < self._layout.total_layers:  # Frames have model-wide indices.
             start = self._layout.first_layer + span.first_layer
-            first, end = max(start, self._layers.start), min(start + span.layers, self._layers.stop)
+            first = max(start, self._layers.start)
+            end = min(start + span.layers, self._layers.stop)
             if first >= end:
                 return True
             span = PagesReady(first, end - first, span.first_token, span.tokens)
@@ -207,11 +208,14 @@ class Session:
         if not self._num_expected_cells:
             self._advance()
             return
-        grant, layers = self._ticket.grant, self._layers
+        grant = self._ticket.grant
+        layers = self._layers
         self._queued.append(
             span := PagesReady(layers.start, len(layers), grant.cached_tokens, grant.tokens - grant.cached_tokens)
         )
-        self._num_queued, self._num_announced_cells, self._last_ready = self._count_frames(span), self._num_expected_cells, now
+        self._num_queued = self._count_frames(span)
+        self._num_announced_cells = self._num_expected_cells
+        self._last_ready = now
 
     def count_ready_layers(self) -> int:
         """Return the number of leading layers, among those that the target holds, whose pages have all been announced."""
@@ -226,7 +230,8 @@ class Session:
     def scale_frames(self, scale: int) -> None:
         """Let the following frames be ``scale`` times as large as ``frame_bytes``."""
         if self._frame_bytes != scale * self._base_frame_bytes:
-            self._frame_bytes, self._next = scale * self._base_frame_bytes, None
+            self._frame_bytes = scale * self._base_frame_bytes
+            self._next = None
 
     @property
     def next_bytes(self) -> int:
@@ -309,7 +314,10 @@ class Session:
         if self._last_ready is not None and self._last_ack is not None:
             tail = max(0.0, self._last_ack - self._last_ready)
         grant = self._ticket.grant
-        request, target, nbytes, seconds = grant.request, self._ticket.target, self._bytes, self._transfer_seconds
+        request = grant.request
+        target = self._ticket.target
+        nbytes = self._bytes
+        seconds = self._transfer_seconds
         return HandoffReport(
             request, self._source, target, self._path, grant.tokens, nbytes, self._num_pages, seconds, tail, self._detail
         )
@@ -335,7 +343,8 @@ class Session:
 
     def _choose_frame(self) -> tuple[PagesReady, int, int]:
         """Return the next frame to send, its size in bytes and the number of queued spans that it takes pages from."""
-        frame, count = self._queued[0], 1
+        frame = self._queued[0]
+        count = 1
         nbytes = self._size(frame)
         if nbytes > self._frame_bytes:
             if self._is_block_major:
@@ -353,7 +362,9 @@ class Session:
                 )
                 if not follows or nbytes + (span_size := self._size(span)) > self._frame_bytes:
                     break
-                layers, nbytes, count = layers + span.layers, nbytes + span_size, count + 1
+                layers = layers + span.layers
+                nbytes = nbytes + span_size
+                count = count + 1
             if count > 1:
                 frame = PagesReady(frame.first_layer, layers, frame.first_token, frame.tokens)
         self._next = frame, nbytes, count
@@ -370,7 +381,8 @@ class Session:
 
     def _count_pages(self, frame: PagesReady) -> int:
         """Count the target pages whose first uncached token is in ``frame``, so that each page is counted once."""
-        size, cached = self._ticket.layout.block_tokens, self._ticket.grant.cached_tokens
+        size = self._ticket.layout.block_tokens
+        cached = self._ticket.grant.cached_tokens
         end = frame.first_token + frame.tokens
         num_blocks = -(-end // size) - -(-frame.first_token // size)
         num_blocks += frame.first_token == cached and cached % size != 0
@@ -406,8 +418,10 @@ def _subtract(span: PagesReady, frame: PagesReady, *, by_tokens: bool) -> list[P
 
     With ``by_tokens``, it is the rest of the frame's tokens, then the later tokens.
     """
-    next_layer, num_layers = span.first_layer + frame.layers, span.layers - frame.layers
-    next_token, num_tokens = span.first_token + frame.tokens, span.tokens - frame.tokens
+    next_layer = span.first_layer + frame.layers
+    num_layers = span.layers - frame.layers
+    next_token = span.first_token + frame.tokens
+    num_tokens = span.tokens - frame.tokens
     later_layers = PagesReady(next_layer, num_layers, span.first_token, frame.tokens if by_tokens else span.tokens)
     later_tokens = PagesReady(span.first_layer, span.layers if by_tokens else frame.layers, next_token, num_tokens)
     rests = (later_layers, later_tokens) if by_tokens else (later_tokens, later_layers)

@@ -74,7 +74,8 @@ class Transmitter:
 
     def send_announced(self, handoff: Handoff, now: float, *, was_idle: bool) -> None:
         """Submit or queue a hand-off's new frames. ``was_idle`` means that it had no others."""
-        session, scheduler = handoff.session, self._scheduler
+        session = handoff.session
+        scheduler = self._scheduler
         is_clear = (
             was_idle and not (self._pacer or self._deferred or self.control_messages) and scheduler.is_clear(handoff.traffic)
         )
@@ -156,7 +157,8 @@ class Transmitter:
         self._scheduler.leave(handoff.traffic, handoff.namespace, handoff)
         if self._deferred is None or self._deferred.id not in handoff.session.on_way:
             return None
-        deferred, self._deferred = self._deferred, None
+        deferred = self._deferred
+        self._deferred = None
         return deferred.id
 
     def stop(self) -> None:
@@ -178,12 +180,15 @@ class Transmitter:
 
     def _submit_frame(self, handoff: Handoff, now: float) -> int | None:
         """Submit a hand-off's next frame and return the bytes that it counts for, or None if the cap or credit delays it."""
-        session, scale = handoff.session, 1 if handoff.traffic is TrafficClass.BACKGROUND else self._sizer.scale
+        session = handoff.session
+        scale = 1 if handoff.traffic is TrafficClass.BACKGROUND else self._sizer.scale
         largest = self._choose_oversize(handoff) if handoff.is_whole and session.count_queued_frames() > scale else 0
-        is_oversized, scale = largest > scale, max(largest, scale)
+        is_oversized = largest > scale
+        scale = max(largest, scale)
         session.scale_frames(scale)
         nbytes = session.next_bytes
-        credit, counted = nbytes // scale, 0 if is_oversized else nbytes
+        credit = nbytes // scale
+        counted = 0 if is_oversized else nbytes
         if self._pacer and self._throttle(self._pacer, nbytes):
             return None
         if not self._credit.take(credit, self._carrier.wake, first=not self._in_flight):
@@ -231,7 +236,8 @@ class Transmitter:
         self._in_flight[batch_id] = (handoff, nbytes, credit)
         grant = handoff.ticket.grant
         ((src_offsets, dst_offsets), lengths), steps = handoff.plans.of(span)
-        scope, tag = Scope(grant.grant, grant.epoch), TAG.pack(span.first_layer, span.layers, span.first_token, span.tokens)
+        scope = Scope(grant.grant, grant.epoch)
+        tag = TAG.pack(span.first_layer, span.layers, span.first_token, span.tokens)
         return Batch(batch_id, Op.WRITE, src_offsets, dst_offsets, lengths, scope, tag, 0, 0, handoff.traffic, math.inf, *steps)
 
 

@@ -195,7 +195,9 @@ class FakeLink:
         return any(pending.batch.local_region == region for pending in self._in_flight)
 
     def submit(self, *batches: Batch) -> int:
-        random, faults, now = self._transport.random, self._transport.faults, self._transport.clock.now()
+        random = self._transport.random
+        faults = self._transport.faults
+        now = self._transport.clock.now()
         num_accepted = min(len(batches), _MAX_BATCHES - len(self._in_flight))
         if random.random() < faults.partial_accept:
             num_accepted = random.randint(0, num_accepted)
@@ -222,7 +224,8 @@ class FakeLink:
             self._deliver(self._in_flight.popleft(), now)
         if self.ended:
             self._fail_all()
-        done, self._done = self._done, []
+        done = self._done
+        self._done = []
         return done
 
     def cancel(self, batch: int) -> None:
@@ -261,7 +264,8 @@ class FakeLink:
             self._complete(pending, Status.DEADLINE, now)
 
     def _deliver(self, pending: _PendingBatch, now: float) -> None:
-        random, faults = self._transport.random, self._transport.faults
+        random = self._transport.random
+        faults = self._transport.faults
         if random.random() < faults.peer_death:
             self._peer.alive = False
             self._complete(pending, Status.PEER_LOST, now)
@@ -306,7 +310,8 @@ class FakeLink:
     def _copy(self, batch: Batch) -> None:
         if not batch.lengths.any():
             return
-        local_memory, remote_memory = self._transport.regions[batch.local_region], self._peer.regions[batch.remote_region][0]
+        local_memory = self._transport.regions[batch.local_region]
+        remote_memory = self._peer.regions[batch.remote_region][0]
         rows = zip(batch.local_offsets.tolist(), batch.remote_offsets.tolist(), batch.lengths.tolist(), strict=True)
         for local, remote, length in rows:
             if batch.op is Op.READ:
@@ -315,7 +320,8 @@ class FakeLink:
                 remote_memory[remote : remote + length] = local_memory[local : local + length]
 
     def _corrupt(self, batch: Batch) -> None:
-        random, non_empty = self._transport.random, np.flatnonzero(batch.lengths)
+        random = self._transport.random
+        non_empty = np.flatnonzero(batch.lengths)
         if not len(non_empty):
             return
         reads = batch.op is Op.READ

@@ -201,7 +201,8 @@ class ReconnectingLink(NativeLink):
                 delay = min(redial_pause(num_failures, Random()), math.inf if self.left() else RESUME_SECONDS / 5)
         else:
             log.info("stream reconnected %s", shown(peer=self._target, streams=self.left()))
-            num_failures, self._lost_at = 0, None
+            num_failures = 0
+            self._lost_at = None
             self._next_stream += 1
         if self._continue_redialing():
             self._schedule_dial(num_failures, delay)

@@ -41,7 +41,8 @@ class LinkSources:
 
     def add(self, sock: socket.socket, source: str) -> None:
         with self._lock:
-            name, was_overtaken = f"socket:[{os.fstat(sock.fileno()).st_ino}]", not self._is_connecting
+            name = f"socket:[{os.fstat(sock.fileno()).st_ino}]"
+            was_overtaken = not self._is_connecting
             self._is_connecting = False
             if was_overtaken and self._destinations:  # A move has left a place for this stream, perhaps at another source.
                 if source not in self._destinations:
@@ -61,7 +62,8 @@ class LinkSources:
                 descriptors = _list_descriptors()
             self._forget_closed(descriptors)
             # This includes the streams that are connecting, and those that an earlier move has yet to replace.
-            num_streams, self._is_connecting = len(self._streams) + self._is_connecting + len(self._destinations), False
+            num_streams = len(self._streams) + self._is_connecting + len(self._destinations)
+            self._is_connecting = False
             vacant = Counter(sources[index % len(sources)] for index in range(num_streams))
             for name, source in list(self._streams.items()):
                 vacant[source] -= 1
@@ -94,7 +96,8 @@ class TcpRails:
         """Replace the set of avoided sources. It is ignored for a peer to which it would leave none."""
         with self._lock:
             if (avoided := frozenset(each for each in rails if each.rail in self.sources)) != self._avoided:
-                descriptors, self._avoided = _list_descriptors(), avoided
+                descriptors = _list_descriptors()
+                self._avoided = avoided
                 for link, peer in list(self._links.items()):
                     link.move_to(self._list_allowed(peer), descriptors)
 

@@ -220,7 +220,8 @@ class RdmaLink(ReconnectingLink):
     ) -> None:
         """Add a connected rail to the native link and take ownership of ``queue``."""
         local = [region.mr.lkey if region else 0 for region in way.regions]
-        port, self.peer_port = way.adapter.port, peer.port if peer else ""
+        port = way.adapter.port
+        self.peer_port = peer.port if peer else ""
         route = self._target.node, str(port), self.peer_port
         mtu = min(way.mtu, peer.mtu) if peer else way.mtu
         rail = _Rail(queue, port, route, way, PortGid(str(port), way.gid.raw), peer.key if peer else None, mtu)

@@ -270,7 +270,8 @@ class Adapters:
     def accept(self, peer: QueueAddress, node: str, attempt: str) -> contextlib.AbstractContextManager[Way]:
         """Like :meth:`toward`, for a rail from ``node``. ``attempt`` must differ between its handshakes."""
         ports = self.require_ports()
-        gpu, avoided = self.steering.gpu, self.steering.get_avoided(node)
+        gpu = self.steering.gpu
+        avoided = self.steering.get_avoided(node)
         if not peer.port:  # Version 0.1 does not report its failures, so only chance takes its retries to another port.
             return self._use(*choose_inbound(ports, peer, attempt, {}, None, avoided))
         return self._use(*choose_inbound(ports, peer, f"{node} {peer.port}", count_rails(), gpu, avoided))

@@ -118,7 +118,8 @@ class Adapter:
             cleanup.callback(self.context.close)
             self.pd: Any = self.verbs.PD(self.context)
             device = self.context.query_device()
-            self.limits, self._max_region_bytes = _read_limits(device), device.max_mr_size
+            self.limits = _read_limits(device)
+            self._max_region_bytes = device.max_mr_size
             self.max_sends = min(self.limits.wr, self.limits.cqe)
             self.refresh(port)
             if not port.settings.uses_region_keys:
@@ -138,7 +139,8 @@ class Adapter:
 
     def _find_pkey_index(self, table_size: int) -> int:
         """Return the index of the configured partition, preferring full membership. Raises ConfigError if the port lacks it."""
-        pkey, index = self.port.settings.pkey, self.port.settings.pkey_index
+        pkey = self.port.settings.pkey
+        index = self.port.settings.pkey_index
         if pkey is None and not index:
             return 0
         entries = {at: socket.ntohs(self.context.query_pkey(self.port.number, at)) for at in range(table_size)}
@@ -241,8 +243,10 @@ class Queue:
         if link:
             adapter.require_room(link)
         self.link = link
-        sends, receives = min(send_depth, adapter.max_sends), min(receive_depth, adapter.limits.wr, adapter.limits.cqe)
-        self._adapter, self._verbs = adapter, adapter.verbs
+        sends = min(send_depth, adapter.max_sends)
+        receives = min(receive_depth, adapter.limits.wr, adapter.limits.cqe)
+        self._adapter = adapter
+        self._verbs = adapter.verbs
         self._mtu = adapter.mtu  # Both ends must use the value that the address announces, even if the port's changes.
         self._packet_sequence = secrets.randbits(24)
         with translate_errors(f"{adapter.port} cannot create a queue pair"), contextlib.ExitStack() as cleanup:
@@ -261,7 +265,8 @@ class Queue:
 
     def address(self, gid: Gid) -> QueueAddress:
         """Return the address to send to the peer, with ``gid`` as the source GID."""
-        adapter, port = self._adapter, self._adapter.port
+        adapter = self._adapter
+        port = self._adapter.port
         reads = min(_MAX_READS, adapter.limits.reads)
         lid = adapter.lid if port.link_layer is LinkLayer.INFINIBAND else 0
         return QueueAddress(self.qp.qp_num, self._packet_sequence, gid.raw, lid, self._mtu, reads, str(port), port.mbps)
@@ -272,8 +277,10 @@ class Queue:
         The peer may send once it has connected too. Raises ConfigError if there is no route to the peer's GID. On RoCE that can
         take a second, so the core does it: pyverbs would hold the GIL meanwhile.
         """
-        adapter, settings = self._adapter, self._adapter.port.settings
-        what, reads = f"{adapter.port} cannot connect from {gid.address} to {peer.ip}", min(_MAX_READS, adapter.limits.reads)
+        adapter = self._adapter
+        settings = self._adapter.port.settings
+        what = f"{adapter.port} cannot connect from {gid.address} to {peer.ip}"
+        reads = min(_MAX_READS, adapter.limits.reads)
         with translate_errors(what):
             try:
                 connect_pair(

@@ -168,7 +168,8 @@ def discover(root: Path = Path("/")) -> tuple[Port, ...]:
     devices = root / "sys/class/infiniband"
     if not _list_dir(devices):
         return ()
-    networks, local = _read_networks(root / "proc/net"), _read_local_addresses(root / "proc/net")
+    networks = _read_networks(root / "proc/net")
+    local = _read_local_addresses(root / "proc/net")
     return tuple(
         _read_port(device, number, root, networks, local)
         for device in _list_dir(devices)
@@ -192,7 +193,8 @@ def locate_pci_device(address: str, root: Path = Path("/")) -> PciLocation | Non
     folder = root / "sys/bus/pci/devices" / address
     if not (_PCI_ADDRESS.fullmatch(address) and folder.exists()):
         return None
-    location, nodes = _read_location(folder), root / "sys/devices/system/node"
+    location = _read_location(folder)
+    nodes = root / "sys/devices/system/node"
     numbers = sorted(int(node.name.removeprefix("node")) for node in nodes.glob("node[0-9]*"))
     distances = map(int, _read(nodes / f"node{location.numa_node}/distance").split())
     return replace(location, numa_distances=tuple(zip(numbers, distances, strict=False)))

@@ -45,7 +45,8 @@ class PortChoice:
 
     def set_tiers(self, tiers: Mapping[Port, Tier]) -> None:
         """Rank the ports that can reach the peer. Until this is called, all are equal."""
-        self._tiers, self._next_move = tiers, None
+        self._tiers = tiers
+        self._next_move = None
 
     def set_evidence(self, proven: Collection[Port], blocked: Collection[Port]) -> None:
         """Shorten the backoff of the ports that are known to reach the peer, and move no rail to those known not to."""

@@ -104,7 +104,8 @@ def choose_inbound(
     matching = _apply_exclusions(matching, peer)
 
     def order(route: tuple[Port, Gid], *, prefers_rail: bool = True) -> tuple[float, ...]:
-        port, tier = route[0], rank_route(*route, gpu, avoided)
+        port = route[0]
+        tier = rank_route(*route, gpu, avoided)
         # An equal rate suggests the same fabric. An equal name suggests the same rail, which may not reach the other rails.
         is_alike = port.mbps == peer.mbps
         is_aligned = prefers_rail and is_alike and str(port) == peer.port
@@ -113,14 +114,17 @@ def choose_inbound(
         return (*fit, tier.gpu_distance, loads.get(str(port), 0), shuffle_key(seed, port))
 
     best, *others = sorted(ports_toward(matching, peer.ip, None), key=order)
-    on_port, on_link = peer.num_failures, peer.num_link_failures
+    on_port = peer.num_failures
+    on_link = peer.num_link_failures
     if gpu and not peer.keeps_rail:
         routes = [route for route in find_routes(matching, peer.ip) if not _is_other_fabric(route[1], peer)]
         nearest = min([best, *routes], key=lambda route: order(route, prefers_rail=False))
         if _measure_distance(nearest[0], gpu) < _measure_distance(best[0], gpu):
             if not (on_port or on_link):
                 return nearest
-            on_port, on_link = max(0, on_port - 1), max(0, on_link - 1)  # The first failure says nothing about the same rail.
+            # The first failure says nothing about the same rail.
+            on_port = max(0, on_port - 1)
+            on_link = max(0, on_link - 1)
     if str(best[0]) != peer.port:  # Every port of the initiator would get this one, which may be the one that is failing.
         return [best, *others][on_link % (1 + len(others))]
     # Retries alternate with the best port, which is the only one that can recover if rails are isolated from each other.

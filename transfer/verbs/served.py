@@ -82,7 +82,8 @@ class ServedRail:
     @property
     def key_policy(self) -> tuple[bool, int, int]:
         """Whether to use region keys, the memory windows to allocate ahead, and the most to bind for one grant."""
-        settings, budget = self._way.adapter.port.settings, self._way.adapter.limits.memory_windows // _MIN_RAILS_PER_DEVICE
+        settings = self._way.adapter.port.settings
+        budget = self._way.adapter.limits.memory_windows // _MIN_RAILS_PER_DEVICE
         if settings.uses_region_keys or any(region and isinstance(region.mr, DmaBufRegion) for region in self._way.regions):
             return True, 0, 0
         nbytes = sum(int(region.length) for region in self.regions if region)

@@ -31,7 +31,9 @@ class Trial:
     """
 
     def __init__(self, adapter: Adapter, gid: Gid) -> None:
-        self._port, self._verbs, self._gid = adapter.port, adapter.verbs, gid
+        self._port = adapter.port
+        self._verbs = adapter.verbs
+        self._gid = gid
         self._pages = np.zeros((3, _PAGE_BYTES), np.uint8)  # Write source, target of the peer's write, read-back buffer.
         self._pages[0] = np.random.default_rng().integers(1, 256, _PAGE_BYTES, np.uint8)
         with contextlib.ExitStack() as cleanup:

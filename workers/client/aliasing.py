@@ -45,7 +45,8 @@ class _View(NamedTuple):
     def span(self) -> range:
         """The addresses from the lowest byte to the highest, including gaps."""
         reaches = [(size - 1) * stride for size, stride in zip(self.shape, self.strides, strict=True)]
-        below, above = sum(min(0, reach) for reach in reaches), sum(max(0, reach) for reach in reaches)
+        below = sum(min(0, reach) for reach in reaches)
+        above = sum(max(0, reach) for reach in reaches)
         return range(self.address + below, self.address + above + self.itemsize)
 
     @property
@@ -73,7 +74,8 @@ def require_no_conflicts(state_dict: Mapping[str, Array], entries: Mapping[str, 
     for group in _group_by_span({name: view for (view, _), name in writes.items()}):
         if len(group) == 1 and not any(view.may_overlap_itself for view in group.values()):
             continue
-        start, stop = min(view.span.start for view in group.values()), max(view.span.stop for view in group.values())
+        start = min(view.span.start for view in group.values())
+        stop = max(view.span.stop for view in group.values())
         scratch = np.empty(stop - start, np.uint8)
         targets = {name: view.place(scratch, start) for name, view in group.items()}
         values = {name: read(entries[name]).view(target.dtype).reshape(target.shape) for name, target in targets.items()}

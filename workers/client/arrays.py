@@ -181,14 +181,16 @@ def copy_rows(dst: Array, dst_rows: Indices, src: Array, src_rows: Indices) -> N
 
 
 def _copy_host_rows(dst: npt.NDArray[Any], dst_rows: Indices, src: npt.NDArray[Any], src_rows: Indices) -> None:
-    run, axes = src.itemsize, [axis for axis in range(1, src.ndim) if src.shape[axis] > 1]
+    run = src.itemsize
+    axes = [axis for axis in range(1, src.ndim) if src.shape[axis] > 1]
     while axes and dst.strides[axes[-1]] == src.strides[axes[-1]] == run:
         run *= src.shape[axes.pop()]
     if run < _MIN_RUN_BYTES or min(*dst.strides, *src.strides) < 0:
         for dst_row, src_row in zip(dst_rows.tolist(), src_rows.tolist(), strict=True):
             dst[dst_row] = src[src_row]
         return
-    dst_offsets, src_offsets = _list_offsets(dst, dst_rows, axes), _list_offsets(src, src_rows, axes)
+    dst_offsets = _list_offsets(dst, dst_rows, axes)
+    src_offsets = _list_offsets(src, src_rows, axes)
     lengths = np.full(len(src_offsets), run, np.uint64)
     native.copy(_view_span(dst), _view_span(src), dst_offsets, src_offsets, lengths, count_threads(run * len(lengths)))
 

@@ -51,7 +51,8 @@ async def open_paths(
     setting: DevicePath, pages: Sequence[DevicePages], layout: Layout, views: Mapping[int, View] | None = None
 ) -> DirectPaths:
     """Return the paths of a cache, with a copier of their own. Raises ConfigError if a required path cannot serve it."""
-    copier, opened = Copier(open_device(pages[0])), list[DirectPaths]()
+    copier = Copier(open_device(pages[0]))
+    opened = list[DirectPaths]()
 
     def register() -> None:
         copier.device.bind_thread()

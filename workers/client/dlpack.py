@@ -22,7 +22,8 @@ _HOST_DEVICES = (1, 3, 11)  # plain memory, and memory pinned by CUDA or ROCm
 _GPU_DEVICES = (2, 10)  # CUDA and ROCm
 _KINDS = {0: "int", 1: "uint", 2: "float", 4: "bfloat", 5: "complex"}
 _BYTE_TYPES = {6: "bool", 10: "float8_e4m3fn", 11: "float8_e4m3fnuz", 12: "float8_e5m2", 13: "float8_e5m2fnuz"}
-_READ_ONLY, _IS_COPIED = 1, 2
+_READ_ONLY = 1
+_IS_COPIED = 2
 _VERSIONED = b"dltensor_versioned"
 
 _get_name = ctypes.PYFUNCTYPE(ctypes.c_char_p, ctypes.py_object)(("PyCapsule_GetName", ctypes.pythonapi))
@@ -91,10 +92,13 @@ def _view_capsule(capsule: object) -> npt.NDArray[Any]:
         managed = _VersionedTensor.from_address(_get_pointer(capsule, _VERSIONED))
         if managed.version[0] != 1:
             raise ValueError(f"DLPack {managed.version[0]} is not supported")
-        tensor, flags = managed.tensor, managed.flags
+        tensor = managed.tensor
+        flags = managed.flags
     else:
-        tensor, flags = _Tensor.from_address(_get_pointer(capsule, b"dltensor")), 0
-    dtype, shape = _read_dtype(tensor), tuple(tensor.shape[: tensor.ndim])
+        tensor = _Tensor.from_address(_get_pointer(capsule, b"dltensor"))
+        flags = 0
+    dtype = _read_dtype(tensor)
+    shape = tuple(tensor.shape[: tensor.ndim])
     if 0 in shape:
         return np.empty(shape, dtype)
     if not tensor.data:

@@ -64,7 +64,8 @@ class ForkGuard:
             self._hazard = ""
 
     def _enter_child(self) -> None:
-        self._is_grpc_inherited, self._hazard = self._has_started_grpc, ""
+        self._is_grpc_inherited = self._has_started_grpc
+        self._hazard = ""
 
 
 def _is_grpc_running() -> bool:

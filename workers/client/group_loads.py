@@ -66,7 +66,8 @@ class GroupCredits(PartlyDirectCredits):
 
     def list_whole(self) -> list[Credit]:
         """Return a credit for each view that a direct path can fill. Their requests announce that more follow."""
-        whole, sources = [], self._sources
+        whole = []
+        sources = self._sources
         for view, shares in groupby(sorted(self._shares, key=self._get_view), self._get_view):
             own = list(shares)
             table = self._tables[own[0].group]
@@ -81,7 +82,8 @@ class GroupCredits(PartlyDirectCredits):
         return whole
 
     def skip_whole(self, credit: Credit) -> None:
-        self._shares, self._has_direct = [share for share in self._shares if self._get_view(share) != credit.view], True
+        self._shares = [share for share in self._shares if self._get_view(share) != credit.view]
+        self._has_direct = True
 
     def explain(self, detail: str) -> None:
         self._sources = tuple((address, replace(request, detail=detail)) for address, request in self._sources)
@@ -118,11 +120,13 @@ class GroupCredits(PartlyDirectCredits):
         return any(len(self._tables[share.group]) for share in self._shares)
 
     def _plan_round(self, end: int, *, is_last: bool) -> None:
-        count, divisor = len(self._tables[0]), self._round * (1 if is_last else self._round + 1)
+        count = len(self._tables[0])
+        divisor = self._round * (1 if is_last else self._round + 1)
         batches = self._cache.plan(self._shares, self._tables, range(self._num_planned, end), self._max_slots, has_others=is_last)
         if not is_last and divisor * max(map(len, batches.values()), default=0) > MAX_BLOCKS:
             return
-        self._round, self._num_planned = 0 if is_last else self._round + 1, end
+        self._round = 0 if is_last else self._round + 1
+        self._num_planned = end
         # As no block counts as missing, a request's share is the one that it states, and it gets the metadata.
         sources = [(address, replace(request, num_cached=count, first_block=count)) for address, request in self._sources]
         idle = {index: source for index, source in enumerate(sources) if is_last and index not in batches}
@@ -132,7 +136,8 @@ class GroupCredits(PartlyDirectCredits):
         page_sources = {share.source for share in self._shares if not share.group}  # Only they have early rounds.
         # The sources take turns, so that their transfers overlap.
         for index, source in sorted((index, source) for source, own in batches.items() for index in range(len(own))):
-            (address, request), own = sources[source], batches[source]
+            (address, request) = sources[source]
+            own = batches[source]
             num_segments = len(own) * (divisor if source in page_sources else 1)
             number = index + (num_segments - len(own)) * is_last  # Only the very last request has the last number.
             request = replace(request, number=number, num_segments=num_segments, end_block=end * (not is_last), pieces=own[index])

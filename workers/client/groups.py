@@ -180,7 +180,8 @@ class GroupedCache:
         pieces: dict[int, list[SizedPiece]] = {}
         for _, index, source, part, shards in shares:
             array = self._arrays[index]
-            num_blocks, size = len(tables[array.group]), array.num_rows if shards else 1
+            num_blocks = len(tables[array.group])
+            size = array.num_rows if shards else 1
             if blocks := range(num_blocks * has_others) if array.group else span:
                 first_unit = (MAX_BLOCKS - num_blocks + blocks.start) * size
                 piece = Piece(index, part, shards.start, len(shards), first_unit, 1, len(blocks) * size)
@@ -239,7 +240,8 @@ class GroupedCache:
         array = self._arrays[piece.layer]
         if array.group >= len(tables):
             raise _make_mismatch(f"the sender has not written group {array.group}")
-        table, size = tables[array.group], array.num_rows if piece.num_shards else 1
+        table = tables[array.group]
+        size = array.num_rows if piece.num_shards else 1
         first = piece.first_unit - (MAX_BLOCKS - len(table)) * size
         count = len(table) if array.group else min(len(table), num_written)
         if piece.unit_step != 1 or not 0 <= first < first + piece.num_units <= count * size:
@@ -259,7 +261,8 @@ def _describe(described: CacheArray, group: int, name: str, rank: GroupRank) -> 
         raise InvalidRequestError(f"{name} must be contiguous, with blocks that are not empty", field="cache")
     require_writable(array, name)
     pages = _view_bytes(as_integers(array).reshape(len(array), math.prod(array.shape[1:])))
-    axis, dtype = described.tp_axis, get_dtype_name(array.dtype)
+    axis = described.tp_axis
+    dtype = get_dtype_name(array.dtype)
     if axis is None and not described.tp_sizes:
         return _Array(group, pages, dtype, 1, (Part(0, 1 if described.is_replicated else rank.tp_size, pages.shape[1]),))
     sizes = described.tp_sizes if isinstance(described.tp_sizes, list | tuple) else (described.tp_sizes,)
@@ -284,14 +287,18 @@ def _describe_view(arrays: Sequence[_Array], rank: GroupRank) -> View:
 
     A page with several sections is one head, of which the model has as many as there are ranks with different pages.
     """
-    held, first = [index for index, each in enumerate(arrays) if len(each.pages)], arrays[0]
+    held = [index for index, each in enumerate(arrays) if len(each.pages)]
+    first = arrays[0]
     if held[-1] - held[0] >= len(held):
         raise ConfigError(f"this rank's arrays of one shape in cache group {first.group} are not consecutive")
     if len(first.parts) == 1:
-        num_rows, num_heads, dims = first.num_rows, first.parts[0].num_shards, [each.parts[0].shard_bytes for each in arrays]
+        num_rows = first.num_rows
+        num_heads = first.parts[0].num_shards
+        dims = [each.parts[0].shard_bytes for each in arrays]
     else:
         num_heads = math.gcd(rank.tp_size, math.lcm(*(part.num_shards for part in first.parts)))
-        num_rows, dims = 1, [each.pages.shape[1] for each in arrays]
+        num_rows = 1
+        dims = [each.pages.shape[1] for each in arrays]
     ours = tuple(dims[index] for index in held)
     layout = Layout(
         *(len(held), 1, len(rank.find_shards(num_heads)), max(ours), DType.UINT8, num_rows),

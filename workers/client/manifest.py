@@ -96,7 +96,9 @@ def build_manifest(state_dict: Mapping[str, Array]) -> tuple[dict[str, Entry], i
     offsets: dict[object, int] = {}
     end = 0
     for name, tensor in state_dict.items():
-        dtype, shape, is_torch = get_dtype_name(tensor.dtype), tuple(tensor.shape), not isinstance(tensor, np.ndarray)
+        dtype = get_dtype_name(tensor.dtype)
+        shape = tuple(tensor.shape)
+        is_torch = not isinstance(tensor, np.ndarray)
         memory = (tensor.device, tensor.data_ptr(), tensor.stride()) if is_torch else (tensor.ctypes.data, tensor.strides)
         offset = offsets.setdefault((memory, dtype, shape), end)
         entries[name] = Entry(dtype, shape, is_torch or is_foreign(dtype), offset, tensor.nbytes)

@@ -204,7 +204,8 @@ class BaseClient:
         self, names: Keys, cache: KV, blocks: Integers | None, retention: float, timeout: float | None, *, put: bool
     ) -> Job[int]:
         store, space = self._get_store()
-        keys, tensors = space.hash_names(names), KVTensors(self.spec, cache, "cache", writable=not put)
+        keys = space.hash_names(names)
+        tensors = KVTensors(self.spec, cache, "cache", writable=not put)
         ids = np.arange(tensors.num_blocks) if blocks is None else tensors.check_blocks(blocks, distinct=not put)
         if len(ids) != len(keys):
             raise InvalidRequestError(f"got {len(keys)} keys for {len(ids)} blocks", field="keys")
@@ -250,11 +251,18 @@ class BaseClient:
         self, cache: KV, staging_bytes: int | str, device_path: DevicePath | str, engine: Engine, timeout: float | None
     ) -> Job[PagedCache]:
         path = _parse_device_path(device_path)
-        spec, tensors = self.spec, _view_cache(self.spec, cache)
+        spec = self.spec
+        tensors = _view_cache(self.spec, cache)
         if isinstance(tensors, GroupedCache):
-            pages, layout, fingerprint, groups = tensors.pages, tensors.layout, tensors.fingerprint, tensors.rank
+            pages = tensors.pages
+            layout = tensors.layout
+            fingerprint = tensors.fingerprint
+            groups = tensors.rank
         else:
-            pages, layout, fingerprint, groups = tensors.view_pages(), spec.layout, spec.fingerprint, None
+            pages = tensors.view_pages()
+            layout = spec.layout
+            fingerprint = spec.fingerprint
+            groups = None
         layout = choose_pool_layout(layout, _count_slots(layout, staging_bytes, tensors.num_blocks))
         worker = WorkerInfo(
             engine.role, "", engine.model or fingerprint.model, engine.model_dir, engine.context, layout, fingerprint
@@ -263,7 +271,8 @@ class BaseClient:
         replica = math.ceil((self._context.local_rank - spec.tp_rank) / spec.tp_size)  # The sidecar expects distinct ranks.
         rank = OpenRank(engine.kind, spec.tp_rank, self._context.local_rank, spec.tp_size, 1, wants_store=False, dp_rank=replica)
         rank = replace(rank, pci_address=worker.pci_address)
-        views, is_direct = None, path is not DevicePath.STAGED
+        views = None
+        is_direct = path is not DevicePath.STAGED
         if is_direct and isinstance(tensors, GroupedCache):
             is_direct = bool(views := expose_groups(path, tensors))
 
@@ -297,10 +306,12 @@ class BaseClient:
         return Job(self._jobs, "publish_weights", work, timeout)
 
     def _fetch_weights(self, handle: str, state_dict: Mapping[str, Array], timeout: float | None) -> Job[str]:
-        parsed, tensors = Handle.parse(handle), check_state_dict(state_dict)
+        parsed = Handle.parse(handle)
+        tensors = check_state_dict(state_dict)
         for name, tensor in tensors.items():
             require_writable(tensor, name)
-        version, events = _parse_version(parsed.version), record_events(tensors.values())
+        version = _parse_version(parsed.version)
+        events = record_events(tensors.values())
 
         async def fetch() -> str:
             relayed = await self._weights.fetch(parsed, tensors, events)

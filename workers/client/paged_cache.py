@@ -128,7 +128,8 @@ class PagedCache:
             after: A device event behind the last use of the blocks. By default, the work queued on the current stream.
             staged: Use no direct path, whatever the cache's ``device_path``.
         """
-        session, jobs = self._session, self._session.context.jobs
+        session = self._session
+        jobs = self._session.context.jobs
         sources = _parse_sources(source)
         ids = self._tensors.check_blocks(blocks, distinct=True)
         if not sources or not len(ids):
@@ -177,8 +178,10 @@ class PagedCache:
         return Job(self._session.context.jobs, "register_memory", self._session.register_memory, timeout)
 
     def _plan_load(self, tables: Sequence[Indices], sources: Sequence[_Source], requests: Sources) -> Credits:
-        cache, memory = self._tensors, self._session.memory
-        ranks, max_credit = [each.group_rank for each in sources if each.group_rank], min(each.max_blocks for each in sources)
+        cache = self._tensors
+        memory = self._session.memory
+        ranks = [each.group_rank for each in sources if each.group_rank]
+        max_credit = min(each.max_blocks for each in sources)
         if len(ranks) != len(sources) * isinstance(cache, GroupedCache):
             raise LayoutMismatchError("the caches do not match", where=WHERE, why="only one side has cache groups")
         if isinstance(cache, GroupedCache):
@@ -270,7 +273,8 @@ class OutgoingHandoff(_Handoff):
             metadata: Up to 1 MiB for the receivers, such as the first token. The last non-empty value is delivered.
             after: A device event behind the kernels that compute the pages. By default, the work queued on the current stream.
         """
-        ids, layers = self._tensors.check_blocks(blocks), range(len(self._num_written))
+        ids = self._tensors.check_blocks(blocks)
+        layers = range(len(self._num_written))
         if layer is not None:
             if layer not in layers:
                 raise InvalidRequestError(f"layer {layer} is outside the cache of {len(layers)} layers", field="layer")
@@ -281,7 +285,9 @@ class OutgoingHandoff(_Handoff):
         if first + max(1, len(ids)) > self._num_blocks:
             why = f"{first} of {self._num_blocks} are already written"
             raise InvalidRequestError(f"cannot write {len(ids)} more blocks", why=why, field="blocks")
-        engine, start, end = self._session.engine, min(self._num_written), first + len(ids)
+        engine = self._session.engine
+        start = min(self._num_written)
+        end = first + len(ids)
         if end < self._num_blocks and len(other_blocks):
             raise InvalidRequestError("only the last write takes other_blocks", field="other_blocks")
         tables = [self._table[0], *(_check_others(self._tensors, other_blocks) if end == self._num_blocks else ())]
@@ -293,7 +299,8 @@ class OutgoingHandoff(_Handoff):
         self._num_written[layers.start : layers.stop] = [end] * len(layers)
         self._events.append((end, self._session.copier.device.record_event() if after is None else after))
         if (stop := min(self._num_written)) > start:  # Blocks move once all their layers are written.
-            event, table = join_events([event for _, event in self._events]), self._table[:, start:stop]
+            event = join_events([event for _, event in self._events])
+            table = self._table[:, start:stop]
             self._events = [each for each in self._events if each[0] > stop]
             with engine.batch:
                 engine.run(engine.sender.prefetch, self._out, start, table, event, [])
@@ -301,7 +308,8 @@ class OutgoingHandoff(_Handoff):
                 engine.run(engine.sender.hold, self._out, start, table, event, metadata, tables[1:])
 
     def _start_offer(self) -> None:
-        sender, name = self._session.engine.sender, self._out.terms.name
+        sender = self._session.engine.sender
+        name = self._out.terms.name
         if any(other.terms.name == name and not other.is_closed for other in sender.offers):
             sender.withdraw(self._out, InvalidRequestError(f"a hand-off named {name} is in flight", field="name"))
         else:

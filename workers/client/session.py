@@ -68,7 +68,8 @@ class PoolSession(Session):
         self.attachment = attachment
 
     async def on_lost(self, _: PeerUnavailableError) -> None:
-        lost, self.attachment = self.attachment, None
+        lost = self.attachment
+        self.attachment = None
         try:
             if self._users:
                 await asyncio.wait(self._users)

@@ -86,7 +86,8 @@ class KVSpec:
             raise InvalidRequestError(f"model must be a non-empty string, got {self.model!r}", field="model")
         sizes = ("layers", "heads", "head_dim", "block_tokens", "tp_size")
         for name in (*sizes, "tp_rank", "first_layer", "layers_after"):
-            value, minimum = getattr(self, name), int(name in sizes)
+            value = getattr(self, name)
+            minimum = int(name in sizes)
             if not isinstance(value, int | np.integer) or value < minimum:
                 raise InvalidRequestError(f"{name} must be an integer of at least {minimum}, got {value!r}", field=name)
             object.__setattr__(self, name, int(value))

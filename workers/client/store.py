@@ -87,7 +87,8 @@ class StoreSession(PoolSession):
     def __init__(
         self, context: Context, spec: KVSpec, namespace: Namespace, *, replaces: bool, sharing: Sharing | None = None
     ) -> None:
-        layout, fingerprint = replace(spec.layout, order=CROSS_LAYER), spec.fingerprint
+        layout = replace(spec.layout, order=CROSS_LAYER)
+        fingerprint = spec.fingerprint
         # A non-empty target makes the sidecar allocate the blocks.
         self._alone = WorkerInfo(Role.STORE, f"unix:{context.socket_dir}", fingerprint.model, "", 0, layout, fingerprint)
         super().__init__(context, self._alone)
@@ -215,7 +216,8 @@ class StoreSession(PoolSession):
         named: Named | None = None,
     ) -> int:
         """Return the length of the longest available prefix, after copying it to what ``get_target`` returns for that length."""
-        attachment, started = await self.use(), time.monotonic()
+        attachment = await self.use()
+        started = time.monotonic()
         with self.hold(attachment, keys[: count_max_keys(attachment)], retention) as hold:
             names, shard_salts = named or Named((), ())
             slots = await hold.lease(names=names, shard_salts=shard_salts, key_salt=self.token_salt)
@@ -225,7 +227,8 @@ class StoreSession(PoolSession):
         return len(slots)
 
     def _allocate(self, num_blocks: int) -> Array:
-        spec, layout = self.spec, self.spec.layout
+        spec = self.spec
+        layout = self.spec.layout
         shape = (layout.layers, layout.tensors, num_blocks * layout.block_tokens, layout.heads, layout.head_dim)
         if (framework := str(spec.dtype).partition(".")[0]) not in ("torch", "paddle"):
             framework = "torch" if is_foreign(spec.dtype_name) else "numpy"
@@ -268,7 +271,8 @@ def _require_same_format(worker: WorkerInfo, pool: OpenedPool) -> None:
     """Refuse to attach if that would empty the pool."""
     if pool.layout is None or pool.fingerprint is None:
         return
-    where, hint = Where(stage=Stage.ATTACH, peer=pool.control), "Correct the spec, or pass replace=True to discard those blocks."
+    where = Where(stage=Stage.ATTACH, peer=pool.control)
+    hint = "Correct the spec, or pass replace=True to discard those blocks."
     if worker.fingerprint.model.startswith(VALUES_MODEL):
         hint = "Set value_block_bytes as the store's other clients do, or pass replace=True to discard those blocks."
     if found := fingerprint_differences(worker.fingerprint, pool.fingerprint):

@@ -27,7 +27,8 @@ class BlockStream:
 
     def list_views(self, offset: int, nbytes: int) -> list[Bytes]:
         """Return the contiguous pieces of a range. Raises ProtocolError if it ends beyond the stream."""
-        views, end = [], offset + nbytes
+        views = []
+        end = offset + nbytes
         while offset < end:
             index = int(self._offsets.searchsorted(offset, "right")) - 1
             views.append(self._runs[index][offset - self._offsets[index] :][: end - offset])
@@ -38,7 +39,8 @@ class BlockStream:
 
     def copy(self, offset: int, data: Bytes, *, to_stream: bool) -> None:
         for piece in self.list_views(offset, len(data)):
-            part, data = data[: len(piece)], data[len(piece) :]
+            part = data[: len(piece)]
+            data = data[len(piece) :]
             copy_bytes(*((piece, part) if to_stream else (part, piece)))
 
     def read(self, offset: int, nbytes: int) -> Bytes:

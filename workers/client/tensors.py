@@ -60,7 +60,8 @@ class KVTensors:
                 require_writable(array, name)
             part = as_integers(array)
             if num_tokens is not None:
-                count, size = num_tokens // layout.block_tokens, layout.block_tokens
+                count = num_tokens // layout.block_tokens
+                size = layout.block_tokens
                 part = part[..., : count * size, :, :].reshape(*part.shape[:-3], count, size, *part.shape[-2:])
             for axis in range(part.ndim - 4, 0, -1):
                 part = part.swapaxes(axis, axis - 1)
@@ -99,7 +100,8 @@ class KVTensors:
         return [each.view(len(each), -1).view(torch.uint8) for each in pages]
 
     def _walk(self, kv: KV, index: tuple[int, ...], name: str) -> Iterator[tuple[tuple[int, ...], Array]]:
-        axes, kv = list(self._axes)[len(index) :], as_array(kv, name, allows_gpu=not self._is_kept)
+        axes = list(self._axes)[len(index) :]
+        kv = as_array(kv, name, allows_gpu=not self._is_kept)
         if is_array(kv):
             if (dtype := get_dtype_name(kv.dtype)) != self._spec.dtype_name:
                 raise InvalidRequestError(f"{name} has dtype {dtype}, expected {self._spec.dtype_name}", field="dtype")

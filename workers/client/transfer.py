@@ -121,7 +121,8 @@ class TransferSession(PoolSession):
         pools = await self._endpoint.register(socket_dir)
         if not pools.connector:
             raise ConfigError("hand-offs need a sidecar with a TCP control address", hint="Set its --listen to HOST:PORT.")
-        self._connector, self._pool_dir = pools.connector, socket_dir / pools.transfer
+        self._connector = pools.connector
+        self._pool_dir = socket_dir / pools.transfer
         return self._pool_dir
 
     async def on_attached(self, attachment: Attachment) -> None:

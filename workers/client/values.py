@@ -37,7 +37,8 @@ Parts = Sequence[Bytes]
 _MAX_IN_FLIGHT = 8  # per call. A sidecar restores 16 chains at once.
 _MAX_DELETES = 256  # per request, each of which may wait for the disk
 _MAX_BULK_DELETES = 4096  # Each request also costs a pass over the disk's index.
-_MIN_RETRY_SECONDS, _MAX_RETRY_SECONDS = 0.002, 0.25
+_MIN_RETRY_SECONDS = 0.002
+_MAX_RETRY_SECONDS = 0.25
 
 
 class Values:
@@ -89,12 +90,14 @@ class Values:
         async def put_one(index: int) -> None:
             alias = aliases[index] if aliases else b""
             write = partial(self._try_write, attachment, heads[index], alias, values[index], key_salt, retention)
-            verifies, has_old = replaces, keeps_old and found[index]
+            verifies = replaces
+            has_old = keeps_old and found[index]
             while has_old or not await write(verifies=verifies):
                 if keeps_old and await self.lookup(heads[index : index + 1]) != [None]:
                     return
                 await _remove(attachment, heads[index : index + 1], is_strict=False)
-                verifies, has_old = True, False
+                verifies = True
+                has_old = False
 
         await _run_each(attachment, put_one, len(heads))
 
@@ -157,14 +160,17 @@ class Values:
 
     async def delete_marked(self, marker: bytes, kept: Container[BlockKey]) -> tuple[int, bool]:
         """Remove the values with ``marker`` from this sidecar, except ``kept``. Return their number and ``may_have_peers``."""
-        attachment, num_removed, after = await self._store.use(), 0, b""
+        attachment = await self._store.use()
+        num_removed = 0
+        after = b""
         while True:
             page: ListedValues = await _ask_patiently(attachment, api.LIST_VALUES, ListValues(marker, after))
             if not page.heads:
                 return num_removed, page.may_have_peers
             heads = [head for head in page.heads if head not in kept]
             await _remove(attachment, heads, is_strict=True, max_deletes=_MAX_BULK_DELETES)
-            num_removed, after = num_removed + len(heads), page.heads[-1]
+            num_removed = num_removed + len(heads)
+            after = page.heads[-1]
 
     async def _find(self, attachment: Attachment, heads: Sequence[BlockKey]) -> list[bool]:
         """Return whether the sidecar has each head. A probe would miss a disk that is still opening, but a delete waits."""

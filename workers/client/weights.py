@@ -162,7 +162,8 @@ class WeightsSession(PoolSession):
                 for hold in holds:
                     await hold.seal()
                 self._published.close()
-                self._published, self._published_handle = stack.pop_all(), handle
+                self._published = stack.pop_all()
+                self._published_handle = handle
         return str(replace(handle, sources=(self._control,)))
 
     async def open(self, handle: Handle, stack: ExitStack) -> Weights:

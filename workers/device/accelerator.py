@@ -71,7 +71,8 @@ class TorchDevice(Device):
         for pages, host in zip(copy.device, map(torch.from_numpy, copy.host), strict=True):
             max_rows = max(1, _MAX_BUFFER_BYTES // host.shape[1])
             for first, slot, count in runs:
-                indices, chunks = blocks[first : first + count], host[slot : slot + count]
+                indices = blocks[first : first + count]
+                chunks = host[slot : slot + count]
                 for index, rows in zip(torch.split(indices, max_rows), torch.split(chunks, max_rows), strict=True):
                     if to_host:
                         rows.copy_(pages.index_select(0, index), non_blocking=rows.is_contiguous())
@@ -103,7 +104,8 @@ class CudaDevice(TorchDevice):
         self._cuda: Any = torch.cuda  # torch.cuda is only partly annotated.
         has_kernel = hasattr(torch.ops._C_cache_ops, "swap_blocks_batch")
         self._copy_batch: Any = getattr(sys.modules.get("vllm._custom_ops"), "swap_blocks_batch", None) if has_kernel else None
-        self.has_batch_copy, self.can_gather = self._copy_batch is not None, True
+        self.has_batch_copy = self._copy_batch is not None
+        self.can_gather = True
         self._can_copy_rows = device.type == "cuda" and not torch.version.hip
         self._descriptors: dict[bool, list[Any]] = {
             True: [],
@@ -131,7 +133,9 @@ class CudaDevice(TorchDevice):
             device, host, nbytes = split_extents(device, host, nbytes, self.pin_chunk_bytes)
             if self._can_copy_rows and nbytes.mean() < _MIN_DIRECT_BYTES:
                 found, is_left = find_rows(device, host, nbytes, copy.measure().spans.host_strides, self.pin_chunk_bytes)
-                device, host, nbytes = device[is_left], host[is_left], nbytes[is_left]
+                device = device[is_left]
+                host = host[is_left]
+                nbytes = nbytes[is_left]
                 for rows in found:
                     self._copy_rows(rows, to_host=to_host)
             if len(nbytes):
@@ -179,7 +183,8 @@ class CudaDevice(TorchDevice):
     @cached_property
     def _needs_flush(self) -> bool:
         """Whether kernels may miss a NIC's completed writes. Raises RuntimeError if so and the host cannot flush them."""
-        driver, (device,) = load_driver(), call_driver("cuCtxGetDevice")
+        driver = load_driver()
+        (device,) = call_driver("cuCtxGetDevice")
         names = driver.CUdevice_attribute
         (ordering,) = call_driver("cuDeviceGetAttribute", names.CU_DEVICE_ATTRIBUTE_GPU_DIRECT_RDMA_WRITES_ORDERING, device)
         if ordering >= driver.CUGPUDirectRDMAWritesOrdering.CU_GPU_DIRECT_RDMA_WRITES_ORDERING_OWNER.value:
@@ -266,7 +271,8 @@ def copy_gathered(
     # This storage does not own its memory. torch has no public constructor for one.
     storage = torch._C._construct_storage_from_data_pointer(start, device, num_rows * row_bytes)
     memory = torch.empty(0, dtype=word, device=device).set_(storage).view(num_rows, -1)
-    blocks, slots = torch.tensor(copy.blocks, dtype=torch.int64).to(device)[:, None], np.asarray(copy.slots, np.int64)
+    blocks = torch.tensor(copy.blocks, dtype=torch.int64).to(device)[:, None]
+    slots = np.asarray(copy.slots, np.int64)
     for bands in all_bands:
         first_rows, steps = torch.from_numpy(bands.rows).to(device)
         max_blocks = min(len(slots), max(1, _MAX_GATHER_BYTES // (first_rows.numel() * (row_bytes + 8))))
@@ -289,7 +295,8 @@ def _copy_buffer(
     """Queue one copy for each band and run of slots. ``buffer`` is ``[bands, blocks, bytes]``."""
     num_bands, num_blocks, nbytes = buffer.shape
     if copy_extents is not None:
-        addresses, sizes = buffer.data_ptr() + np.arange(num_bands) * buffer.stride(0), np.full(num_bands, nbytes)
+        addresses = buffer.data_ptr() + np.arange(num_bands) * buffer.stride(0)
+        sizes = np.full(num_bands, nbytes)
         copy_extents(*Spans(addresses, sizes, bands.host, bands.host_strides, sizes).build_extents(np.arange(num_blocks), slots))
         return
     runs = np.transpose(PageCopy((), np.arange(num_blocks), (), slots).find_runs()).tolist()
@@ -314,7 +321,8 @@ def _plan_gather(geometry: Geometry) -> tuple[int, int, int, list[_Bands]]:
     first_rows = np.repeat((device - start) // row_bytes - counts.cumsum() + counts, counts) + np.arange(counts.sum())
     rows = np.stack([first_rows, np.repeat(strides // row_bytes, counts)])
     firsts = np.flatnonzero(np.append(True, (host[1:] != host[:-1] + sizes[:-1]) | (np.diff(host_strides) != 0)))
-    widths, bands = np.add.reduceat(counts, firsts), []
+    widths = np.add.reduceat(counts, firsts)
+    bands = []
     for width in set(widths.tolist()):
         alike = rows.compress(np.repeat(widths == width, widths), axis=1).reshape(2, -1, 1, width)
         bands.append(_Bands(alike, host[firsts[widths == width]], host_strides[firsts[widths == width]]))

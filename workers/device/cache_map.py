@@ -69,7 +69,8 @@ def map_cache(device: Device, pages: Sequence[DevicePages], layout: Layout) -> C
     Raises:
         ValueError: The arrays overlap, or have gaps between their pages.
     """
-    num_blocks, is_split = min(map(len, pages)), len(pages) > layout.layers
+    num_blocks = min(map(len, pages))
+    is_split = len(pages) > layout.layers
     for order in _list_orders(layout, is_split):
         pool = replace(layout, blocks=num_blocks + 1, order=order)
         if bands := _find_bands(pages, pool, is_split):
@@ -84,10 +85,13 @@ def map_cache(device: Device, pages: Sequence[DevicePages], layout: Layout) -> C
         groups.setdefault(_identify_allocation(band.pages), []).append(band)
     allocations = [_view_allocation(group, num_blocks) for group in groups.values()]
     allocations.append(device.allocate(pages[0], pool.block_bytes))
-    bases, numbers = [locate_array(each)[0] for each in allocations], {key: number for number, key in enumerate(groups)}
-    rows, spare_start = [], 0
+    bases = [locate_array(each)[0] for each in allocations]
+    numbers = {key: number for number, key in enumerate(groups)}
+    rows = []
+    spare_start = 0
     for band in bands:
-        number, size = numbers[_identify_allocation(band.pages)], num_blocks * band.stride
+        number = numbers[_identify_allocation(band.pages)]
+        size = num_blocks * band.stride
         rows.append((band.offset, size, number, band.address - bases[number]))
         rows.append((band.offset + size, band.stride, len(groups), spare_start))
         spare_start += band.stride
@@ -111,7 +115,8 @@ def join_allocations(caches: Iterable[CacheMap]) -> list[DevicePages]:
             end = max(end, address + allocation.nbytes)
             joined[-1] = _view_bytes(joined[-1], start, end - start)
         else:
-            start, end = address, address + allocation.nbytes
+            start = address
+            end = address + allocation.nbytes
             joined.append(allocation)
     return joined
 

@@ -14,7 +14,8 @@ from kvferry.workers.device.pages import Rows
 __all__ = ["copy_rows", "relax_capture_mode"]
 
 _RELAXED_CAPTURE_MODE = 2
-_HOST_MEMORY, _DEVICE_MEMORY = 1, 2
+_HOST_MEMORY = 1
+_DEVICE_MEMORY = 2
 
 
 class _Side(ctypes.Structure):

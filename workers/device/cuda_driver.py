@@ -45,9 +45,11 @@ def find_handle_types(memory: torch.Tensor) -> int | None:
 def allocate_virtual(device: torch.device, nbytes: int, handle_types: int) -> torch.Tensor:
     """Return a flat uint8 tensor in virtual memory that can be shared through ``handle_types``. Raises RuntimeError."""
     driver = load_driver()
-    properties, access = driver.CUmemAllocationProp(), driver.CUmemAccessDesc()
+    properties = driver.CUmemAllocationProp()
+    access = driver.CUmemAccessDesc()
     for each in (properties, access):
-        each.location.type, each.location.id = driver.CUmemLocationType.CU_MEM_LOCATION_TYPE_DEVICE, device.index
+        each.location.type = driver.CUmemLocationType.CU_MEM_LOCATION_TYPE_DEVICE
+        each.location.id = device.index
     properties.type = driver.CUmemAllocationType.CU_MEM_ALLOCATION_TYPE_PINNED
     _view_handle_types(properties).value = handle_types
     rdma = driver.CUdevice_attribute.CU_DEVICE_ATTRIBUTE_GPU_DIRECT_RDMA_WITH_CUDA_VMM_SUPPORTED

@@ -50,7 +50,8 @@ class PageArray:
 
     def view(self, memory: Any, num_blocks: int) -> Any:
         """Return the ``[num_blocks, page_bytes]`` view of ``memory``, a flat uint8 array or tensor."""
-        shape, strides = (num_blocks, self.page_bytes), (self.block_stride, 1)
+        shape = (num_blocks, self.page_bytes)
+        strides = (self.block_stride, 1)
         if isinstance(memory, np.ndarray):
             return np.ndarray(shape, np.uint8, memory, self.offset, strides)
         return memory[self.offset :].as_strided(shape, strides)
@@ -80,7 +81,8 @@ class Spans(NamedTuple):
         """Return the device addresses, host addresses and byte counts of some blocks, with adjacent extents merged."""
         device = (self.device[:, None] + self.device_strides[:, None] * np.asarray(blocks, np.int64)).ravel()
         host = (self.host[:, None] + self.host_strides[:, None] * np.asarray(slots, np.int64)).ravel()
-        sizes, is_first = np.repeat(self.sizes, len(blocks)), np.ones(len(host), bool)
+        sizes = np.repeat(self.sizes, len(blocks))
+        is_first = np.ones(len(host), bool)
         is_first[1:] = (np.diff(device) != sizes[:-1]) | (np.diff(host) != sizes[:-1])
         firsts = np.flatnonzero(is_first)
         return device[firsts], host[firsts], np.add.reduceat(sizes, firsts)
@@ -157,7 +159,8 @@ class PageCopy:
 
     def find_runs(self) -> tuple[Indices, Indices, Indices]:
         """Return the first block, first slot and length of each run in which both blocks and slots are consecutive."""
-        blocks, slots = np.asarray(self.blocks, np.int64), np.asarray(self.slots, np.int64)
+        blocks = np.asarray(self.blocks, np.int64)
+        slots = np.asarray(self.slots, np.int64)
         starts = np.flatnonzero((np.diff(blocks, prepend=-2) != 1) | (np.diff(slots, prepend=-2) != 1))
         return blocks[starts], slots[starts], np.diff(starts, append=len(blocks))
 
@@ -209,6 +212,8 @@ def view_slots(memory: Bytes, pool_layout: Layout, *, split_tensors: bool) -> li
     """Return an array ``[slots, page_bytes]`` for each layer, or with ``split_tensors`` for each layer's K and V."""
     if not split_tensors:
         return view_pages(memory, pool_layout)
-    layers, tensors, stride = range(pool_layout.layers), range(pool_layout.tensors), pool_layout.strides[Axis.BLOCK]
+    layers = range(pool_layout.layers)
+    tensors = range(pool_layout.tensors)
+    stride = pool_layout.strides[Axis.BLOCK]
     offsets = [pool_layout.page_offset(layer, tensor, BlockId(0)) for layer in layers for tensor in tensors]
     return [PageArray(offset, stride, pool_layout.page_bytes).view(memory, pool_layout.blocks) for offset in offsets]

@@ -89,7 +89,9 @@ class PinnedRange:
     def _pin(self, memory: Bytes, previous: list[PinnedRange]) -> None:
         for each in previous:
             each.wait()
-        chunk_bytes, began, errors = self._device.pin_chunk_bytes, time.monotonic(), list[str]()
+        chunk_bytes = self._device.pin_chunk_bytes
+        began = time.monotonic()
+        errors = list[str]()
         parts = split_at_chunks(memory.ctypes.data, memory.nbytes, chunk_bytes)
         budget = self._device.page_tables
         if chunk_bytes and memory.nbytes > budget.max_pinned_bytes:

@@ -146,12 +146,14 @@ class BlockCredits:
             if promised is not None:
                 limit = min(limit, self._bounds[group] + (promised[group] if group < len(promised) else 0))
             if cursor < limit and end in (-1, cursor):
-                first, end = cursor if first < 0 else first, limit
+                first = cursor if first < 0 else first
+                end = limit
         return first, end
 
     def _number_requests(self, first: int, has_segments: bool) -> Sources:
         """A redundant source is released as a whole with the first credit."""
-        number, self._number = self._number, self._number + 1
+        number = self._number
+        self._number = self._number + 1
         fields = {
             "number": number,
             "num_segments": self._number + -(-self._num_left // self._max_blocks),

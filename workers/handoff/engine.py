@@ -55,7 +55,8 @@ class HandoffEngine:
         self.loop = tasks.loop
         self.batch = self._outbox.serial
         self.run = self.batch.run
-        self.post, self.defer_offers = self._outbox.post, self._outbox.defer_offers
+        self.post = self._outbox.post
+        self.defer_offers = self._outbox.defer_offers
         self.sender = Sender(memory, self._outbox)
         staged = Receiver(memory, self._outbox, layout)
         self._direct = DirectReceiver(direct, staged, self._outbox, tasks.loop) if direct else None
@@ -76,7 +77,8 @@ class HandoffEngine:
         if pool_dir is not None:
             with suppress(OSError):
                 hello = m.Hello(attachment.attached.attachment, self._memory.max_lease)
-                link, self._local = SidecarLink(pool_dir, hello, receive, end_session), None
+                link = SidecarLink(pool_dir, hello, receive, end_session)
+                self._local = None
                 return link
             log.warning("hand-offs are slower because the sidecar takes no offers; upgrade it to this release")
         self._local = LocalLink(attachment, self._tasks, call, self._memory.max_lease, self._rank.num_shards, receive)

@@ -117,8 +117,10 @@ class _Port:
         return self._start(decode_owner(wanted.request), receive, on_end)
 
     def start_push(self, order: StartPush, on_end: OnPushed, run: Run) -> _Push:
-        attachment, grant = self._attachment, order.ticket.grant
-        number, blocks = attachment.new_push(), tuple(map(BlockId, order.blocks))
+        attachment = self._attachment
+        grant = order.ticket.grant
+        number = attachment.new_push()
+        blocks = tuple(map(BlockId, order.blocks))
         owner = prefill_owner(RequestId(f"{grant.request}#{number}"))
         opening = PushOpen(number, owner, order.ticket, blocks, order.namespace, from_device=order.from_device)
 

@@ -45,7 +45,9 @@ class SidecarLink:
             self._marks.close()
             raise
         self._channel = channel = Channel(sock, ToRank, lambda messages: on_messages(self, messages), on_close)
-        self.send, self.revoke, self.disconnect = channel.send, self._marks.revoke, channel.disconnect
+        self.send = channel.send
+        self.revoke = self._marks.revoke
+        self.disconnect = channel.disconnect
 
     def close(self) -> None:
         self._marks.close(revokes_all=True)
@@ -69,7 +71,8 @@ class Outbox:
         """Report that positions of an offer are being downloaded. Adjacent segments share one message."""
         match self._messages:
             case [*_, Pages(state=PageState.DOWNLOADING) as last] if (last.key, last.first + last.count) == (key, first):
-                first, count = last.first, last.count + count
+                first = last.first
+                count = last.count + count
                 self._messages.pop()
             case _:
                 pass
@@ -80,12 +83,14 @@ class Outbox:
         self._is_deferred = all(isinstance(message, Offer) for message in self._messages)
 
     def switch(self, link: Link | None) -> None:
-        self.link, self._messages = link, []
+        self.link = link
+        self._messages = []
 
     def _flush(self) -> None:
         if self._is_deferred:
             self._is_deferred = False
         elif self._messages:
-            messages, self._messages = self._messages, []
+            messages = self._messages
+            self._messages = []
             if self.link is not None:
                 self.link.send(messages)

@@ -133,7 +133,9 @@ class StagedMemory:
 
     def use(self, arena: Bytes | None) -> None:
         """Move the pool to the start of an arena and pin it in the background."""
-        previous, self.pool, self._host = self.pool, None, []
+        previous = self.pool
+        self.pool = None
+        self._host = []
         if previous is not None:
             self._copier.start_unpinning(previous)
         if arena is not None:
@@ -167,7 +169,8 @@ class StagedMemory:
             self._waiting.pop(granted)()
 
     def copy(self, cargo: Cargo, slots: Sequence[int], after: Event | None, *, to_host: bool) -> Copies:
-        pool, host = self.pool, self._host
+        pool = self.pool
+        host = self._host
         if pool is None or after is None:
             raise PeerUnavailableError("the engine lost its sidecar", where=WHERE)
         if not slots:

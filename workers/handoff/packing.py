@@ -88,7 +88,8 @@ class Cells:
         return [list(chain.from_iterable(filter(None, row))) for row in zip_longest(*batches)]
 
     def place(self, pieces: Sequence[SizedPiece]) -> list[Placement]:
-        cursors, placements = {size: _Cursor(size) for size in self._kinds}, []
+        cursors = {size: _Cursor(size) for size in self._kinds}
+        placements = []
         for piece, unit_bytes in pieces:
             size = self._choose_kind(unit_bytes)
             cells, offsets = cursors[size].advance(unit_bytes, piece.num_units)
@@ -137,7 +138,8 @@ class Packed:
 
     def build_copies(self, pool: Bytes, slots: Sequence[int], first: int = 0) -> list[PageCopy]:
         """Return the copies for the grant's slots from ``first`` on, which are ``slots`` in ``pool``."""
-        copies, leased = [], np.asarray(slots, np.int64)
+        copies = []
+        leased = np.asarray(slots, np.int64)
         for pages, rows, (numbers, offsets, strides) in self._moves:
             chosen = slice(*np.searchsorted(numbers, (first, first + len(slots))))
             if len(rows[chosen]):

@@ -80,7 +80,8 @@ class Receiver:
     def __init__(self, memory: Memory, outbox: Outbox, layout: Layout) -> None:
         self._memory = memory
         self._outbox = outbox
-        self._block_tokens, self._block_bytes = layout.block_tokens, layout.block_bytes
+        self._block_tokens = layout.block_tokens
+        self._block_bytes = layout.block_bytes
         self._run = outbox.serial.run
         self._watches: dict[int, Incoming] = {}
         self._fills: dict[int, _Segment] = {}
@@ -97,7 +98,8 @@ class Receiver:
             hint = "Give an instance that also receives KV the role kv_both."
             self.abort(load, OverloadedError("the staging pool is full of KV that waits to be sent", where=WHERE, hint=hint))
         elif load.watched and load.error is None:
-            load.watch, load.promised = new_key(), ()
+            load.watch = new_key()
+            load.promised = ()
             self._watches[load.watch] = load
             self._outbox.post(m.Fill(load.watch, load.watched, is_first=load.plan is not None))
         self._advance(load)
@@ -134,7 +136,8 @@ class Receiver:
                 self._upload(segment, message.end_token // self._block_tokens - len(segment.credit.before))
             return
         if (segment := self._fills.pop(message.id, None)) is not None:
-            load, segment.fill = segment.load, 0
+            load = segment.load
+            segment.fill = 0
             load.reports += message.reports
             load.metadata = message.metadata or load.metadata
             if message.metadata and segment.credit.on_metadata:
@@ -143,7 +146,8 @@ class Receiver:
                 self._upload(segment, segment.credit.num_slots)
             self._finish_if_idle(segment)
         elif (watched := self._watches.get(message.id)) is not None:
-            load, watched.promised = watched, message.promised
+            load = watched
+            watched.promised = message.promised
             load.allows_offset = message.allows_offset
             if message.promised is None:
                 del self._watches[message.id]
@@ -182,7 +186,10 @@ class Receiver:
             load.on_end(load)
 
     def _fill(self, segment: _Segment) -> None:
-        load, credit, slots, size = segment.load, segment.credit, segment.lease.slots, self._block_tokens
+        load = segment.load
+        credit = segment.credit
+        slots = segment.lease.slots
+        size = self._block_tokens
         if segment not in load.segments:
             return
         before = credit.before
@@ -192,7 +199,8 @@ class Receiver:
         table: tuple[BlockId, ...] = (*before, *slots)  # type: ignore[arg-type]
         name = RequestId(f"{load.name}#s{segment.number}") if segment.number else load.name
         wanted = Receive(name, len(table) * size, table, len(before) * size, credit.sources[0][1].seconds)
-        num_bytes, is_first = len(slots) * self._block_bytes * load.checks_size, not segment.number
+        num_bytes = len(slots) * self._block_bytes * load.checks_size
+        is_first = not segment.number
         segment.fill = new_key()
         self._fills[segment.fill] = segment
         reports_grant = load.on_opened is not None
@@ -202,13 +210,16 @@ class Receiver:
 
     def _upload(self, segment: _Segment, end: int) -> None:
         """Upload the slots before ``end`` that are new. The load still fails if the fill does, so they need no confirmation."""
-        first, cargo, slots = segment.num_uploaded, segment.credit.cargo, segment.lease.slots
+        first = segment.num_uploaded
+        cargo = segment.credit.cargo
+        slots = segment.lease.slots
         if end <= first:
             return
         segment.num_uploaded = end
         if end - first < len(slots):
             assert not callable(cargo)  # noqa: S101 - a packed credit is one segment
-            cargo, slots = cut_blocks(cargo, first, end), slots[first:end]
+            cargo = cut_blocks(cargo, first, end)
+            slots = slots[first:end]
         try:
             copies = self._memory.copy(cargo, slots, segment.load.after, to_host=False)
         except KvferryError as error:

@@ -59,7 +59,8 @@ def plan_routes(routes: Routes, tp_rank: int, pp_rank: int, pp_size: int, num_so
     Raises:
         LayoutMismatchError: The KV heads cannot be divided among the prefill ranks.
     """
-    total, tp_size = routes.num_heads, routes.prefill_tp_size
+    total = routes.num_heads
+    tp_size = routes.prefill_tp_size
     if total % tp_size and tp_size % total:
         raise LayoutMismatchError(
             "the KV cache cannot be resharded",
@@ -67,10 +68,12 @@ def plan_routes(routes: Routes, tp_rank: int, pp_rank: int, pp_size: int, num_so
             why=f"its {total} head shards do not fit the prefill instance's {tp_size} ranks",
             hint="Use the same --tensor-parallel-size on both sides.",
         )
-    planned, bystanders = [], routes.list_bystanders(tp_rank)
+    planned = []
+    bystanders = routes.list_bystanders(tp_rank)
     for source in sorted((*routes.list_sources(tp_rank), *bystanders)):
         callers = routes.list_receivers(source) or [tp_rank]
-        reader, num_readers = pp_rank * len(callers) + callers.index(tp_rank), pp_size * len(callers)
+        reader = pp_rank * len(callers) + callers.index(tp_rank)
+        num_readers = pp_size * len(callers)
         planned += [
             Route(stage * tp_size + source, reader, num_readers, source in bystanders) for stage in range(num_source_stages)
         ]

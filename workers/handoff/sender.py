@@ -114,7 +114,8 @@ class Sender:
         if self._outbox.link is None:
             self._release(out, PeerUnavailableError("the engine has no sidecar attached", where=WHERE))
         elif not out.is_closed:
-            self._offers[out.terms.key], out.exposed = out, bytearray(sum(out.terms.lengths))
+            self._offers[out.terms.key] = out
+            out.exposed = bytearray(sum(out.terms.lengths))
             self._outbox.post(out.terms)
 
     def prefetch(self, out: Outgoing, first: int, blocks: Blocks, after: Event | None, copies: Copies) -> None:
@@ -123,13 +124,15 @@ class Sender:
         Readers proceed in order, so slots behind a gap would not drain until :meth:`hold` has closed it, and would cause a gap
         in the next prefill.
         """
-        memory, end = self._memory, first + _count(blocks)
+        memory = self._memory
+        end = first + _count(blocks)
         if out.is_closed or out.has_gap or out.terms.needs_pieces or memory.in_place is PageState.ON_DEVICE:
             return
         if self._expects_direct:
             out.has_gap = True
             return
-        start, chunk = out.exposed.find(0, first, end), object()
+        start = out.exposed.find(0, first, end)
+        chunk = object()
         while start >= 0 and not out.is_closed:
             stop = min(end, start + (choose_segment(memory, end - first) or end))
             stop -= len(out.exposed[start:stop].lstrip(b"\0"))
@@ -138,7 +141,8 @@ class Sender:
             if not lease.slots:
                 out.has_gap = True
                 return
-            out.prefetches[start], out.exposed[start:stop] = staging, _PREFETCHED * (stop - start)
+            out.prefetches[start] = staging
+            out.exposed[start:stop] = _PREFETCHED * (stop - start)
             out.is_read_in_place = memory.in_place is not None
             ready = m.Pages(out.terms.key, start, stop - start, PageState.READY, lease.slots, memory.in_place is None)
             self._download(out, staging, segment, after, ready)
@@ -163,7 +167,9 @@ class Sender:
         the blocks only once they are computed. It would otherwise stage them together with earlier ones, which would then wait.
         A deferred promise may have the ``end_token`` of :class:`Pages`.
         """
-        key, state, count = out.terms.key, self._memory.in_place, _count(blocks)
+        key = out.terms.key
+        state = self._memory.in_place
+        count = _count(blocks)
         if out.is_closed:
             return
         out.held.append(_Held(first, blocks, after))
@@ -303,12 +309,15 @@ class Sender:
         out.is_read_in_place = False
         for staging in (*out.jobs.values(), *out.prefetches.values()):
             self._drop(out, staging)
-        out.jobs, out.prefetches = {}, {}
+        out.jobs = {}
+        out.prefetches = {}
         self._close(out, error)
 
     def _close(self, out: Outgoing, error: KvferryError | None) -> None:
         if not out.is_closed:
-            out.is_closed, out.error, out.held = True, error, []
+            out.is_closed = True
+            out.error = error
+            out.held = []
             for staging in out.copying:
                 _cancel(staging)
         self._end_if_idle(out)

@@ -10,7 +10,8 @@ from kvferry.errors import ConfigError
 
 __all__ = ["read_client_options"]
 
-_NAMESPACE, _OPTIONS = "KVFERRY_MOONCAKE_NAMESPACE", "KVFERRY_MOONCAKE_OPTIONS"
+_NAMESPACE = "KVFERRY_MOONCAKE_NAMESPACE"
+_OPTIONS = "KVFERRY_MOONCAKE_OPTIONS"
 _OPTION_TYPES: dict[str, tuple[type, ...]] = {
     "local_rank": (int,),
     "replace": (bool,),

@@ -146,7 +146,8 @@ class Engine:
         ``blocks`` must contain the prompt's KV and be held by ``decode_owner(request)``. The engine releases them when the
         sequence finishes or fails.
         """
-        owner, tokens = decode_owner(work.request), list(work.token_ids)
+        owner = decode_owner(work.request)
+        tokens = list(work.token_ids)
         sequence = Sequence(owner, Stage.DECODE, work.namespace, tokens, work.prompt_tokens, work.sampling, listener)
         self._submit(sequence, tuple(blocks))
 
@@ -237,7 +238,8 @@ class Engine:
 
     def _process_inbox(self) -> bool:
         with self._changed:
-            commands, self._inbox = self._inbox, deque()
+            commands = self._inbox
+            self._inbox = deque()
         for command in commands:
             self._run_guarded([], command)
         return bool(commands)
@@ -267,7 +269,8 @@ class Engine:
                 return
 
     def _find_next_to_admit(self) -> Sequence | None:
-        sequences, limits = self._sequences.values(), self._limits
+        sequences = self._sequences.values()
+        limits = self._limits
         can_allocate = len(self._allocating) < _MAX_PENDING_ALLOCATIONS
         return next_to_ask(sequences) if can_allocate and has_room(sequences, limits.chunk_tokens, limits.max_sequences) else None
 
@@ -392,9 +395,14 @@ class Engine:
     def _forward(self, slices: list[Slice]) -> torch.Tensor:
         """Run the model and return next-token logits ``[sequences, vocab]`` for slices that reach the end of their sequence."""
         ids: list[int] = []
-        positions, slots, rows, sampled = [], [], [], []
+        positions = []
+        slots = []
+        rows = []
+        sampled = []
         for slice_ in slices:
-            sequence, first, stop = slice_.sequence, slice_.sequence.computed, slice_.sequence.computed + slice_.tokens
+            sequence = slice_.sequence
+            first = slice_.sequence.computed
+            stop = slice_.sequence.computed + slice_.tokens
             rows.append(Rows(len(ids), len(ids) + slice_.tokens, torch.tensor(sequence.blocks), stop))
             positions.append(torch.arange(first, stop))
             slots.append(self._cache.slots(sequence.blocks, first, slice_.tokens))
@@ -460,7 +468,8 @@ class Engine:
         for sequence in list(self._sequences.values()):
             error = PeerUnavailableError("the KV pool was replaced", where=Where(stage=sequence.stage), why=why)
             self._end(sequence, error, has_pool=False)
-        self._cache, self._blocks = cache, blocks
+        self._cache = cache
+        self._blocks = blocks
         self._allocating = set()
         self._retry_at = float("-inf")
 

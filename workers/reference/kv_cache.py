@@ -88,7 +88,8 @@ def layout_of(model: LoadedModel, block_tokens: int) -> Layout:
     try:
         dtype = DType(str(model.model.dtype).removeprefix("torch."))
     except ValueError:
-        why, hint = f"its dtype is {model.model.dtype}", "Pass --dtype float32, float16 or bfloat16"
+        why = f"its dtype is {model.model.dtype}"
+        hint = "Pass --dtype float32, float16 or bfloat16"
         raise ModelFilesError(f"cannot serve the model {model.name}", why=why, hint=hint) from None
     return Layout(
         layers=model.layers,

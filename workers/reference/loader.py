@@ -123,7 +123,8 @@ def _quiet_transformers() -> Iterator[None]:
     from transformers import utils
 
     logging: Any = utils.logging  # partly untyped
-    verbosity, bars = logging.get_verbosity(), logging.is_progress_bar_enabled()
+    verbosity = logging.get_verbosity()
+    bars = logging.is_progress_bar_enabled()
     logging.set_verbosity_error()
     logging.disable_progress_bar()
     try:
@@ -175,7 +176,8 @@ def _get_context_length(config: PretrainedConfig) -> int:
     LongRoPE switches scaling factors for the entire sequence once it exceeds the original training length. Chunked prefill and
     prefix caching would then mix KV computed with both sets of factors, so the context stops at that length.
     """
-    rope, limit = getattr(config, "rope_parameters", None) or {}, int(config.max_position_embeddings)
+    rope = getattr(config, "rope_parameters", None) or {}
+    limit = int(config.max_position_embeddings)
     return min(limit, int(rope["original_max_position_embeddings"])) if rope.get("rope_type") == "longrope" else limit
 
 

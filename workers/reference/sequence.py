@@ -133,7 +133,8 @@ class Sequence:
         self._transition(Event.PLACE)
         self.refused = False
         self.blocks = list(blocks)
-        self.computed, self.sealed = computed, sealed
+        self.computed = computed
+        self.sealed = sealed
 
     def preempt(self) -> None:
         """Clear the block table and return to waiting. The sequence's KV will be recomputed."""
@@ -153,9 +154,12 @@ class Sequence:
 
     def refusal(self, layout: Layout, vocab_size: int, context: int) -> InvalidRequestError | None:
         """Validate the request against the pool, vocabulary and context length. Returns an error if it can never be served."""
-        tokens, prompt, params = len(self.token_ids), self.prompt_tokens, self.sampling
+        tokens = len(self.token_ids)
+        prompt = self.prompt_tokens
+        params = self.sampling
         generated = tokens - prompt
-        what, field = "", "token_ids"
+        what = ""
+        field = "token_ids"
         if prompt < 1 or (self.stage is Stage.DECODE and generated < 1):
             what = "the prompt is empty" if prompt < 1 else "a decode request must include the first generated token"
         elif not all(0 <= token < vocab_size for token in self.token_ids):
@@ -165,13 +169,17 @@ class Sequence:
         elif layout.blocks_for(tokens) > layout.blocks:
             what = f"{tokens} tokens do not fit into a pool of {layout.blocks} blocks of {layout.block_tokens} tokens"
         elif params.max_tokens <= generated:
-            what, field = f"max_tokens must exceed the {generated} already generated, got {params.max_tokens}", "max_tokens"
+            what = f"max_tokens must exceed the {generated} already generated, got {params.max_tokens}"
+            field = "max_tokens"
         elif not 0 <= params.temperature < math.inf:
-            what, field = f"temperature must be finite and non-negative, got {params.temperature}", "temperature"
+            what = f"temperature must be finite and non-negative, got {params.temperature}"
+            field = "temperature"
         elif not 0 < params.top_p <= 1:
-            what, field = f"top_p must be above 0 and at most 1, got {params.top_p}", "top_p"
+            what = f"top_p must be above 0 and at most 1, got {params.top_p}"
+            field = "top_p"
         elif self.stage is Stage.DECODE and len(self.blocks) < layout.blocks_for(prompt):
-            what, field = f"{len(self.blocks)} blocks do not hold the KV of {prompt} tokens", "blocks"
+            what = f"{len(self.blocks)} blocks do not hold the KV of {prompt} tokens"
+            field = "blocks"
         return InvalidRequestError(what, where=Where(stage=self.stage), field=field) if what else None
 
     def finish_with(self, token_id: int, eos: Collection[int], context: int) -> FinishReason | None:

@@ -81,7 +81,8 @@ class WorkerService:
         self._prompts = Prompts()
 
     def attach(self, engine: Engine, attachment: Attachment) -> None:
-        self._engine, self._attachment = engine, attachment
+        self._engine = engine
+        self._attachment = attachment
 
     def detach(self) -> None:
         self._attachment = None
@@ -108,7 +109,8 @@ class WorkerService:
             require_same_fingerprint(engine.fingerprint, work.fingerprint, "the router", Stage.PREFILL)
         self._prompts.remember(work.request, work.token_ids)
         tracing.remember(prefill_owner(work.request), tracing.get_headers())
-        listener, push = _CallListener(attachment), None
+        listener = _CallListener(attachment)
+        push = None
         if work.ticket is not None:
             push = listener.start_push(
                 PushOpen(attachment.new_push(), prefill_owner(work.request), work.ticket), _remaining(call)

@@ -34,7 +34,8 @@ __all__ = ["CURRENT", "Adapter", "ResumeMiddleware"]
 CURRENT: ContextVar[Stream | None] = ContextVar("kvferry_stream", default=None)
 """The stream of the request that the calling task serves."""
 
-_ACTION_HEADER, _FEATURES_HEADER = ACTION_HEADER.encode(), FEATURES_HEADER.encode()
+_ACTION_HEADER = ACTION_HEADER.encode()
+_FEATURES_HEADER = FEATURES_HEADER.encode()
 _QUERY = "query"
 _QUERIES = (Action.SNAPSHOT, Action.OFFER, Action.WITHDRAW, Action.PROMPT)
 
@@ -179,7 +180,8 @@ class ResumeMiddleware:
                 has_started = True
                 is_streaming = dict(message["headers"]).get(b"content-type", b"").startswith(b"text/event-stream")
             elif is_streaming and message["type"] == "http.response.body":
-                body, is_streaming = stream.rewrite(message.get("body", b"")), message.get("more_body", False)
+                body = stream.rewrite(message.get("body", b""))
+                is_streaming = message.get("more_body", False)
                 if body and stream.events.renamed:
                     self._adapter.note_event(stream, body)
                 if is_streaming and not body:

@@ -48,7 +48,8 @@ class Stream:
 
     def __init__(self, action: Action, earlier: Sequence[Record] = (), offer: Offer | None = None) -> None:
         last = earlier[-1] if earlier else Record()
-        self.action, self.offer = action, offer
+        self.action = action
+        self.offer = offer
         self.earlier_outputs = [output for record in earlier for output in record.outputs]
         self.earlier_ids = [each for record in earlier for each in record.ids]
         self.events = EventLog(earlier)
@@ -61,7 +62,8 @@ class Stream:
         self._earlier_computations = {each.prompt: each.computation for each in self.earlier_outputs if each.computation}
         self._computations = dict(self._earlier_computations)
         self._num_recorded = last.num_prompt_tokens + last.num_output_tokens if earlier else None  # None before the first event
-        self._num_prompt_tokens, self._num_output_tokens = last.num_prompt_tokens, last.num_output_tokens
+        self._num_prompt_tokens = last.num_prompt_tokens
+        self._num_output_tokens = last.num_output_tokens
         self._has_finished = last.has_finished
         self._pending: list[Output] = []
         self._num_parsed = self._num_awaited = -1  # The output tokens at the last `flush`, and those of `flush_at`.
@@ -146,7 +148,8 @@ class Stream:
             return b""
         if event.startswith((b":", b"event: ping\n")):
             return event
-        is_repeat, is_json = self.events.num_repeats > 0, event.endswith(_EVENT_END)
+        is_repeat = self.events.num_repeats > 0
+        is_json = event.endswith(_EVENT_END)
         if is_repeat and (self._failure or not is_json):
             return self.close()
         event, ids = self.events.add(event) if is_json else (event, [])
@@ -161,7 +164,8 @@ class Stream:
         return self._append_record(event[: -len(_EVENT_END)], ids, is_visible=True) if is_json else event
 
     def _append_record(self, head: bytes, ids: Sequence[str], *, is_visible: bool) -> bytes:
-        outputs, self._pending = tuple(self._pending), []
+        outputs = tuple(self._pending)
+        self._pending = []
         counts = self._num_prompt_tokens, self._num_output_tokens
         record = Record(self.events.checksum, *counts, outputs, tuple(ids), self._has_finished, is_visible)
         self._num_recorded = sum(counts)

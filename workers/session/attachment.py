@@ -325,7 +325,8 @@ async def keep_attached(
     socket_dir = resolve_socket_dir(socket_dir)
     taken_since: float | None = None
     reported: str | None = None
-    loop, has_attached = asyncio.get_running_loop(), False
+    loop = asyncio.get_running_loop()
+    has_attached = False
     while True:
         try:
             pool_dir = await locate(socket_dir) if locate else socket_dir
@@ -349,7 +350,9 @@ async def keep_attached(
                 log.error("cannot attach to the sidecar: %s", denied)
             reported = denied
         else:
-            taken_since, reported, has_attached = None, None, True
+            taken_since = None
+            reported = None
+            has_attached = True
         await asyncio.sleep(_RETRY_SECONDS)
 
 

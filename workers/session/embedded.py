@@ -38,7 +38,8 @@ _CLIENT_DEFAULTS = {"store_bytes": "1GiB", "pool_bytes": "1MiB", "grow_pool": Tr
 _ROUTINE = re.compile(r"\b(DEBUG|INFO)\b")
 _MAX_PARENT_BYTES = 60  # leaves room for a pool's sockets within the length limit of a Unix socket path
 _STOP_SECONDS = 10.0
-_MIN_PAUSE_SECONDS, _MAX_PAUSE_SECONDS = 0.5, 30.0
+_MIN_PAUSE_SECONDS = 0.5
+_MAX_PAUSE_SECONDS = 30.0
 _HEALTHY_SECONDS = 60.0  # A sidecar that has run this long is restarted after the shortest pause.
 
 
@@ -89,7 +90,8 @@ class SidecarProcess:
     def _end(self) -> Iterator[None]:
         """Yield until the sidecar is gone. Callers poll, because no thread can start while the interpreter exits."""
         self._stopping.set()
-        deadline, terminated = time.monotonic() + _STOP_SECONDS, None
+        deadline = time.monotonic() + _STOP_SECONDS
+        terminated = None
         while self._thread.is_alive():
             if (process := self._process) is not None and time.monotonic() > deadline:
                 process.kill()
@@ -178,7 +180,8 @@ class EmbeddedSidecar(SidecarProcess):
     """The private sidecar of a client that was given no address. It ignores the ``KVFERRY_*`` variables of options."""
 
     def __init__(self, options: Mapping[str, object]) -> None:
-        given, scratch = normalize_options(options), locate_scratch(secrets.token_hex(4))
+        given = normalize_options(options)
+        scratch = locate_scratch(secrets.token_hex(4))
         self.socket_dir = Path(str(given.get("socket_dir", scratch))).expanduser()
         merged = _CLIENT_DEFAULTS | given | {"socket_dir": self.socket_dir}
         wanted = {name: value for name, value in merged.items() if value is not False}

@@ -37,7 +37,8 @@ class RankEndpoint:
     async def register(self, socket_dir: Path) -> RankPools:
         """Have the sidecar create this rank's pools, and start serving its calls."""
         pools = await request_pool(socket_dir, api.OPEN_RANK, self._rank)
-        self._sidecar, socket = f"unix:{socket_dir}/control.sock", socket_dir / pools.transfer / "engine.sock"
+        self._sidecar = f"unix:{socket_dir}/control.sock"
+        socket = socket_dir / pools.transfer / "engine.sock"
         await self._listen(f"unix:{socket}")
         allow_sidecar(socket)
         return pools
@@ -50,7 +51,8 @@ class RankEndpoint:
 
     async def close(self, seconds: float = 0.0) -> None:
         """Close all connections, after giving incoming calls ``seconds`` to end. The rank can register again."""
-        peers, self._peers = self._peers, Channels(SystemClock(), _IDLE_SECONDS)
+        peers = self._peers
+        self._peers = Channels(SystemClock(), _IDLE_SECONDS)
         await peers.close()
         for server in self._servers.values():
             await server.stop(seconds)

@@ -79,7 +79,8 @@ def _sweep(directory: str) -> None:
     if os.fork():
         return
     sys.stdin.buffer.read()
-    root, deadline = Path(directory), time.monotonic() + _RANKS_SECONDS
+    root = Path(directory)
+    deadline = time.monotonic() + _RANKS_SECONDS
     if root.stat().st_mode & 0o077:  # A sidecar refuses such a directory, so its sockets belong to other programs.
         return
     (root / "progress").unlink(missing_ok=True)  # See kvferry.kvstore.progress.

@@ -84,7 +84,8 @@ def _find_cpus(pid: int) -> set[int]:
 
 def _list_ancestors() -> list[int]:
     """Return the IDs of the processes above this one, up to the one that first used ``multiprocessing``."""
-    ancestors, pid = [], os.getpid()
+    ancestors = []
+    pid = os.getpid()
     for _ in getattr(multiprocessing.current_process(), "_identity", ()):  # It has an entry for each generation.
         try:
             pid = int(Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[1]) if pid else 0

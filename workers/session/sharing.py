@@ -59,8 +59,10 @@ class Share:
 
     @property
     def pool_layout(self) -> Layout:
-        ours, count = self.layout, self.num_ranks
-        heads, copies = ours.heads * self.num_parts, ours.head_copies // self.num_copies
+        ours = self.layout
+        count = self.num_ranks
+        heads = ours.heads * self.num_parts
+        copies = ours.head_copies // self.num_copies
         return replace(ours, heads=heads, tp_rank=ours.tp_rank // count, tp_size=ours.tp_size // count, head_copies=copies)
 
     def list_layouts(self) -> list[Layout]:
@@ -85,7 +87,8 @@ class Share:
 
     def view_pages(self, arena: Any, pool_layout: Layout) -> list[Any]:
         """Return this rank's heads of each layer's pages in the pool. If heads are outermost, each has its own arrays."""
-        num_parts, part = self.num_parts, self.part
+        num_parts = self.num_parts
+        part = self.part
         if pool_layout.order[0] is Axis.HEAD:
             head = replace(pool_layout, heads=1)
             return [

@@ -21,7 +21,8 @@ def parse_sidecar_setting(value: object) -> dict[str, object] | None:
         return {} if value else None
     if not isinstance(value, Mapping):
         raise ValueError("expected true, false or an object with options of `kvferry daemon`")
-    options, known = normalize_options(value), [*list_options(), "config"]
+    options = normalize_options(value)
+    known = [*list_options(), "config"]
     for name, each in options.items():
         if name in _RESERVED:
             raise ValueError(f"the engine sets {name} itself")

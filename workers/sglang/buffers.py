@@ -104,7 +104,8 @@ def _find(origins: Sequence[Origin], starts: Any, address: int, num_items: int, 
 
 def _find_layer(origin: Origin, index: int) -> int | None:
     """Return the layer of the ``index``-th buffer of an entry for which SGLang lists no layers."""
-    pool, position = origin.pool, origin.position
+    pool = origin.pool
+    position = origin.position
     if origin.is_draft:
         return None
     if hasattr(pool, "mamba_layer_ids"):
@@ -121,7 +122,8 @@ def _find_layer(origin: Origin, index: int) -> int | None:
 
 def _find_compressed_layer(origin: Origin) -> int | None:
     """DeepSeek V4 keeps lists by compression ratio, by layer of this stage, and for its compressors by layer of the model."""
-    pool, holder = origin.pool, origin.holders[-1]
+    pool = origin.pool
+    holder = origin.holders[-1]
     if origin.field == "kv_score":
         return origin.position
     layers = [(layer, each) for layer, each in enumerate(pool.layer_mapping) if each is not None]

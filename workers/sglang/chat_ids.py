@@ -32,22 +32,27 @@ class ChatIds:
         """Record an output of the engine, before the events that it causes."""
         if not self._num_tokens:
             self._prompt = output.get("prompt_token_ids")
-        ids, total = output["output_ids"], output["meta_info"]["completion_tokens"]
+        ids = output["output_ids"]
+        total = output["meta_info"]["completion_tokens"]
         # These are all tokens so far, in a list that may have grown since, or with incremental output only the new ones.
         self._pending += ids[self._num_tokens : total] if len(ids) >= total else ids
-        self._num_tokens, self._is_finishing = total, bool(output["meta_info"].get("finish_reason"))
+        self._num_tokens = total
+        self._is_finishing = bool(output["meta_info"].get("finish_reason"))
 
     def rewrite(self, event: str) -> str:
         """Return what to send for an event, which is empty if it is held back."""
         if '"choices":[{' in event:
             if self._prompt is not None:  # The role's event has no tokens.
-                event, self._prompt = _add_field(event, "prompt_token_ids", self._prompt), None
+                event = _add_field(event, "prompt_token_ids", self._prompt)
+                self._prompt = None
             elif self._is_finishing and '"finish_reason":null' in event:
                 self._held += event
                 return ""
             elif self._pending:
-                event, self._pending = _add_field(event, "token_ids", self._pending), []
-        held, self._held = self._held, ""
+                event = _add_field(event, "token_ids", self._pending)
+                self._pending = []
+        held = self._held
+        self._held = ""
         return held + event
 
 

@@ -99,10 +99,14 @@ class _Parts:
     events = ()
 
     def copy(self, blocks: Indices, pool: Array, slots: Indices, *, to_pool: bool) -> None:
-        pool, (pages, places) = pool.view(np.uint8).reshape(len(pool), -1), np.divmod(blocks, self.blocks_per_page)
-        size, end = pool.shape[1], self.start + self.rows.shape[1]
+        pool = pool.view(np.uint8).reshape(len(pool), -1)
+        (pages, places) = np.divmod(blocks, self.blocks_per_page)
+        size = pool.shape[1]
+        end = self.start + self.rows.shape[1]
         for place in range(self.start // size, -(-end // size)):
-            low, high, chosen = max(self.start, place * size), min(end, (place + 1) * size), places == place
+            low = max(self.start, place * size)
+            high = min(end, (place + 1) * size)
+            chosen = places == place
             stored = pool[:, low - place * size : high - place * size], slots[chosen]
             ours = self.rows[:, low - self.start : high - self.start], pages[chosen]
             if chosen.any():
@@ -125,7 +129,8 @@ class _HeadPages:
             copy_rows(span, pages, columns, np.arange(len(pages)))
 
     def _match(self, rows: Bytes) -> Iterator[tuple[Bytes, Bytes]]:
-        heads, start = rows.reshape(len(rows), self._spans[0].shape[1], -1), 0
+        heads = rows.reshape(len(rows), self._spans[0].shape[1], -1)
+        start = 0
         for span in self._spans:
             yield span, heads[:, :, start : (start := start + span[0, 0].size)].reshape(len(rows), *span.shape[1:])
 

@@ -63,19 +63,23 @@ def share_host_pool(config: Any, name: str, pool: Any, num_ranks: int) -> Share 
 
     Only the heads of the share's layout have a meaning. A replicated pool has one.
     """
-    sharding, size = POOLS.get(name, Sharding.PER_RANK), config.tp_size
+    sharding = POOLS.get(name, Sharding.PER_RANK)
+    size = config.tp_size
     if sharding is Sharding.PER_RANK or config.attn_cp_size > 1:
         return None
     if sharding is Sharding.RECURRENT:
         if not (states := view_states(pool, size, *read_conv_sections())):
             return None
-        heads, copies = states[0].shape[1], 1
+        heads = states[0].shape[1]
+        copies = 1
     elif isinstance(pool, MHATokenToKVPoolHost):
         if sharding is not Sharding.ATTENTION or not count_rows(pool):
             return None
-        heads, copies = pool.head_num, _count_copies(name, pool, size)
+        heads = pool.head_num
+        copies = _count_copies(name, pool, size)
     elif sharding is Sharding.REPLICATED or getattr(config, "rank_replicated", False):
-        heads, copies = 1, size
+        heads = 1
+        copies = size
     else:
         return None
     share = Share.fit(Layout(1, 1, heads, 1, DType.UINT8, 1, tp_rank=config.tp_rank, tp_size=size, head_copies=copies), num_ranks)
@@ -114,7 +118,9 @@ class KVFormat:
 
     def build_spec(self, rank: int, size: int, num_parts: int = 1) -> KVSpec:
         """Return the spec of a ``rank`` whose pages are ``num_parts`` times as large as this one's."""
-        config, pool, sizes = self.config, self.pool, [span[0].size for span in self.spans]
+        config = self.config
+        pool = self.pool
+        sizes = [span[0].size for span in self.spans]
         page_format = (  # Block keys hash this text.
             f"{self.model.dtype}, HiCache {pool.layout} {pool.dtype} {pool.storage_format_tag or 'plain'}, "
             f"tp {rank}/{size}, pp {config.pp_rank}/{config.pp_size}, "

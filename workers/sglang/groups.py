@@ -105,7 +105,8 @@ class Groups:
 
     def list_state_blocks(self, state_indices: Sequence[Any] | None) -> list[Indices]:
         """Return the blocks of each group after the first, given a request's payload for each entry of state."""
-        payloads, tables = dict(zip(self._names[1:], state_indices or (), strict=False)), []
+        payloads = dict(zip(self._names[1:], state_indices or (), strict=False))
+        tables = []
         for name in self._order[1:]:
             payload = payloads.get(name)
             parts = () if payload is None else payload if isinstance(payload, list) else [payload]
@@ -128,14 +129,17 @@ def describe_arrays(entry: Entry, geometry: Geometry) -> list[CacheArray]:
 
 def _shard_recurrent(buffer: Buffer, tp_size: int, has_sections: bool) -> CacheArray:
     """Unless SGLang names a convolution's sections, as it does not for Mamba-2, their channels cannot be told apart."""
-    items, (size, num_rows, sections) = buffer.items, buffer.slicing
+    items = buffer.items
+    (size, num_rows, sections) = buffer.slicing
     if size and has_sections and sum(sizes := sections or [size * tp_size]) == size * tp_size:
         return CacheArray(items.view(len(items), num_rows or 1, size, -1), tp_axis=2, tp_sizes=sizes)
     return CacheArray(items, is_replicated=size == 0)
 
 
 def _shard(state: State, buffer: Buffer, geometry: Geometry) -> CacheArray:
-    items, tensor, pool = buffer.items, buffer.origin.tensor, buffer.origin.pool
+    items = buffer.items
+    tensor = buffer.origin.tensor
+    pool = buffer.origin.pool
     if state is State.TAIL:
         items = items.view(len(items) * tensor.shape[1], -1)
     if state is State.REPLICATED or not isinstance(pool, MHATokenToKVPool):
@@ -143,7 +147,8 @@ def _shard(state: State, buffer: Buffer, geometry: Geometry) -> CacheArray:
     is_plain = type(pool) is MHATokenToKVPool and pool.kv_cache_layout == "nhd"
     if not (is_plain and tensor.ndim == 3 and items.shape[1] == geometry.page_size * tensor[0].nbytes):
         return CacheArray(items)
-    num_held, num_heads = tensor.shape[1], tensor.shape[1] * geometry.tp_size
+    num_held = tensor.shape[1]
+    num_heads = tensor.shape[1] * geometry.tp_size
     if num_held == 1 and geometry.tp_size > 1:  # Several ranks may hold this head.
         num_heads = geometry.num_window_heads if state is State.WINDOW else geometry.num_heads
         if buffer.origin.is_draft or geometry.tp_size % num_heads:

@@ -55,13 +55,15 @@ class KvferryStorage(HiCacheStorage):
     def register_mem_pool_host(self, mem_pool_host: Any) -> None:
         """Attach to the sidecar. A sidecar that has no store stops the server from starting; a missing one does not."""
         super().register_mem_pool_host(mem_pool_host)
-        model, self._draft = self._identity.fingerprint, describe_draft()
+        model = self._identity.fingerprint
+        self._draft = describe_draft()
         # Pages that have only the target's layers keep the keys under which earlier releases stored them.
         if self._draft and _may_have_draft_layers(mem_pool_host):
             model = replace(model, dtype=f"{model.dtype}, draft {self._draft}")
         self._format = KVFormat(self._config, mem_pool_host, view_host_pool(mem_pool_host), model)
         intercept(self.mem_pool_host, "clear", self._flush)
-        config, num_ranks = self._config, count_host_ranks(self._config)
+        config = self._config
+        num_ranks = count_host_ranks(self._config)
         self._share = share = share_host_pool(config, _KV, mem_pool_host, num_ranks) or share_by_rank(config)
         self._num_joint_ranks = share.num_ranks
         spec = self._format.build_whole_spec(share)
@@ -98,7 +100,8 @@ class KvferryStorage(HiCacheStorage):
         hits = {_KV: self.batch_exists(keys)}
         ends = set(range(1, hits[_KV] + 1))
         for transfer in sorted(pool_transfers or (), key=lambda each: each.hit_policy == "trailing_pages"):
-            lookup, stored = partial(self._look_up_extra, transfer.name), keys[: hits[_KV]]
+            lookup = partial(self._look_up_extra, transfer.name)
+            stored = keys[: hits[_KV]]
             if transfer.hit_policy == "trailing_pages":
                 found = find_window_ends(stored[: max(ends, default=0)], max(1, len(transfer.keys or ())), lookup)
             else:
@@ -127,7 +130,8 @@ class KvferryStorage(HiCacheStorage):
 
     def _use_earlier_format(self) -> None:
         """Use a sidecar of an earlier release as its engines did: a pool for each rank, or one for ranks with the same latent."""
-        config, self._num_joint_ranks = self._config, 1
+        config = self._config
+        self._num_joint_ranks = 1
         if getattr(config, "rank_replicated", False) and self._share.num_ranks > 1:
             self._client.close()
             self._client = self._connect(self._format.build_spec(config.tp_rank - self._share.index, config.tp_size))
@@ -138,7 +142,9 @@ class KvferryStorage(HiCacheStorage):
         self._client = self._connect(self._format.build_whole_spec(self._share))
 
     def _connect(self, spec: KVSpec, shards: Sequence[KVSpec] | None = None) -> PartClient:
-        config, parallel, share = self._config, get_parallel(), self._share
+        config = self._config
+        parallel = get_parallel()
+        share = self._share
         local_rank = ((parallel.dp_rank or 0) * parallel.pp_size + parallel.pp_rank) * parallel.tp_size + parallel.tp_rank
         sharing = Sharing(local_rank - share.index, config.tp_rank - share.index, share.num_ranks)
         return PartClient(
@@ -168,7 +174,8 @@ class KvferryStorage(HiCacheStorage):
         return self._count(partial(self._extras[name].lookup, keys)) if keys else 0
 
     def _copy_extra(self, transfer: Any, *, is_write: bool) -> list[bool]:
-        keys, pool = transfer.keys or [], self._extras[transfer.name]
+        keys = transfer.keys or []
+        pool = self._extras[transfer.name]
         has_pages = keys and transfer.host_indices is not None
         num_copied = self._count(partial(pool.put if is_write else pool.get, keys, transfer.host_indices)) if has_pages else 0
         return [index < num_copied for index in range(len(keys))]

@@ -39,15 +39,18 @@ def view_host_pool(pool: Any) -> list[Bytes]:
     Raises:
         LayoutMismatchError: The spans are not evenly spaced, or are not all in the pool's buffers.
     """
-    size, num_pages = pool.page_size, pool.size // pool.page_size
+    size = pool.page_size
+    num_pages = pool.size // pool.page_size
     if not pool.layer_num:
         nbytes = -(-_MARKER_BYTES // size) * size
         return [np.ndarray((num_pages, 1, nbytes), np.uint8, np.zeros(nbytes, np.uint8), 0, (0, 0, 1))]
     if pool.kv_buffer is not None and num_pages > 1:
         metas = [pool.get_page_buffer_meta(torch.arange(size) + page * size) for page in (0, 1, num_pages - 1)]
-        (first, second, last), sizes = (np.ravel(addresses) for addresses, _ in metas), np.ravel(metas[0][1])
+        (first, second, last) = (np.ravel(addresses) for addresses, _ in metas)
+        sizes = np.ravel(metas[0][1])
         if np.array_equal(first + (num_pages - 1) * (second - first), last) and sizes.sum() % size == 0:
-            buffers, num_rows = _list_buffers(pool), count_rows(pool) or 1
+            buffers = _list_buffers(pool)
+            num_rows = count_rows(pool) or 1
             spans = [
                 np.ndarray((num_pages, num_rows, nbytes // num_rows), np.uint8, memory, offset, (stride, nbytes // num_rows, 1))
                 for address, stride, nbytes in zip(first.tolist(), (second - first).tolist(), sizes.tolist(), strict=True)
@@ -80,7 +83,8 @@ def view_states(pool: Any, tp_size: int, sections: list[int], axis: int) -> list
         return []
     # Both are [slots, layers, 1, ...]. The temporal state continues with its heads.
     conv, temporal = (each.view(torch.uint8).numpy() for each in (pool.conv_buffer[0], pool.temporal_buffer))
-    num_heads, num_channels = math.gcd(*sections, temporal.shape[3] * tp_size), pool.conv_buffer[0].shape[3 + axis]
+    num_heads = math.gcd(*sections, temporal.shape[3] * tp_size)
+    num_channels = pool.conv_buffer[0].shape[3 + axis]
     if num_heads % tp_size or num_channels * tp_size != sum(sections):
         return []
     conv = conv.reshape(len(conv), math.prod(conv.shape[1 : 3 + axis]), num_channels, -1)
@@ -104,7 +108,9 @@ class KVPages:
     events = ()
 
     def copy(self, blocks: Indices, pool: Array, slots: Indices, *, to_pool: bool) -> None:
-        pool, pages, start = pool.view(np.uint8).reshape(len(pool), -1), self.pages[blocks], 0
+        pool = pool.view(np.uint8).reshape(len(pool), -1)
+        pages = self.pages[blocks]
+        start = 0
         for span in self.spans:
             end = start + span[0].size * self.share.num_parts
             ours = pool[:, start:end].reshape(len(pool), span.shape[1], self.share.num_parts, -1)[:, :, self.share.part]

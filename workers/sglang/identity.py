@@ -41,14 +41,16 @@ class Identity:
     """
 
     def __init__(self) -> None:
-        model, dtype = get_model(), runtime.read_model_dtype()
+        model = get_model()
+        dtype = runtime.read_model_dtype()
         self.model_dir = _find_directory(model.model_path, model.revision)
         settings = read_json(self.model_dir, "config.json") | json.loads(model.json_model_override_args)
         base = hash_checkpoint(settings, dtype, [])
         self._stale_version: str | None = _DEFAULT_VERSION  # a version that does not describe the current weights
         if model.load_format in _FILE_FORMATS:
             with suppress(ModelFilesError):
-                base, self._stale_version = hash_checkpoint(settings, dtype, weight_files(self.model_dir)), None
+                base = hash_checkpoint(settings, dtype, weight_files(self.model_dir))
+                self._stale_version = None
         scales = hashlib.sha256(Path(path).read_bytes()).hexdigest()[:16] if (path := model.quantization_param_path) else None
         quantization = ", ".join(filter(None, (base.quantization, model.quantization, scales)))
         self.fingerprint = replace(
@@ -105,7 +107,9 @@ def describe_draft() -> str:
     """
     if (spec := runtime.read_draft_settings()) is None:
         return ""
-    model, path, revision = get_model(), spec.speculative_draft_model_path, spec.speculative_draft_model_revision
+    model = get_model()
+    path = spec.speculative_draft_model_path
+    revision = spec.speculative_draft_model_revision
     is_separate = path and (path != model.model_path or (revision or "main") != (model.revision or "main"))
     parts = [_hash_draft(path, revision)] if is_separate else []
     if (quantization := spec.speculative_draft_model_quantization) != model.quantization and quantization:
@@ -121,7 +125,8 @@ def _find_directory(path: str, revision: str | None) -> Path:
 
 def _hash_draft(path: str, revision: str | None) -> str:
     """Hash a draft checkpoint. Many have only pickled weights. One whose weights are not on this host is known by its name."""
-    directory, state = _find_directory(path, revision), hashlib.sha256()
+    directory = _find_directory(path, revision)
+    state = hashlib.sha256()
     with suppress(ModelFilesError):
         return hash_checkpoint(read_json(directory, "config.json"), runtime.read_model_dtype(), weight_files(directory)).revision
     if not (files := sorted(each for each in directory.glob("*") if each.suffix in _WEIGHT_SUFFIXES)):

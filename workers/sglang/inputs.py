@@ -59,10 +59,12 @@ def label_request(request: Any, lora_manager: Any) -> None:
     """
     if hasattr(request, "kvferry_adapter"):  # SGLang queues a request again after a retraction.
         return
-    request.kvferry_adapter, label = None, ""
+    request.kvferry_adapter = None
+    label = ""
     key = (request.extra_key or "").replace(_LABEL, _ESCAPED_LABEL)  # A client must not write into an adapter's prefixes.
     if request.lora_id is not None:
-        key, label = key.replace(request.lora_id, ""), uuid.uuid4().hex
+        key = key.replace(request.lora_id, "")
+        label = uuid.uuid4().hex
         if (loaded := lora_manager.loras.get(request.lora_id)) is not None:
             if loaded not in _digests:
                 _digests[loaded] = _hash_adapter(loaded, lora_manager.target_modules)

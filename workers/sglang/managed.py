@@ -26,7 +26,8 @@ def ensure_sidecar() -> str:
     if (options := _read_setting()) is None:
         return get_socket_dir()
     needs.require(needs.MANAGED_SIDECAR)
-    serving, node_rank = get_serving(), get_parallel().node_rank
+    serving = get_serving()
+    node_rank = get_parallel().node_rank
     given = options.get("socket_dir") or os.environ.get("KVFERRY_SOCKET_DIR")
     socket_dir = Path(str(given)).expanduser() if given else locate_scratch(derive_token(serving.host, serving.port))
     # A scheduler has its server's command line. Programs that embed the engine, such as Dynamo, leave the port unused.

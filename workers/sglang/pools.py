@@ -41,7 +41,8 @@ def _view(pool: Any) -> list[list[Any]]:
 
 def view_entries(queue: Any, args: Any) -> tuple[list[Entry], Geometry]:
     """Return all buffers of any model."""
-    scheduler, model = queue.scheduler, queue.scheduler.model_config
+    scheduler = queue.scheduler
+    model = queue.scheduler.model_config
     is_latent = queue.is_mla_backend or args.is_hybrid_mla_backend
     heads = model.get_total_num_kv_heads(), model.get_swa_num_kv_heads(1)
     geometry = Geometry(args.page_size, get_parallel().attn_tp_size, is_latent, *heads, args.draft_kv_ring_paged)
@@ -66,7 +67,9 @@ def check_stages(allocators: Sequence[str]) -> None:
 
 def check_options(queue: Any) -> None:
     """Raise ConfigError if the server has an option that hand-offs do not support."""
-    parallel, disagg, scheduler = get_parallel(), get_disagg(), queue.scheduler
+    parallel = get_parallel()
+    disagg = get_disagg()
+    scheduler = queue.scheduler
     features = {
         "decode context parallelism": parallel.attn_dcp_size > 1,
         # Ranks with any of the next four look like replicas, but hold other pages, layers or states.

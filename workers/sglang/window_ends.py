@@ -12,7 +12,8 @@ _MAX_WINDOW_ENDS = 4
 
 def find_window_ends(keys: Sequence[str], window: int, lookup: Callable[[Sequence[str]], int]) -> set[int]:
     """Return the longest few prefixes of ``keys`` whose last ``window`` pages are stored. ``lookup`` counts leading hits."""
-    ends, end = set[int](), len(keys)
+    ends = set[int]()
+    end = len(keys)
     while end and len(ends) < _MAX_WINDOW_ENDS:
         first = max(0, end - window)
         if (first_missing := first + lookup(keys[first:end])) == end:

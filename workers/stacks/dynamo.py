@@ -47,7 +47,8 @@ def register(protocols: Any) -> None:
 def _resolve_children(resolve: Callable[[Any, Any], Any], vllm_config: Any, parent: Any) -> Any:
     """Let Dynamo choose among a MultiConnector's children, without kvferry if that provides only the store."""
     if find_handoff_sibling(parent):
-        extra, parent = parent.kv_connector_extra_config, copy.copy(parent)
+        extra = parent.kv_connector_extra_config
+        parent = copy.copy(parent)
         others = [child for child in extra["connectors"] if child.get("kv_connector") != _CONNECTOR]
         parent.kv_connector_extra_config = extra | {"connectors": others}
     return resolve(vllm_config, parent)

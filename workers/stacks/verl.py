@@ -47,7 +47,8 @@ def _fill_buckets(weights: Iterable[tuple[str, torch.Tensor]], max_bytes: int) -
     for name, tensor in weights:
         if bucket and num_bytes + tensor.nbytes > max_bytes:
             yield bucket
-            bucket, num_bytes = {}, 0
+            bucket = {}
+            num_bytes = 0
         bucket[name] = tensor.detach().to("cpu", copy=True)  # The trainer may reuse the memory for its next tensor.
         num_bytes += tensor.nbytes
     if bucket:
@@ -168,7 +169,8 @@ class KvferryCheckpointEngine(CheckpointEngine):
 
     async def receive_weights(self, global_steps: int | None = None) -> AsyncIterator[tuple[str, torch.Tensor]]:
         """Yield each tensor on this worker's device. They are copies, because verl's loaders keep some past their bucket."""
-        board, (parent,) = self._get_board(), self._peers
+        board = self._get_board()
+        (parent,) = self._peers
         device = get_device_name() if get_torch_device().is_available() else "cpu"
         with board.report_failure():
             while (handle := await board.read(board.num_posts, parent)) != _END:

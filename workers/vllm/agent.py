@@ -212,7 +212,8 @@ class TransferAgent(Runtime):
     def _connect(self, attachment: Attachment) -> Link:
         """Tell a new session of the offers that it has missed. Under concurrent dispatch, readers would wait for them."""
         link = super()._connect(attachment)
-        endpoint, is_relayed = self.endpoint, not self.endpoint.is_direct
+        endpoint = self.endpoint
+        is_relayed = not self.endpoint.is_direct
         for name in self._offers.list_unread():
             call = endpoint.call(endpoint.address, api.DECLINE, name, self.load_seconds, is_relayed=is_relayed)
             self.tasks.submit(call)

@@ -47,7 +47,9 @@ class CacheLog:
         epoch, _, position = after.partition("-")
         num_changes = self._position - int(position) if epoch == self._epoch and position.isdecimal() else -1
         is_snapshot = not 0 <= num_changes <= len(self._changed)
-        stored, salted, removed = self._stored, self._salted, list[int]()
+        stored = self._stored
+        salted = self._salted
+        removed = list[int]()
         if not is_snapshot:
             names = set(islice(reversed(self._changed), num_changes))
             stored, salted = ({name: each[name] for name in names if name in each} for each in (stored, salted))
@@ -57,7 +59,9 @@ class CacheLog:
         return msgspec.msgpack.encode(changes)
 
     def _clear(self) -> None:
-        self._epoch, self._position, self._is_complete = secrets.token_hex(8), 0, True
+        self._epoch = secrets.token_hex(8)
+        self._position = 0
+        self._is_complete = True
         self._stored: dict[int, int] = {}
         self._salted: dict[int, int] = {}
         self._num_copies = Counter[int]()  # By name: the copies besides the first.

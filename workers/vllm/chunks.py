@@ -78,7 +78,8 @@ class StagingPlanner:
         if self._holds:
             disable_cascade_attention(step)
         if self._failed:
-            plan, self._failed = replace(plan, failed=tuple(sorted(self._failed))), set()
+            plan = replace(plan, failed=tuple(sorted(self._failed)))
+            self._failed = set()
         if not (prefills or self._started):
             return plan
         abandoned = self._take_abandoned(prefills)
@@ -90,7 +91,8 @@ class StagingPlanner:
             if req_id not in prefills:
                 continue
             request = prefills[req_id][1]
-            start, end = request.num_computed_tokens, request.num_computed_tokens + num_tokens
+            start = request.num_computed_tokens
+            end = request.num_computed_tokens + num_tokens
             lengths = announced.get(req_id) or self._get_lengths(req_id, request)
             if req_id in completed:
                 tables = completed[req_id]
@@ -147,10 +149,12 @@ class StagingPlanner:
         self, req_id: RequestId, lengths: Sequence[int], tables: Sequence[Sequence[BlockId]], start: int, end: int
     ) -> list[Chunk]:
         """Return the blocks that tokens [start, end) complete. Windows and states are final only after the last step."""
-        chunks, first = [], 0
+        chunks = []
+        first = 0
         end_token = end
         for group, table, length in zip(self._groups.members, tables, lengths, strict=True):
-            low, high = start // group.block_tokens, min(end // group.block_tokens, length - 1)
+            low = start // group.block_tokens
+            high = min(end // group.block_tokens, length - 1)
             if group.has_all_tokens:
                 end_token = min(end_token, high * group.block_tokens)
                 if low < high:

@@ -211,7 +211,8 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
         self._cache_config = kv_cache_config
         groups = replace(read_groups(kv_cache_config, topology.dcp_size), lookahead=count_lookahead(vllm_config))
         self._groups = groups
-        cache_groups, sibling = read_cache_groups(kv_cache_config), find_handoff_sibling(parent)
+        cache_groups = read_cache_groups(kv_cache_config)
+        sibling = find_handoff_sibling(parent)
         settings = settings_of(transfer.kv_connector_extra_config, topology.num_ranks)
         self._settings = resolve_device_path(
             settings, find_direct_obstacle(vllm_config, topology, cache_groups, settings, sibling)
@@ -240,7 +241,8 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
         self._first_tokens: FirstTokens
         self._sketcher: RankSketcher
         self._stats: Stats | None = None
-        self._idle, self._readers = IdleSteps(), StepReaders()
+        self._idle = IdleSteps()
+        self._readers = StepReaders()
         self._block_tokens = vllm_config.cache_config.block_size
         self._kind = "mla_attention" if all(map(is_latent, cache_groups[0].specs.values())) else "full_attention"
         events = vllm_config.kv_events_config
@@ -431,13 +433,16 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
         if self._overlaps is not None:
             plan = self._overlaps.extend(plan, scheduler_output)
         is_idle = not scheduler_output.total_num_scheduled_tokens
-        traces, self._traces = self._traces, {}
-        weights, num_requests = self._scheduler.weights.view, self._scheduler.num_requests
+        traces = self._traces
+        self._traces = {}
+        weights = self._scheduler.weights.view
+        num_requests = self._scheduler.num_requests
         self._idle.note_step(time.monotonic(), is_idle=is_idle, has_requests=num_requests > 0)
         self._readers.set_blocking(self._idle.may_block)
         scheduled = scheduler_output.num_scheduled_tokens.values()
         self._scheduler.meter.start_step(scheduled, scheduler_output.total_num_scheduled_tokens, time.monotonic())
-        work, sketches = None if plan is EMPTY_PLAN or plan == EMPTY_PLAN else plan, self._audits.plan(scheduler_output)
+        work = None if plan is EMPTY_PLAN or plan == EMPTY_PLAN else plan
+        sketches = self._audits.plan(scheduler_output)
         if is_idle and self._audits.is_busy:  # The ranks work in such a step, so the next one must not be delayed.
             self._idle.note_change()
         number = self._resumed.plan_step(scheduler_output)
@@ -605,7 +610,8 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
 
     def get_kv_connector_stats(self) -> Stats | None:
         """Return and clear this process's counters. vLLM sums those of the scheduler and all ranks."""
-        stats, self._stats = self._stats, None
+        stats = self._stats
+        self._stats = None
         if hasattr(self, "_scheduler"):
             self._scheduler.meter.end_step(time.monotonic())  # vLLM calls this once with the output of each step.
             if counts := self._scheduler.meter.take_counts() | self._first_tokens.take_counts():
@@ -616,7 +622,8 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
         return None if stats is None or stats.is_empty() else stats
 
     def build_connector_worker_meta(self) -> RankReport | None:
-        report, sketches = self._worker.take_report(), self._sketcher.take_sketches()
+        report = self._worker.take_report()
+        sketches = self._sketcher.take_sketches()
         changes = self._worker.weights.changes.take()
         return replace(report or RankReport(), sketches=sketches, model_changes=changes) if sketches or changes else report
 

@@ -111,7 +111,8 @@ class DeviceCache:
                 self.detail = f"GPUDirect unavailable: {error}"
                 report_off(OptionalFeature.GPUDIRECT, f"the KV cache cannot be exported: {error}")
             else:
-                self.memory.in_place, self.detail = PageState.ON_DEVICE, ""
+                self.memory.in_place = PageState.ON_DEVICE
+                self.detail = ""
                 report_on(OptionalFeature.GPUDIRECT)
                 log.info("sending KV with GPUDirect")
 

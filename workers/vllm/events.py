@@ -93,7 +93,8 @@ class RankBlockTracker:
 
     def take(self) -> tuple[Change, ...]:
         """Return and clear the queued changes, oldest first."""
-        changes, self._changes = self._changes, []
+        changes = self._changes
+        self._changes = []
         return tuple(changes)
 
 
@@ -124,5 +125,6 @@ class EventAggregator:
 
     def take(self) -> tuple[Change, ...]:
         """Return and clear the events to publish, oldest first."""
-        changes, self._changes = self._changes, []
+        changes = self._changes
+        self._changes = []
         return tuple(changes)

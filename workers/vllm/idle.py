@@ -10,7 +10,8 @@ __all__ = ["IdleSteps"]
 _MIN_IDLE_STEPS = 4
 # A pause delays the news that a load has ended, by at most this fraction of the time that its request has already waited.
 _PAUSE_FRACTION = 0.02
-_MIN_PAUSE_SECONDS, _MAX_PAUSE_SECONDS = 0.002, 0.25
+_MIN_PAUSE_SECONDS = 0.002
+_MAX_PAUSE_SECONDS = 0.25
 
 
 class IdleSteps:
@@ -34,9 +35,11 @@ class IdleSteps:
 
     def note_change(self) -> None:
         """Record a new request or a rank's report, after which the next step may have work."""
-        self._unchanged_since, self._pause_seconds = math.inf, 0.0
+        self._unchanged_since = math.inf
+        self._pause_seconds = 0.0
 
     def take_pause(self) -> float:
         """Return the seconds for which the next step can wait, unless a request arrives."""
-        seconds, self._pause_seconds = self._pause_seconds, 0.0
+        seconds = self._pause_seconds
+        self._pause_seconds = 0.0
         return seconds if seconds >= _MIN_PAUSE_SECONDS else 0.0

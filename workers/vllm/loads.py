@@ -181,7 +181,8 @@ class Loads:
     def _prepare(
         self, loading: _Loading, after: Event | None, make_plan: Callable[[Load, Request], list[tuple[Credits, Sources]]]
     ) -> None:
-        load, source = loading.load, loading.load.source
+        load = loading.load
+        source = loading.load.source
         is_watched = source.early and self._cache is not None
         request = Request(
             source.name,
@@ -204,8 +205,12 @@ class Loads:
         self._engine.run(self._begin, loading, parts)
 
     def _plan_blocks(self, load: Load, request: Request) -> list[tuple[Credits, Sources]]:
-        layout, shards, source, topology = self._layout, self._shards, load.source, self._topology
-        size, num_blocks = layout.block_tokens, len(load.blocks)
+        layout = self._layout
+        shards = self._shards
+        source = load.source
+        topology = self._topology
+        size = layout.block_tokens
+        num_blocks = len(load.blocks)
         num_cached = load.cached_tokens // size
         max_blocks = choose_segment(self._cache.memory, num_blocks - num_cached) if self._cache else 0
         ask = partial(
@@ -267,11 +272,14 @@ class Loads:
 
     def _hold(self, loading: _Loading, part: Incoming) -> None:
         """Report a failed direct load without waiting for its writes. Such a load has only one part."""
-        loading.error, loading.is_held = loading.error or part.error, True
+        loading.error = loading.error or part.error
+        loading.is_held = True
         self._end(loading)
 
     def _end(self, loading: _Loading) -> None:
-        load, error, runtime = loading.load, loading.error, self._runtime
+        load = loading.load
+        error = loading.error
+        runtime = self._runtime
         if error is None:
             self._report(loading, None)
             return
@@ -283,7 +291,8 @@ class Loads:
             self._report(loading, error)
 
     def _report(self, loading: _Loading, error: Exception | None) -> None:
-        load, has_failed = loading.load, error is not None and not loading.is_aborted
+        load = loading.load
+        has_failed = error is not None and not loading.is_aborted
         if has_failed:
             fields = logs.shown(request=load.request, source=", ".join(sorted(set(load.source.addresses))), why=error)
             exc_info = None if isinstance(error, KvferryError) else error

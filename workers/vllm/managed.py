@@ -34,13 +34,16 @@ def start_sidecar(
     Raises:
         ConfigError: The sidecar cannot start.
     """
-    parallel, host = engine.parallel_config, get_host_address()
-    token, suffix = derive_token(engine.instance_id), ""
+    parallel = engine.parallel_config
+    host = get_host_address()
+    token = derive_token(engine.instance_id)
+    suffix = ""
     # Ranks that Ray or torchrun starts have no common parent, and vLLM does not tell on which hosts they are.
     if parallel.distributed_executor_backend not in ("mp", "uni"):
         tokens, places = zip(*gather_from_ranks((token, (socket.gethostname(), host, _identify_temp_dir()))), strict=True)
         num_hosts = count_hosts(places)
-        token, suffix = tokens[0], "-{dp_rank}" if num_hosts else "-{rank}"
+        token = tokens[0]
+        suffix = "-{dp_rank}" if num_hosts else "-{rank}"
         topology = replace(topology, num_hosts=num_hosts or topology.num_hosts)
     elif parallel.data_parallel_backend != "mp":
         suffix = "-{dp_rank}"

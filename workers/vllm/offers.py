@@ -100,7 +100,8 @@ class Offers:
 
     def begin(self, plan: StepPlan) -> None:
         """Offer the prompts that this step starts, with their cached prefixes, and withdraw those that are no longer needed."""
-        self._chunks, self._ending = plan.chunks, []
+        self._chunks = plan.chunks
+        self._ending = []
         self._prefixes = [prefix for prefix in plan.prefixes if prefix.writer is Writer.CURRENT]
         if plan.prompts or plan.started or plan.unwanted or plan.abandoned or plan.checksums:
             self._engine.run(self._begin, plan, self._record_event() if plan.prefixes else None)
@@ -123,7 +124,10 @@ class Offers:
 
     def end(self) -> Copies:
         """Report that the step's kernels are queued. Return the copies that go on reading the blocks of its chunks."""
-        chunks, ending, self._chunks, self._ending = self._chunks, self._ending, (), []
+        chunks = self._chunks
+        ending = self._ending
+        self._chunks = ()
+        self._ending = []
         copies: Copies = []
         if chunks or ending or self._prefixes:
             self._engine.run(self._end, self._prefixes, chunks, ending, self._record_event(), copies)
@@ -258,7 +262,8 @@ class Offers:
             return prefill
         self._withdraw(prefill, may_return=True)  # It was preempted after its last step had started.
         is_repeat = prefill is not None
-        cache, shards = self._cache, self._shards
+        cache = self._cache
+        shards = self._shards
         prefill = self._prefills[prompt.request] = _Prefill(prompt, bytearray(sum(prompt.lengths)), num_open=shards.own)
         self._open[prefill] = None
         if prompt.has_checksums and self._offers_checksums:

@@ -97,11 +97,13 @@ def source_of(params: Mapping[str, Any] | None) -> Source | None:
         return None
     early = "transfer_id" in params
     name = "transfer_id" if early else "remote_request_id"
-    others, tokens = params.get("remote_other_ranks", []), params.get("remote_tokens")
+    others = params.get("remote_other_ranks", [])
+    tokens = params.get("remote_tokens")
     may_share = early and params.get("may_share") is True
     valid = {"remote_other_ranks": isinstance(others, list) and all(map(_is_name, others))}
     num_ranks = 1 + len(others) if isinstance(others, list) else 1
-    tp_size, dp_rank = params.get("tp_size") or num_ranks, params.get("remote_dp_rank")
+    tp_size = params.get("tp_size") or num_ranks
+    dp_rank = params.get("remote_dp_rank")
     valid["remote_other_ranks"] &= num_ranks <= _MAX_RANKS
     valid["tp_size"] = type(tp_size) is int and tp_size > 0 and num_ranks % tp_size == 0
     valid["remote_dp_rank"] = dp_rank is None or (type(dp_rank) is int and 0 <= dp_rank <= _MAX_DP_RANK)
@@ -121,7 +123,8 @@ def source_of(params: Mapping[str, Any] | None) -> Source | None:
             )
     addresses = (f"{params['remote_host']}:{params['remote_port']}", *others)
     tokens = tokens if isinstance(tokens, int) and not early else 0  # Under concurrent dispatch it is from another prompt.
-    engine, transfer = params["remote_engine_id"], RequestId(params[name])
+    engine = params["remote_engine_id"]
+    transfer = RequestId(params[name])
     return Source(engine, addresses, transfer, early, tokens, may_share, num_ranks // tp_size, dp_rank, sharding, num_outputs)
 
 

@@ -45,7 +45,8 @@ class PromptMeter:
         if not self._steps:
             return
         started, num_prefilled, num_tokens = self._steps.popleft()
-        seconds, self._last_end = now - max(started, self._last_end), now
+        seconds = now - max(started, self._last_end)
+        self._last_end = now
         if not self._is_warm:
             self._is_warm = True
             return

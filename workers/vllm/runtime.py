@@ -74,7 +74,8 @@ class SidecarConnection(Session):
     def use(self, attachment: Attachment | None) -> None:
         """Record that the KV cache has moved to the selected session's arena, and unmap the previous one."""
         with self._lock:
-            before, self.attachment = self.attachment, attachment
+            before = self.attachment
+            self.attachment = attachment
         self._engine.use(self._offered[1] if attachment and self._offered else None)
         if before is not None:
             before.arena.close()

@@ -184,7 +184,8 @@ class SchedulerSide:
             record.first_sample = awaited if awaited in self._unfinished else None
         elif record.source is not None and first_id in self._unfinished:
             request.kv_transfer_params = request.kv_transfer_params | {"do_remote_prefill": False}  # Samples may share the dict.
-            record.source, record.first_sample = None, first_id
+            record.source = None
+            record.first_sample = first_id
         if record.source is not None:
             self._renewals.add(record.id, record.source, time.monotonic())
             if record.source.early:  # A router may have copied them from the response for another prompt.
@@ -224,7 +225,8 @@ class SchedulerSide:
 
     def take_num_unidentified(self) -> int:
         """Return how many requests since the last call could not share KV because the weights are unknown."""
-        count, self._num_unidentified = self._num_unidentified, 0
+        count = self._num_unidentified
+        self._num_unidentified = 0
         return count
 
     def count_external_tokens(self, request: Request, computed: int) -> tuple[int | None, bool]:
@@ -241,7 +243,8 @@ class SchedulerSide:
             if self._shorten_later_sample(record, computed):
                 return None, False
             self._split_prompt(record, computed)
-            record.num_cached, record.loads_in_step = computed, False
+            record.num_cached = computed
+            record.loads_in_step = False
             stored = self.store.count_stored(request, computed)
             stored = stored and stored * may_reuse_kv(request)  # The store still learns which blocks it lacks.
             return stored, bool(stored)
@@ -264,7 +267,8 @@ class SchedulerSide:
         is_alone = len(self._unfinished) == 1 and self._may_share
         # Transfers write whole blocks, so an unaligned prefix would overwrite the step's output.
         in_step = is_alone and 0 < tokens < whole - computed and end % self._groups.block_tokens == 0
-        record.num_cached, record.loads_in_step = computed, in_step
+        record.num_cached = computed
+        record.loads_in_step = in_step
         return tokens, bool(tokens) and not in_step
 
     def plan_load(self, request: Request, blocks: KVCacheBlocks, tokens: int) -> None:
@@ -279,7 +283,9 @@ class SchedulerSide:
             self._parked[record] = self._groups.count_window_blocks(min(num_left, self._step_tokens))
             if self._groups.transfers_last_token:  # A first token that comes with any of the loads may start a block.
                 self._parked[record] += len(self._groups.members)
-        source, record.source = record.source, None  # After a preemption the prompt is recomputed locally.
+        # After a preemption the prompt is recomputed locally.
+        source = record.source
+        record.source = None
         if source is None:
             self.store.follow_prompt(request)  # A connector that is listed later may have shortened it since the count.
             if not record.is_counted:
@@ -295,7 +301,8 @@ class SchedulerSide:
             self._renewals.discard(record.id)
             self._declined.append(source)
             return
-        start, in_step = record.num_cached, record.loads_in_step
+        start = record.num_cached
+        in_step = record.loads_in_step
         end = start + tokens  # If vLLM takes fewer tokens than were offered, the digests differ and the prompt is recomputed.
         length = request.num_prompt_tokens + source.num_outputs
         transferred = length if end == self._groups.tokens(length) else end
@@ -303,7 +310,8 @@ class SchedulerSide:
         load = order_blocks(self._groups.blocks(blocks.get_block_ids(), transferred), num_missing)
         digest = self._compute_digest(record, transferred - self._groups.num_held_back)
         num_cached = load.there * self._groups.block_tokens
-        adapter, ends = get_adapter(request), self._groups.find_ends(transferred)
+        adapter = get_adapter(request)
+        ends = self._groups.find_ends(transferred)
         planned = Load(record.id, source, load.blocks, num_cached, digest, in_step, adapter, num_missing, ends)
         sizes = tuple(group.block_tokens if group.has_all_tokens else 0 for group in self._groups.members)
         planned = replace(planned, block_tokens=sizes)
@@ -366,7 +374,10 @@ class SchedulerSide:
         stored = self.store.build_plan(step, self._requests)
         checksums = self._list_checksums(step) if self._has_checksums else ()
         transfers = prompts, tuple(self._loads), tuple(self._unwanted), tuple(self._declined)
-        self._loads, self._unwanted, self._declined, self._responses = [], [], [], []
+        self._loads = []
+        self._unwanted = []
+        self._declined = []
+        self._responses = []
         self._finished.clear()
         renewed = self._renewals.take_due(time.monotonic())
         asked = () if self.splits is None else self.splits.take_asked()
@@ -390,7 +401,8 @@ class SchedulerSide:
         # An abort counts too: that is how the API server ends a response at a stop string.
         stores_response = record.holds_response and not has_failed(request)
         self.store.finish_request(request, blocks, self._get_weight_salt(record) if stores_response else None)
-        prefill, is_kept = record.prefill, record.is_offered
+        prefill = record.prefill
+        is_kept = record.is_offered
         if prefill is None or (prefill.is_first and not is_kept):
             return False, None
         if is_kept:
@@ -431,7 +443,8 @@ class SchedulerSide:
 
         Its token is discarded. It might not fit beside the kept blocks, which no reader requests before all samples end.
         """
-        request, first_id = record.request, RequestId(get_first_sample_id(record.request))
+        request = record.request
+        first_id = RequestId(get_first_sample_id(record.request))
         is_redundant = (
             record.prefill is not None and first_id in self._kept and has_plain_prompt(request) and may_reuse_kv(request)
         )
@@ -441,7 +454,8 @@ class SchedulerSide:
 
     def _plan_prefill(self, record: Record, first_sample: Record | None, num_outputs: int) -> None:
         """Prepare a new request's hand-off, if a decode instance will request its KV. A prompt is offered only once."""
-        request, num_held_back = record.request, self._groups.num_held_back
+        request = record.request
+        num_held_back = self._groups.num_held_back
         # Under HiSparse the KV reaches its transferable blocks only some time after it has been computed.
         can_offer = self._hands_off and all(group.is_transferred for group in self._groups.members)
         name = get_transfer_id(request.kv_transfer_params, record.id) if can_offer else None
@@ -470,23 +484,29 @@ class SchedulerSide:
 
     def _offer_prompts(self, step: Step) -> tuple[tuple[Prompt, ...], tuple[Prompt, ...]]:
         """Return the prompts that a step completes, and those that it only starts. A preempted one is offered again."""
-        completed, started = [], []
+        completed = []
+        started = []
         for req_id, count in step.num_scheduled_tokens.items():
             record = self._unfinished[req_id]
-            request, prefill = record.request, record.prefill
+            request = record.request
+            prefill = record.prefill
             if prefill is None or not prefill.is_first or request.num_computed_tokens >= request.num_prompt_tokens:
                 continue
             if request.num_computed_tokens + count >= request.num_prompt_tokens:
                 completed.append(self._describe(record, prefill, step.kv_connector_block_state.get_block_ids(req_id)))
-                prefill.attempt, prefill.blocks = request.num_preemptions, completed[-1].blocks
+                prefill.attempt = request.num_preemptions
+                prefill.blocks = completed[-1].blocks
             elif prefill.attempt != request.num_preemptions:
                 started.append(self._describe(record, prefill, None))
-                prefill.attempt, prefill.blocks = request.num_preemptions, ()
+                prefill.attempt = request.num_preemptions
+                prefill.blocks = ()
         return tuple(completed), tuple(started)
 
     def _describe(self, record: Record, prefill: Prefill, tables: tuple[list[int], ...] | None) -> Prompt:
         """Return the prompt that a prefill offers. Its block ``tables`` are known in its last step."""
-        request, groups, length = record.request, self._groups, record.request.num_prompt_tokens
+        request = record.request
+        groups = self._groups
+        length = record.request.num_prompt_tokens
         length += len(prefill.uncomputed)
         whole = length + groups.num_held_back
         return Prompt(
@@ -579,7 +599,8 @@ class SchedulerSide:
 
     def _split_prompt(self, record: Record, computed: int) -> None:
         """Truncate a prefill request at its split point, if split prefill applies."""
-        request, prefill = record.request, record.prefill
+        request = record.request
+        prefill = record.prefill
         if prefill is None or not (prefill.is_first and request.kv_transfer_params.pop("may_share", False)):
             return
         if self.splits is not None and self._may_share and has_plain_prompt(request):

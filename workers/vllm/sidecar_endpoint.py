@@ -61,4 +61,5 @@ class ConnectorEndpoint(RankEndpoint):
         return self.pool_dir
 
     async def _listen_directly(self) -> None:
-        self.address, self.is_direct = await self._listen(self._settings.listen), True
+        self.address = await self._listen(self._settings.listen)
+        self.is_direct = True

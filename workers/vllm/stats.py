@@ -28,7 +28,8 @@ class Stats(KVConnectorStats):
 
     def reduce(self) -> dict[str, int | float]:
         """Return the summary for vLLM's periodic log line."""
-        moved, seconds = self.data.get("received_bytes", 0), self.data.get("transfer_seconds", 0)
+        moved = self.data.get("received_bytes", 0)
+        seconds = self.data.get("transfer_seconds", 0)
         return {
             "prompts received": self.data.get("received_prompts", 0),
             "MB": round(moved / 1e6, 1),

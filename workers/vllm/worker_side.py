@@ -136,7 +136,8 @@ class WorkerSide:
         local_rank = (
             0 if settings.has_daemon_per_rank else topology.get_local_rank(has_own_sidecar=settings.has_daemon_per_engine)
         )
-        settings_of_engine, settings = settings, settings.of_rank(topology.server_rank, topology.dp_index)
+        settings_of_engine = settings
+        settings = settings.of_rank(topology.server_rank, topology.dp_index)
         settings = localize_listener(settings, is_first=topology.server_rank == 0)
         self._shards = parts = choose_shards(topology.tp_rank, topology.tp_size, settings)
         self.weights = weights or WeightWatcher(worker, rank, settings.weight_version)
@@ -147,7 +148,8 @@ class WorkerSide:
         if settings.gpudirect and (why := _find_export_obstacle(engine, self._cache)):
             report_off(OptionalFeature.GPUDIRECT, why)
             settings = replace(settings, gpudirect=False)
-        layout, memory = parts.layout(self._layout), self._cache.find_memory()
+        layout = parts.layout(self._layout)
+        memory = self._cache.find_memory()
         self._staging = None
         if device is not None:
             device.page_tables = read_page_table_budget(worker)
@@ -299,10 +301,13 @@ class WorkerSide:
 
     def take_report(self) -> RankReport | None:
         """Return and clear what the scheduler must learn after a step, or None if there is nothing."""
-        store, staging = self._store, self._staging
-        stored, released = store.take_report() if store else _NO_STORE_REPORT, staging.take_released() if staging else ()
+        store = self._store
+        staging = self._staging
+        stored = store.take_report() if store else _NO_STORE_REPORT
+        released = staging.take_released() if staging else ()
         news = stored, self.agent.take_split_points(), self.weights.take_reports(), self.take_status(), released
-        held, self._held = tuple(self._held), []
+        held = tuple(self._held)
+        self._held = []
         first_tokens = self.first_tokens.take_received()
         return RankReport(*news, held, first_tokens=first_tokens) if held or first_tokens or any(news) else None
 
@@ -311,13 +316,15 @@ class WorkerSide:
         sharding = self._cache.model.sharding if self._cache.is_packed else None
         access = self._store.pool.access if self._store else None
         status = self.agent.address, self._store is not None, sharding, access
-        previous, self._reported = self._reported, status
+        previous = self._reported
+        self._reported = status
         return {} if status == previous else {self.rank: SidecarStatus(*status)}
 
     def _open_store(self, directory: Path, *, is_shared: bool) -> None:
         # A non-empty target makes the daemon allocate the pool's blocks.
         self._store_info = replace(self._store_info, target=self.agent.endpoint.address or f"unix:{directory}")
-        share, loop = self._share if is_shared else Share(self._share.layout), self.agent.loop
+        share = self._share if is_shared else Share(self._share.layout)
+        loop = self.agent.loop
         copier = self._staging.copier if self._staging is not None else None
         pool = RankStore(directory, self._describe_store(share), share, loop, self._copying, copier)
         self._store = StoreWorker(pool, self.rank, loop, self._chains, self.weights.adapters)

@@ -22,7 +22,8 @@ Integers = npt.NDArray[np.int64]
 # Buffers repeat a random pattern. Its length is prime, so that a misplaced chunk does not match.
 _PERIOD = 4093
 # bfloat16 represents all integers up to 256, so a sum of 64 values from 1 to 4 is exact in any order.
-_MAX_VALUE, _MAX_TERMS = 256, 64
+_MAX_VALUE = 256
+_MAX_TERMS = 64
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,14 +52,17 @@ class CaseBuilder:
 
     def list_sizes(self, collective: Collective) -> list[int]:
         """Return the distinct sizes in bytes, after rounding to whole elements per peer or whole tokens."""
-        config, size = self._config, self._group.size
+        config = self._config
+        size = self._group.size
         units = {Collective.ALL_REDUCE: 1, Collective.ALL_GATHER: size, Collective.ALL_TO_ALL: size}
         unit = units.get(collective, config.top_k * config.hidden_size) * self._dtype.itemsize
         return sorted({max(1, nbytes // unit) * unit for nbytes in config.sizes})
 
     def build(self, collective: Collective, nbytes: int) -> Case:
         """Build the case for one of :meth:`list_sizes`. All ranks must call this together."""
-        config, group, count = self._config, self._group, nbytes // self._dtype.itemsize
+        config = self._config
+        group = self._group
+        count = nbytes // self._dtype.itemsize
         match collective:
             case Collective.ALL_REDUCE:
                 return self._build_all_reduce(count)
@@ -92,7 +96,8 @@ class CaseBuilder:
     def _build_all_to_all(self, counts: Integers) -> Case:
         """``counts[i, j]`` is the number of elements that rank i sends to rank j."""
         rank = self._group.rank
-        sent, received = counts[rank].tolist(), counts[:, rank].tolist()
+        sent = counts[rank].tolist()
+        received = counts[:, rank].tolist()
         source = torch.cat([self._repeat(_draw(rank, peer), count) for peer, count in enumerate(sent)])
         expected = torch.cat([self._repeat(_draw(peer, rank), count) for peer, count in enumerate(received)])
         output = torch.empty_like(expected)
@@ -102,9 +107,11 @@ class CaseBuilder:
 
     def _route_tokens(self, num_tokens: int) -> list[int]:
         """Choose distinct experts for each of this rank's tokens, and return the number of copies that go to each rank."""
-        config, group = self._config, self._group
+        config = self._config
+        group = self._group
         logits = -config.skew * np.log(np.random.default_rng(0).permutation(config.experts) + 1)
-        rng, counts = np.random.default_rng(group.rank + 1), np.zeros(group.size, np.int64)
+        rng = np.random.default_rng(group.rank + 1)
+        counts = np.zeros(group.size, np.int64)
         for first in range(0, num_tokens, _PERIOD):  # in chunks, to bound the memory
             scores = logits + rng.gumbel(size=(min(_PERIOD, num_tokens - first), config.experts))
             experts = np.argpartition(scores, -config.top_k)[:, -config.top_k :]

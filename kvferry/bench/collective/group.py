@@ -59,7 +59,8 @@ def join_group(backend: str, seconds: float) -> Iterator[Group]:
     """Join the default process group. Raises ConfigError outside torchrun, or if NCCL has no GPU for this rank."""
     if backend == "auto":
         backend = "nccl" if torch.cuda.is_available() else "gloo"
-    local_rank, gpu = dist.get_node_local_rank(0), None
+    local_rank = dist.get_node_local_rank(0)
+    gpu = None
     if backend == "nccl":
         if local_rank >= torch.cuda.device_count():
             raise ConfigError(

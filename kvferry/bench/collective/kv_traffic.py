@@ -37,7 +37,8 @@ _LAST = b"last"
 
 def find_address(interface: str) -> str:
     """Return the IP address on which this rank's sidecar listens. Raises ConfigError if there is none."""
-    environment, hint = environment_of_children(), "Name the fabric's interface with --kv-interface."
+    environment = environment_of_children()
+    hint = "Name the fabric's interface with --kv-interface."
     if interface := interface or environment.get("GLOO_SOCKET_IFNAME", "").partition(",")[0]:
         for address, name in {"127.0.0.1": "lo", **list_addresses()}.items():
             if name == interface:
@@ -79,7 +80,9 @@ class KvTraffic:
     def run_during(self, work: Callable[[], T]) -> tuple[T, KvLoad]:
         """Call ``work`` once KV flows on all ranks. Raises KvferryError if a hand-off fails or delivers wrong bytes."""
         self._num_runs += 1
-        stop, flowing, started = threading.Event(), threading.Event(), time.perf_counter()
+        stop = threading.Event()
+        flowing = threading.Event()
+        started = time.perf_counter()
         pool = ThreadPoolExecutor(2 * _NUM_LANES)
         try:
             senders = [pool.submit(self._send, lane, stop) for lane in self._lanes]
@@ -103,7 +106,8 @@ class KvTraffic:
         """Send until ``stop`` is set, and return the number of bytes."""
         nbytes = 0
         for name in self._generate_names(lane):
-            is_last, handoff = stop.is_set(), self._cache.send(name, len(lane))
+            is_last = stop.is_set()
+            handoff = self._cache.send(name, len(lane))
             handoff.write(self._blocks, metadata=_LAST if is_last else b"")
             nbytes += sum(report.bytes for report in handoff.result())
             if is_last:

@@ -84,10 +84,12 @@ def fit_line(sizes: Sequence[int], times_us: Sequence[float]) -> Fit | None:
     """Minimize the squared relative error, so that small sizes count. Return None unless time grows with size."""
     if len(set(sizes)) <= 1:
         return None
-    x, y = np.array(sizes, float), np.array(times_us)
+    x = np.array(sizes, float)
+    y = np.array(times_us)
     slope, latency = np.polyfit(x, y, 1, w=1 / y)
     if latency < 0:
-        slope, latency = (x / y).sum() / ((x / y) ** 2).sum(), 0.0
+        slope = (x / y).sum() / ((x / y) ** 2).sum()
+        latency = 0.0
     return Fit(float(latency), float(1e-3 / slope), float(abs((latency + slope * x) / y - 1).max())) if slope > 0 else None
 
 
@@ -96,7 +98,8 @@ def choose_pairs(local_ranks: Sequence[int]) -> list[tuple[int, int]]:
 
     With several nodes, only pairs across nodes count, because NVLink would hide a slow NIC. Ranks on the same rail come first.
     """
-    size, width = len(local_ranks), max(local_ranks) + 1
+    size = len(local_ranks)
+    width = max(local_ranks) + 1
     nodes = [rank - local for rank, local in enumerate(local_ranks)]
     pairs = []
     for rank in range(size):

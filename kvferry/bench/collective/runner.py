@@ -46,7 +46,9 @@ def measure(config: BenchCollectiveConfig, group: Group) -> Results:
 
 
 def _sweep(config: BenchCollectiveConfig, group: Group, collective: Collective) -> list[Row]:
-    builder, is_reduction, rows = CaseBuilder(config, group), collective is Collective.ALL_REDUCE, []
+    builder = CaseBuilder(config, group)
+    is_reduction = collective is Collective.ALL_REDUCE
+    rows = []
     for size in builder.list_sizes(collective):
         case = builder.build(collective, size)
         group.time_calls(case.run, config.warmup_iterations)

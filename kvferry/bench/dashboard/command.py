@@ -38,7 +38,8 @@ def run(config: BenchDashboardConfig) -> int:
         # Work left over from start-up would inflate the baseline and hide the page's cost.
         idle_cores = min(idle_cores, _measure_cores(cluster.router_pid, config.duration))
         bodies = {method: _call(cluster, method, request) for method, request in _UPDATE.items()}
-    instances, update_bytes = json.loads(bodies["ListInstances"])["instances"], sum(map(len, bodies.values()))
+    instances = json.loads(bodies["ListInstances"])["instances"]
+    update_bytes = sum(map(len, bodies.values()))
     num_blocks = sum(tier["counts"]["cached"] for each in instances for tier in each["tiers"])
     if config.json:
         cores = {"router_idle_cores": idle_cores, "router_open_cores": open_cores}
@@ -68,6 +69,7 @@ def _measure_cores(pid: int, seconds: float) -> float:
     def read_ticks() -> int:
         return sum(map(int, Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[11:13]))
 
-    before, started = read_ticks(), time.monotonic()
+    before = read_ticks()
+    started = time.monotonic()
     time.sleep(seconds)
     return (read_ticks() - before) / os.sysconf("SC_CLK_TCK") / (time.monotonic() - started)

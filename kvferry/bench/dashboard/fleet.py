@@ -38,8 +38,10 @@ __all__ = ["SimulatedCluster", "simulated_cluster"]
 _LAYOUT = Layout(layers=1, tensors=2, heads=1, head_dim=1, dtype=DType.BFLOAT16, block_tokens=16, blocks=1)
 _WORKER = WorkerInfo(Role.STORE, "simulated", "simulated", "", 4096, _LAYOUT, Fingerprint("simulated", "1", "bfloat16"))
 _TENANTS = tuple(map(Namespace, ("", "agents", "batch", "chat", "code", "search")))
-_SHARED_BLOCKS, _MAX_OWN_BLOCKS = 32, 256
-_NUM_HOLDS, _NUM_HANDOFFS = 8, 100
+_SHARED_BLOCKS = 32
+_MAX_OWN_BLOCKS = 256
+_NUM_HOLDS = 8
+_NUM_HANDOFFS = 100
 _START_SECONDS = 120.0
 
 
@@ -56,7 +58,8 @@ def simulated_cluster(num_nodes: int, num_blocks: int) -> Iterator[SimulatedClus
     _, max_files = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (max_files, max_files))
     with tempfile.TemporaryDirectory() as folder, _run_router(Path(folder)) as cluster, asyncio.Runner() as runner:
-        ready, stop = asyncio.Event(), asyncio.Event()
+        ready = asyncio.Event()
+        stop = asyncio.Event()
         loop = runner.get_loop()
         serving = loop.create_task(_run_sidecars(Path(folder), num_nodes, -(-num_blocks // num_nodes), ready, stop))
         serving.add_done_callback(lambda _: ready.set())
@@ -75,12 +78,14 @@ def simulated_cluster(num_nodes: int, num_blocks: int) -> Iterator[SimulatedClus
 
 @contextlib.contextmanager
 def _run_router(folder: Path) -> Iterator[SimulatedCluster]:
-    port, key = free_port("127.0.0.1", 0), secrets.token_urlsafe(24)
+    port = free_port("127.0.0.1", 0)
+    key = secrets.token_urlsafe(24)
     flags = (f"--port={port}", f"--directory-listen=unix:{folder}/directory", "--log-level=warning", "--die-with-parent")
     environment = {**environment_of_children(), "KVFERRY_ADMIN_KEY": key}
     with subprocess.Popen((sys.executable, "-m", "kvferry.cli", "router", *flags), env=environment) as router:
         try:
-            url, deadline = f"http://127.0.0.1:{port}", time.monotonic() + _START_SECONDS
+            url = f"http://127.0.0.1:{port}"
+            deadline = time.monotonic() + _START_SECONDS
             while get(f"{url}/health")[0] != 200:
                 if router.poll() is not None or time.monotonic() > deadline:
                     raise PeerUnavailableError("the router did not start")
@@ -91,7 +96,8 @@ def _run_router(folder: Path) -> Iterator[SimulatedCluster]:
 
 
 async def _run_sidecars(folder: Path, num_nodes: int, blocks_per_node: int, ready: asyncio.Event, stop: asyncio.Event) -> None:
-    nodes, target = list[CachePool](), f"unix:{folder}/directory"
+    nodes = list[CachePool]()
+    target = f"unix:{folder}/directory"
     async with contextlib.AsyncExitStack() as stack:
         directory = open_directory(target)
         stack.push_async_callback(directory.close)
@@ -119,7 +125,8 @@ async def _run_sidecars(folder: Path, num_nodes: int, blocks_per_node: int, read
 
 async def _fill(node: CachePool, num_blocks: int, random: Random) -> BlockKey:
     """Cache conversations that start with their tenant's system prompt, add hits, a pin and holds, and return the last key."""
-    store, keys = node.generation.store, list[BlockKey]()
+    store = node.generation.store
+    keys = list[BlockKey]()
     while (num_missing := num_blocks - store.counts().cached) > 0:
         tenant = random.choice(_TENANTS)
         keys = _draw_keys(Random(tenant), _SHARED_BLOCKS) + _draw_keys(
@@ -144,7 +151,9 @@ def _draw_keys(random: Random, count: int) -> list[BlockKey]:
 
 async def _hand_off(source: CachePool, destination: CachePool, request: RequestId) -> None:
     """Transfer one block, which leaves a record in the source's status."""
-    ours, theirs, owner = source.generation.store, destination.generation.store, prefill_owner(request)
+    ours = source.generation.store
+    theirs = destination.generation.store
+    owner = prefill_owner(request)
     ours.acquire(owner, (), 1)
     grant = destination.open_grant(OpenGrant(request, _LAYOUT.block_tokens, (), _START_SECONDS))
     ticket = Ticket(grant, destination.address, destination.endpoint, theirs.layout, theirs.fingerprint)

@@ -190,7 +190,8 @@ async def _open_backend(against: str) -> AsyncIterator[_Backend]:
                 target = f"unix://{folder}/redis.sock?socket_timeout={_CALL_SECONDS}"
                 command = ["redis-server", "--port", "0", "--unixsocket", f"{folder}/redis.sock", "--save", "", "--dir", folder]
             case _:
-                target, command = against, []
+                target = against
+                command = []
         directory = GrpcDirectory(target, _CALL_SECONDS) if against == "grpc" else open_directory(target)
         process = _spawn(command) if command else None
         try:

@@ -141,7 +141,8 @@ class _Worker:
 
     async def time_write(self, blocks: tuple[BlockId, ...], keys: tuple[BlockKey, ...]) -> float:
         """Seal and release the blocks, and return the seconds until the sidecar reports that all are on disk."""
-        before, started = await self._count_written(), time.perf_counter()
+        before = await self._count_written()
+        started = time.perf_counter()
         await self._call(api.SEAL, Seal(_OWNER, blocks, keys))
         await self.release()
         while (num_written := await self._count_written() - before) < len(blocks):

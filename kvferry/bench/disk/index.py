@@ -48,7 +48,8 @@ class IndexFigures:
 async def measure_index(folder: Path, num_blocks: int) -> IndexFigures:
     """Write an index file in ``folder``, and load it on a thread as a sidecar does. The file is in the page cache."""
     _write_index(folder / "index", num_blocks)
-    before, started = _measure_resident_bytes(), time.perf_counter()
+    before = _measure_resident_bytes()
+    started = time.perf_counter()
 
     def load() -> tuple[DiskIndex, float, float]:
         index = DiskIndex(num_blocks, allocated=(), lifetimes=Lifetimes(SHAPE, num_blocks, 0))
@@ -58,7 +59,8 @@ async def measure_index(folder: Path, num_blocks: int) -> IndexFigures:
         index.link()
         return index, lookup_seconds, time.perf_counter() - started
 
-    loading, max_stall = asyncio.create_task(asyncio.to_thread(load)), 0.0
+    loading = asyncio.create_task(asyncio.to_thread(load))
+    max_stall = 0.0
     while not loading.done():
         due = time.perf_counter() + _TICK_SECONDS
         await asyncio.sleep(_TICK_SECONDS)
@@ -86,7 +88,8 @@ def _write_index(path: Path, num_blocks: int) -> None:
 
 def _time_calls(index: DiskIndex) -> float:
     """Return the seconds of the slowest call on prefixes all over the index. Half of the placements evict a block."""
-    rng, longest = np.random.default_rng(2), 0.0
+    rng = np.random.default_rng(2)
+    longest = 0.0
     for slot in rng.integers(0, len(index), _NUM_PREFIXES) // _PREFIX_BLOCKS * _PREFIX_BLOCKS:
         keys = list_keys(index.slots.rows[slot : slot + _PREFIX_BLOCKS])
         new = list_keys(rng.integers(0, 1 << 64, (2 * _PREFIX_BLOCKS, 2), np.uint64))

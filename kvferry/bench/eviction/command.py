@@ -60,7 +60,8 @@ def run(config: BenchEvictionConfig) -> int:
     if not num_requested:
         raise ConfigError(f"the trace {config.trace} contains no blocks")
     columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())
-    rows, predictions = [], []
+    rows = []
+    predictions = []
 
     @cache
     def replay_adaptive(blocks: int) -> tuple[int, dict[float, float]]:

@@ -77,10 +77,12 @@ class Instances(Children):
     def measure(self, batch: Sequence[BlockTables], dispatch: Dispatch) -> Sample:
         """Run hand-offs one by one. Raises WrongBytesError if the no-op provider did not get work requests for all bytes."""
         ranks = RankGroup([*self._prefill.children, *self._decode.children])
-        used, before = ranks.read_usage(), self._read_counters()
+        used = ranks.read_usage()
+        before = self._read_counters()
         spans = [self.hand_off(tables, dispatch) for tables in batch]
         time.sleep(_DRAIN_SECONDS)
-        after, used = self._read_counters(), ranks.read_usage().since(used)
+        after = self._read_counters()
+        used = ranks.read_usage().since(used)
         posted = after[0].posted_bytes - before[0].posted_bytes
         expected = sum(len(tables.source) for tables in batch) * self.layout.block_bytes * self.layout.tp_size
         if self._is_noop and posted != expected:

@@ -52,7 +52,9 @@ class NixlInstances(Children):
         return RankGroup([self.start(run_nixl_rank, spec) for spec in specs])
 
     def _hand_off(self, tables: BlockTables, pause: float) -> float:
-        name, source, target = f"bench-{next(self._numbers)}", tables.source.tolist(), tables.target.tolist()
+        name = f"bench-{next(self._numbers)}"
+        source = tables.source.tolist()
+        target = tables.target.tolist()
         start = time.monotonic() + _LEAD_SECONDS * len(self._decode.children)
         self._decode.send("load", name, target, source, start, pause)
         self._prefill.send("wait_until_sent", name, start, pause)

@@ -77,7 +77,8 @@ class _Region:
 
 
 class _Adapter:
-    limits, mtu = _LIMITS, _MTU
+    limits = _LIMITS
+    mtu = _MTU
     lid = 0
     pkey_index = 0
     is_retired = False

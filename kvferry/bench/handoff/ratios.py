@@ -29,12 +29,14 @@ def list_ratios(rows: Sequence[Row], costs: Sequence[Cost]) -> Iterator[Ratio]:
     by_contender = {cost.contender: cost for cost in costs}
     peers = [cost for cost in costs if not cost.sidecar_cpu_ms]
     for row in rows:
-        ours, where = by_contender[row.contender], (row.model, row.path, row.total)
+        ours = by_contender[row.contender]
+        where = (row.model, row.path, row.total)
         name = str(ours.contender)
         if raw := row.raw_gbps.get(KVFERRY):
             yield Ratio(*where, "sequential GB/s", name, "raw submit", (row.sequential_gbps / raw,))
         if peers:  # Each measure is compared with the peer that is best at it.
-            cheapest, fastest = min(peers, key=lambda cost: cost.cpu_ms), min(peers, key=lambda cost: cost.elapsed_ms)
+            cheapest = min(peers, key=lambda cost: cost.cpu_ms)
+            fastest = min(peers, key=lambda cost: cost.elapsed_ms)
             yield Ratio(*where, "CPU", name, cheapest.impl, (ours.cpu_ms / cheapest.cpu_ms,))
             yield Ratio(*where, "elapsed", name, fastest.impl, (ours.elapsed_ms / fastest.elapsed_ms,))
         for contender in (Contender(row.impl), row.contender._replace(impl=BASELINE)):

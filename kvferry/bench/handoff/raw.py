@@ -29,7 +29,8 @@ class RawTransfers:
 
     def measure(self, impl: Impl, num_blocks: int) -> float:
         """Return the seconds that one prepared batch takes. Raises PairError or WrongBytesError."""
-        pair, pools = self._pairs.get(impl) or self._start(impl), self._instances.pools
+        pair = self._pairs.get(impl) or self._start(impl)
+        pools = self._instances.pools
         with pools.transferring(num_blocks) as (tables,), pair.turn():
             return pair.measure(Task(next(self._numbers), PageList(Op.WRITE, pools.list_pages(tables)))).seconds
 

@@ -70,7 +70,8 @@ def run(config: BenchIndexConfig) -> int:
 
 async def _measure(config: BenchIndexConfig, run_dir: Path) -> list[Row]:
     rows = [Row(size, eviction=each.value) for size, each in dict.fromkeys(product(config.tp_sizes, config.evictions))]
-    num_blocks, num_heads = ceil(config.tokens / config.block_tokens), lcm(*config.tp_sizes)
+    num_blocks = ceil(config.tokens / config.block_tokens)
+    num_heads = lcm(*config.tp_sizes)
     rng = np.random.default_rng(0)
     async with AsyncExitStack() as running:
         engines = []

@@ -81,7 +81,8 @@ class Engine:
 
     def serve(self, tokens: Sequence[int], chunk_tokens: int) -> int:
         """Read a prompt's stored prefix, store the rest as if it were computed in chunks, and return the prefix's length."""
-        name, scheduler = RequestId(f"bench-{next(self._numbers)}"), self._scheduler
+        name = RequestId(f"bench-{next(self._numbers)}")
+        scheduler = self._scheduler
         unset = dict.fromkeys(("cache_salt", "kv_transfer_params", "lora_request", "prompt_embeds", "sampling_params"))
         sizes = {"num_tokens": len(tokens), "num_prompt_tokens": len(tokens)}
         request = self._requests[name] = SimpleNamespace(request_id=name, all_token_ids=tokens, mm_features=(), **sizes, **unset)
@@ -99,12 +100,14 @@ class Engine:
         return num_stored
 
     def _open_rank(self, socket_dir: Path, layout: Layout, loop: asyncio.AbstractEventLoop) -> StoreWorker:
-        rank, size = layout.tp_rank, layout.tp_size
+        rank = layout.tp_rank
+        size = layout.tp_size
         share = Share(layout, size)
         opening = OpenRank("vllm", rank, rank, size, num_shards=1, wants_store=True, num_store_ranks=size)
         pools = asyncio.run_coroutine_threadsafe(request_pool(socket_dir, api.OPEN_RANK, opening), loop).result()
         shards = tuple(ShardFormat(each, _build_fingerprint(each)) for each in share.list_layouts() if size > 1)
-        context, pool_layout = layout.blocks * layout.block_tokens, share.pool_layout
+        context = layout.blocks * layout.block_tokens
+        pool_layout = share.pool_layout
         info = WorkerInfo(Role.STORE, f"unix:{socket_dir}", "bench", "", context, pool_layout, _build_fingerprint(pool_layout))
         pool = RankStore(socket_dir / pools.store, replace(info, engine_id="bench", shards=shards), share, loop, threading.Lock())
         pool.use(self.caches[rank])
@@ -121,7 +124,8 @@ class Engine:
     def _step(self, scheduled: dict[RequestId, int]) -> None:
         blocks = SimpleNamespace(get_block_ids=lambda _: self._tables)
         step = SimpleNamespace(num_scheduled_tokens=scheduled, kv_connector_block_state=blocks)
-        plan, report = self._scheduler.build_plan(step, self._requests), StoreReport()
+        plan = self._scheduler.build_plan(step, self._requests)
+        report = StoreReport()
         for worker in self._workers:
             worker.begin(plan)
             worker.end(plan)

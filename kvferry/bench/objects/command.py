@@ -153,6 +153,7 @@ async def _upload(tier: ObjectTier, bucket: Bucket, num_blocks: int) -> None:
 async def _restore(tier: ObjectTier, keys: Sequence[BlockKey]) -> None:
     num_stored = 0
     while num_stored < len(keys):  # One restore has a time limit.
-        previous, num_stored = num_stored, await tier.bring(keys, num_stored)
+        previous = num_stored
+        num_stored = await tier.bring(keys, num_stored)
         if num_stored == previous:
             raise PeerUnavailableError("the object store returned no blocks within the restore timeout")

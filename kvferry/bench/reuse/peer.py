@@ -103,7 +103,9 @@ def run(config: BenchReuseConfig) -> int:
 @asynccontextmanager
 async def _open_backend(target: str) -> AsyncIterator[tuple[Directory, ReferenceBackend]]:
     """Open an in-process backend. Unlike the HTTP API, it lets the benchmark choose the workers for a request."""
-    directory, clock, metrics = GrpcDirectory(target, _TIMEOUT_SECONDS), SystemClock(), Metrics()
+    directory = GrpcDirectory(target, _TIMEOUT_SECONDS)
+    clock = SystemClock()
+    metrics = Metrics()
     channels = Channels(clock, _TIMEOUT_SECONDS)
     backend = ReferenceBackend(Cluster(directory, channels, clock, metrics))
     try:
@@ -133,7 +135,8 @@ async def _measure_row(
     computed: list[_Turn] = []
     prompt: tuple[int, ...] = ()
     for number in range(rounds + 1):
-        rng, chat = Random(f"{tokens} {number}"), Namespace(f"chat-{tokens}-{number}")
+        rng = Random(f"{tokens} {number}")
+        chat = Namespace(f"chat-{tokens}-{number}")
         first_prompt = tuple(rng.randrange(_VOCAB_SIZE) for _ in range(tokens))
         first_turn = await _generate(backend, first, chat, first_prompt, _OUTPUT_TOKENS)
         prompt = (*first_prompt, *first_turn.tokens, *(rng.randrange(_VOCAB_SIZE) for _ in range(_NEW_TOKENS)))

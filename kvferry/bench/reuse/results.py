@@ -68,7 +68,8 @@ class Summary:
 def summarize(workload: Workload, measured: Mapping[str, Measurement]) -> list[Summary]:
     """Summarize the measurements, which must include the setup without a store."""
     ttfts = {name: [response.ttft for response in each.responses] for name, each in measured.items()}
-    ours, expected = ttfts.get(ReuseSetup.KVFERRY.value), measured[ReuseSetup.NONE.value].responses
+    ours = ttfts.get(ReuseSetup.KVFERRY.value)
+    expected = measured[ReuseSetup.NONE.value].responses
     numbers = [turn.number for turn in workload.turns]
     summaries = []
     for name, measurement in measured.items():

@@ -94,7 +94,8 @@ def plan_memory(config: BenchReuseConfig, workload: Workload, model_dir: Path) -
         store_tokens = workload.max_open_tokens * _PRESSURE_FRACTION
         cache_tokens = max(store_tokens / config.oversubscription, workload.max_context)
     else:
-        store_tokens, cache_tokens = _STORE_HEADROOM * workload.num_tokens, workload.num_tokens / config.oversubscription
+        store_tokens = _STORE_HEADROOM * workload.num_tokens
+        cache_tokens = workload.num_tokens / config.oversubscription
     num_blocks = ceil(cache_tokens / config.block_tokens)
     store_bytes = config.store_bytes or ceil(store_tokens * token_bytes / 2**20) << 20
     return Memory(token_bytes, num_blocks * config.block_tokens, store_bytes)
@@ -152,7 +153,8 @@ def _build_kvferry(config: BenchReuseConfig, store_bytes: int, folder: Path) -> 
 
 
 def _build_mooncake(store_bytes: int, folder: Path) -> Store:
-    port, file = free_port(HOST, 0), folder / "mooncake.json"
+    port = free_port(HOST, 0)
+    file = folder / "mooncake.json"
     settings = {"mode": "embedded", "metadata_server": "P2PHANDSHAKE", "master_server_address": f"{HOST}:{port}"}
     sizes = {"global_segment_size": store_bytes, "local_buffer_size": _MOONCAKE_BUFFER_BYTES}
     file.write_text(json.dumps({**settings, **sizes, "protocol": "tcp", "device_name": ""}))

@@ -17,8 +17,12 @@ VOCAB_SIZE = 200
 
 _LENGTH_SIGMA = 0.7  # Tool results are log-normal: most are short, and one in twenty is over three times the median.
 # These follow WEKA's coding-agent trace, whose pauses have quartiles of 10, 16 and 35 s. One in ten exceeds 100 s.
-_MIN_PAUSE_SECONDS, _MEDIAN_EXTRA_SECONDS, _MAX_PAUSE_SECONDS = 7.0, 9.0, 1800.0
-_SESSION_SIGMA, _PAUSE_SIGMA = 0.9, 1.6  # of the log-normal extra, between sessions and within one
+_MIN_PAUSE_SECONDS = 7.0
+_MEDIAN_EXTRA_SECONDS = 9.0
+_MAX_PAUSE_SECONDS = 1800.0
+# of the log-normal extra, between sessions and within one
+_SESSION_SIGMA = 0.9
+_PAUSE_SIGMA = 1.6
 _START_SPREAD = 2.3  # Sessions start within this multiple of their mean duration.
 
 
@@ -48,7 +52,8 @@ class Workload:
     @property
     def max_open_tokens(self) -> int:
         """The most tokens at any time in sessions that have not ended, with the system prompt counted once."""
-        last, totals = {turn.session: turn for turn in self.turns}, self._count_tokens_by_session()
+        last = {turn.session: turn for turn in self.turns}
+        totals = self._count_tokens_by_session()
         changes: list[int] = []
         for turn in self.turns:
             changes += len(turn.tool_result) + self.output_tokens, -totals[turn.session] if turn is last[turn.session] else 0
@@ -78,7 +83,8 @@ def draw_workload(config: BenchReuseConfig) -> Workload:
         scale = num_turns * config.tool_tokens / sum(weights)
         return [max(1, round(weight * scale)) for weight in weights]
 
-    lengths, sessions = [draw_lengths() for _ in range(config.sessions)], range(config.sessions)
+    lengths = [draw_lengths() for _ in range(config.sessions)]
+    sessions = range(config.sessions)
     rounds = ((0.0, session, number) for number in range(config.turns) for session in rng.sample(sessions, len(sessions)))
     order = _draw_arrivals(rng, list(map(len, lengths))) if config.pressure else rounds
     turns = tuple(Turn(session, number, draw_tokens(lengths[session][number]), at) for at, session, number in order)

@@ -32,7 +32,8 @@ from kvferry.launch.cluster import run_directory
 
 __all__ = ["run"]
 
-_NUM_PREFILLS, _NUM_DECODES = 4, 2
+_NUM_PREFILLS = 4
+_NUM_DECODES = 2
 _SMALL_FLEET = 64
 _MAX_LONG_TOKENS = 1_000_000
 _OWN_DIRECTORY = "--directory-listen=127.0.0.1:0"
@@ -117,7 +118,8 @@ async def _compare_long_turns(config: BenchRouterConfig, peer: str | None, run_d
         async def start_pool(kind: type[MockEngine], size: int) -> list[str]:
             return [(await stack.enter_async_context(kind(handoffs).serve())).url for _ in range(size)]
 
-        decodes, publishers = await start_pool(MockEngine, _NUM_DECODES), await start_pool(PublishingEngine, _NUM_PREFILLS)
+        decodes = await start_pool(MockEngine, _NUM_DECODES)
+        publishers = await start_pool(PublishingEngine, _NUM_PREFILLS)
         commands = build_commands(peer, await start_pool(MockEngine, _NUM_PREFILLS), decodes, run_dir)
         commands["kvferry with exact routing"] = [*build_own_command(publishers, decodes, run_dir), _OWN_DIRECTORY]
         routers = [await stack.enter_async_context(start_router(name, command, run_dir)) for name, command in commands.items()]
@@ -132,7 +134,8 @@ async def _compare_long_turns(config: BenchRouterConfig, peer: str | None, run_d
 
 async def _measure_fleet(config: BenchRouterConfig, run_dir: Path) -> FleetResult:
     print(f"{config.instances:,} instances: kvferry", file=sys.stderr)
-    result, log = run_dir / "fleet.json", run_dir / "fleet.log"
+    result = run_dir / "fleet.json"
+    log = run_dir / "fleet.log"
     async with MockEngine({}).serve() as engine:
         arguments = map(str, (result, engine.url, config.instances))
         async with spawn([sys.executable, "-P", "-m", FleetResult.__module__, *arguments], log) as process:

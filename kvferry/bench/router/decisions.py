@@ -32,7 +32,8 @@ from kvferry.types import NodeId, Role
 __all__ = ["DecisionResult", "measure_decisions"]
 
 _REQUESTS_PER_INSTANCE = 2
-_PREFILL_SECONDS, _TRANSFER_SECONDS = 0.1, 0.02
+_PREFILL_SECONDS = 0.1
+_TRANSFER_SECONDS = 0.02
 _KV_BYTES_PER_TOKEN = 128 << 10
 _OUTPUT_TOKENS = 32
 
@@ -76,8 +77,11 @@ def _describe_store(node: NodeInfo) -> NodeInfo:
 
 
 async def _time_decisions(backend: VllmBackend, clock: ManualClock, num_decisions: int, *, has_stores: bool) -> list[float]:
-    cluster, seconds = backend.cluster, []
-    prefilling, decoding, max_prefilling = deque[Flight](), deque[Flight](), len(backend.monitors) // 2
+    cluster = backend.cluster
+    seconds = []
+    prefilling = deque[Flight]()
+    decoding = deque[Flight]()
+    max_prefilling = len(backend.monitors) // 2
     for turn in islice(chain.from_iterable(generate_chats(0)), num_decisions):
         tokens = [crc32(word.encode()) >> 15 for word in tokenize(turn.messages)] if has_stores else []
         path, body = (

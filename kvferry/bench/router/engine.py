@@ -152,7 +152,9 @@ class MockEngine:
 
     async def _complete(self, request: web.Request) -> web.StreamResponse:
         body = from_json(await request.read())
-        tokens, params, num_output = tokenize(body["messages"]), body.get("kv_transfer_params") or {}, body["max_tokens"]
+        tokens = tokenize(body["messages"])
+        params = body.get("kv_transfer_params") or {}
+        num_output = body["max_tokens"]
         head = {"id": f"chatcmpl-{secrets.token_hex(16)}", "created": int(time.time()), "model": MODEL}
         handoff = None
         if params.get("do_remote_decode"):

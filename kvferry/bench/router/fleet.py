@@ -71,12 +71,14 @@ async def _announce_fleet(router: Router, url: str, num_instances: int) -> None:
 
 async def _measure_idle(router: Router, num_instances: int) -> float:
     """Run the router's background work until all instances are ready, then return the cores that it uses and stop it."""
-    records, watching = router.cluster.registry.records, asyncio.create_task(router.watch_cluster())
+    records = router.cluster.registry.records
+    watching = asyncio.create_task(router.watch_cluster())
     try:
         async with asyncio.timeout(_START_SECONDS):
             while sum(record.is_ready for record in records.values()) < num_instances:  # noqa: ASYNC110 - it has no event
                 await asyncio.sleep(0.1)
-        cpu, wall = time.process_time(), time.monotonic()
+        cpu = time.process_time()
+        wall = time.monotonic()
         await asyncio.sleep(_IDLE_SECONDS)
         return (time.process_time() - cpu) / (time.monotonic() - wall)
     finally:
@@ -87,7 +89,8 @@ async def _measure_idle(router: Router, num_instances: int) -> float:
 async def _time_join(router: Router, url: str, number: int) -> float:
     await _announce_fleet(router, url, number)  # Renewals arrive as new objects, which cost more to compare.
     await asyncio.sleep(0.01)  # Lets overdue timers run before the measurement.
-    cluster, node = router.cluster, describe_node(url, number)
+    cluster = router.cluster
+    node = describe_node(url, number)
     before = time.process_time()
     await cluster.directory.announce(node, _TTL_SECONDS)
     cluster.apply_listing(await cluster.directory.nodes(), router.backend)

@@ -26,7 +26,8 @@ _MESSAGE_TOKENS = 250
 def generate_turns(seed: int, num_tokens: int) -> list[Turn]:
     """Return the last turns of a chat whose earlier messages have ``num_tokens`` tokens."""
     rng = Random(seed)
-    vocab, num_earlier = generate_vocabulary(rng), 2 * (num_tokens // (2 * _MESSAGE_TOKENS))
+    vocab = generate_vocabulary(rng)
+    num_earlier = 2 * (num_tokens // (2 * _MESSAGE_TOKENS))
     messages = [
         {"role": ("user", "assistant")[index % 2], "content": " ".join(rng.choices(vocab, k=_MESSAGE_TOKENS - 1))}
         for index in range(num_earlier + 2 * _NUM_TURNS)
@@ -71,7 +72,9 @@ class PublishingEngine(MockEngine):
         return web.json_response({"0": {"enable_kv_cache_events": True, "publisher": "zmq", "endpoint": endpoint}})
 
     async def _prefill(self, request_id: str, tokens: list[str]) -> dict[str, Any]:
-        params, ids, key = await super()._prefill(request_id, tokens), to_ids(tokens), 0
+        params = await super()._prefill(request_id, tokens)
+        ids = to_ids(tokens)
+        key = 0
         ends = range(BLOCK_TOKENS, len(ids) + 1, BLOCK_TOKENS)
         keys = [key := hash((key, *ids[end - BLOCK_TOKENS : end])) for end in ends]
         num_known = sum(each in self._published for each in keys)

@@ -55,7 +55,8 @@ class RouterProcess:
 
     async def complete(self, turn: Turn, session_id: int = 0, *, stream: bool = False) -> None:
         """Send a chat request. Raises PeerUnavailableError unless every output token arrives."""
-        body, headers = {**turn.to_body(), "stream": stream}, {"x-session-id": str(session_id)}
+        body = {**turn.to_body(), "stream": stream}
+        headers = {"x-session-id": str(session_id)}
         response = await send_request(self.session, "/v1/chat/completions", body, self.name, headers)
         response.require(response.text.count(TOKEN) == turn.max_tokens)
 
@@ -127,7 +128,9 @@ async def spawn(command: Sequence[str], log: Path) -> AsyncIterator[asyncio.subp
 @contextlib.asynccontextmanager
 async def start_router(name: str, command: Sequence[str], run_dir: Path) -> AsyncIterator[RouterProcess]:
     """Yield a router once it has served a disaggregated request. Raises PeerUnavailableError if it does not start."""
-    port, log, deadline = free_port(HOST, 0), run_dir / f"{name}.log", time.monotonic() + _START_SECONDS
+    port = free_port(HOST, 0)
+    log = run_dir / f"{name}.log"
+    deadline = time.monotonic() + _START_SECONDS
     async with (
         spawn([*command, f"--port={port}"], log) as process,
         aiohttp.ClientSession(f"http://{HOST}:{port}", connector=aiohttp.TCPConnector(limit=0)) as session,

@@ -61,7 +61,8 @@ async def _time_streams(router: RouterProcess, num_streams: int, num_tokens: int
 
 
 async def _time_chats(router: RouterProcess, chats: Sequence[Sequence[Turn]]) -> float:
-    open_chats, in_flight = asyncio.Semaphore(_MAX_OPEN_CHATS), asyncio.Semaphore(_MAX_IN_FLIGHT)
+    open_chats = asyncio.Semaphore(_MAX_OPEN_CHATS)
+    in_flight = asyncio.Semaphore(_MAX_IN_FLIGHT)
 
     async def run_chat(number: int, chat: Sequence[Turn]) -> None:
         async with open_chats:

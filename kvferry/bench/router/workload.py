@@ -27,7 +27,10 @@ _VOCAB_SIZE = 4096
 _NUM_SYSTEM_PROMPTS = 8
 _SYSTEM_TOKENS = 512
 # Inclusive bounds of uniform distributions.
-_TURNS, _USER_TOKENS, _REPLY_TOKENS, _WORD_LETTERS = (2, 8), (32, 256), (64, 256), (2, 5)
+_TURNS = (2, 8)
+_USER_TOKENS = (32, 256)
+_REPLY_TOKENS = (64, 256)
+_WORD_LETTERS = (2, 5)
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,7 +58,8 @@ def generate_chats(seed: int) -> Iterator[list[Turn]]:
 
     system_prompts = [write("system", _SYSTEM_TOKENS) for _ in range(_NUM_SYSTEM_PROMPTS)]
     while True:
-        messages, turns = [rng.choice(system_prompts)], []
+        messages = [rng.choice(system_prompts)]
+        turns = []
         for _ in range(rng.randint(*_TURNS)):
             messages.append(write("user", rng.randint(*_USER_TOKENS)))
             turns.append(Turn(tuple(messages), rng.randint(*_REPLY_TOKENS)))
@@ -76,7 +80,8 @@ class PrefixCache:
 
     def admit(self, tokens: Sequence[str]) -> int:
         """Cache a prompt and return how many of its tokens were cached already. The last token is always computed."""
-        key, ends = 0, range(BLOCK_TOKENS, len(tokens) + 1, BLOCK_TOKENS)
+        key = 0
+        ends = range(BLOCK_TOKENS, len(tokens) + 1, BLOCK_TOKENS)
         keys = [key := hash((key, *tokens[end - BLOCK_TOKENS : end])) for end in ends]
         num_hits = next((index for index, each in enumerate(keys) if each not in self._blocks), len(keys))
         for each in reversed(keys):

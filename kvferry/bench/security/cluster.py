@@ -44,7 +44,9 @@ class Timing:
 async def start(config: BenchSecurityConfig, *, is_secure: bool) -> AsyncIterator[aiohttp.ClientSession]:
     """Run a router and two sidecars with their engines, and yield a client once they are ready."""
     with run_directory(None) as run_dir:
-        port, context, key = free_port(_HOST, 0), config.tokens + _SPARE_TOKENS, secrets.token_hex(16)
+        port = free_port(_HOST, 0)
+        context = config.tokens + _SPARE_TOKENS
+        key = secrets.token_hex(16)
         engine.write_tokenizer(run_dir)
         options = UpConfig(path=PathPolicy.parse(config.path), context=context, pool_bytes=2 * context * engine.TOKEN_BYTES)
         specs = processes(options, run_dir, run_dir, port)

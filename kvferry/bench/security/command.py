@@ -77,7 +77,8 @@ def _compare(metric: str, rounds: Sequence[Round], read: Callable[[Timing], floa
 
 
 async def _measure(config: BenchSecurityConfig) -> tuple[list[Round], list[Round]]:
-    short, long = [], []
+    short = []
+    long = []
     for number in range(config.rounds):
         order = (True, False) if number % 2 else (False, True)
         async with contextlib.AsyncExitStack() as stack:

@@ -47,7 +47,9 @@ class _Engine:
         """Do nothing, because calls on a lost attachment fail by themselves."""
 
     async def prefill(self, work: PrefillWork, _: rpc.Call) -> AsyncIterator[PrefillOutput]:
-        attachment, owner, num_tokens = self._attachment, prefill_owner(work.request), len(work.token_ids)
+        attachment = self._attachment
+        owner = prefill_owner(work.request)
+        num_tokens = len(work.token_ids)
         await attachment.ask(api.ACQUIRE, Acquire(owner, (), LAYOUT.blocks_for(num_tokens)))
         try:
             yield PrefillOutput(Token(0), 0)

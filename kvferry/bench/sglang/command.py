@@ -82,7 +82,8 @@ async def _measure(
     async with contextlib.AsyncExitStack() as stack:
         status = stack.enter_context(Console(stderr=True).status("starting SGLang"))
         for backend in dict.fromkeys(config.against):
-            folder, port = run_dir / backend.value, free_port(HOST, 0)
+            folder = run_dir / backend.value
+            port = free_port(HOST, 0)
             (folder / "logs").mkdir(parents=True, exist_ok=True)
             cluster = Cluster(_build_processes(backend, config, folder, model_dir, port), folder, exits.put_nowait)
             await cluster.start()

@@ -22,7 +22,8 @@ class ThreadSeconds:
 
 def read_thread_seconds(pids: Mapping[str, int]) -> ThreadSeconds:
     """Return the CPU time so far of the schedulers in the process groups ``pids``, whose names start with their role."""
-    roles, seconds = {pid: name.partition("-")[0] for name, pid in pids.items()}, {"prefill": 0.0, "decode": 0.0}
+    roles = {pid: name.partition("-")[0] for name, pid in pids.items()}
+    seconds = {"prefill": 0.0, "decode": 0.0}
     for process in Path("/proc").glob("[0-9]*"):
         with contextlib.suppress(OSError):  # The process has just exited.
             if (role := roles.get(os.getpgid(int(process.name)))) in seconds and "::sched" in (process / "comm").read_text():

@@ -60,7 +60,8 @@ class Mooncake:
             {"MC_LOG_LEVEL": "ERROR", "GLOG_minloglevel": "2", "MC_TCP_BIND_ADDRESS": _HOST, "MC_STORE_MEMCPY": "1"}
         )
         module = _import("mooncake.store", "bench-peers")
-        folder, nbytes = Path(module.__file__).parent, max(2 * buffer.nbytes, 64 << 20)
+        folder = Path(module.__file__).parent
+        nbytes = max(2 * buffer.nbytes, 64 << 20)
         port, metrics_port, holder_port = (free_port(_HOST, 0) for _ in range(3))
         flags = [f"--rpc_address={_HOST}", f"--rpc_port={port}", f"--metrics_host={_HOST}", f"--metrics_port={metrics_port}"]
         _start_server(stack, [str(folder / "mooncake_master"), *flags], (_HOST, port))
@@ -76,7 +77,8 @@ class Mooncake:
         _check([self._store.setup(*arguments)])
         stack.callback(self._store.close)
         _check([self._store.register_buffer(buffer.ctypes.data, buffer.nbytes)])
-        self._addresses, self._size = [row.ctypes.data for row in buffer], buffer.shape[1]
+        self._addresses = [row.ctypes.data for row in buffer]
+        self._size = buffer.shape[1]
 
     def put(self, keys: list[str], rows: slice) -> None:
         _check(self._store.batch_put_from(keys, self._addresses[rows], [self._size] * len(keys)))

@@ -91,7 +91,8 @@ def run_initiator(plan: ChildSpec, orders: Connection) -> None:
 
 def _run(prepared: Prepared, task: Task, target_clock: Callable[[], float]) -> Timing:
     """Run the prepared batches and measure wall time and the CPU time of both processes."""
-    moves, clock = [*prepared.moves] * task.turns, time.perf_counter
+    moves = [*prepared.moves] * task.turns
+    clock = time.perf_counter
     durations: list[float] = []
     cpu = time.process_time() + target_clock()
     start_time = clock()

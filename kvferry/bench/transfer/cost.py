@@ -151,8 +151,11 @@ def _measure_batches(path: Path, page_bytes: int, rounds: int) -> dict[int, _Bat
             lengths = np.full(pages, page_bytes, np.uint64)
             offsets = rng.permutation(num_slots).astype(np.uint64) * np.uint64(page_bytes)
             for first in range(0, min(num_slots, _MAX_BATCHES * 2 * pages), 2 * pages):
-                source, target = offsets[first : first + pages], offsets[first + pages : first + 2 * pages]
-                start_time, process, thread = time.perf_counter(), time.process_time(), time.thread_time()
+                source = offsets[first : first + pages]
+                target = offsets[first + pages : first + 2 * pages]
+                start_time = time.perf_counter()
+                process = time.process_time()
+                thread = time.thread_time()
                 link.submit(next(numbers), Verb.WRITE, 0, 1, 1, bytes(16), 0, 0, source, target, lengths, math.inf)
                 submitting = time.thread_time() - thread - clock_overhead
                 while not link.poll(60.0):

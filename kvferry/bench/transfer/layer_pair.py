@@ -179,7 +179,8 @@ class LayerPair(Children):
         return region.array[: self._layout.pool_bytes].reshape(*shape, innermost * self._layout.dtype.itemsize)
 
     def _verify(self, sent: Sequence[BlockId], received: Sequence[BlockId]) -> None:
-        source, target = self._pool(self._memory.initiator), self._pool(self._memory.target)
+        source = self._pool(self._memory.initiator)
+        target = self._pool(self._memory.target)
         for layer in range(self._layout.layers):
             if not np.array_equal(source[layer][:, list(sent)], target[layer][:, list(received)]):
                 raise WrongBytesError(f"layer {layer} of a hand-off differs from the data sent")
@@ -228,19 +229,23 @@ def run_sender(spec: _ProcessSpec, pipe: Connection) -> None:
 
 
 def _send(engine: Engine, spec: _ProcessSpec, message: _SendRequest) -> HandoffTiming:
-    layers, tokens = spec.layout.layers, message.ticket.grant.tokens
+    layers = spec.layout.layers
+    tokens = message.ticket.grant.tokens
     spans = (
         [PagesReady(0, layers, 0, tokens)] if message.at_once else [PagesReady(layer, 1, 0, tokens) for layer in range(layers)]
     )
-    started, opening = time.perf_counter(), time.thread_time()
+    started = time.perf_counter()
+    opening = time.thread_time()
     handoff = engine.open(message.ticket, message.blocks, _TIMEOUT_SECONDS)
     opening = time.thread_time() - opening
     target_clock = cpu_clock(spec.target_pid)
-    cpu, target_cpu = time.process_time(), target_clock()
+    cpu = time.process_time()
+    target_cpu = target_clock()
     start_time = last = announcing = 0.0
     for number, span in enumerate(spans):
         time.sleep(0 if message.at_once else message.compute_seconds)
-        last, thread_cpu = time.perf_counter(), time.thread_time()
+        last = time.perf_counter()
+        thread_cpu = time.thread_time()
         start_time = start_time if number else last
         while not handoff.ready(span):
             handoff.wait_for_room(_TIMEOUT_SECONDS)

@@ -79,9 +79,11 @@ class Check:
 
     def __init__(self, regions: Regions, work: Workload) -> None:
         source, destination = (regions.target, regions.initiator) if work.op is Op.READ else (regions.initiator, regions.target)
-        self._source, self._destination = source.pages(work.size), destination.pages(work.size)
+        self._source = source.pages(work.size)
+        self._destination = destination.pages(work.size)
         source_pages, destination_pages = (offsets // np.uint64(work.size) for offsets in work.sides())
-        self._source_pages, self._destination_pages = source_pages.astype(np.int64), destination_pages.astype(np.int64)
+        self._source_pages = source_pages.astype(np.int64)
+        self._destination_pages = destination_pages.astype(np.int64)
         self._guards = self._choose_guard_pages(len(self._destination))
         self._destination[self._destination_pages] = _POISON
         self._guard_snapshot = self._destination[self._guards]

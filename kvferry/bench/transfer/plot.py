@@ -41,7 +41,8 @@ def _draw_panel(axes: Axes, rows: Sequence[Row]) -> None:
         series.setdefault((row.impl, row.streams), []).append(row)
     is_sweep = len(series) > len({impl for impl, _ in series})
     sizes = sorted({row.size for row in rows})
-    width, grays = 0.84 / len(series), cycle(_GRAYS)
+    width = 0.84 / len(series)
+    grays = cycle(_GRAYS)
     for index, ((impl, streams), members) in enumerate(series.items()):
         positions = [group - 0.42 + width * (index + 0.5) for group in range(len(sizes))]
         rates = [min((row.gbps for row in members if row.size == size and row.gbps), default=0.0) for size in sizes]

@@ -20,7 +20,8 @@ __all__ = ["measure_posting_costs"]
 
 _PAGE_BYTES = 4096
 _MAX_SGE = 16
-_MEMORY, _KEY = 1 << 40, 1
+_MEMORY = 1 << 40
+_KEY = 1
 _PYVERBS_PAGES = 1000
 
 
@@ -47,7 +48,9 @@ def _measure_cost(pages: int, rounds: int, post: Callable[[], object], impl: str
 
 def _prepare_native(pages: int) -> Callable[[], object]:
     offsets = np.random.default_rng(0).permutation(2 * pages).astype(np.uint64) * np.uint64(_PAGE_BYTES)
-    local, remote, lengths = offsets[:pages], offsets[pages:], np.full(pages, _PAGE_BYTES, np.uint64)
+    local = offsets[:pages]
+    remote = offsets[pages:]
+    lengths = np.full(pages, _PAGE_BYTES, np.uint64)
     ranges = [(0, 2 * pages * _PAGE_BYTES, _MEMORY, _KEY)]
     return lambda: verbs.post_writes(_MEMORY, _KEY, ranges, _MAX_SGE, local, remote, lengths)
 

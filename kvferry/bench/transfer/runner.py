@@ -166,7 +166,8 @@ class Runner:
                 pair.measure(Task(next(self._task_ids), Warmup(op, self._regions.size)))
 
     def _run_measurement(self, pair: Pair | Perftest, measurement: Measurement, round_index: int, samples: SampleSet) -> None:
-        config, size = self._config, measurement.size
+        config = self._config
+        size = measurement.size
         if isinstance(pair, Perftest):
             samples.samples.append(pair.measure(measurement.op, size, config.total))
             return

@@ -60,11 +60,13 @@ class Workload:
     def sides(self) -> tuple[Offsets, Offsets]:
         """Return the pages' byte offsets in the source region and in the destination region."""
         half = self.region // 2
-        count, slots = self.total // self.size, half // self.size
+        count = self.total // self.size
+        slots = half // self.size
         rng = np.random.default_rng([self.seed, self.size, self.op is Op.READ])
         if self.pattern is BenchPattern.CONTIGUOUS:
             first = rng.integers(0, slots - count, size=2, endpoint=True)
-            source, destination = np.arange(count) + first[0], np.arange(count) + first[1]
+            source = np.arange(count) + first[0]
+            destination = np.arange(count) + first[1]
         else:
             source, destination = (rng.choice(slots, count, replace=False) for _ in range(2))
         return (source * self.size).astype(np.uint64), (destination * self.size + half).astype(np.uint64)

@@ -182,7 +182,8 @@ async def _start(
     setup: VllmSetup, config: BenchVllmConfig, run_dir: Path, model_dir: Path, console: Console
 ) -> AsyncIterator[_Contender]:
     """Start a setup, wait until it is ready, and yield it paused."""
-    folder, port = run_dir / setup.value, free_port(HOST, 0)
+    folder = run_dir / setup.value
+    port = free_port(HOST, 0)
     (folder / "logs").mkdir(parents=True, exist_ok=True)
     specs = build_processes(setup, config, folder, model_dir, port, list_gpus())
     cluster = Cluster(specs, folder, lambda event: console.print(f"{setup.value}: {event}"))

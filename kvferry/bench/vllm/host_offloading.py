@@ -50,7 +50,8 @@ class _HostWorker(OffloadingWorker):  # type: ignore[misc]
         return True
 
     def submit_load(self, job_id: int, src_spec: Any, dst_spec: Any, expedited: bool = False) -> bool:
-        copies, step = self._pair_pages(dst_spec, src_spec), self._num_threads
+        copies = self._pair_pages(dst_spec, src_spec)
+        step = self._num_threads
         self._jobs[job_id] = [self._threads.submit(_copy, copies[first::step]) for first in range(step)]
         self.wait({job_id})
         return True
@@ -69,7 +70,8 @@ class _HostWorker(OffloadingWorker):  # type: ignore[misc]
         """Return the block IDs of a transfer, and their number in each group. vLLM 0.35 passes the pages' addresses instead."""
         if hasattr(cached, "block_ids"):
             return cached.block_ids, cached.group_sizes
-        block_ids, start = [], 0
+        block_ids = []
+        start = 0
         for layers, count in zip(self._groups, cached.group_block_counts, strict=True):
             pages = self._cache[layers[0].tensor_idx]
             block_ids += ((cached.ptrs[start : start + count] - pages.ctypes.data) // pages.strides[0]).tolist()

@@ -16,7 +16,8 @@ from vllm.entrypoints.cli.main import main
 from kvferry.common.lifeline import die_with_parent
 
 _Scheduler = mooncake_connector.MooncakeConnectorScheduler
-_stock_on_new_request, _stock_request_finished = _Scheduler.on_new_request, _Scheduler.request_finished
+_stock_on_new_request = _Scheduler.on_new_request
+_stock_request_finished = _Scheduler.request_finished
 
 
 def _on_new_request(self: Any, request: Any) -> None:
@@ -40,7 +41,8 @@ def _request_finished(self: Any, request: Any, blocks: Any) -> tuple[bool, dict[
     }
 
 
-_Scheduler.on_new_request, _Scheduler.request_finished = _on_new_request, _request_finished
+_Scheduler.on_new_request = _on_new_request
+_Scheduler.request_finished = _request_finished
 if not torch.accelerator.is_available():
     torch.accelerator.current_device_index = lambda: 0  # The connector calls this even on CPU-only hosts.
 

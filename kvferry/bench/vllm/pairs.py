@@ -53,7 +53,9 @@ class Comparison:
 def estimate_median(values: Iterable[float]) -> Estimate:
     """Take the interval from the order statistics, as the sign test does. That assumes nothing about the distribution."""
     ordered = sorted(values)
-    size, rank, num_outcomes = len(ordered), 0, 1
+    size = len(ordered)
+    rank = 0
+    num_outcomes = 1
     while num_outcomes / 2**size <= _TAIL_PROBABILITY:
         rank += 1
         num_outcomes += comb(size, rank)

@@ -39,7 +39,9 @@ class Round:
     @classmethod
     def of(cls, result: Mapping[str, Any], used: CpuSeconds) -> Self:
         """Compute a round from the client's ``--save-detailed`` output and the servers' CPU samples in ``used``."""
-        ttfts, itls, start_time = result["ttfts"], result["itls"], min(result["start_times"])
+        ttfts = result["ttfts"]
+        itls = result["itls"]
+        start_time = min(result["start_times"])
         end = max(start + latency for start, latency in zip(result["start_times"], result["latencies"], strict=True))
         times, seconds = zip(*used, strict=True)
         cpu = np.interp(end, times, seconds) - np.interp(start_time, times, seconds)

@@ -58,7 +58,8 @@ async def stream_round(
         return times
 
     async with aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0)) as session:
-        used, started = read_cpu_seconds(groups()), time.monotonic()
+        used = read_cpu_seconds(groups())
+        started = time.monotonic()
         requests = await asyncio.gather(*map(generate, bodies))
         samples = [(started, used), (time.monotonic(), read_cpu_seconds(groups()))]
     result = {

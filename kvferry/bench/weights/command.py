@@ -72,7 +72,8 @@ def _train(config: BenchWeightsConfig, folder: str) -> None:
 
 def _receive(config: BenchWeightsConfig, client: Client) -> dict[str, float]:
     """Return the median GB/s of each method, and of the trainer's publication."""
-    expected, state = _make_state(config), _make_state(config)
+    expected = _make_state(config)
+    state = _make_state(config)
     seconds: dict[str, list[float]] = defaultdict(list)
     for step, method in enumerate(_METHODS * (config.rounds + 1)):
         if step == len(_METHODS):  # The first round is the warm-up.

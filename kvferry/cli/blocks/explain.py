@@ -76,7 +76,8 @@ def _show(console: Console, lookup: pb.CacheLookup) -> None:
     console.print(f"{lookup.stage} at {lookup.instance}{namespace}, {ago(lookup.age_seconds)} ago:")
     table = new_table("blocks", "tokens", "outcome")
     for part in lookup.parts:
-        first, end = part.first_block, part.first_block + part.num_blocks
+        first = part.first_block
+        end = part.first_block + part.num_blocks
         tokens = f"{first * lookup.block_tokens}-{end * lookup.block_tokens - 1}" if lookup.block_tokens else ""
         when = f" {ago(part.seconds_before)} earlier" if part.HasField("seconds_before") else ""
         outcome = part.outcome.replace("_", " ") + when + (f": {part.detail}" if part.detail else "")

@@ -46,7 +46,8 @@ def find(config: FindConfig) -> int:
 
 def _show_matches(matches: Sequence[pb.PrefixMatch], *, is_chat: bool) -> None:
     numeric = ("cached blocks", "total blocks", "cached tokens")
-    console, table = new_console(), new_table("node", *numeric, "blocks by tier", right=numeric)
+    console = new_console()
+    table = new_table("node", *numeric, "blocks by tier", right=numeric)
     for each in matches:
         counts = each.num_cached_blocks, each.num_blocks, each.num_cached_blocks * each.block_tokens
         table.add_row(each.instance, *map(str, counts), ", ".join(f"{tier.tier} {tier.num_blocks}" for tier in each.tiers))
@@ -81,7 +82,8 @@ def _list(config: NodesConfig, key: str, limit: int) -> int:
 
 def _show_prefixes(found: Mapping[str, pb.ListPrefixesResponse]) -> None:
     table = new_table("key", "node", "blocks", "size", "hits", "last used", "pin", "namespace", right=("blocks", "size", "hits"))
-    console, rows = new_console(), [prefix for each in found.values() for prefix in each.prefixes]
+    console = new_console()
+    rows = [prefix for each in found.values() for prefix in each.prefixes]
     for prefix in sorted(rows, key=lambda each: (_is_on_disk(each), each.idle_seconds)):
         last_used = f"{ago(prefix.idle_seconds)} ago" if prefix.HasField("idle_seconds") else "in use"
         table.add_row(

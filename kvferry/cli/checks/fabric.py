@@ -34,8 +34,10 @@ def examine(ports: Iterable[Port], root: Path = _ROOT) -> list[Row]:
 
 
 def _check_counters(port: Port, root: Path) -> Row:
-    what, folder = f"counters {port}", root / f"sys/class/infiniband/{port.device}/ports/{port.number}"
-    signals, source = PortCounters(folder).read_deltas(), "sysfs" if shows_counters(folder) else "RDMA netlink"
+    what = f"counters {port}"
+    folder = root / f"sys/class/infiniband/{port.device}/ports/{port.number}"
+    signals = PortCounters(folder).read_deltas()
+    source = "sysfs" if shows_counters(folder) else "RDMA netlink"
     if not signals:
         why = f"cannot tell why a link is slow: {source} has no counters that kvferry knows for this port"
         return Row(what, State.UNKNOWN, why, f"Compare `rdma statistic show link {quote(str(port))}` here and on the host.")
@@ -54,9 +56,11 @@ def _check_roce(port: Port, root: Path) -> list[Row]:
     if not mtus:
         why = "cannot tell: the port has no interface in this network namespace"
         return [Row(f"{name} {port}", State.UNKNOWN, why, _ON_HOST) for name in ("MTU", "PFC", "ECN")]
-    pfc, ecn = [], []
+    pfc = []
+    ecn = []
     for netdev in sorted({lowest for folder in mtus for lowest in _list_lowest(folder)}):
-        dcb, priority = read_dcb(netdev.name), port.settings.service_level % _NUM_PRIORITIES
+        dcb = read_dcb(netdev.name)
+        priority = port.settings.service_level % _NUM_PRIORITIES
         if dcb and dcb.dscp_priorities:
             priority = dcb.dscp_priorities.get(port.traffic_class >> 2, 0)
         pfc.append(_check_pfc(f"PFC {port}", netdev.name, dcb, priority))

@@ -66,7 +66,9 @@ def examine(rdma: RdmaSettings = DEFAULT_RDMA) -> list[Row]:
 
 def examine_device(device: Device, cache: torch.Tensor, rdma: RdmaSettings = DEFAULT_RDMA) -> Iterator[Row]:
     """Check copies between an arena and a random half of ``cache``, a zeroed uint8 tensor [layers, blocks, page_bytes]."""
-    num_layers, num_slots, page_bytes = cache.shape[0], cache.shape[1] // 2, cache.shape[2]
+    num_layers = cache.shape[0]
+    num_slots = cache.shape[1] // 2
+    page_bytes = cache.shape[2]
     nbytes = num_layers * num_slots * page_bytes
     with closing(create_arena(nbytes, None)) as arena, closing(Copier(device)) as copier:
         if copier.pin(arena.array):
@@ -124,7 +126,8 @@ def _measure_rates(copier: Copier, memory: torch.Tensor, arena: Bytes) -> Iterat
         host = arena[: cache.nbytes // 2].reshape(num_slots, num_layers, page_bytes).transpose(1, 0, 2)
         if "per-page" in methods:
             device.can_gather = method != "per-page"
-        what, copy = f"{method} rate, {page_bytes >> 10} KiB pages", _scatter(cache, host)
+        what = f"{method} rate, {page_bytes >> 10} KiB pages"
+        copy = _scatter(cache, host)
         if failure := _check_bytes(copier, copy, cache, host):
             yield Row(what, State.MISSING, failure, _HINT, needed=True)
             continue
@@ -153,7 +156,8 @@ def _scatter(cache: torch.Tensor, host: Bytes) -> PageCopy:
 
 def _check_gpudirect(device: Device, cache: torch.Tensor, rdma: RdmaSettings) -> Row:
     hint = 'Only the device path rdma and "gpudirect": true need this.'
-    registered, refusals = [], []
+    registered = []
+    refusals = []
     try:
         ports = [port for port in select_ports(discover(), rdma) if port.active and not port.iwarp]
         fd, offset = device.export_dma_buf(cache.view(-1))

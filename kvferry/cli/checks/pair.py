@@ -173,7 +173,8 @@ def pair_up(ways: Sequence[tuple[Port, Gid]], theirs: Sequence[tuple[str, str]])
         ways: The local ports with their source GIDs.
         theirs: The name and subnet of each remote port.
     """
-    here, there = [_name_subnet(gid) for _, gid in ways], [network for _, network in theirs]
+    here = [_name_subnet(gid) for _, gid in ways]
+    there = [network for _, network in theirs]
     pairs: list[tuple[int, int]] = []
     for network in sorted({*here} & {*there}):
         pairs += _pair_round_robin(*([at for at, own in enumerate(side) if own == network] for side in (here, there)))

@@ -29,7 +29,8 @@ class _Link:
 
 def check_pcie(port: Port, root: Path) -> Row:
     """Report the narrowest link above the port's device. ``root`` contains /sys and /proc."""
-    what, device = f"PCIe {port}", (root / "sys/class/infiniband" / port.device / "device").resolve()
+    what = f"PCIe {port}"
+    device = (root / "sys/class/infiniband" / port.device / "device").resolve()
     if (device / "physfn").exists():  # A virtual function has no link of its own.
         device = (device / "physfn").resolve()
     is_guest = "hypervisor" in read_attribute(root / "proc/cpuinfo").split()  # Emulated bridges report arbitrary links.
@@ -37,7 +38,9 @@ def check_pcie(port: Port, root: Path) -> Row:
     if device not in links:
         return Row(what, State.UNKNOWN, "cannot tell: no PCIe link is visible", "On the host, check LnkSta in `lspci -vv`.")
     device = min(links, key=lambda each: links[each].gigabits)  # Both ends report a link; this is the lower end.
-    link, capable, slot = links[device], _read_link(device, "max") or links[device], _read_link(device.parent, "max")
+    link = links[device]
+    capable = _read_link(device, "max") or links[device]
+    slot = _read_link(device.parent, "max")
     downgrade = f" instead of {capable}" if link != capable else ""
     why = f"{device.name} runs at {link}{downgrade}, which carries {link.gigabits:.0f} Gb/s for a port of {port.gbps * 8:g} Gb/s"
     if link.gigabits >= port.gbps * 8:

@@ -59,7 +59,8 @@ class Talk:
         try:
             set_options(sock)
             self.peer = ip_address(sock.getpeername()[0])
-            self.local_host, self.peer_host = _format_host(sock.getsockname()[0]), _format_host(str(self.peer))
+            self.local_host = _format_host(sock.getsockname()[0])
+            self.peer_host = _format_host(str(self.peer))
         except OSError as error:
             sock.close()
             raise PeerUnavailableError("the peer disconnected before the handshake", why=str(error)) from error
@@ -175,7 +176,8 @@ def _accept(host: str, port: int, seconds: float, command: str) -> socket.socket
         hint = "Use a local address and a free port."
         raise ConfigError(f"--listen cannot be {host}:{port}", why=str(error), hint=hint) from error
     with listener:
-        name, port = (socket.gethostname() if host in _WILDCARD_HOSTS else host), listener.getsockname()[1]
+        name = socket.gethostname() if host in _WILDCARD_HOSTS else host
+        port = listener.getsockname()[1]
         command += f" --peer {_format_host(name)}:{port}"
         print(f"Waiting up to {seconds:g} s. On the other host, run: {command}", file=sys.stderr, flush=True)
         listener.settimeout(seconds)

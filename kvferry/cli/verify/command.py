@@ -46,7 +46,8 @@ def run(config: VerifyConfig) -> int:
         raise ConfigError(f"cannot write --report {config.report}", why="its directory does not exist")
     verification = _Verification(AdminClient(router.send), config.skip)
     asyncio.run(verification.run())
-    rows, session = verification.rows, verification.session
+    rows = verification.rows
+    session = verification.session
     counts = Counter(row.outcome for row in rows)
     summary = ", ".join(f"{count} {outcome}" for outcome, count in counts.items()) or "nothing was checked"
     new_console().print(styled(f"{'Passed' if has_passed(rows) else 'Not passed'}: {summary}.", "bold"))
@@ -71,7 +72,8 @@ class _Verification:
         jobs = [job for job in plan_jobs(session) if {job.check.value, *["speed"] * (job.check is Check.HANDOFF)} - self._skipped]
         session.progress = Progress(jobs)
         slots = asyncio.Semaphore(min(_MAX_JOBS, 1 + len(session.engines) // _INSTANCES_PER_JOB))
-        routes, instances = format_count(len(jobs), "route"), format_count(len(session.engines), "instance")
+        routes = format_count(len(jobs), "route")
+        instances = format_count(len(session.engines), "instance")
         prompts = format_count(session.progress.num_prompts, "prompt")
         self._console.print(styled(f"Checking {routes} of {instances} with {prompts} as {session.tenant}", "bold"))
         for number in _STOP_SIGNALS if threading.current_thread() is threading.main_thread() else ():

@@ -26,7 +26,8 @@ def build_report(
     rows: Sequence[Row], instances: Mapping[str, pb.Instance], engines: Mapping[str, pb.EngineDescription]
 ) -> dict[str, Any]:
     """Return the report. Instances and models get neutral names, because theirs can contain hosts and paths."""
-    aliases, counts = dict[str, str](), Counter[str]()
+    aliases = dict[str, str]()
+    counts = Counter[str]()
     for name, instance in instances.items():
         for original, kind in ((name, instance.role or "instance"), (instance.model, "model")):
             if original and original not in aliases:
@@ -75,7 +76,8 @@ def render_json(report: Mapping[str, Any]) -> str:
 
 
 def render_html(report: Mapping[str, Any]) -> str:
-    title, instances = f"kvferry verify {'passed' if report['passed'] else 'did not pass'}", report["instances"]
+    title = f"kvferry verify {'passed' if report['passed'] else 'did not pass'}"
+    instances = report["instances"]
     columns = ("check", "route", "outcome", "detail")
     fields = dict.fromkeys(name for each in instances.values() for name in each)
     rows = [*report["results"], *report.get("notes", ())]

@@ -29,7 +29,10 @@ __all__ = [
     "was_loaded",
 ]
 
-RIGHT, WRONG, SLOW, NOT_TESTED = "right", "wrong", "slow", "not tested"
+RIGHT = "right"
+WRONG = "wrong"
+SLOW = "slow"
+NOT_TESTED = "not tested"
 OFF = "off"
 SKIPPED = "skipped"
 NOTES = (OFF, SKIPPED)
@@ -43,7 +46,8 @@ _OUTPUT_ROOM = 8
 # Smaller transfers measure latency, not rate.
 _MIN_RATE_BYTES = 32 << 20
 _MIN_PORT_FRACTION = 0.1
-_MAX_ADDED_SECONDS, _MAX_ADDED_FRACTION = 0.5, 0.5
+_MAX_ADDED_SECONDS = 0.5
+_MAX_ADDED_FRACTION = 0.5
 
 
 class Endpoint(NamedTuple):
@@ -96,7 +100,8 @@ def choose_pairs(engines: Mapping[str, pb.EngineDescription]) -> list[tuple[Endp
     ]
     if len(pairs) <= MAX_PAIRS:
         return pairs
-    chosen, uses = [], (Counter[Endpoint](), Counter[Endpoint]())
+    chosen = []
+    uses = (Counter[Endpoint](), Counter[Endpoint]())
     for side in (0, 1):
         options: dict[Endpoint, list[tuple[Endpoint, Endpoint]]] = {}
         for pair in pairs:
@@ -110,7 +115,8 @@ def choose_pairs(engines: Mapping[str, pb.EngineDescription]) -> list[tuple[Endp
 
 def choose_lengths(engines: Sequence[pb.EngineDescription], *, is_sampled: bool) -> list[int]:
     """Return prompt lengths around the block boundaries of a pair, and around the end of the prefill's first chunk."""
-    block, chunk = max(each.block_tokens for each in engines), engines[0].chunk_tokens
+    block = max(each.block_tokens for each in engines)
+    chunk = engines[0].chunk_tokens
     limit = find_max_length(engines)
     lengths = (2 * block + 1, chunk + 1) if is_sampled else (block + 1, 2 * block - 1, 2 * block, 2 * block + 1, chunk, chunk + 1)
     return sorted({min(each, limit) for each in lengths})
@@ -167,7 +173,8 @@ def judge_speed(route: str, answers: Sequence[pb.AuditPromptResponse], port_rate
     max_bytes = max((each.bytes for each in reported), default=0)
     large = [each for each in reported if 2 * each.bytes >= max_bytes]
     best = min(large or answers, key=lambda each: each.added_seconds)
-    detail, problem = f"adds {best.added_seconds * 1e3:.1f} ms to the first token", ""
+    detail = f"adds {best.added_seconds * 1e3:.1f} ms to the first token"
+    problem = ""
     if best.added_seconds > max(_MAX_ADDED_SECONDS, _MAX_ADDED_FRACTION * best.seconds):
         problem = "that is more than half of the request's time"
     if large:

@@ -42,7 +42,8 @@ _NOT_READ = "the instance computed the prompt instead, as it does if that is fas
 
 def plan_jobs(session: Session) -> list[Job]:
     """Return a job for each route of the fleet."""
-    pairs, jobs = choose_pairs(session.engines), []
+    pairs = choose_pairs(session.engines)
+    jobs = []
     is_sampled = max(len(pairs), sum(len(each.partners) for each in session.engines.values())) > MAX_PAIRS
     for pair in pairs:
         route = f"{pair[0]} → {pair[1]}"
@@ -59,7 +60,8 @@ def plan_jobs(session: Session) -> list[Job]:
 def _plan_store_jobs(session: Session, partners: dict[Endpoint, Endpoint]) -> Iterator[Job]:
     stores = [name for name in session.engines if "host" in session.list_tiers(name)]
     for index, name in enumerate(stores):
-        instance, tiers = session.instances[name], session.list_tiers(name)
+        instance = session.instances[name]
+        tiers = session.list_tiers(name)
         if instance.engine == "sglang" and instance.role == "decode":  # It only writes to its store.
             continue
         peers = [each for each in (*stores[index + 1 :], *stores[:index]) if _can_seed(session, each, instance.model)]
@@ -81,12 +83,15 @@ def _can_seed(session: Session, name: str, model: str) -> bool:
 
 
 async def _check_pair(session: Session, route: str, pair: Sequence[Endpoint], lengths: Sequence[int]) -> list[Row]:
-    engines, (prefill, decode) = [session.engines[each.name] for each in pair], pair
-    model, block = session.instances[decode.name].model, max(each.block_tokens for each in engines)
+    engines = [session.engines[each.name] for each in pair]
+    (prefill, decode) = pair
+    model = session.instances[decode.name].model
+    block = max(each.block_tokens for each in engines)
     prompts = [session.draw_tokens(prefill.name, length) for length in lengths]
     # Both instances have the start of this one, so only its end is handed off. It ends in the middle of a block, because
     # vLLM's decode instance recomputes the last token, and thus hides a wrong block that has only that one.
-    extended, limit = prompts[0] + session.draw_tokens(prefill.name, block + block // 2), find_max_length(engines)
+    extended = prompts[0] + session.draw_tokens(prefill.name, block + block // 2)
+    limit = find_max_length(engines)
     prompts.append(extended[:limit])
     answers = [await session.audit(model, pair, prompt) for prompt in prompts]
     arrived = [each for each in answers if was_loaded(each, decode.name, "hand-off")]
@@ -122,8 +127,10 @@ async def _read_stored(
 
     That request is handed off if the reader has a partner, because connectors then shorten some prompts.
     """
-    reader, engines = route[0].name, [session.engines[each.name] for each in (writer, *route)]
-    instance, block = session.instances[reader], max(each.block_tokens for each in engines[:2])
+    reader = route[0].name
+    engines = [session.engines[each.name] for each in (writer, *route)]
+    instance = session.instances[reader]
+    block = max(each.block_tokens for each in engines[:2])
     min_tokens = _MIN_SGLANG_HIT_TOKENS if instance.engine == "sglang" else 2 * block
     wanted = max(_OBJECT_TOKENS, RUN_BLOCKS * block) if check is Check.OBJECT else max(min_tokens, num_tokens)
     stored_tail = max(MAX_LOOKAHEAD_TOKENS, block // 4)
@@ -148,7 +155,8 @@ async def _read_stored(
 
 async def _isolate(session: Session, check: Check, name: str, tokens: Sequence[int], num_blocks: int) -> str:
     """Evict a prompt from the tiers that could serve it in place of the one under test. Return what went wrong, if anything."""
-    model, has_objects = session.instances[name].model, "object" in session.list_tiers(name) and num_blocks >= RUN_BLOCKS
+    model = session.instances[name].model
+    has_objects = "object" in session.list_tiers(name) and num_blocks >= RUN_BLOCKS
     for tier in ["host"] + ["disk"] * (check is Check.DISK) + ["object"] * (has_objects and check is not Check.MEMORY):
         if not await session.wait_for_tier(name, tokens, tier):
             return f"the prompt did not reach the {tier} tier" + "; --disk-write back delays that" * (tier == "disk")
@@ -168,7 +176,8 @@ async def _check_load(session: Session, model: str, pairs: Sequence[Sequence[End
     """
     name = pairs[0][0].name
     engines = [each for other, each in session.engines.items() if session.instances[other].model == model]
-    block, limit = max(each.block_tokens for each in engines), find_max_length(engines)
+    block = max(each.block_tokens for each in engines)
+    limit = find_max_length(engines)
     common = session.draw_tokens(name, block)
 
     async def send(index: int) -> pb.AuditPromptResponse:

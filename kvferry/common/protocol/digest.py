@@ -64,7 +64,8 @@ def find_mismatch(prefill: bytes, decode: bytes) -> Mismatch | None:
         return None
     decode = decode or prefill[:_FIELD_BYTES]  # the digest is optional on the wire, which skips the token check only
     for field, (subject, hint) in _EXPLANATIONS.items():
-        ours, theirs = _read(prefill, field), _read(decode, field)
+        ours = _read(prefill, field)
+        theirs = _read(decode, field)
         if _UNKNOWN in (ours, theirs):
             return Mismatch(f"the {'prefill' if ours == _UNKNOWN else 'decode'} instance cannot identify its {subject}", hint)
         if ours != theirs:

@@ -15,7 +15,8 @@ from kvferry.keys import BlockKey, Fingerprint
 __all__ = ["ExtraKeys", "get_page_id", "is_extra", "mark_extra", "may_have_extras"]
 
 _MARKER = b"pool"
-_START, _END = 6, 10
+_START = 6
+_END = 10
 
 
 class ExtraKeys(NamedTuple):

@@ -32,7 +32,8 @@ _HINTS = {
 def find_handoff_differences(ours: Fingerprint, theirs: Fingerprint) -> list[FieldDifference]:
     """Return the differences between two fingerprints that prevent a hand-off."""
     found = [*map(_shorten_traits, fingerprint_differences(strip_placement(ours), strip_placement(theirs)))]
-    here, there = _BLOCK_SIZE.search(ours.dtype), _BLOCK_SIZE.search(theirs.dtype)
+    here = _BLOCK_SIZE.search(ours.dtype)
+    there = _BLOCK_SIZE.search(theirs.dtype)
     if here and there and here[1] != there[1] and not (has_token_rows(ours) and has_token_rows(theirs)):
         found.insert(0, FieldDifference(_BLOCK_SIZE_FLAG, here[1], there[1]))
     return found
@@ -40,7 +41,8 @@ def find_handoff_differences(ours: Fingerprint, theirs: Fingerprint) -> list[Fie
 
 def _shorten_traits(difference: FieldDifference) -> FieldDifference:
     """Reduce a difference in the dtype of vLLM fingerprints, which lists all traits of the KV, to the traits that differ."""
-    ours, theirs = difference.ours.split(", "), difference.theirs.split(", ")
+    ours = difference.ours.split(", ")
+    theirs = difference.theirs.split(", ")
     if difference.field != "dtype" or not ours[1:2] == theirs[1:2] == ["vLLM's"]:
         return difference
     if ours[0] != theirs[0]:  # Other traits, such as the kernels' packing, follow from it.

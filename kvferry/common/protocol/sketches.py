@@ -63,7 +63,8 @@ class Part:
     @staticmethod
     def decode(fields: Mapping[str, Any]) -> Part:
         """Raises ValueError, KeyError or TypeError unless ``fields`` is what :meth:`encode` returns."""
-        data, blocks = base64.b64decode(fields["data"], validate=True), tuple(map(int, fields["blocks"]))
+        data = base64.b64decode(fields["data"], validate=True)
+        blocks = tuple(map(int, fields["blocks"]))
         num_pages = len(data) // (4 + 2 * NUM_PROJECTIONS)
         norms = np.frombuffer(data, "<f4", num_pages).reshape(len(blocks), -1, 1)
         relative = np.frombuffer(data, "<f2", offset=4 * num_pages).reshape(*norms.shape[:2], NUM_PROJECTIONS)
@@ -178,7 +179,8 @@ def judge(served: Sequence[Part], references: Sequence[Sequence[Part]], noise: f
             has_difference |= bool(each.max() > MIN_THRESHOLD)
     if not errors:
         return Verdict(Outcome.UNTESTED, reason="the sketches have no page in common")
-    threshold, max_error = max(MIN_THRESHOLD, _NOISE_FACTOR * noise), max(float(each.max()) for each in errors.values())
+    threshold = max(MIN_THRESHOLD, _NOISE_FACTOR * noise)
+    max_error = max(float(each.max()) for each in errors.values())
     firsts = []
     for part, each in errors.items():
         if len(wrong := np.argwhere(each > threshold)):

@@ -11,7 +11,8 @@ from kvferry.keys import BlockKey
 __all__ = ["is_tail", "mark_tail"]
 
 _MARKER = b"tail"
-_START, _END = 8, 12
+_START = 8
+_END = 12
 
 
 def mark_tail(key: BlockKey) -> BlockKey:

@@ -59,7 +59,8 @@ SILENT_HEAD = b'data: {"kvferry_silent":true'
 """All that precedes ``RECORD_KEY`` in a silent event. ``relay/events.cpp`` in the native core has a copy."""
 WITHHELD_PREFIX = b'data: {"error":{"kvferry_withheld":'
 """Starts the event that carries a :class:`Withheld`. It looks like an error, so that no relay passes it on unread."""
-OTHER_SAMPLES, AFTER_SAMPLE = "other_samples", "after_sample"
+OTHER_SAMPLES = "other_samples"
+AFTER_SAMPLE = "after_sample"
 """Keys of vLLM's ``kv_transfer_params`` when several samples move, each with a hand-off of its own.
 
 The parameters are those of the first unfinished sample. The first key has those of the others, by index. In each, the second key

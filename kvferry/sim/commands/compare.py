@@ -30,10 +30,13 @@ def run(config: CompareConfig) -> int:
     """
     if config.plot:
         check_plot_file(config.plot)
-    base, objectives = build_cluster(config, config.prefill, config.decode, config.store_bytes), build_objectives(config)
+    base = build_cluster(config, config.prefill, config.decode, config.store_bytes)
+    objectives = build_objectives(config)
     policies = [build_routing(config, name, 0).policy for name in config.policies or BUILT_IN]
     results = {scenario: {name: list[Summary]() for name in policies} for scenario in config.scenarios or Scenario}
-    windows, rates, rows = load_windows(config, config.rounds, config.requests), {each: list[float]() for each in results}, []
+    windows = load_windows(config, config.rounds, config.requests)
+    rates = {each: list[float]() for each in results}
+    rows = []
     for step, (number, scenario) in enumerate(product(range(config.rounds), results), 1):
         print_progress(f"{step} of {config.rounds * len(results)}: round {number + 1}, {scenario.value}")
         spec, requests = apply_scenario(scenario, base, windows[number])

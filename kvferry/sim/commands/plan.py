@@ -20,8 +20,10 @@ from kvferry.sim.workload import find_prefill_capacity, measure_rate, set_rate
 
 __all__ = ["run"]
 
-_CHAT_RATE, _CHAT_SECONDS = 10.0, 120.0
-_MIN_REQUESTS, _MAX_REQUESTS = 2000, 20_000
+_CHAT_RATE = 10.0
+_CHAT_SECONDS = 120.0
+_MIN_REQUESTS = 2000
+_MAX_REQUESTS = 20_000
 # A workload must last this many mean request latencies. Otherwise it ends before an overloaded pool's queues have grown.
 _MIN_LATENCIES = 10
 
@@ -35,8 +37,10 @@ def run(config: PlanConfig) -> int:
     """
     if config.plot:
         check_plot_file(config.plot)
-    spec, routing = _build_largest(config), build_routing(config, config.placement, config.seed)
-    requests, results = _load_requests(config), dict[tuple[int, int], Summary]()
+    spec = _build_largest(config)
+    routing = build_routing(config, config.placement, config.seed)
+    requests = _load_requests(config)
+    results = dict[tuple[int, int], Summary]()
     rate = measure_rate(requests)
 
     def simulate(num_prefills: int, num_decodes: int) -> float:

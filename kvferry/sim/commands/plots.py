@@ -13,7 +13,8 @@ from kvferry.sim.results import Summary
 
 __all__ = ["plot_comparison", "plot_plan"]
 
-_BLUE, _GRAY = "#0b6bcb", "#888888"
+_BLUE = "#0b6bcb"
+_GRAY = "#888888"
 
 
 def plot_plan(file: Path, results: Mapping[tuple[int, int], Summary], target: float, best: tuple[int, int] | None) -> None:
@@ -38,7 +39,8 @@ def plot_comparison(file: Path, results: Mapping[Scenario, Mapping[str, Sequence
             for axes, statistic in ((top, "goodput"), (bottom, "ttft_mean")):
                 for row, (name, rounds) in enumerate(by_policy.items()):
                     if values := collect(rounds, statistic):
-                        points, color = [min(values), fmean(values), max(values)], _BLUE if name in {"auto", "joint"} else _GRAY
+                        points = [min(values), fmean(values), max(values)]
+                        color = _BLUE if name in {"auto", "joint"} else _GRAY
                         axes.plot(points, [row] * 3, marker="o", markevery=[1], color=color)
                 axes.set_yticks(range(len(by_policy)), map(label_policy, by_policy))
                 axes.grid(alpha=0.3)

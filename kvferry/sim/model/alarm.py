@@ -13,7 +13,8 @@ class Alarm:
     """Calls ``callback`` at the time that was set last. It costs one event, where interrupting a process costs several."""
 
     def __init__(self, env: Environment, callback: Callable[[], None]) -> None:
-        self._env, self._callback = env, callback
+        self._env = env
+        self._callback = callback
         self._timeout: Event | None = None
 
     def set(self, delay: float) -> None:

@@ -21,7 +21,8 @@ class KvCache:
     """The KV memory of an engine or a store."""
 
     def __init__(self, max_tokens: int, block_tokens: int) -> None:
-        self._max_tokens, self._block_tokens = max_tokens, block_tokens
+        self._max_tokens = max_tokens
+        self._block_tokens = block_tokens
         self._pins: dict[int, int] = {}
         self._idle: OrderedDict[int, None] = OrderedDict()
         self._num_private_tokens = 0

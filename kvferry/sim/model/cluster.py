@@ -17,7 +17,9 @@ from kvferry.sim.model.spec import ClusterSpec, Request
 __all__ = ["Cluster", "Handoff"]
 
 # These follow the sidecar's rule for peer reads: its time budget, the weight of a new timing, and the decay of a skipped peer's.
-_FETCH_SECONDS, _WEIGHT, _DECAY = 4.0, 0.25, 0.98
+_FETCH_SECONDS = 4.0
+_WEIGHT = 0.25
+_DECAY = 0.98
 
 
 @dataclass(slots=True)
@@ -50,7 +52,8 @@ class Cluster:
     """The engines, stores and links of one simulation."""
 
     def __init__(self, env: Environment, spec: ClusterSpec) -> None:
-        self.env, self.spec = env, spec
+        self.env = env
+        self.spec = spec
         self.engines = {name: Engine(env, name, spec.engine) for name in spec.prefills}
         self.engines |= {name: Engine(env, name, spec.engine, caches_prefixes=spec.has_decode_cache) for name in spec.decodes}
         self.stores = {name: KvCache(spec.store_tokens, spec.engine.block_tokens) for name in spec.prefills if spec.store_tokens}
@@ -87,7 +90,10 @@ class Cluster:
             self.stores[job.engine.name].save(job.keys)
 
     def _receive(self, job: Job, handoff: Handoff) -> Generator[Event, Any, int]:
-        env, position, end, granted_at = self.env, job.num_cached, job.request.num_prompt_tokens, self.env.now
+        env = self.env
+        position = job.num_cached
+        end = job.request.num_prompt_tokens
+        granted_at = self.env.now
         handoff.granted.succeed()
         source: Job = yield handoff.offered
         while position < end:
@@ -96,12 +102,14 @@ class Cluster:
                 source.progressed = env.event()
                 yield source.progressed
                 continue
-            started, nbytes = env.now, (available - position) * self.spec.engine.kv_bytes_per_token
+            started = env.now
+            nbytes = (available - position) * self.spec.engine.kv_bytes_per_token
             yield self._fabric.transfer(source.engine.name, job.engine.name, nbytes)
             handoff.transfer_seconds += env.now - started
             position = available
         yield source.first_token
-        handoff.num_tokens, handoff.tail_seconds = end - job.num_cached, env.now - max(handoff.prefilled_at, granted_at)
+        handoff.num_tokens = end - job.num_cached
+        handoff.tail_seconds = env.now - max(handoff.prefilled_at, granted_at)
         source.engine.release(source)
         handoff.ended.succeed()
         return end
@@ -114,7 +122,9 @@ class Cluster:
         return self.env.process(self._load_stored(job, matches)) if max(matches.values()) > job.num_cached else None
 
     def _load_stored(self, job: Job, matches: dict[str, int]) -> Generator[Event, Any, int]:
-        spec, reader, costs = self.spec.engine, job.engine.name, self._read_seconds
+        spec = self.spec.engine
+        reader = job.engine.name
+        costs = self._read_seconds
         length = max(job.num_cached, matches[reader])
         peer = max(matches, key=lambda name: (matches[name], -costs[name, reader]))
         if (num_remote := matches[peer] - length) > 0:

@@ -34,13 +34,17 @@ class Job:
     """
 
     def __init__(self, engine: Engine, request: Request, *, is_prefill_only: bool = False) -> None:
-        self.engine, self.request, self.is_prefill_only = engine, request, is_prefill_only
+        self.engine = engine
+        self.request = request
+        self.is_prefill_only = is_prefill_only
         self.keys = request.keys if engine.caches_prefixes else ()
         self.num_tokens = request.num_prompt_tokens + (0 if is_prefill_only else request.num_output_tokens)
         self.load: Callable[[Job], Event | None] = lambda _: None
         self.allocation = Allocation((), 0)
         self.num_cached = self.num_scheduled = self.num_computed = 0
-        self.started, self.first_token, self.finished = engine.env.event(), engine.env.event(), engine.env.event()
+        self.started = engine.env.event()
+        self.first_token = engine.env.event()
+        self.finished = engine.env.event()
         self.progressed: Event | None = None
 
     def skip_prefix(self, num_tokens: int) -> None:
@@ -58,7 +62,10 @@ class Engine:
     """One instance. A job reserves KV for its whole output when it is admitted, so nothing is preempted."""
 
     def __init__(self, env: Environment, name: str, spec: EngineSpec, *, caches_prefixes: bool = True) -> None:
-        self.env, self.name, self.spec, self.caches_prefixes = env, name, spec, caches_prefixes
+        self.env = env
+        self.name = name
+        self.spec = spec
+        self.caches_prefixes = caches_prefixes
         self.cache = KvCache(spec.kv_tokens, spec.block_tokens)
         self.num_steps = self.num_running = 0
         self.waiting: deque[Job] = deque()
@@ -67,7 +74,8 @@ class Engine:
         self._decoding: list[tuple[int, int, Job]] = []  # A heap by last step.
         self._order = count()
         self._num_context_tokens = 0
-        self._run_started, self._run_steps = 0.0, 0
+        self._run_started = 0.0
+        self._run_steps = 0
         self._alarm = Alarm(env, self._finish_run)
 
     def submit(self, job: Job) -> None:
@@ -89,7 +97,8 @@ class Engine:
         if not self._run_steps:
             self._start_run()
         elif self._run_steps > 1:
-            elapsed, growth = self.env.now - self._run_started, self.spec.context_seconds * len(self._decoding)
+            elapsed = self.env.now - self._run_started
+            growth = self.spec.context_seconds * len(self._decoding)
             linear = self._time_steps(1) - growth / 2
             num_done = 2 * elapsed / (linear + math.sqrt(linear**2 + 2 * growth * elapsed))  # Inverts _time_steps.
             self._run_steps = min(self._run_steps, int(num_done) + 1)
@@ -97,12 +106,14 @@ class Engine:
 
     def _time_steps(self, num_steps: int) -> float:
         """Return the time of the next steps of the current decode batch."""
-        spec, batch = self.spec, len(self._decoding)
+        spec = self.spec
+        batch = len(self._decoding)
         mean_context = self._num_context_tokens + batch * (num_steps - 1) / 2
         return num_steps * (spec.step_seconds + spec.token_seconds * batch + spec.context_seconds * mean_context)
 
     def _start_run(self) -> None:
-        budget, seconds = self.spec.max_batched_tokens - len(self._decoding), 0.0
+        budget = self.spec.max_batched_tokens - len(self._decoding)
+        seconds = 0.0
         while budget > 0 and (job := self._prefilling.popleft() if self._prefilling else self._admit()):
             job.num_scheduled = min(job.request.num_prompt_tokens, job.num_computed + budget)
             budget -= job.num_scheduled - job.num_computed

@@ -21,7 +21,9 @@ _RESOLUTION_SECONDS = 1e-6  # Flows this close to their end are complete, so tha
 
 def share_links(capacities: Sequence[float], num_flows: Mapping[_Route, int]) -> dict[_Route, float]:
     """Return the max-min fair rate of one flow on each route. A route lists indices into ``capacities``."""
-    spare, users, rates = list(capacities), dict[int, int](), dict[_Route, float]()
+    spare = list(capacities)
+    users = dict[int, int]()
+    rates = dict[_Route, float]()
     routes: dict[int, list[_Route]] = {}
     for route, count in num_flows.items():
         for link in route:
@@ -34,7 +36,8 @@ def share_links(capacities: Sequence[float], num_flows: Mapping[_Route, int]) ->
         for route in routes[bottleneck]:
             if route in rates:
                 continue
-            rates[route], count = rate, num_flows[route]
+            rates[route] = rate
+            count = num_flows[route]
             for link in route:
                 users[link] -= count
                 if users[link]:
@@ -58,7 +61,8 @@ class Fabric:
     """The links of a cluster. Rates change only when a flow starts or ends."""
 
     def __init__(self, env: Environment, spec: ClusterSpec) -> None:
-        self._env, self._racks = env, spec.assign_racks()
+        self._env = env
+        self._racks = spec.assign_racks()
         slow = dict(spec.slow_nics)
         ports = {name: spec.nic_bandwidth * slow.get(name, 1.0) for name in self._racks}
         ports |= dict.fromkeys(self._racks.values(), spec.nic_bandwidth * spec.rack_size / spec.oversubscription)
@@ -80,7 +84,8 @@ class Fabric:
         return flow.ended
 
     def _update(self) -> None:
-        now, active = self._env.now, []
+        now = self._env.now
+        active = []
         for flow in self._flows:
             flow.remaining_bytes -= flow.rate * (now - self._updated_at)
             if flow.remaining_bytes <= flow.rate * _RESOLUTION_SECONDS:
@@ -89,9 +94,11 @@ class Fabric:
                 flow.ended.succeed(flow.remaining_bytes)
             else:
                 active.append(flow)
-        self._flows, self._updated_at = active, now
+        self._flows = active
+        self._updated_at = now
         if active:
-            rates, delay = share_links(self._capacities, Counter([flow.route for flow in active])), math.inf
+            rates = share_links(self._capacities, Counter([flow.route for flow in active]))
+            delay = math.inf
             for flow in active:
                 flow.rate = rates[flow.route]
                 delay = min(delay, flow.remaining_bytes / flow.rate, flow.deadline - now)

@@ -96,5 +96,6 @@ class ClusterSpec:
     def assign_racks(self) -> dict[str, str]:
         """Return each instance's rack."""
         names = self.prefills + self.decodes
-        num_racks, is_mixed = math.ceil(len(names) / self.rack_size), self.rack_layout is RackLayout.MIXED
+        num_racks = math.ceil(len(names) / self.rack_size)
+        is_mixed = self.rack_layout is RackLayout.MIXED
         return {name: f"rack-{index % num_racks if is_mixed else index // self.rack_size}" for index, name in enumerate(names)}

@@ -46,7 +46,8 @@ async def serve_loan(
     The loans of different views run concurrently. Those of one view wait for each other on its lock in ``turns``.
     """
     client.setblocking(False)
-    registered, turn = ExitStack(), AsyncExitStack()
+    registered = ExitStack()
+    turn = AsyncExitStack()
     try:
         with ExitStack() as descriptors:  # A registration holds its own reference to a dma-buf.
             session, description, buffers = await _read_request(node, memory, client, descriptors)
@@ -81,7 +82,8 @@ async def _use(
     if view:
         session.device_views[view] = device.engine, device.grants
     else:
-        session.device_engine, session.device_grants = device.engine, device.grants if can_receive else None
+        session.device_engine = device.engine
+        session.device_grants = device.grants if can_receive else None
     if can_receive:
         data_port.services[target] = lambda sock, _: device.receiver.serve(sock)
     try:
@@ -153,7 +155,8 @@ def _open_own_pidfd(descriptors: ExitStack) -> int:
     """Return a descriptor by which the worker can tell that this process is gone, even from another PID namespace."""
     # Portable builds of Python have no wrapper for this call.
     if (pidfd := int(ctypes.CDLL(None, use_errno=True).syscall(_SYS_PIDFD_OPEN, os.getpid(), 0))) < 0:
-        why, hint = f"pidfd_open: {os.strerror(ctypes.get_errno())}", "Allow it in the sidecar's seccomp profile."
+        why = f"pidfd_open: {os.strerror(ctypes.get_errno())}"
+        hint = "Allow it in the sidecar's seccomp profile."
         raise ConfigError("the worker could not tell when the sidecar has died", why=why, hint=hint)
     descriptors.callback(os.close, pidfd)
     return pidfd

@@ -78,7 +78,8 @@ class Callers:
         read_frame(sock, first_seconds=FRAME_SECONDS)
         if (credentials := security.get_credentials()) is None:
             return None
-        bundle, roles = credentials.get(), [security.PeerRole.SIDECAR]
+        bundle = credentials.get()
+        roles = [security.PeerRole.SIDECAR]
         return (yield from authenticate_client_in_steps(sock, bundle, roles, self.target, FRAME_SECONDS, keeps_tls=True))
 
 

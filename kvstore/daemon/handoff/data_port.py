@@ -130,7 +130,8 @@ async def _peek(sock: socket.socket, nbytes: int) -> bytes:
 
 
 async def wait_readable(sock: socket.socket) -> None:
-    loop, readable = asyncio.get_running_loop(), asyncio.Event()
+    loop = asyncio.get_running_loop()
+    readable = asyncio.Event()
     loop.add_reader(sock, readable.set)
     try:
         await readable.wait()

@@ -69,13 +69,15 @@ class IncomingTransfers:
         try:
             await self.await_grant(grant.grant, grant.epoch)
         except KvferryError:
-            store, owner = self._get_store(), decode_owner(grant.request)
+            store = self._get_store()
+            owner = decode_owner(grant.request)
             await self._wait_for(grant.grant, lambda: None if store.is_quarantined(owner) else True)
             raise
 
     async def follow_layers(self, grant: GrantId, epoch: Epoch) -> AsyncIterator[int]:
         """Yield the number of complete leading layers as it grows. Ends when all are complete or the grant has ended."""
-        store, known = self._get_store(), 0
+        store = self._get_store()
+        known = 0
 
         def poll() -> int | None:
             layers = store.layers_in(grant, epoch)
@@ -87,7 +89,8 @@ class IncomingTransfers:
 
     async def _wait_for(self, grant: GrantId, poll: Callable[[], T | None]) -> T:
         """Call ``poll`` after each change of the grant until it returns a value."""
-        self._loop, event = asyncio.get_running_loop(), asyncio.Event()
+        self._loop = asyncio.get_running_loop()
+        event = asyncio.Event()
         self._waiters[grant].add(event)
         try:
             while (found := poll()) is None:

@@ -75,9 +75,13 @@ class Deferred:
 
 def log_handoff(first: HandoffReport, error: KvferryError | None, *others: HandoffReport) -> None:
     """Log transfers that ran in parallel, under the name and target of the ``first``."""
-    nbytes, seconds, tail = first.bytes, first.transfer_seconds, first.tail_seconds
+    nbytes = first.bytes
+    seconds = first.transfer_seconds
+    tail = first.tail_seconds
     for report in others:
-        nbytes, seconds, tail = nbytes + report.bytes, max(seconds, report.transfer_seconds), max(tail, report.tail_seconds)
+        nbytes = nbytes + report.bytes
+        seconds = max(seconds, report.transfer_seconds)
+        tail = max(tail, report.tail_seconds)
     fields = logs.shown(
         request=first.request,
         target=first.target,
@@ -167,11 +171,13 @@ class OutgoingTransfers:
         """
 
         async def feed(handoff: Handoff) -> None:
-            first, is_last = ticket.grant.cached_tokens, False
+            first = ticket.grant.cached_tokens
+            is_last = False
             while not is_last:
                 end = ticket.grant.tokens if written is None else await written.get()
                 if (is_last := end >= ticket.grant.tokens) or end > first:
-                    span, first = PagesReady(0, life.store.layout.layers, first, end - first), end
+                    span = PagesReady(0, life.store.layout.layers, first, end - first)
+                    first = end
                     await asyncio.get_running_loop().run_in_executor(self._threads, _submit, handoff, span, is_last)
 
         return await self._run(self._start(life, owner, ticket, timeout, traffic), feed)
@@ -274,7 +280,9 @@ class OutgoingTransfers:
         self, engine: Engine, ticket: Ticket, blocks: Blocks, timeout: float, traffic: TrafficClass, namespace: Namespace
     ) -> asyncio.Future[Handoff]:
         """Start a hand-off, after connecting on a set-up thread if necessary."""
-        loop, deadline, peer = asyncio.get_running_loop(), self.clock.now() + timeout, ticket.target.incarnation
+        loop = asyncio.get_running_loop()
+        deadline = self.clock.now() + timeout
+        peer = ticket.target.incarnation
 
         def begin() -> Handoff:
             left = deadline - self.clock.now()  # Waiting for a thread may have used some of the timeout.
@@ -324,7 +332,9 @@ class OutgoingTransfers:
         except BaseException as cause:
             unexpected = InternalError("a hand-off could not be opened", where=Where(stage=Stage.HANDOFF), why=repr(cause))
             error = cause if isinstance(cause, KvferryError) else unexpected
-            grant, target, path = transfer.ticket.grant, transfer.ticket.target, error.where.path or Path.TCP
+            grant = transfer.ticket.grant
+            target = transfer.ticket.target
+            path = error.where.path or Path.TCP
             self._close(transfer, HandoffReport(grant.request, self.address, target, path, grant.tokens, 0, 0, 0.0, 0.0), error)
             if error is cause:
                 return

@@ -122,7 +122,8 @@ class Peers:
         for peer in self._unflushed:
             if peer.channel is not None and peer.outbox:
                 peer.channel.send(peer.outbox)
-                peer.outbox, peer.used_at = [], self._loop.time()
+                peer.outbox = []
+                peer.used_at = self._loop.time()
         self._unflushed.clear()
 
     def _cancel(self, peer: _Peer, number: int) -> None:
@@ -187,7 +188,10 @@ class Peers:
     def _use_rpcs(self, peer: _Peer) -> None:
         if not peer.is_released:
             peer.relayed = {number: submit_released(self.call_rpc, peer.address, *call) for number, call in peer.calls.items()}
-            peer.calls, peer.outbox, peer.is_released, peer.used_at = {}, [], True, self._loop.time()
+            peer.calls = {}
+            peer.outbox = []
+            peer.is_released = True
+            peer.used_at = self._loop.time()
 
     def _lose(self, peer: _Peer, cause: KvferryError | str) -> None:
         if self._peers.get(peer.address) is peer:
@@ -197,7 +201,8 @@ class Peers:
         if isinstance(cause, str):
             where = Where(stage=Stage.HANDOFF, peer=f"engine at {peer.address}")
             cause = PeerUnavailableError("the hand-off lost its peer's sidecar", where=where, why=cause)
-        calls, peer.calls = peer.calls, {}
+        calls = peer.calls
+        peer.calls = {}
         for _, _, reply in calls.values():
             reply(Answer(error=cause))
 
@@ -211,7 +216,8 @@ def _open_socket(located: str) -> tuple[socket.socket, Cipher | None]:
             raise ProtocolError("another process listens there")
 
     with ExitStack() as stack:
-        sock, cipher = stack.enter_context(socket.create_connection(parse_host_port(address), _CONNECT_SECONDS)), None
+        sock = stack.enter_context(socket.create_connection(parse_host_port(address), _CONNECT_SECONDS))
+        cipher = None
         sock.settimeout(None)
         set_options(sock)
         sock.sendall(encode(StartTls(target)))

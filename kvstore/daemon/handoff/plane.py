@@ -62,7 +62,8 @@ class PoolPlane:
         self.loop = asyncio.get_running_loop()
         self.num_layers = pool.generation.store.layout.layers
         self._log = log
-        self._session, self._generation = pool.session, pool.generation
+        self._session = pool.session
+        self._generation = pool.generation
 
     def open_grant(
         self,
@@ -73,8 +74,11 @@ class PoolPlane:
         on_progress: Callable[[int], None] | None = None,
         view: int = 0,
     ) -> Callable[[], object]:
-        pool, device, once = self._pool, self._session.find_device(view)[1] if on_device else None, threading.Lock()
-        store, target = device or self._generation.store, device or pool
+        pool = self._pool
+        device = self._session.find_device(view)[1] if on_device else None
+        once = threading.Lock()
+        store = device or self._generation.store
+        target = device or pool
         try:
             if not wanted.timeout_seconds >= 0:
                 raise ProtocolError(f"{wanted.request} cannot be received", where=WHERE, why="its timeout is negative")
@@ -84,7 +88,8 @@ class PoolPlane:
         except KvferryError as refusal:
             on_end(refusal)
             return lambda: None
-        is_open, counted = True, self._generation.store.counted
+        is_open = True
+        counted = self._generation.store.counted
         if on_progress is not None:
             counted.add(grant.grant)
 
@@ -97,7 +102,8 @@ class PoolPlane:
                 try:
                     has_ended = store.conclude(grant)
                 except KvferryError as failure:
-                    has_ended, error = True, failure
+                    has_ended = True
+                    error = failure
                 is_open = not has_ended
             if not has_ended:
                 if has_progressed and on_progress and (end_token := self._generation.store.find_usable_end(grant.grant)):
@@ -114,14 +120,17 @@ class PoolPlane:
         return lambda: store.revoke(grant.grant, grant.epoch, CancelledByCallerError("its load failed or was aborted"))
 
     def start_push(self, order: StartPush, on_end: OnPushed, run: Run) -> _Push:
-        push, ticket, engine = _Push(self, order.ticket.grant, on_end, run), order.ticket, self._generation.engine
+        push = _Push(self, order.ticket.grant, on_end, run)
+        ticket = order.ticket
+        engine = self._generation.engine
         self.pushes.external.add(push)
         self.pushes.deferred.expect(self.loop)
         try:
             if order.from_device:
                 if (device_engine := self._session.find_device(order.view)[0]) is None:
                     raise ProtocolError("the worker has not exported its device memory", where=WHERE)
-                ticket, engine = without_checksums(ticket), device_engine
+                ticket = without_checksums(ticket)
+                engine = device_engine
             if order.num_layers == self.num_layers:
                 push.send = engine.try_send(ticket, order.blocks, order.seconds, order.namespace, push.end)
                 if push.send is not None:
@@ -178,7 +187,9 @@ class _Push:
 
     def feed(self, num_layers: int = 0) -> None:
         self._num_ready = max(self._num_ready, num_layers)
-        grant, handoff, count = self._grant, self.handoff, self._num_ready - self._num_sent
+        grant = self._grant
+        handoff = self.handoff
+        count = self._num_ready - self._num_sent
         if handoff is None or not count or self._error is not None:
             return
         try:

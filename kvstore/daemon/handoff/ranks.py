@@ -47,15 +47,20 @@ class RankChannel:
     ) -> None:
         self.is_open = True
         self._marks = marks
-        self._info, self._node = info, pool.address
+        self._info = info
+        self._node = pool.address
         self._peers = peers
         self._count_siblings = count_siblings
-        store, plane = pool.generation.store, PoolPlane(pool, peers.call, log)
+        store = pool.generation.store
+        plane = PoolPlane(pool, peers.call, log)
         ticket = Ticket(NO_GRANT, pool.address, pool.endpoint, store.layout, store.fingerprint)
         self.exchange = Exchange(pool.address, store.layout, max_staged, info.num_shards, plane, self, ticket, ticker)
         self._channel = channel = Channel(sock, FromRank, self._receive, self.close)
-        self.send, self.disconnect, self.is_revoked = channel.send, channel.disconnect, marks.is_revoked
-        self._pool, self._loop = pool, asyncio.get_running_loop()
+        self.send = channel.send
+        self.disconnect = channel.disconnect
+        self.is_revoked = marks.is_revoked
+        self._pool = pool
+        self._loop = asyncio.get_running_loop()
         pool.list_held_loads = self._list_held_loads
         pool.session.on_end(self.close)
 
@@ -75,7 +80,8 @@ class RankChannel:
             self.exchange.close(error, self._marks.close)
 
     def _list_held_loads(self) -> tuple[Holding, ...]:
-        now, since = self._loop.time(), self.exchange.held_since
+        now = self._loop.time()
+        since = self.exchange.held_since
         return tuple(
             Holding(
                 decode_owner(load.name),
@@ -92,6 +98,7 @@ class RankChannel:
     def _receive(self, messages: Sequence[FromRank]) -> None:
         self.exchange.receive(messages)
         if Fill in map(type, messages):
-            dp_rank, fills = self._info.dp_rank, [message for message in messages if isinstance(message, Fill)]
+            dp_rank = self._info.dp_rank
+            fills = [message for message in messages if isinstance(message, Fill)]
             cohorts = {(dp_rank, fill.sources[0][1].name) if fill.is_first and fill.sources else None for fill in fills}
             self._peers.flush_with(cohorts, self._count_siblings())

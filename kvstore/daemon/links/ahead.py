@@ -36,7 +36,8 @@ _STABLE_FACTOR = 4
 _NODES_PER_SECOND = 25
 # A peer is visited when its nodes or the local ranks change, and then at intervals that double. That retries failed links and
 # keeps the others from their idle timeout.
-_FIRST_VISIT_SECONDS, _MAX_VISIT_SECONDS = 1.0, 120.0
+_FIRST_VISIT_SECONDS = 1.0
+_MAX_VISIT_SECONDS = 120.0
 _MAX_LINKS_PER_RANK = 256
 # A link with two streams or rails has up to this many descriptors. All links opened ahead may take half of the usable ones.
 _FILES_PER_LINK = 5
@@ -70,7 +71,8 @@ class _Sidecar:
 
 async def connect_ahead(directory: Directory, connector: _Connector, own: NodeAddress) -> None:
     """Keep the connections that hand-offs will need, until cancelled. ``own`` is the address of any local pool."""
-    ahead, seconds = _Ahead(connector), _LIST_SECONDS
+    ahead = _Ahead(connector)
+    seconds = _LIST_SECONDS
     previous: tuple[NodeInfo, ...] = ()
     num_equal = 0
     try:
@@ -93,7 +95,8 @@ async def connect_ahead(directory: Directory, connector: _Connector, own: NodeAd
 
 def sends_to(source: RankPool, target: RankPool) -> bool:
     """Return whether a hand-off between the engines of two ranks would move KV from ``source`` to ``target``."""
-    ours, theirs = source.arena.layout, target.arena.layout
+    ours = source.arena.layout
+    theirs = target.arena.layout
     if not (source.role.prefills and target.role.decodes) or source.arena.fingerprint != target.arena.fingerprint:
         return False
     try:
@@ -118,7 +121,8 @@ class _Ahead:
         if ranks != self._ranks:
             self._ranks = ranks
             for sidecar in self._sidecars.values():
-                sidecar.visit_at, sidecar.visit_seconds = 0.0, _FIRST_VISIT_SECONDS
+                sidecar.visit_at = 0.0
+                sidecar.visit_seconds = _FIRST_VISIT_SECONDS
         engines = [engine for rank in ranks for engine in (rank.engine, rank.device_engine) if engine]
         self._linked = {engine: set(filter(engine.is_linked, self._linked.get(engine, ()))) for engine in engines}
         listed = _group_by_sidecar(listing)

@@ -48,9 +48,12 @@ from kvferry.types import Epoch, GrantId, NodeAddress, NodeId, Path
 # Long enough for one retransmission of a SYN.
 _CONNECT_SECONDS = 1.5
 _WRITE_SECONDS = 1.0
-_NUM_PINGS, _PING_BYTES = 5, 64
-_MIN_ROUND_BYTES, _MAX_GROWTH = 64 << 10, 4
-_NUM_ROUNDS, _ROUND_SECONDS = 3, 0.04
+_NUM_PINGS = 5
+_PING_BYTES = 64
+_MIN_ROUND_BYTES = 64 << 10
+_MAX_GROWTH = 4
+_NUM_ROUNDS = 3
+_ROUND_SECONDS = 0.04
 _DELAY_MULTIPLE = 4
 _CONFIRMING_RATIO = 0.8
 _STARVED_FRACTION = 0.5
@@ -79,7 +82,8 @@ class Scratch:
     """
 
     def __init__(self, address: NodeAddress, endpoint: DataEndpoint, ports: Sequence[Port], refusals: Refusals) -> None:
-        address, unix = replace(address, node=NodeId(f"{address.node}.probe")), FilePath(endpoint.unix).with_name("probe.sock")
+        address = replace(address, node=NodeId(f"{address.node}.probe"))
+        unix = FilePath(endpoint.unix).with_name("probe.sock")
         self.identity = Identity(address, _LAYOUT, _FINGERPRINT)
         self.endpoint = replace(endpoint, unix=str(unix))
         with contextlib.ExitStack() as stack:
@@ -118,13 +122,15 @@ def measure(
     scratch: Scratch, grant: ProbeGrant, path: Path, rail: str, meter: StarvationMeter | None = None, usual_rate: float = math.inf
 ) -> Measurement:
     """Connect one stream or queue pair, measure it and disconnect, so that probes hold no resources in between."""
-    result, connections = Measurement(), TcpConnections()
+    result = Measurement()
+    connections = TcpConnections()
 
     def watch(peer: str, sock: socket.socket) -> None:
         result.local_address = sock.getsockname()[0]
         connections.add(peer, sock)
 
-    local, remote = (scratch.identity, scratch.regions), (grant.endpoint, grant.target, _CONNECT_SECONDS)
+    local = (scratch.identity, scratch.regions)
+    remote = (grant.endpoint, grant.target, _CONNECT_SECONDS)
     read_starvation = _start_interval(meter)
     link: TransportLink
     try:
@@ -167,7 +173,8 @@ def _start_interval(meter: StarvationMeter | None) -> Callable[[], Starvation]:
 
 
 def _time_writes(link: TransportLink, window: int, result: Measurement, meter: StarvationMeter | None, usual_rate: float) -> None:
-    ids, origin = itertools.count(1), np.zeros(1, np.uint64)
+    ids = itertools.count(1)
+    origin = np.zeros(1, np.uint64)
 
     def write(nbytes: int) -> float:
         # A batch's own deadline would close the connection before its counters are read.

@@ -105,7 +105,8 @@ class Prober:
     async def probe(self, order: ProbeOrder, channel: grpc.aio.Channel) -> AsyncIterator[Probe]:
         """Yield a probe for each rail of the path that hand-offs would take. Raises KvferryError if the peer grants none."""
         scratch = await self._get_scratch()
-        grant, is_used = await self._request_grant(order, channel), False
+        grant = await self._request_grant(order, channel)
+        is_used = False
         self.pairings.set_incarnation(order.peer, grant.target.incarnation)
         for path, rails in self._list_routes(scratch, grant, order):
             has_worked = False

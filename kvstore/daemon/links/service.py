@@ -37,7 +37,8 @@ log = logging.getLogger(__name__)
 
 T = TypeVar("T", Probe, SentTransfer)
 
-_MAX_PROBES, _MAX_TRANSFERS = 256, 32
+_MAX_PROBES = 256
+_MAX_TRANSFERS = 32
 _MAX_AGE_SECONDS = 300.0
 _MAX_LEASE_SECONDS = 600.0
 _IDLE_CHANNEL_SECONDS = 120.0
@@ -158,7 +159,8 @@ class LinkService:
         if request.orders or request.avoided_rails:
             self._has_work.set()
             self._has_orders.set()
-        probes, transfers = _list_after(self._probes, request.after, now), _list_after(self._transfers, request.after, now)
+        probes = _list_after(self._probes, request.after, now)
+        transfers = _list_after(self._transfers, request.after, now)
         traffic = () if request.skips_traffic else self._traffic.list_recent()
         return LinkReport(self._cursor, probes, transfers, self._schedule.count_pending(now), traffic)
 
@@ -169,7 +171,8 @@ class LinkService:
     def _steer(self) -> None:
         """Apply the current leases. This repeats while there are any, so that it also reaches new pools."""
         self._leases = {rail: until for rail, until in self._leases.items() if until > time.monotonic()}
-        before, self._avoided = self._avoided, set(self._leases)
+        before = self._avoided
+        self._avoided = set(self._leases)
         for each in self._avoided - before:
             log.warning("avoiding a degraded rail: %s", logs.shown(rail=each.rail, peer=each.peer or None))
         for each in before - self._avoided:

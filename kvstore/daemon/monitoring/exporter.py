@@ -95,7 +95,8 @@ class Exporter:
     def _get_metrics(self) -> Response:
         for node in self._nodes:
             node.pushes.deferred.flush()
-        metrics, statuses = self._metrics, [node.status() for node in self._nodes]
+        metrics = self._metrics
+        statuses = [node.status() for node in self._nodes]
         metrics.set_node_statuses(statuses)
         for node in self._nodes[:1]:
             metrics.counter("refusals").labels(node.address.node, Port.DATA.value, Refusal.OPEN_FILES.value)  # Starts at 0.
@@ -125,7 +126,8 @@ class Exporter:
 
     def count_sent(self, traffic: TrafficClass, report: HandoffReport, error: KvferryError | None) -> None:
         if (series := self._sent.get(key := (traffic, report.path, _name_outcome(error)))) is None:  # labels() is slow.
-            metrics, labels = self._metrics, (traffic.name.lower(), report.path.value)
+            metrics = self._metrics
+            labels = (traffic.name.lower(), report.path.value)
             counters = metrics.counter("transfers").labels(*labels, key[2]), metrics.counter("transfer_bytes").labels(*labels)
             timers = [] if error else [metrics.histogram("transfer_seconds").labels(*labels)]
             if timers and traffic is TrafficClass.HANDOFF:
@@ -167,7 +169,8 @@ class FabricMetrics:
         for peer, usage in sample.peers.items():
             label = _OTHER_PEERS
             if peer in self._seen_at or len(self._seen_at) < _MAX_PEERS:
-                label, self._seen_at[peer] = peer, sample.at
+                label = peer
+                self._seen_at[peer] = sample.at
             elif not usage.deltas.total():
                 continue
             rtts[label] = max(usage.rtt_seconds, rtts.get(label, 0.0))

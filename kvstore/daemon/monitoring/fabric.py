@@ -105,7 +105,8 @@ class FabricMonitor:
             peer: Selects the outgoing TCP connections to this sidecar, or to the sidecar of this pool.
             port: Selects an RDMA port, such as ``mlx5_0/1``.
         """
-        since, peer = time.monotonic() - seconds, _POOL_SUFFIX.sub("", peer)
+        since = time.monotonic() - seconds
+        peer = _POOL_SUFFIX.sub("", peer)
         total: Counter[Signal] = Counter()
         netdevs: set[str] = set()  # Older samples count too, because an outage closes the connections.
         for sample in self._samples:
@@ -113,7 +114,8 @@ class FabricMonitor:
                 usages = [each for each in (sample.peers.get(peer), sample.ports.get(port)) if each]
                 netdevs.update(*(each.netdevs for each in usages))
             else:
-                usages, netdevs = list(sample.ports.values()), set(sample.carrier_changes)
+                usages = list(sample.ports.values())
+                netdevs = set(sample.carrier_changes)
             if sample.at > since:
                 for usage in usages:
                     total.update(usage.deltas)
@@ -131,7 +133,8 @@ class FabricMonitor:
 
     def _read(self) -> Sample:
         if time.monotonic() - self._addresses_at > _ADDRESS_REFRESH_SECONDS:
-            self._addresses, self._addresses_at = netlink.list_addresses(), time.monotonic()
+            self._addresses = netlink.list_addresses()
+            self._addresses_at = time.monotonic()
         peers: dict[str, Usage] = defaultdict(Usage)
         for connection in self._connections.sample():
             usage = peers[connection.peer]
@@ -141,7 +144,8 @@ class FabricMonitor:
                 usage.netdevs.add(netdev)
         ports = {name: Usage(counters.read_deltas(), netdevs) for name, (counters, netdevs) in self._ports.copy().items()}
         changes = self._read_carriers(name for usage in (*ports.values(), *peers.values()) for name in usage.netdevs)
-        before, self._throttled_seconds = self._throttled_seconds, self.limiter.throttled_seconds if self.limiter else 0.0
+        before = self._throttled_seconds
+        self._throttled_seconds = self.limiter.throttled_seconds if self.limiter else 0.0
         return Sample(time.monotonic(), ports, dict(peers), changes, self._throttled_seconds - before)
 
     def _read_carriers(self, used: Iterable[str]) -> dict[str, int]:

@@ -102,7 +102,8 @@ def open_session(number: int, worker: WorkerInfo, clock: Clock, start: Callable[
         start(reader)
     except RuntimeError as error:
         reader.close()
-        what, where = "cannot start the doorbell thread", Where(stage=Stage.ATTACH)
+        what = "cannot start the doorbell thread"
+        where = Where(stage=Stage.ATTACH)
         raise PeerUnavailableError(what, where=where, why=str(error), hint="Raise the process limit.") from error
     return session
 
@@ -184,7 +185,8 @@ class BasePool:
         self.has_fences = asyncio.Event()  # set while a worker that has left may still access the blocks that it held
         self.refusals = Refusals()
         self.lifecycle = Lifecycle()
-        self.changed, self.drained = asyncio.Event(), asyncio.Event()
+        self.changed = asyncio.Event()
+        self.drained = asyncio.Event()
         self.session_or_none: WorkerSession | None = None
         self.last_worker: WorkerInfo | None = None
         self.generation_or_none: PoolGeneration | None = None  # None before the first worker and between generations
@@ -207,7 +209,8 @@ class BasePool:
 
     def status(self) -> NodeStatus:
         """Return the response to GetStatus. The pool is empty until the first worker attaches."""
-        store, generation = self.store_or_none, self.generation_or_none
+        store = self.store_or_none
+        generation = self.generation_or_none
         if generation is not None:
             generation.receiver.count_refused()
         return NodeStatus(
@@ -394,7 +397,8 @@ class BasePool:
             gets_new_arena = self.grow is not None and layout.pool_bytes > self.arena_bytes
             if self.has_fences.is_set() and not gets_new_arena:
                 why = "an earlier worker lost its session while it held blocks, and its process still maps the pool"
-                where, hint = Where(stage=Stage.ATTACH, peer=str(self.address)), "Resume or kill that process."
+                where = Where(stage=Stage.ATTACH, peer=str(self.address))
+                hint = "Resume or kill that process."
                 raise PeerUnavailableError("the pool cannot change its format", where=where, why=why, hint=hint)
             self._pending = in_own_thread(previous.close)
             self.generation_or_none = None

@@ -145,7 +145,8 @@ class CachePool(BasePool):
 
         Raises PeerUnavailableError if the disk is out of service, because it may serve the blocks again when it recovers.
         """
-        store, disk = self.last_generation.store, self.disk
+        store = self.last_generation.store
+        disk = self.disk
         unreadable = keys if is_repeated else ()
         self._deletions.begin(unreadable, self.clock.now())
         try:
@@ -155,7 +156,8 @@ class CachePool(BasePool):
                 num_on_disk_alone is None
                 or ((num_in_memory or any(map(disk.may_have, keys))) and await disk.delete(keys) is None)
             ):
-                why, where = disk.describe_failure() or "the sidecar is stopping", Where(peer=str(self.address))
+                why = disk.describe_failure() or "the sidecar is stopping"
+                where = Where(peer=str(self.address))
                 raise PeerUnavailableError("blocks may still be on disk", where=where, why=why, hint="Retry.")
         finally:
             self._end_deletions(store, unreadable)
@@ -166,7 +168,8 @@ class CachePool(BasePool):
 
         Raises PeerUnavailableError if a directory that may have the head cannot be written.
         """
-        store, disk = self.generation.store, self.disk
+        store = self.generation.store
+        disk = self.disk
         try:
             while (is_in_memory := store.count_prefix((head,))) or (disk and disk.may_have(head)):
                 self._deletions.begin((head,), self.clock.now())
@@ -194,5 +197,6 @@ class CachePool(BasePool):
             self._deletions.begin(waiting, self.clock.now())
 
     def _is_stored(self, key: BlockKey) -> bool:
-        store, index = self.store_or_none, self.disk.index() if self.disk else None
+        store = self.store_or_none
+        index = self.disk.index() if self.disk else None
         return key in (index or ()) or (store is not None and store.find((key,)) != (None,))

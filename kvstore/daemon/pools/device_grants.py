@@ -48,7 +48,9 @@ class DeviceGrants:
         windows: Windows,
         settled: Callable[[GrantId], None],
     ) -> None:
-        self.address, self.layout, self.fingerprint = identity.address, identity.layout, identity.fingerprint
+        self.address = identity.address
+        self.layout = identity.layout
+        self.fingerprint = identity.fingerprint
         self.endpoint = endpoint
         self._numbers = numbers
         self._clock = clock

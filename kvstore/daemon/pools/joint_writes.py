@@ -80,7 +80,8 @@ class JointWrites:
         write.writers.remove(writer)
         self._release(writer)
         if not write.missing and not write.writers:
-            first, self._has_warned = write.reserved.cached_blocks, False
+            first = write.reserved.cached_blocks
+            self._has_warned = False
             if self._is_held(write):
                 write.store.seal(write.owner, write.reserved.blocks[first:], write.request.keys[first:])
             self._end(write)
@@ -92,7 +93,8 @@ class JointWrites:
             self._end(write)
 
     def _open(self, request: ReservePart) -> _Write:
-        store, owner = self._node.generation.store, OwnerId(f"joint-{next(self._numbers)}/writing")
+        store = self._node.generation.store
+        owner = OwnerId(f"joint-{next(self._numbers)}/writing")
         reserved = store.acquire(owner, request.keys, len(request.keys), request.namespace)
         write = _Write(owner, store, request, reserved, set(range(request.num_parts)))
         write.timer = asyncio.get_running_loop().call_later(_WAIT_SECONDS, self._expire, write)

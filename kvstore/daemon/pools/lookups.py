@@ -61,7 +61,9 @@ class Lookups:
 
     def serve(self, store: Store) -> None:
         """Switch to a new pool generation, and record why the previous one's blocks are gone."""
-        before, self._store, self._position = self._store, store, 0
+        before = self._store
+        self._store = store
+        self._position = 0
         if before is None or before.fingerprint != store.fingerprint:
             return  # Keys of another fingerprint are never looked up again.
         keys = before.ask(lambda pool, _: list(islice(pool.stored(), _MAX_LOST_KEYS)))
@@ -179,7 +181,8 @@ def _belongs_to(recorded: str, request: str) -> bool:
     if request in (recorded, recorded.rpartition("-")[0]):
         return True
     # /admin may show the decode instance's ID, whose random part differs from the prefill instance's.
-    ours, theirs = _VLLM_INTERNAL_ID.fullmatch(recorded), _VLLM_INTERNAL_ID.fullmatch(request)
+    ours = _VLLM_INTERNAL_ID.fullmatch(recorded)
+    theirs = _VLLM_INTERNAL_ID.fullmatch(request)
     if ours and theirs and ours[1] == theirs[1]:
         return True
     start = recorded.find(request)

@@ -123,7 +123,10 @@ class PoolMemory:
         self, node: BasePool, layout: Layout, fingerprint: Fingerprint, settled: Callable[[GrantId], None]
     ) -> PoolGeneration:
         """Create an empty store for ``node`` in the arena, with its sender and receiver."""
-        config, regions, address, clock = self._config, self._regions, node.address, SystemClock()
+        config = self._config
+        regions = self._regions
+        address = node.address
+        clock = SystemClock()
         self._steering.gpu = locate_pci_device(node.worker.pci_address)
         checks = Checksummer(layout, regions, _REGION)
         policy = policy_of(config.eviction, layout.blocks, config.ttl, layout.block_tokens)
@@ -134,7 +137,9 @@ class PoolMemory:
         engine = self._open_engine(node, Identity(address, layout, fingerprint), regions, config.path, checks)
         with contextlib.ExitStack() as stack:
             stack.callback(engine.close)
-            unix, refusals, verify = Path(node.endpoint.unix), node.refusals, config.verify
+            unix = Path(node.endpoint.unix)
+            refusals = node.refusals
+            verify = config.verify
             receiver = Receiver(address, fingerprint, layout, regions, store, unix, None, refusals, verify, merges_writes=True)
             stack.pop_all()
         return PoolGeneration(regions, store, engine, receiver)
@@ -156,13 +161,15 @@ class PoolMemory:
         self.require_rdma()
         with contextlib.ExitStack() as stack:
             regions = stack.enter_context(contextlib.closing(Regions(ports=self.adapters.ports)))
-            regions.adapters.steering, regions.adapters.uses = self._steering, self.adapters.uses
+            regions.adapters.steering = self._steering
+            regions.adapters.uses = self.adapters.uses
             regions.register_dma_bufs(buffers, pieces)
             self._follow_host(regions)
             engine = self._open_engine(node, identity, regions, PathPolicy((DataPath.RDMA,)), None)
             stack.callback(engine.close)
             target = replace(identity, address=make_device_address(identity.address, next(self._device_numbers)))
-            endpoint, numbers = replace(node.endpoint, unix=""), GrantNumbers(SystemRandom())
+            endpoint = replace(node.endpoint, unix="")
+            numbers = GrantNumbers(SystemRandom())
             grants = DeviceGrants(target, endpoint, numbers, SystemClock(), regions.endpoint, node.incoming.notify)
             receiver = Receiver(
                 target.address,
@@ -187,7 +194,8 @@ class PoolMemory:
     def _open_engine(
         self, node: BasePool, identity: Identity, regions: Regions, policy: PathPolicy, checks: Checksummer | None
     ) -> Engine:
-        config, clock = self._config, SystemClock()
+        config = self._config
+        clock = SystemClock()
         self._fabric.watch_ports(regions.adapters.ports)
         paths = transports(
             identity, regions, clock, TcpOptions(config.streams, (), self._fabric.watch_connection, self._tcp_rails)
@@ -210,7 +218,9 @@ class PoolMemory:
         return self.arena.fd < 0 or self._nodes != self._wanted_nodes  # Pages that a NIC has pinned cannot migrate.
 
     def _allocate(self, nbytes: int) -> None:
-        config, progress, nodes = self._config, self._progress, self._wanted_nodes
+        config = self._config
+        progress = self._progress
+        nodes = self._wanted_nodes
         what = f"{nbytes / (1 << 30):.1f} GiB for {config.node}"
 
         def report(num_reserved: int) -> None:

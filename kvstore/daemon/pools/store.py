@@ -366,8 +366,11 @@ class Store:
     def receive(self, request: Receive) -> Grant:
         """Open a grant on engine-allocated blocks. Raises ProtocolError if they are invalid or already held."""
         require_whole_blocks(self.layout, request)
-        size, blocks, cached = self.layout.block_tokens, request.blocks, request.cached_tokens
-        owner, every = decode_owner(request.request), self._get_checksum_interval(request.request)
+        size = self.layout.block_tokens
+        blocks = request.blocks
+        cached = request.cached_tokens
+        owner = decode_owner(request.request)
+        every = self._get_checksum_interval(request.request)
         with self._lock:
             now = self._clock.now()
             deadline = now + min(request.timeout_seconds, _MAX_GRANT_SECONDS)
@@ -539,7 +542,8 @@ class Store:
         if not self._ledger.due:
             return
         with self._lock:
-            due, self._ledger.due = self._ledger.due, []
+            due = self._ledger.due
+            self._ledger.due = []
         for running, on_done in due:
             if (checksums := running.finish(on_done, is_awaited=True)) is not None:
                 on_done(checksums)
@@ -557,7 +561,9 @@ class Store:
 
 def require_whole_blocks(layout: Layout, request: Receive) -> None:
     """Raise ProtocolError unless the request's blocks fit its tokens, of which a prefix of whole blocks is cached."""
-    size, count, cached = layout.block_tokens, len(request.blocks), request.cached_tokens
+    size = layout.block_tokens
+    count = len(request.blocks)
+    cached = request.cached_tokens
     if count != layout.blocks_for(request.tokens) or cached % size or not 0 <= cached < request.tokens:
         raise refuse_receive(request, f"{count} blocks of {size} tokens do not fit {request.tokens} tokens with {cached} cached")
 

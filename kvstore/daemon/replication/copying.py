@@ -77,7 +77,8 @@ def receiving(
 
     ``is_source_current`` is the result of :meth:`Gate.require_source`.
     """
-    store, tokens = node.generation.store, len(keys) * node.generation.store.layout.block_tokens
+    store = node.generation.store
+    tokens = len(keys) * node.generation.store.layout.block_tokens
     grant = node.open_grant(OpenGrant(request, tokens, tuple(keys), seconds, namespace), counts=False)
     node.lookups.note_write(request, namespace)
     try:

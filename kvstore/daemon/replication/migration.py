@@ -93,7 +93,8 @@ class Migration:
             self.why = "no other node has a cache that can take this node's blocks"
             return True
         for info, room in candidates:
-            self.successor, self.why = info.address, ""
+            self.successor = info.address
+            self.why = ""
             if await self._move_to(info, room):
                 return True
         return False
@@ -112,8 +113,10 @@ class Migration:
 
     async def _move_to(self, info: NodeInfo, room: int) -> bool:
         """Migrate up to ``room`` blocks, skipping prefixes that do not fit. Return False if another node should be tried."""
-        channel, refused = rpc.connect(info.control), self._refused.setdefault(info.address, {})
-        taken, max_refused = 0, len(refused) + _MAX_REFUSED
+        channel = rpc.connect(info.control)
+        refused = self._refused.setdefault(info.address, {})
+        taken = 0
+        max_refused = len(refused) + _MAX_REFUSED
         try:
             while taken < room:
                 prompts = self._node.generation.store.stored_prompts(self._moved | refused.keys())
@@ -146,8 +149,10 @@ class Migration:
         """Migrate one prefix and return the number of blocks transferred."""
         self._prompts += 1
         request = name_copy("migration", self._node, self._prompts)
-        owner, life = OwnerId(f"{request}/source"), self._node.generation
-        self.lease, missing = owner, 0
+        owner = OwnerId(f"{request}/source")
+        life = self._node.generation
+        self.lease = owner
+        missing = 0
         with lease_prefix(self._node, owner, keys) as stored:
             if not stored:
                 self._moved.add(keys[-1])

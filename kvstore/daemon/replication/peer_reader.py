@@ -84,7 +84,8 @@ class StripedRead:
     def seal(self, stored: int) -> int:
         """Cache the stripes that continue the first ``stored`` blocks without a gap, and return the new prefix length."""
         while (stripe := self._parts.get(stored)) is not None and self.store.blocks_of(stripe.owner) == stripe.blocks:
-            first, stored = stored, stripe.first + len(stripe.blocks)
+            first = stored
+            stored = stripe.first + len(stripe.blocks)
             before = self.keys[stripe.first - 1] if stripe.first else None
             self.store.seal_copies(stripe.owner, stripe.blocks[first - stripe.first :], self.keys[first:stored], before)
         return stored
@@ -111,7 +112,8 @@ class PeerReader:
 
     async def bring(self, keys: Sequence[BlockKey], stored: int, namespace: Namespace = NO_NAMESPACE) -> int:
         """Read the blocks after ``keys[:stored]`` from the fastest peers, and return the new length of the cached prefix."""
-        node, store = self._node, self._node.generation.store
+        node = self._node
+        store = self._node.generation.store
         if (len(keys) - stored) * node.costs.computing() <= READ_OVERHEAD_SECONDS or not node.lifecycle.takes_work:
             return stored
         until = self._clock.now() + _MAX_SECONDS
@@ -129,7 +131,9 @@ class PeerReader:
 
     async def _read_range(self, reading: StripedRead, first: int, end: int, offers: Sequence[Offer]) -> None:
         """Read as much of blocks [first, end) as is faster than recomputing."""
-        pace, is_large = self._node.costs, end - first > reading.store.layout.blocks // 2  # too large for several grants
+        # too large for several grants
+        pace = self._node.costs
+        is_large = end - first > reading.store.layout.blocks // 2
         there = [one for one in offers if one.blocks > first and one.peer.address not in self._cooldowns]
         offers = [replace(one, blocks=min(one.blocks, end)) for one in there]
         chosen = plan_stripes(offers, first, pace.computing(), 1 if is_large else _MAX_PEERS)
@@ -141,11 +145,13 @@ class PeerReader:
 
     async def _read_stripe(self, reading: StripedRead, stripe: Stripe, offers: Sequence[Offer]) -> None:
         """Read a stripe from its peer, and fall back to the other ``offers`` if that fails."""
-        started, misses = self._clock.now(), self._node.lookups.misses
+        started = self._clock.now()
+        misses = self._node.lookups.misses
         if reading.until - started < _BASE_SECONDS or reading.asked >= _MAX_READS:
             return
         reading.asked += 1
-        peer, why = stripe.peer.address, MissReason.STALE_INDEX
+        peer = stripe.peer.address
+        why = MissReason.STALE_INDEX
         try:
             is_current = await self._node.gate.require_source(stripe.peer, reading.namespace)
             num_cached = stripe.first + await self._read(reading, stripe, is_current=is_current)
@@ -157,7 +163,8 @@ class PeerReader:
                 self._node.costs.read(peer, stripe.end - stripe.first, self._clock.now() - started)
             self._start_cooldown(peer, error)
             why = MissReason.LEASE_LOST if isinstance(error, StaleGrantError) else MissReason.PEER_UNREACHABLE
-            num_cached, detail = stripe.first, f"{peer}: {error.what}"
+            num_cached = stripe.first
+            detail = f"{peer}: {error.what}"
         if num_cached < stripe.end:
             misses.note(reading.keys[num_cached : stripe.end], why, self._clock.now(), detail)
             others = [replace(one, blocks=min(one.blocks, num_cached)) if one.peer is stripe.peer else one for one in offers]
@@ -165,14 +172,18 @@ class PeerReader:
 
     async def _read(self, reading: StripedRead, stripe: Stripe, *, is_current: bool) -> int:
         """Return how many leading blocks of the stripe the peer has. They were transferred only if it has all of them."""
-        node, first = self._node, 0 if stripe.first == reading.stored else stripe.first
-        keys, there = reading.keys[first : stripe.end], stripe.first - first
+        node = self._node
+        first = 0 if stripe.first == reading.stored else stripe.first
+        keys = reading.keys[first : stripe.end]
+        there = stripe.first - first
         request = name_copy("read", node, next(self._numbers))
         seconds = _BASE_SECONDS + len(keys) * reading.store.layout.block_bytes / _SLOWEST_BYTES_PER_SECOND
         seconds = max(0.0, min(seconds, reading.until - self._clock.now()))
         with ExitStack() as held:
             ticket = held.enter_context(receiving(node, request, keys, seconds, reading.namespace, is_source_current=is_current))
-            grant, started, report = ticket.grant, self._clock.now(), None
+            grant = ticket.grant
+            started = self._clock.now()
+            report = None
             num_missing = count_missing(node, ticket)
             if num_missing:  # A concurrent request may have fetched them.
                 peer = stripe.peer
@@ -210,7 +221,8 @@ class PeerReader:
             return []
         known = {address: info for address, info in self._listing.items() if address not in self._cooldowns}
         self._random.shuffle(replicas)  # Spread the load over equivalent peers.
-        ours, pace = self._node.describe(), self._node.costs
+        ours = self._node.describe()
+        pace = self._node.costs
         return [
             Offer(info, blocks, pace.reading(info.address), near=info.endpoint.host == ours.endpoint.host)
             for info, blocks in rank_sources(ours, replicas, known)[:_MAX_PEERS]

@@ -128,7 +128,8 @@ def plan_stripes(offers: Sequence[Offer], stored: int, computing: float, peers: 
                 reading, found = _divide(subset, stored, end)
                 seconds = overhead + reading + computing * (longest - end)
                 if seconds < best_seconds:
-                    best, best_seconds = found, seconds
+                    best = found
+                    best_seconds = seconds
     return best
 
 

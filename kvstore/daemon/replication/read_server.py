@@ -55,13 +55,16 @@ class ReadServer:
             OverloadedError: Too many reads are in flight.
             KvferryError: The transfer failed.
         """
-        pool, where = self._node.last_generation, Where(stage=Stage.PREFILL, peer=str(self._node.address))
+        pool = self._node.last_generation
+        where = Where(stage=Stage.PREFILL, peer=str(self._node.address))
         if not same_blocks(request.ticket.layout, pool.store.layout):
             raise LayoutMismatchError("cannot serve the read", where=where, why="this node caches a different shard of the model")
         if self._num_in_flight >= _MAX_READS:
             raise OverloadedError(f"{_MAX_READS} remote reads are already in flight", where=where, hint="Use another replica.")
-        owner, pushes = OwnerId(f"{request.ticket.grant.request}/source"), self._node.pushes
-        deadline, busy = pushes.clock.now() + min(seconds, _MAX_READ_SECONDS), pushes.num_in_flight >= _BUSY_TRANSFERS
+        owner = OwnerId(f"{request.ticket.grant.request}/source")
+        pushes = self._node.pushes
+        deadline = pushes.clock.now() + min(seconds, _MAX_READ_SECONDS)
+        busy = pushes.num_in_flight >= _BUSY_TRANSFERS
         self._num_in_flight += 1
         try:
             report = None if self._disk is None else await self._send_from_disk(self._disk, pool, request, deadline)
@@ -85,14 +88,18 @@ class ReadServer:
         Returns None if all blocks were in memory or some could not be restored in time. Nothing is restored without a worker, or
         when the engine manages allocation and may be using any block.
         """
-        keys, saved, clock, store = request.keys, request.saved_seconds, self._node.clock, pool.store
+        keys = request.keys
+        saved = request.saved_seconds
+        clock = self._node.clock
+        store = pool.store
         name = f"lent-{next(self._numbers)}"
         with lease_prefix(self._node, OwnerId(f"{name}/source"), keys) as stored:
             if stored == len(keys) or self._node.describe().worker is None:
                 return None
             if saved is not None and (saved <= 0 or not self._disk_cost.pays(saved)):
                 return None
-            taken, left = 0, deadline - clock.now()
+            taken = 0
+            left = deadline - clock.now()
             relay = Relay(self._node, pool, OwnerId(f"{name}/restoring"), request, left, _traffic(request))
             try:
                 with contextlib.suppress(TimeoutError):

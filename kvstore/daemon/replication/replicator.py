@@ -70,7 +70,8 @@ class Replicator:
     def was_read(self, request: ReadBlocks, *, busy: bool) -> None:
         """Record a foreground read by a peer, and queue the prefix if it became hot."""
         had = request.ticket.grant.cached_tokens // request.ticket.layout.block_tokens
-        reader, now = request.ticket.target.node, self._node.clock.now()
+        reader = request.ticket.target.node
+        now = self._node.clock.now()
         hot = self._demand.was_read(reader, request.keys, had, now, busy=busy)
         if hot is not None and self._node.lifecycle.takes_work and not self._hot.full():
             self._hot.put_nowait(hot)
@@ -91,7 +92,8 @@ class Replicator:
             InvalidRequestError: The prefix or the node is unknown.
             KvferryError: The node is incompatible, or the transfer failed.
         """
-        store, here = self._node.last_generation.store, self._node.address.node
+        store = self._node.last_generation.store
+        here = self._node.address.node
         keys = store.ask(lambda pool, _: prompts.keys_of(pool, wanted.key))
         if not keys:
             raise InvalidRequestError(f"{here} has no cached prefix {wanted.key!r}", field="key")
@@ -130,7 +132,8 @@ class Replicator:
         log.info("replicated a hot prefix: %s", shown)
 
     async def _copy(self, info: NodeInfo, whole: FetchBlocks) -> AsyncGenerator[CopyProgress, None]:
-        step, copied = max(1, _STEP_BYTES // self._node.last_generation.store.layout.block_bytes), 0
+        step = max(1, _STEP_BYTES // self._node.last_generation.store.layout.block_bytes)
+        copied = 0
         keys = whole.keys
         async with rpc.connect(info.control) as channel:
             for end in (*range(step, len(keys), step), len(keys)):
@@ -166,7 +169,8 @@ class Fetcher:
             self._num_in_flight -= 1
 
     async def _fetch(self, request: FetchBlocks, seconds: float) -> int:
-        node, keys = self._node, request.keys
+        node = self._node
+        keys = request.keys
         source = next((info for info in await self._directory.nodes() if info.address == request.source), None)
         if source is None:
             raise PeerUnavailableError(f"{request.source} cannot be read", why="the directory lists no such node")

@@ -64,8 +64,11 @@ class BlocksService:
         return await Catalog(pool, self._index() if wanted.disk else None).list_prompts(wanted, now)
 
     async def locate_blocks(self, wanted: LocateBlocks, _: rpc.Call) -> LocatedBlocks:
-        pool, disk, links = self._view_pool()[0], self._index() or DiskIndex(0), self._links
-        catalog, memory = Catalog(pool, disk), pool.stored()
+        pool = self._view_pool()[0]
+        disk = self._index() or DiskIndex(0)
+        links = self._links
+        catalog = Catalog(pool, disk)
+        memory = pool.stored()
         keys = wanted.keys or (
             await catalog.find_chain(wanted.key) if wanted.key else self._node.lookups.find_keys(wanted.request)
         )
@@ -83,7 +86,9 @@ class BlocksService:
         )
 
     async def map_blocks(self, wanted: MapBlocks, _: rpc.Call) -> tuple[TierMap, ...]:
-        (pool, now), disk, maps = self._view_pool(), self._index(), []
+        (pool, now) = self._view_pool()
+        disk = self._index()
+        maps = []
         if wanted.tier in ("", "host"):
             maps.append(build_map("host", pool.slots, lambda blocks: describe_blocks(blocks, now), wanted))
         if wanted.tier in ("", "disk") and disk is not None:
@@ -92,7 +97,8 @@ class BlocksService:
         return tuple(maps)
 
     async def pin_prompt(self, wanted: PinPrompt, call: rpc.Call) -> int:
-        keeper, blocks = self._keeper, 0
+        keeper = self._keeper
+        blocks = 0
         saved = await keeper.settle() if keeper and not wanted.pin else ()
         if key := await Catalog(self._view_pool()[0], None).resolve(wanted.key, saved):
             blocks = self._node.last_generation.store.ask(lambda pool, _: prompts.pin_prompt(pool, key.hex(), wanted.pin))
@@ -106,7 +112,8 @@ class BlocksService:
 
     async def evict_prompt(self, key: str | EvictPrompt, call: rpc.Call) -> int:
         wanted = EvictPrompt(key) if isinstance(key, str) else key
-        pool, key = self._view_pool()[0], wanted.key
+        pool = self._view_pool()[0]
+        key = wanted.key
         if wanted.object_keys:
             blocks = await self._objects.delete(wanted.object_keys, wanted.first_block) if self._objects else 0
             audit.info("%s", logs.shown(did="evict-objects", key=wanted.object_keys[-1].hex(), blocks=blocks, by=call.peer))
@@ -117,7 +124,8 @@ class BlocksService:
         first = await catalog.find_evictable(key) if key or not wanted.keys else None
         firsts = [first, *wanted.keys] if first else wanted.keys
         extras = await catalog.find_extras(firsts) if may_have_extras(self._node.last_generation.store.fingerprint) else []
-        keys, blocks = [*firsts, *extras, *await catalog.find_tails(firsts)], 0
+        keys = [*firsts, *extras, *await catalog.find_tails(firsts)]
+        blocks = 0
         if wanted.keep_disk:  # The disk follows only evictions that were asked for.
             blocks = self._node.last_generation.store.ask(lambda pool, _: pool.evict(keys, Removal.NEEDED))
         elif isinstance(self._node, CachePool):

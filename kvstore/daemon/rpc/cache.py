@@ -85,8 +85,10 @@ class CacheServices:
         self._sweeper = Sweeper(node)
         self.keeper = Keeper(node, node.disk) if node.disk else None
         get_contents = node.disk.stored if node.disk else lambda: node.store_or_none
-        self._reporter, evictions = Reporter(directory, node.address, get_contents), EvictionFeed(get_contents)
-        reads, fetcher = ReadServer(node, replicator, node.disk), Fetcher(node, directory)
+        self._reporter = Reporter(directory, node.address, get_contents)
+        evictions = EvictionFeed(get_contents)
+        reads = ReadServer(node, replicator, node.disk)
+        fetcher = Fetcher(node, directory)
         migrations = MigrationReceiver(node, directory)
         self.daemon_handlers: rpc.Handlers = [
             (api.OPEN_GRANT, self._open_grant),
@@ -139,7 +141,8 @@ class CacheServices:
 
     async def _open_grant(self, request: OpenGrant, _: rpc.Call) -> Ticket:
         node = self._node
-        worker, store = node.worker, node.generation.store
+        worker = node.worker
+        store = node.generation.store
         where = Where(stage=Stage.GRANT, peer=str(node.address))
         if not worker.role.decodes:
             raise WrongRoleError(
@@ -201,7 +204,8 @@ class CacheServices:
 
     async def _lease(self, request: Lease, _: rpc.Call) -> tuple[BlockId, ...]:
         """Serve Lease. It dials the source that its caller names, so serve it only on private sockets."""
-        node, keys = self._node, request.keys
+        node = self._node
+        keys = request.keys
         node.require_allocator(engine=False)
         store = node.generation.store
         if request.key_salt:
@@ -216,7 +220,8 @@ class CacheServices:
         if header is not None and header.count_blocks(store.layout.block_bytes) <= store.layout.blocks:
             chain = header.list_keys(keys[0], store.layout.block_bytes)
             if store.count_prefix(chain) == len(chain):
-                request, keys = replace(request, keys=chain), chain
+                request = replace(request, keys=chain)
+                keys = chain
         node.count_lookup(request.owner, keys)
         if len(keys) > store.available:
             keys = keys[: store.ask(lambda pool, now: pool.count_attainable(request.keys, now - _LASTING_HOLD_SECONDS))]
@@ -381,7 +386,8 @@ class CacheServices:
             raise ProtocolError(f"{request.owner} cannot store blocks", where=Where(stage=Stage.ATTACH), why=why)
         self.members.require(request.owner)
         generation = self._node.generation
-        store, first = generation.store, request.blocks[:1]
+        store = generation.store
+        first = request.blocks[:1]
         if self._node.worker.role is not Role.STORE or not first or not request.keys or store.find(request.keys[:1]) == first:
             return False
         if not is_head(generation.regions.memory(_ARENA_REGION), store.layout, first[0]):
@@ -394,7 +400,8 @@ class CacheServices:
         return True
 
     def _store_blocks(self, request: Seal) -> None:
-        store, after = self._node.generation.store, request.after
+        store = self._node.generation.store
+        after = request.after
         store.seal(request.owner, request.blocks, request.keys, after)
         if self._node.disk is not None:
             self._node.disk.wake()
@@ -404,7 +411,9 @@ class CacheServices:
     @contextmanager
     def _anchor_tail(self, request: Lease) -> Iterator[None]:
         """Hang a leased tail off its prefix. Restored blocks get the link when they are sealed, so that the disk records it."""
-        store, keys, after = self._node.generation.store, request.keys, request.after
+        store = self._node.generation.store
+        keys = request.keys
+        after = request.after
         if after is None or not keys:
             yield
             return
@@ -417,7 +426,8 @@ class CacheServices:
 
     async def _pull(self, request: Lease) -> None:
         """Read and cache the missing blocks, if the source has all of them."""
-        node, seconds = self._node, _MAX_PULL_SECONDS
+        node = self._node
+        seconds = _MAX_PULL_SECONDS
         name = RequestId(f"pull-{request_of(request.owner)}")
         with receiving(node, name, request.keys, seconds, request.namespace) as ticket:
             if count_missing(node, ticket):

@@ -31,7 +31,8 @@ T = TypeVar("T")
 _SLICE = 512  # A few milliseconds.
 _DISK_SLICE = 512  # Lookups on disk take microseconds each.
 # A listing ranks at most this many prefixes on disk, the newest ones, and walks about this many blocks to rank them.
-_MAX_DISK_ENDS, _MAX_MEASURED_BLOCKS = 1 << 14, 1 << 18
+_MAX_DISK_ENDS = 1 << 14
+_MAX_MEASURED_BLOCKS = 1 << 18
 _DEFAULT_PROMPTS = 100
 _MAX_PROMPTS = 10_000  # About 50 bytes each, well within the message size limit.
 
@@ -86,7 +87,8 @@ class Catalog:
         """Return the blocks of extra pools that belong to ``firsts``, which need not be stored, or to their descendants."""
         if not firsts:
             return []
-        pages, stack = set[BlockKey](), list(firsts)
+        pages = set[BlockKey]()
+        stack = list(firsts)
         while stack:
             if (key := stack.pop()) not in pages:
                 pages.add(key)
@@ -94,7 +96,8 @@ class Catalog:
                 stack += (block.key for block in list(self._pool.tree.get_children(key)) if block.key)
                 if not len(pages) % _DISK_SLICE:
                     await asyncio.sleep(0)
-        wanted, extras = {get_page_id(each) for each in pages if not is_extra(each)}, set[BlockKey]()
+        wanted = {get_page_id(each) for each in pages if not is_extra(each)}
+        extras = set[BlockKey]()
         async for keys in _pace(self._pool.scan_keys()):
             extras.update(key for key in keys if is_extra(key) and get_page_id(key) in wanted)
         async for slots in self._scan(KeyPattern.marked_by(mark_extra)):
@@ -145,7 +148,8 @@ class Catalog:
                 if not math.isnan(size) and (not wanted.key or key in self._matches):
                     score = {"size": size, "hits": end.hits if isinstance(end, Block) else 0}.get(wanted.order, 0)
                     ranks[key] = (-score, *prompts.rank_by_recency(end))
-        listed, total = [], len(ranks) + self._num_unranked
+        listed = []
+        total = len(ranks) + self._num_unranked
         for key in sorted(ranks, key=ranks.__getitem__):
             if math.isnan(depth := await self._measure(key, wanted.key)) or (current := self.get(key)) is None:
                 total -= 1
@@ -157,7 +161,8 @@ class Catalog:
 
     async def _find_ends(self, wanted: ListPrompts) -> dict[BlockKey, Entry]:
         """Return the last block of each prefix that passes the filters, except for the key filter."""
-        pool, ends = self._pool, dict[BlockKey, Entry]()
+        pool = self._pool
+        ends = dict[BlockKey, Entry]()
 
         def consider(keys: Iterable[BlockKey]) -> None:
             for key in map(self._skip_tail, keys):
@@ -179,23 +184,27 @@ class Catalog:
 
     async def _list_disk_ends(self, wanted: ListPrompts) -> list[BlockKey]:
         """Return the keys on disk at which a prefix may end, newest first, or with a key filter those that it may pass."""
-        disk, found = self._disk, list[BlockKey]()
+        disk = self._disk
+        found = list[BlockKey]()
         if wanted.key:
             async for keys in _pace(self._pool.scan_keys()):
                 found += (key for key in keys if key.hex().startswith(wanted.key))
             async for keys in self._scan_digits(wanted.key):
                 found += keys[: max(0, _MAX_DISK_ENDS - len(found))]
-            firsts, found = await self._add_descendants_in_memory(found), []
+            firsts = await self._add_descendants_in_memory(found)
+            found = []
             for count, key in enumerate(islice(disk.walk(firsts), _MAX_MEASURED_BLOCKS), 1):
                 if len(found) < _MAX_DISK_ENDS and (disk.num_children.get(key) != 1 or key in disk.num_tails):
                     found.append(key)
                 if not count % _DISK_SLICE:
                     await asyncio.sleep(0)
             return found
-        newest, num_ends = np.empty(0, np.int64), 0
+        newest = np.empty(0, np.int64)
+        num_ends = 0
         async for slots in self._scan():
             ends = select_ends(disk, slots, shared=wanted.shared)
-            newest, num_ends = select_newest(disk, np.append(newest, ends), _MAX_DISK_ENDS), num_ends + len(ends)
+            newest = select_newest(disk, np.append(newest, ends), _MAX_DISK_ENDS)
+            num_ends = num_ends + len(ends)
         if wanted.tenant is None and not wanted.pinned_only:
             self._num_unranked += num_ends - len(newest)
         rows = disk.slots.rows[newest]
@@ -245,7 +254,8 @@ class Catalog:
     async def _measure(self, last: BlockKey, digits: str) -> float:
         """Return the length of the prefix that ends at ``last``, and note which of its blocks match ``digits``."""
         chain, stop = self._walk(last, self._depths)
-        depth, is_match = 0 if stop is None else self._depths.get(stop, math.nan), stop in self._matches
+        depth = 0 if stop is None else self._depths.get(stop, math.nan)
+        is_match = stop in self._matches
         for key in reversed(chain):
             self._depths[key] = depth = depth + 1
             if digits and (is_match := is_match or key.hex().startswith(digits)):
@@ -269,7 +279,8 @@ class Catalog:
         """Follow parents until the root or a known, missing or repeated key. Return the keys passed, and that key."""
         chain: dict[BlockKey, None] = {}
         while key is not None and key not in known and key not in chain and (entry := self.get(key)):
-            chain[key], key = None, entry.parent
+            chain[key] = None
+            key = entry.parent
         return chain, key
 
 

@@ -42,7 +42,8 @@ _LOAD_SECONDS = 1.0
 _LOCATE_SECONDS = 5.0
 
 # A hand-off has one request for each rank and segment. The router asks for its outcome as soon as it has ended.
-_MAX_REQUESTS, _MAX_HANDOFFS = 16384, 4096
+_MAX_REQUESTS = 16384
+_MAX_HANDOFFS = 4096
 _POLL_SECONDS = 0.01
 
 _Key = tuple[object, ...]
@@ -178,7 +179,9 @@ class ConnectorService:
         """Return the attached ranks."""
         ranks = []
         for node in (rank.node for rank in self._list_attached()):
-            session, store, lent = node.session, node.generation.store, node.session.device_grants
+            session = node.session
+            store = node.generation.store
+            lent = node.session.device_grants
             arena = Ticket(NO_GRANT, node.address, node.endpoint, store.layout, store.fingerprint)
             device = Ticket(NO_GRANT, lent.address, lent.endpoint, lent.layout, lent.fingerprint) if lent else None
             pool = RankPool(self._role or session.worker.role, arena, device)
@@ -207,7 +210,8 @@ class ConnectorService:
         await asyncio.gather(*(rank.close() for rank in self._ranks.values()), self._callers.close(), self._peers.close())
 
     def _submit(self, request: Request, ticket: Ticket | None, reply: Reply) -> Callable[[], object]:
-        ranks, likely = self._ranks.values(), self._ranks.get(request.rank)
+        ranks = self._ranks.values()
+        likely = self._ranks.get(request.rank)
         return find_rank((likely, *ranks) if likely else ranks, request, _is_attached).submit(request, ticket, reply)
 
     async def _locate(self, _: Empty, __: rpc.Call) -> tuple[str, Sequence[RankPool]]:

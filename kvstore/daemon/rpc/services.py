@@ -148,7 +148,8 @@ class PoolServices:
         return Empty()
 
     async def _push(self, opening: PushOpen, call: rpc.Call) -> HandoffReport:
-        node, session = self._node, self._node.session
+        node = self._node
+        session = self._node.session
         node.require_allocator(engine=bool(opening.blocks))
         return await node.pushes.carry(node.generation, session.bells, opening, rpc.get_timeout(call), session.device_engine)
 
@@ -176,7 +177,9 @@ def with_low_priority(handlers: rpc.Handlers, is_busy: Callable[[], bool]) -> rp
 
 async def _receive(node: BasePool, request: Receive, _: rpc.Call) -> AsyncIterator[Ticket]:
     """Yield a ticket for engine-allocated blocks. The stream ends when they are complete or can no longer be written."""
-    grant, store, owner = node.receive(request), node.generation.store, decode_owner(request.request)
+    grant = node.receive(request)
+    store = node.generation.store
+    owner = decode_owner(request.request)
     try:
         yield Ticket(grant, node.address, node.endpoint, store.layout, store.fingerprint)
         await node.incoming.await_quiescence(grant)

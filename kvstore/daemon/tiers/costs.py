@@ -69,7 +69,8 @@ class CostModel:
         Only its first seal is a sample, because later ones may come from decoding. It is skipped if another request ran in
         between.
         """
-        started, (latest, when) = self._started.pop(owner, None), self._filled
+        started = self._started.pop(owner, None)
+        (latest, when) = self._filled
         if latest != owner:
             self._other_filled = when
         self._filled = owner, now

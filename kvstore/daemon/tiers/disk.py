@@ -57,13 +57,15 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 # The pool's journal is polled, more often while a worker holds blocks that it may seal.
-_POLL_SECONDS, _BUSY_POLL_SECONDS = 0.1, 0.01
+_POLL_SECONDS = 0.1
+_BUSY_POLL_SECONDS = 0.01
 _MAX_THREADS = 16
 # A disk on which one batch takes this long is considered stalled.
 _STALL_SECONDS = 1.0
 _EVICTION_SECONDS = 2.0
 _CLOSE_SECONDS = 3.0
-_MIN_RETRY_SECONDS, _MAX_RETRY_SECONDS = 1.0, 60.0
+_MIN_RETRY_SECONDS = 1.0
+_MAX_RETRY_SECONDS = 60.0
 # Clients wait this long for a disk that is opening. After that they miss, as they do on a stalled one.
 _MAX_OPEN_SECONDS = 20.0
 # For this long after the tier has begun to open, a restore also waits for blocks whose records have not been read yet.
@@ -172,7 +174,8 @@ class DiskTier:
     def keep(self, keys: Collection[BlockKey], level: Keep) -> None:
         """Set the level of the prefixes that end at ``keys``, until the pool generation changes."""
         if self._kept_in is not (store := self._node.store_or_none):
-            self._kept, self._kept_in = {}, store
+            self._kept = {}
+            self._kept_in = store
         for key in keys:
             if level:
                 self._kept[key] = level
@@ -202,7 +205,8 @@ class DiskTier:
         if not self._is_disabled:
             await self._submit(lambda blocks: blocks.delete((root,)), is_exclusive=True)
         await self._opening.acquire()
-        roots, is_open = self._get_roots(), self.index() is not None and self._files is not None
+        roots = self._get_roots()
+        is_open = self.index() is not None and self._files is not None
         in_service = self._files.directories if is_open and self._files is not None else ()
         if (directory := next((each for each in roots.find_directories(root) if each not in in_service), None)) is None:
             self._opening.release()
@@ -248,13 +252,15 @@ class DiskTier:
             self._node.last_generation.store.ask(lambda pool, _: prompts.evict_prompt(pool, digits))
         elif (num_evicted := await self._remove(lambda blocks: blocks.evict(digits))) is not None:
             return num_evicted
-        why, where = self.describe_failure() or "the sidecar is stopping", Where(peer=str(self._node.address))
+        why = self.describe_failure() or "the sidecar is stopping"
+        where = Where(peer=str(self._node.address))
         raise PeerUnavailableError("blocks may still be on disk", where=where, why=why, hint="Retry.")
 
     async def bring(self, keys: Sequence[BlockKey], stored: int, namespace: Namespace = NO_NAMESPACE) -> int:
         """Restore the blocks that follow ``keys[:stored]``, and return the new length of the cached prefix."""
         self._numbers += 1
-        store, owner = self._node.generation.store, OwnerId(f"disk-{self._numbers}/restoring")
+        store = self._node.generation.store
+        owner = OwnerId(f"disk-{self._numbers}/restoring")
         try:
             return await self.bring_for(owner, keys, stored, ignore_progress, namespace)
         finally:
@@ -289,7 +295,8 @@ class DiskTier:
             while not is_final and stored < len(keys) and self._measure_opening() < _MAX_READ_KEYS_SECONDS:
                 self._node.last_generation.store.release(owner, wanted=True)
                 # Each key is awaited once, because its block may be corrupt or the head of a value.
-                is_final, awaited = True, None if awaited == keys[stored] else keys[stored]
+                is_final = True
+                awaited = None if awaited == keys[stored] else keys[stored]
                 stored = await self._submit(restore, needs=IndexState.LINKING, or_key=awaited) or stored
             if stored < len(keys) and (blocks := self._blocks or self._loading) and blocks.damaged:
                 await self._submit(DiskBlocks.drop_damaged)
@@ -312,7 +319,8 @@ class DiskTier:
             readmitting.cancel()
 
     async def _keep_serving(self) -> None:
-        loop, pause = asyncio.get_running_loop(), 0.0
+        loop = asyncio.get_running_loop()
+        pause = 0.0
         while True:
             started = loop.time()
             try:
@@ -436,7 +444,8 @@ class DiskTier:
                 self._wakeup.clear()
                 _reap(running)
                 self._has_timed_out &= self._threads.measure_longest_wait() >= _STALL_SECONDS
-                queued, self._queue = self._queue, deque()
+                queued = self._queue
+                self._queue = deque()
                 for operation in queued:
                     is_ready = operation.needs <= blocks.state or operation.or_key in blocks.index
                     if is_ready and not step.done() and self._node.store_or_none is blocks.store:
@@ -505,7 +514,8 @@ class DiskTier:
 
     async def _open_current(self) -> DiskBlocks:
         """Wait for a pool generation that caches blocks, and open its files afresh, since a failure may have lost writes."""
-        self._blocks, self._store = None, None
+        self._blocks = None
+        self._store = None
         while True:
             if (store := self._node.store_or_none) is None or self._node.is_engine_managed:
                 self._drop_queue()
@@ -523,7 +533,10 @@ class DiskTier:
                 self._node.gate.update_disk_gaps(store)
                 await self._load(files, blocks)
             if store is self._node.store_or_none and blocks.state is IndexState.OPEN:
-                self._blocks, self._store, self._is_disabled, self._opening_since = blocks, store, False, None
+                self._blocks = blocks
+                self._store = store
+                self._is_disabled = False
+                self._opening_since = None
                 self._get_roots().follow(files, blocks)
                 self._node.order.clock.observe(blocks.index.last_turn)
                 self._eraser.repeat()
@@ -577,7 +590,8 @@ class DiskTier:
         return files, blocks
 
     def _open_files(self, store: Store, directories: Sequence[Path]) -> StripedFiles:
-        description, block_bytes = describe(store.stored_layout, store.fingerprint), store.layout.block_bytes
+        description = describe(store.stored_layout, store.fingerprint)
+        block_bytes = store.layout.block_bytes
         stripe_slots = count_batch_slots(measure_slot(block_bytes))
         return StripedFiles(directories, description, block_bytes, self._nbytes, stripe_slots, self._drives.by_directory)
 
@@ -593,7 +607,8 @@ class DiskTier:
         self._drives.shutdown()
 
     def _close_files(self) -> None:
-        files, self._files = self._files, None
+        files = self._files
+        self._files = None
         if files is not None:
             files.close()
 

@@ -163,7 +163,8 @@ class DiskBlocks:
         if not level:
             return
         self._apply_journal()
-        stored, missing = self.store.ask(lambda pool, _: pool.stored()), dict[BlockKey, Stored]()
+        stored = self.store.ask(lambda pool, _: pool.stored())
+        missing = dict[BlockKey, Stored]()
         last: BlockKey | None = key
         while last is not None and last not in self.index and last not in missing and (block := stored.get(last)):
             missing[last] = Stored(last, block.parent)
@@ -236,7 +237,8 @@ class DiskBlocks:
 
     async def drop_damaged(self) -> int:
         """Drop the blocks that restores found corrupt, and return their number. The index must be open."""
-        records, self.damaged = list(self.damaged), {}
+        records = list(self.damaged)
+        self.damaged = {}
         await self._drop_corrupt(records)
         return len(records)
 
@@ -263,7 +265,8 @@ class DiskBlocks:
     async def delete(self, keys: Collection[BlockKey]) -> int:
         """Remove ``keys`` and their descendants from disk unless they are in memory, and return the number removed."""
         self._apply_journal()
-        found, num_removed = list[BlockKey](), 0
+        found = list[BlockKey]()
+        num_removed = 0
         for key in self.index.walk(keys):
             found.append(key)
             if not len(found) % _SLICE:
@@ -366,7 +369,8 @@ class DiskBlocks:
 
     async def _place_group(self) -> list[tuple[BlockId, Record]]:
         """Give locked slots to the next blocks of the backlog. Inactive formats shrink before any block is evicted."""
-        files, size = self._files, self._buffers.slots
+        files = self._files
+        size = self._buffers.slots
         # Groups start small, so that an idle disk gets work at once, and end small, so that all threads finish together.
         num_shared = min(2 * len(self._unwritten) + size * self._num_threads, self._backlog.num_due)
         num_blocks = size * max(1, min(self._buffers.group_batches, num_shared // (size * self._num_threads)))
@@ -407,7 +411,8 @@ class DiskBlocks:
 
         It stops after a batch if the disk is slow or a restore needs the thread.
         """
-        checksums, deadline = list[int](), time.monotonic() + GROUP_SECONDS
+        checksums = list[int]()
+        deadline = time.monotonic() + GROUP_SECONDS
         with self._buffers.borrow() as buffer:
             while batch := placed[len(checksums) : len(checksums) + self._buffers.slots]:
                 checksums += buffer.copy_and_hash(self._arena, [block for block, _ in batch], to_pool=False)
@@ -453,7 +458,8 @@ class DiskBlocks:
 
     def _apply_changes(self, changes: Changes) -> None:
         """Update the index and the backlog. Insertions and capacity evictions count as uses."""
-        evicted, expired = set[BlockKey](), set[BlockKey]()
+        evicted = set[BlockKey]()
+        expired = set[BlockKey]()
         changed = set(self._unwritten if changes.anew else ())  # Their copies may hold another block's bytes.
         on_disk = set[BlockKey]()
         find_class = self.store.ask(lambda pool, _: pool.policy.find_class)  # It only reads, and so needs no lock.

@@ -63,7 +63,8 @@ class Restore:
 
     async def run(self, threads: Executor, max_batches: int, on_progress: Callable[[], None]) -> None:
         """Keep at least ``max_batches`` submitted until the end or an abort. Raises OSError if the disk fails."""
-        size, group_batches = self._buffers.slots, self._buffers.group_batches
+        size = self._buffers.slots
+        group_batches = self._buffers.group_batches
         batches = (self._blocks[first : first + size] for first in range(0, len(self._blocks), size))
         reads = ((batch, threads.submit(self._load, batch)) for batch in batches)
         reading = deque(islice(reads, max_batches + group_batches - 1))

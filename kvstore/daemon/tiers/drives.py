@@ -41,7 +41,8 @@ async def find_hung(paths: Sequence[Path]) -> list[Path]:
 
 def lock_working_folders(paths: Sequence[Path], hung: Collection[Path] = ()) -> tuple[list[DiskFolder], dict[Path, str]]:
     """Lock ``paths``, except on failed drives, for which it returns the causes. Raises ConfigError otherwise, or if all fail."""
-    folders, failed = [], dict.fromkeys(hung, NOT_RESPONDING)
+    folders = []
+    failed = dict.fromkeys(hung, NOT_RESPONDING)
     with contextlib.ExitStack() as stack:
         for path in (each for each in paths if each not in hung):
             try:
@@ -109,7 +110,9 @@ class Drives:
 
     async def readmit(self, check: Callable[[Path], None], min_seconds: float, max_seconds: float) -> None:
         """Until cancelled, return each failed directory to service once ``check``, which runs on a thread, raises no OSError."""
-        loop, pause, checked_at = asyncio.get_running_loop(), 0.0, -math.inf
+        loop = asyncio.get_running_loop()
+        pause = 0.0
+        checked_at = -math.inf
         while await self._has_failed.wait():
             has_recurred = loop.time() - checked_at < max_seconds
             pause = double_delay(pause if has_recurred else 0, min_seconds, max_seconds)

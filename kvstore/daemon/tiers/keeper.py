@@ -63,7 +63,8 @@ class Keeper:
             restoring = None
             while True:
                 self._wakeup.clear()
-                synced, self._synced = self._synced, asyncio.Event()
+                synced = self._synced
+                self._synced = asyncio.Event()
                 try:
                     await self._sync()
                     self._has_failed = False
@@ -106,7 +107,8 @@ class Keeper:
             self._written = None
             return
         if index is not self._index:
-            self._index, self._written = index, None
+            self._index = index
+            self._written = None
         store.ask(lambda pool, _: self._follow(pool, index))
         self._set_levels(store, index)
         if self._pins != self._written and (paths := await self._find_files(store)):
@@ -119,7 +121,9 @@ class Keeper:
         return [folder / _FILE for folder in folders] if store is self._node.store_or_none else []
 
     async def _load(self, store: Store) -> None:
-        self._pins, self._levels, self._unrestored = {}, {}, []
+        self._pins = {}
+        self._levels = {}
+        self._unrestored = []
         if not (paths := await self._find_files(store)):
             return
         pins: dict[BlockKey, SavedPin] = {}
@@ -129,7 +133,8 @@ class Keeper:
                 fields = logs.shown(path=path, lines=len(corrupt), first=corrupt[0])
                 log.warning("ignoring corrupt lines of the pin file: %s", fields)
             pins = found | pins
-        self._store, self._pins = store, pins
+        self._store = store
+        self._pins = pins
         self._unrestored = sorted(pins, key=lambda key: pins[key].pin is not Pin.HARD)
 
     def _follow(self, pool: BlockPool, index: DiskIndex) -> None:
@@ -156,7 +161,8 @@ class Keeper:
             pool.pin((key,), Pin.SOFT)
 
     def _set_levels(self, store: Store, index: DiskIndex) -> None:
-        limits, room = store.ask(lambda pool, _: pool.quotas.most), len(index.slots)
+        limits = store.ask(lambda pool, _: pool.quotas.most)
+        room = len(index.slots)
         quotas = {tenant: blocks * room // store.layout.blocks for tenant, blocks in limits.items()}
         retained = self._retained.trim(self._node.clock.now(), int(room * MAX_RETAINED_FRACTION), quotas)
         levels = dict.fromkeys(retained, Keep.RETAINED)
@@ -168,11 +174,13 @@ class Keeper:
 
     async def _restore_all(self) -> None:
         """Restore the saved pins, hard ones first. A hard pin that finds no room is tried again later."""
-        store, pending = self._store, self._unrestored
+        store = self._store
+        pending = self._unrestored
         for key in list(pending):
             if store is None or not self._node.serves(store) or (index := self._disk.index()) is None:
                 return
-            keys, saved = _find_chain(index, key), self._pins.get(key)
+            keys = _find_chain(index, key)
+            saved = self._pins.get(key)
             if keys and saved:
                 with contextlib.suppress(KvferryError):  # The worker has left.
                     await self._restore(store, index, keys, saved)
@@ -198,7 +206,8 @@ def _find_chain(index: DiskIndex, last: BlockKey) -> tuple[BlockKey, ...]:
     chain: dict[BlockKey, None] = {}
     key: BlockKey | None = last
     while key is not None and key not in chain and (record := index.get(key)):
-        chain[key], key = None, record.parent
+        chain[key] = None
+        key = record.parent
     return tuple(reversed(chain)) if key is None else ()
 
 

@@ -201,7 +201,8 @@ class ObjectTier:
 
     async def read_run(self, folder: str, keys: Sequence[BlockKey], block_bytes: int, started: float) -> Bytes | None:
         """Download and verify a run of another format. Return None if it is missing, corrupt or late, and never delete it."""
-        name, seconds = name_of(folder, keys), started + _READ_SECONDS - self._clock.now()
+        name = name_of(folder, keys)
+        seconds = started + _READ_SECONDS - self._clock.now()
         with contextlib.suppress(KvferryError):  # The bucket logs its errors.
             data = await self._bucket.read(name, seconds) if seconds > 0 and self._bucket.works(Ask.READ) else None
             if data is None or await self._in_thread(lambda: sound(data, keys, block_bytes)):
@@ -211,7 +212,9 @@ class ObjectTier:
 
     async def count_stored(self, keys: Sequence[BlockKey]) -> int:
         """Estimate by binary search how many leading blocks the bucket has. A slow or failing bucket gives a lower bound."""
-        low, high, pool = 0, len(keys) // RUN_BLOCKS, self._current()
+        low = 0
+        high = len(keys) // RUN_BLOCKS
+        pool = self._current()
         with contextlib.suppress(KvferryError, TimeoutError):
             async with asyncio.timeout(_READ_SECONDS):
                 while pool is not None and low < high and self._bucket.works(Ask.HAS):

@@ -43,7 +43,9 @@ class Prefetcher:
 
     def submit(self, request: Prefetch) -> None:
         """Start to restore as much of the prefix as the limits allow. A prefetch is a hint, so this never fails."""
-        node, store, keys = self._node, self._node.store_or_none, request.keys
+        node = self._node
+        store = self._node.store_or_none
+        keys = request.keys
         if self._group is None or store is None or not node.serves(store) or not node.lifecycle.takes_work:
             node.prefetches[PrefetchOutcome.SKIPPED] += 1
             return
@@ -67,7 +69,8 @@ class Prefetcher:
         """Abort all prefetches if a request for ``num_blocks`` blocks that start with ``keys`` may not fit beside them."""
         if not self._running:
             return
-        store, tasks = self._node.generation.store, list(self._running)
+        store = self._node.generation.store
+        tasks = list(self._running)
         if num_blocks + sum(each.blocks for each in self._running.values() if each.keys[0] not in keys[:1]) > store.available:
             for task in tasks:
                 task.cancel()

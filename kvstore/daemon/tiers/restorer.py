@@ -72,7 +72,8 @@ class Restorer:
             CancelledByCallerError: The owner was released or the worker detached in the meantime.
             OverloadedError: With ``waits``, the time for one call is over. The caller asks again until its own deadline.
         """
-        store, owner = self._node.generation.store, request.owner
+        store = self._node.generation.store
+        owner = request.owner
 
         def count_hits() -> int:
             return store.ask(lambda pool, _: pool.count_prefix(request.keys))
@@ -135,7 +136,8 @@ class Restorer:
 
     async def _restore(self, lease: OwnerId, request: Acquire, named: Named | None, *, hits_only: bool) -> None:
         """Extend ``lease`` over all of the request's blocks that are cached or can be restored."""
-        keys, before = request.keys, -1
+        keys = request.keys
+        before = -1
         while (stored := self._hold(lease, keys)) > before and self._should_restore(request, stored, hits_only=hits_only):
             other = next((done for done, theirs in self._in_flight.items() if keys[stored] in theirs[stored : stored + 1]), None)
             if other is None:
@@ -151,7 +153,8 @@ class Restorer:
             self._hold(lease, keys)
 
     async def _try_sources(self, lease: OwnerId, request: Acquire, stored: int) -> int:
-        keys, namespace = request.keys, request.namespace
+        keys = request.keys
+        namespace = request.namespace
         done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._in_flight[done] = keys
         try:
@@ -161,7 +164,8 @@ class Restorer:
                 if stored < len(keys) and await source.bring(keys, stored, namespace) > stored:
                     if not stored:  # The next source may have a later version of a value.
                         self._node.gate.clear(keys, namespace)
-                    before, stored = stored, self._hold(lease, keys)
+                    before = stored
+                    stored = self._hold(lease, keys)
                     tier = 0 if source is self._local else 2 if source is self._node.objects else 1
                     self._restored.setdefault(lease, [0, 0, 0])[tier] += max(0, stored - before)
             if not request.skip_peer_fetch:  # Otherwise waiting requests must still try the other sources.

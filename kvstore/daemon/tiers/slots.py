@@ -70,7 +70,8 @@ class SlotBuffer:
         @lru_cache(2)
         def locate_slots(count: int) -> tuple[_Words, _Words, _Words]:
             """Return the offsets and lengths of the byte runs in the first slots, and where each slot's runs end."""
-            starts, ends = np.arange(count) * slot_bytes, np.arange(1, count + 1) * len(order)
+            starts = np.arange(count) * slot_bytes
+            ends = np.arange(1, count + 1) * len(order)
             return np.add.outer(starts.view(np.uint64), offsets).ravel(), np.tile(lengths, count), ends.view(np.uint64)
 
         self._locate_slots = locate_slots

@@ -24,7 +24,9 @@ _INNER_EDGES = _EDGES[1:-1]
 _INNER_EDGE_LIST = _INNER_EDGES.tolist()
 BIN_AGES: list[float] = _EDGES[:-1].tolist()
 _NUM_BINS = len(_EDGES) - 1
-_MIN_REFIT_INTERVAL, _MAX_REFIT_INTERVAL = 16, 1024  # in releases
+# in releases
+_MIN_REFIT_INTERVAL = 16
+_MAX_REFIT_INTERVAL = 1024
 # A fit of more classes than this takes over 5 ms, and is spread over several calls.
 _CLASSES_PER_STEP = 512
 _GOLDEN_RATIO = 0.6180339887498949  # Its multiples sample evenly, whatever pattern the releases have.
@@ -67,8 +69,11 @@ class ReuseModel:
 
     def add_release(self, class_: int, now: float) -> int:
         """Record that blocks of a class were released, and return the number of that release."""
-        number, slot = self._num_releases, self._num_releases % self._window
-        self._classes[slot], self._times[slot], self._unused[slot] = class_, now, 1.0
+        number = self._num_releases
+        slot = self._num_releases % self._window
+        self._classes[slot] = class_
+        self._times[slot] = now
+        self._unused[slot] = 1.0
         self._num_releases += 1
         if class_ not in self._seen:
             neighbor = min(self._seen, key=lambda other: abs(other - class_), default=class_)
@@ -150,7 +155,8 @@ class ReuseModel:
 
         ``classes`` ascend, and include all that have a release.
         """
-        reuses, releases = slice(self._num_reuses), slice(self._num_releases)
+        reuses = slice(self._num_reuses)
+        releases = slice(self._num_releases)
         row_of = np.zeros(len(self.values), np.intp)
         row_of[classes] = np.arange(len(classes))
         rows = row_of[self._classes[releases]]
@@ -188,9 +194,13 @@ def _fit_factors(groups: Ints, reused: Floats, expected: Floats) -> Floats:
 def _compute_values(hazards: Floats) -> Floats:
     """Return the expected hits divided by the expected seconds in memory, from each bin up to the horizon that maximizes it."""
     survival = np.cumprod(1 - hazards, axis=1) / (1 - hazards)
-    hits, seconds = survival * hazards, survival * (1 - hazards / 2) * np.diff(_EDGES)
-    hits, seconds = hits.T.copy(), seconds.T.copy()
-    hits_until, seconds_until, values = hits.copy(), seconds.copy(), hits / seconds
+    hits = survival * hazards
+    seconds = survival * (1 - hazards / 2) * np.diff(_EDGES)
+    hits = hits.T.copy()
+    seconds = seconds.T.copy()
+    hits_until = hits.copy()
+    seconds_until = seconds.copy()
+    values = hits / seconds
     for later in range(1, _NUM_BINS):
         hits_until[:-later] += hits[later:]
         seconds_until[:-later] += seconds[later:]

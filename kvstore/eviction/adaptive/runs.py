@@ -77,7 +77,9 @@ class Runs:
         for earlier in filter(None, set(map(self._run_of.get, new))):
             earlier.acquired = ()
         self._runs.append(run)
-        self._classes[row], self._times[row], self._releases[row] = visit.class_, visit.released_at, visit.number
+        self._classes[row] = visit.class_
+        self._times[row] = visit.released_at
+        self._releases[row] = visit.number
         self._run_of.update(zip(new, repeat(run)))
         self._num_anchored[blocks[0].parent] += 1
 
@@ -167,8 +169,11 @@ class Runs:
         self._release_anchors(run)
         if (last := self._runs.pop()) is not run:
             row = last.row = run.row
-            self._runs[row], visit = last, last.visit
-            self._classes[row], self._times[row], self._releases[row] = visit.class_, visit.released_at, visit.number
+            self._runs[row] = last
+            visit = last.visit
+            self._classes[row] = visit.class_
+            self._times[row] = visit.released_at
+            self._releases[row] = visit.number
 
     def _release_anchors(self, run: _Run) -> None:
         for key in run.anchors:

@@ -73,8 +73,11 @@ async def migrate(fleet: Fleet, request: pb.MigratePrefixRequest, operation: pb.
     if not destination:
         raise InvalidRequestError("destination: is required", field="destination")
     source = await _select_source(fleet, request)
-    keys, stores = _choose_keys(source, request.prefix, source.num_in_memory), source.member.stores
-    operation.instance, operation.key, operation.num_blocks = source.member.name, keys[0], source.num_in_memory
+    keys = _choose_keys(source, request.prefix, source.num_in_memory)
+    stores = source.member.stores
+    operation.instance = source.member.name
+    operation.key = keys[0]
+    operation.num_blocks = source.num_in_memory
     _require_all_ranks(source)
     targets = await _find_targets(fleet, source.member, destination)
     engine = source.best_engine
@@ -85,7 +88,8 @@ async def migrate(fleet: Fleet, request: pb.MigratePrefixRequest, operation: pb.
         # The stream has no overall deadline, because the sidecar applies one to each step.
         async with aclosing(rpc.stream(fleet.channels.to(pool.control), api.COPY_PROMPT, wanted, None, pool.node)) as steps:
             async for step in steps:
-                progress[pool], operation.num_blocks = step, step.blocks
+                progress[pool] = step
+                operation.num_blocks = step.blocks
                 operation.num_blocks_done = min(each.stored for each in progress.values())
                 operation.num_blocks_copied = max(each.copied for each in progress.values())
                 operation.summary = (
@@ -110,7 +114,8 @@ async def migrate(fleet: Fleet, request: pb.MigratePrefixRequest, operation: pb.
 
 
 async def drain(fleet: Fleet, request: pb.DrainInstanceRequest, operation: pb.Operation) -> None:
-    name, targets = request.instance, fleet.list_targets()
+    name = request.instance
+    targets = fleet.list_targets()
     seconds = request.timeout_seconds if request.HasField("timeout_seconds") else _DEFAULT_DRAIN_SECONDS
     if not 0 <= seconds < math.inf:
         raise InvalidRequestError("timeout_seconds: must be a finite number of at least 0", field="timeout_seconds")
@@ -125,8 +130,10 @@ async def drain(fleet: Fleet, request: pb.DrainInstanceRequest, operation: pb.Op
     steps = rpc.stream(fleet.channels.to(targets[name]), api.DRAIN, Drain(seconds), seconds + _GRACE_SECONDS, name)
     async with aclosing(steps):
         async for progress in steps:
-            operation.num_requests, operation.num_blocks_done = progress.holders, progress.handed_over
-            operation.destination, operation.detail = str(progress.successor or ""), progress.why
+            operation.num_requests = progress.holders
+            operation.num_blocks_done = progress.handed_over
+            operation.destination = str(progress.successor or "")
+            operation.detail = progress.why
             operation.summary = f"{name} {_format_drain(progress)}"
             if progress.done:
                 return

@@ -48,7 +48,8 @@ async def explain_request(
         return []
 
     found, failures = await fan_out(await fleet.select(request.instance), fetch)
-    reported_at, reported_on = time.monotonic(), time.time()
+    reported_at = time.monotonic()
+    reported_on = time.time()
     lookups = sorted(((member, each) for member in found for each in found[member]), key=lambda each: -each[1].age_seconds)
     if not lookups and record is None:
         unreachable = ", ".join(each.instance for each in failures)
@@ -59,9 +60,11 @@ async def explain_request(
             hint="Use the response's `id` or `x-request-id` header, or the `request=` value in the router's log. "
             "If the router has API keys, `kvferry blocks` needs the admin key to see its records.",
         )
-    response, stores = pb.ExplainRequestResponse(request=record, failures=failures), [each for each in found if each.stores]
+    response = pb.ExplainRequestResponse(request=record, failures=failures)
+    stores = [each for each in found if each.stores]
     for member, lookup in lookups:
-        parts, problem = lookup.parts, ""
+        parts = lookup.parts
+        problem = ""
         if (worker := member.stores[0].worker) and any(part.missed is MissReason.NEVER_STORED for part in parts):
             problem = "this needs the admin key"
             if compares:
@@ -89,7 +92,8 @@ def _explain_unexplained(record: pb.RequestRecord, lookup: Lookup) -> None:
     """Take a cause from the store's lookup if the router found none. It asks the store about only some requests."""
     for miss in record.misses:
         if miss.cause == Cause.UNEXPLAINED.value and (found := explain_lookup(lookup.parts)):
-            miss.cause, miss.detail = found[0].value, found[1]
+            miss.cause = found[0].value
+            miss.detail = found[1]
 
 
 def _add_restore(record: pb.RequestRecord, lookup: pb.CacheLookup, end: float) -> None:
@@ -98,7 +102,8 @@ def _add_restore(record: pb.RequestRecord, lookup: pb.CacheLookup, end: float) -
     detail = ", ".join(
         f"{format_count(count, 'block')} from {_TIER_NAMES[tier]}" for tier, count in sorted(lookup.restored_blocks.items())
     )
-    start, stages = max(0, end - lookup.restore_seconds), list(record.stages)
+    start = max(0, end - lookup.restore_seconds)
+    stages = list(record.stages)
     is_prefill = lookup.instance == (record.prefill or record.decode)
     waiting = [each for each in stages if is_prefill and each.name == "prefill" and each.start_seconds < end < each.end_seconds]
     for each in waiting:

@@ -167,7 +167,8 @@ class Fleet:
 
     async def select(self, selector: str = "", *, fresh: bool = False) -> list[Member]:
         """Return the instance or pool that ``selector`` names, or all instances, prefill first. Raises NotFoundError."""
-        targets, max_age = self.list_targets(), 0 if fresh else self.get_refresh_seconds(selector)
+        targets = self.list_targets()
+        max_age = 0 if fresh else self.get_refresh_seconds(selector)
         wanted = [each for each in targets.items() if not selector or selector in (each[0], get_instance_name(*each))]
         if not wanted and (shared := await self.find_shared_store(selector)):
             wanted = [(shared, targets[shared])] if shared in targets else []
@@ -215,7 +216,9 @@ class Fleet:
         """Return the pool that serves the rank of ``INSTANCE.storeN``, for a rank that has no store pool of its own."""
         if not (parts := re.fullmatch(r"(.+)\.store([0-9]{1,4})", name)):
             return None
-        targets, instance, rank = self.list_targets(), parts[1], int(parts[2])
+        targets = self.list_targets()
+        instance = parts[1]
+        rank = int(parts[2])
         earlier = (f"{instance}.store{first}" for first in reversed(range(rank)))
         shared = next((each for each in earlier if each in targets), None)
         return shared if shared and await self.has_pool(instance, targets[shared].partition("#")[0], f"rank{rank}") else None
@@ -251,7 +254,8 @@ async def fan_out(
         except KvferryError as error:
             return member, error
 
-    results, failures = dict[Member, A](), []
+    results = dict[Member, A]()
+    failures = []
     for member, result in await gather_paced(attempt, members):
         if isinstance(result, KvferryError):
             failures.append(pb.InstanceFailure(instance=member.name, error=redact(str(result))))

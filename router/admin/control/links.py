@@ -17,8 +17,10 @@ from kvferry.router.links.tracker import LinkTracker
 
 __all__ = ["get_links", "probe_links"]
 
-_DEFAULT_SIDECARS, _MAX_SIDECARS = 16, 64
-_DEFAULT_PEERS, _MAX_PEERS = 7, 16
+_DEFAULT_SIDECARS = 16
+_MAX_SIDECARS = 64
+_DEFAULT_PEERS = 7
+_MAX_PEERS = 16
 
 
 def get_links(monitor: LinkMonitor, request: pb.GetLinksRequest) -> pb.GetLinksResponse:
@@ -38,7 +40,8 @@ async def probe_links(monitor: LinkMonitor, request: pb.ProbeLinksRequest) -> pb
 def _select(monitor: LinkMonitor, request: pb.GetLinksRequest | pb.ProbeLinksRequest) -> list[str]:
     """Return the sidecars that a request names, or else a sample around the one that it names or around the incidents."""
     monitor.refresh_nodes()
-    tracker, named = monitor.tracker, list(dict.fromkeys(request.instances))
+    tracker = monitor.tracker
+    named = list(dict.fromkeys(request.instances))
     if max(request.max_instances, len(named)) > _MAX_SIDECARS:
         raise InvalidRequestError(f"a matrix can have at most {_MAX_SIDECARS} sidecars")
     if unknown := [name for name in named if name not in tracker.sidecars]:
@@ -61,7 +64,8 @@ def _list_peers(tracker: LinkTracker, names: Sequence[str]) -> Iterator[str]:
 
 
 def _describe(monitor: LinkMonitor, names: Sequence[str], errors: Mapping[str, str]) -> pb.LinkMatrix:
-    tracker, now = monitor.tracker, monitor.clock.now()
+    tracker = monitor.tracker
+    now = monitor.clock.now()
     links = [link for name in names for link in tracker.matrix.list_from(name) if link.receiver.sidecar in names]
     incidents = chain(reversed(tracker.incidents.list_open()), tracker.incidents.list_closed())
     return pb.LinkMatrix(
@@ -76,7 +80,9 @@ def _describe(monitor: LinkMonitor, names: Sequence[str], errors: Mapping[str, s
 
 
 def _describe_link(tracker: LinkTracker, link: LinkSeries, now: float) -> pb.RailLink:
-    sender, receiver, probe = link.sender, link.receiver, link.last
+    sender = link.sender
+    receiver = link.receiver
+    probe = link.last
     rails = sorted({each.sender.rail for each in tracker.matrix.list_from(sender.sidecar) if each.sender.path == sender.path})
     avoided = tracker.avoided_rails.get(sender.sidecar, ())
     # Hosts share the names of their RDMA ports, but not their addresses.

@@ -41,13 +41,15 @@ def guesses(
     namespace: Namespace, asked: WorkerInfo, namespaces: Collection[Namespace], workers: Collection[WorkerInfo]
 ) -> tuple[Guess, ...]:
     """Return the alternatives to a lookup by worker ``asked`` in ``namespace``: each other namespace, model and block size."""
-    ours, size = asked.fingerprint, asked.layout.block_tokens
+    ours = asked.fingerprint
+    size = asked.layout.block_tokens
     found = [
         Guess(MissReason.NAMESPACE, f"stored in namespace {other!r}", other, ours, size)
         for other in sorted(set(namespaces) - {namespace})
     ]
     for worker in workers:
-        theirs, their_size = worker.fingerprint, worker.layout.block_tokens
+        theirs = worker.fingerprint
+        their_size = worker.layout.block_tokens
         if theirs != ours:
             fields = render_differences(fingerprint_differences(ours, theirs))
             found.append(Guess(MissReason.FINGERPRINT, f"stored by another model: {fields}", namespace, theirs, their_size))

@@ -90,8 +90,10 @@ def _add_replicas(replicas: Mapping[BlockKey, dict[Member, StoredPrompt]], liste
 
 
 def _describe_prefix(replicas: Mapping[Member, StoredPrompt]) -> pb.Prefix:
-    member, prompts = max(replicas, key=lambda each: each.worker is not None), replicas.values()
-    latest, pins = min(prompts, key=lambda each: _rank(each, "recent")), {each.pin.value for each in prompts if each.pin}
+    member = max(replicas, key=lambda each: each.worker is not None)
+    prompts = replicas.values()
+    latest = min(prompts, key=lambda each: _rank(each, "recent"))
+    pins = {each.pin.value for each in prompts if each.pin}
     return pb.Prefix(
         key=latest.key.hex(),
         model=member.model,

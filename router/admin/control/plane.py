@@ -107,7 +107,8 @@ class ControlPlane:
             error = InternalError(f"{operation.action} failed", why=type(failure).__name__, hint="Please report this.")
         finally:
             if error is not None:
-                operation.error, operation.error_reason = redact(str(error)), error.reason.value
+                operation.error = redact(str(error))
+                operation.error_reason = error.reason.value
             operation.state = "failed" if operation.error else "succeeded"
             self._on_change(operation)
         return error

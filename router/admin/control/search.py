@@ -118,7 +118,8 @@ async def find_replicas(nodes: Sequence[NodeInfo], key: str) -> tuple[Replica, .
 
 
 async def _find_tokens(fleet: Fleet, members: Sequence[Member], query: pb.PrefixQuery) -> tuple[list[Match], _Failures]:
-    model, tenant = _select_model(query.model, members), Tenant.parse((), query.tenant, query.cache_salt or None)
+    model = _select_model(query.model, members)
+    tenant = Tenant.parse((), query.tenant, query.cache_salt or None)
     tokens = tuple(query.token_ids or await tokenize(fleet, members, model, query))
 
     def get_namespace(*, as_salt: bool) -> Namespace:
@@ -229,12 +230,14 @@ async def _find_by_name(fleet: Fleet, members: Sequence[Member], wanted: LocateB
 
 def _find_in_engines(matches: Sequence[Match]) -> None:
     """Fill in the engine slots. This needs one engine that still caches the blocks that it has stored."""
-    hashes, names = list[int](), set[str]()
+    hashes = list[int]()
+    names = set[str]()
     for match in matches:
         if (engine := match.member.cache) and match.ranks:
             known = engine.translate_prefix(match.ranks[0].engine_hashes)
             if len(known) > len(hashes):
-                hashes, names = known, match.member.model_names
+                hashes = known
+                names = match.member.model_names
     for match in matches:
         if match.member.cache and match.member.model_names & names:
             match.engine_slots = match.member.cache.find_slots(hashes)

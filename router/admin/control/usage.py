@@ -34,13 +34,17 @@ def describe_member(member: Member) -> pb.Instance:
     statuses = [each.status for each in member.pools if each.status]
     engine = next((each.info.engine for each in statuses if each.info.engine), None)
     if member.error:
-        state, cause = "unreachable", redact(str(member.error))
+        state = "unreachable"
+        cause = redact(str(member.error))
     elif any(each.info.draining for each in statuses):
-        state, cause = "draining", ""
+        state = "draining"
+        cause = ""
     elif statuses and not any(each.info.worker or each.engine_managed for each in statuses):
-        state, cause = "no_engine", "no engine is attached to the sidecar"
+        state = "no_engine"
+        cause = "no engine is attached to the sidecar"
     else:
-        state, cause = "ready", ""
+        state = "ready"
+        cause = ""
     return pb.Instance(
         name=member.name,
         role=member.worker.role.value if member.worker else "",
@@ -82,7 +86,8 @@ async def list_holds(fleet: Fleet, request: pb.ListHoldsRequest) -> pb.ListHolds
 
 
 async def list_tenants(fleet: Fleet, request: pb.ListTenantsRequest) -> pb.ListTenantsResponse:
-    members, totals = await fleet.select(request.instance), dict[str, pb.TenantUsage]()
+    members = await fleet.select(request.instance)
+    totals = dict[str, pb.TenantUsage]()
     for member, pool in list_pools(members):
         for use in pool.status.namespaces if pool.status else ():
             if (total := totals.get(use.namespace)) is None:

@@ -53,13 +53,18 @@ class ProxyAttempt(ABC, Generic[M]):
     """Sends a request to the instances of a pair, and relays the decode instance's response."""
 
     def __init__(self, request: ProxyRequest[Any], backend: ProxyBackend[M], pair: Pair) -> None:
-        self._request, self._call, self._run = request, request.call, request.run
-        self._pair, (self._prefill, self._decode) = pair, pair.key
-        self._feedback, self._mover = request.run.feedback, backend.mover
+        self._request = request
+        self._call = request.call
+        self._run = request.run
+        self._pair = pair
+        (self._prefill, self._decode) = pair.key
+        self._feedback = request.run.feedback
+        self._mover = backend.mover
         self._monitors = {name: backend.monitors[name] for name in pair.key}
         self._body = request.call.body
         self._encoded = {} if request.transcript else request.encoded  # A continuation has other messages.
-        self._journal, self._trail = request.journal, request.trail
+        self._journal = request.journal
+        self._trail = request.trail
         self._is_resumed = request.is_resumed
         self._prefills_output = self._is_resumed and pair.prefill.can_resume  # Otherwise the decode instance computes its KV.
         self._offer = self._run.offer
@@ -91,8 +96,10 @@ class ProxyAttempt(ABC, Generic[M]):
 
     async def diagnose(self, part: steps.Part, error: KvferryError) -> KvferryError:
         """Gather evidence on a failure. The instance's own response is kept for the client, in case it is the final one."""
-        request, instance = self._request, self._pair.prefill if part is steps.Part.PREFILL else self._pair.decode
-        monitor, refusal = self._monitors[instance.name], self._refusals.get(instance.name)
+        request = self._request
+        instance = self._pair.prefill if part is steps.Part.PREFILL else self._pair.decode
+        monitor = self._monitors[instance.name]
+        refusal = self._refusals.get(instance.name)
         if error.where.stage is Stage.HANDOFF:
             return await monitor.diagnose_handoff(error, self._pair, [*self._monitors.values()])
         if isinstance(error, RefusedError):
@@ -121,7 +128,8 @@ class ProxyAttempt(ABC, Generic[M]):
 
     async def _relay_decode(self, body: Outgoing | None) -> Ending:
         """Send the decode request, emit its response as it arrives, and return the end of it."""
-        request, self._is_decoding = self._request, True
+        request = self._request
+        self._is_decoding = True
         self._allow_moves()
         self._decoding[self] = self._decode
         try:
@@ -145,7 +153,8 @@ class ProxyAttempt(ABC, Generic[M]):
         return ending, await self._inspect(output, last=True)
 
     def _allow_moves(self) -> None:
-        request, call = self._request, self._call
+        request = self._request
+        call = self._call
         if not (self._trail and request.is_movable):
             return
         known = self._decode, self._run, self._trail, request.model, request.move_targets
@@ -268,7 +277,8 @@ class ProxyAttempt(ABC, Generic[M]):
         await self._inspect(events, last=False)
         events = self._opening + events
         self._opening = b""
-        is_first, self._has_output = not self._has_output, True
+        is_first = not self._has_output
+        self._has_output = True
         self._has_token = self._has_token or has_token(events)
         if self._continuation:
             await self._emit_spliced(self._continuation, events)
@@ -289,7 +299,8 @@ class ProxyAttempt(ABC, Generic[M]):
         """
         if self._run.find_hold():  # A move has started since these were read. Only the end of a response waits in between.
             self._run.stay()
-        output, failure = [], None
+        output = []
+        failure = None
         for event in sse.split_events(events):
             if journal.is_started and (failure := self._find_failure(event)):
                 break
@@ -342,7 +353,8 @@ class ProxyAttempt(ABC, Generic[M]):
     async def _collect_report(self, output: bytes, *, last: bool) -> None:
         """Wait briefly for the hand-off report if ``output`` ends the response."""
         if self._report and (last or ends_generation(self._call.path, output)):
-            report, self._report = self._report, None
+            report = self._report
+            self._report = None
             await asyncio.wait({report}, timeout=_REPORT_WAIT_SECONDS)
             self._run.report = report.result() if report.done() else None
 

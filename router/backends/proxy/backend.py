@@ -45,7 +45,8 @@ _RETENTION_SECONDS = 120.0
 _MAX_STATIC_DRAINS = 4096
 _ABSENT_CHECK_SECONDS = 1.0
 # Minimum time between model listings that a request triggers, if its model is unknown and if it is known.
-_UNKNOWN_REFRESH_SECONDS, _KNOWN_REFRESH_SECONDS = 1.0, 10.0
+_UNKNOWN_REFRESH_SECONDS = 1.0
+_KNOWN_REFRESH_SECONDS = 10.0
 
 
 class ProxyBackend(ABC, Generic[M]):
@@ -97,7 +98,8 @@ class ProxyBackend(ABC, Generic[M]):
                 monitor = self._ensure_monitor(engine.url, engine.worker.role)
                 monitor.apply_announcement(node, engine.worker, self._static.get(monitor.client.name, engine.worker.role))
                 self._drained.discard(monitor.client.name)
-        instances, now = [], self.cluster.clock.now()
+        instances = []
+        now = self.cluster.clock.now()
         for name, monitor in list(self.monitors.items()):
             known = monitor.instance.node
             sidecar = sidecars.get(known.address.node) if known else None
@@ -172,7 +174,8 @@ class ProxyBackend(ABC, Generic[M]):
         In the second case this waits for the result, so that an adapter can be used as soon as it is loaded.
         Raises NoWorkersError if an outage of the directory may be why the model is unknown.
         """
-        now, is_known = self.cluster.clock.now(), self.cluster.registry.serves(model, self.engine)
+        now = self.cluster.clock.now()
+        is_known = self.cluster.registry.serves(model, self.engine)
         key = {"authorization": headers["authorization"]} if "authorization" in headers else {}
         if (key or not is_known) and now >= self._next_refresh[is_known]:
             self._next_refresh[is_known] = now + (_KNOWN_REFRESH_SECONDS if is_known else _UNKNOWN_REFRESH_SECONDS)

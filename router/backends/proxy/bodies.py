@@ -174,7 +174,8 @@ def measure_prompt(body: Mapping[str, Any], serialized: bytes = b"") -> tuple[in
             return len(tokens), 0
         if type(tokens) is Raw and tokens.num_tokens:
             return tokens.num_tokens, 0
-    text, size = serialized, len(serialized)
+    text = serialized
+    size = len(serialized)
     if not text or Raw in map(type, body.values()):
         parts = [body[name] for name in PROMPT_FIELDS if name in body]
         text = write([each for each in parts if type(each) is not Raw])

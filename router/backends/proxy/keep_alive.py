@@ -20,7 +20,8 @@ async def add_keep_alives(
     """
     async with aclosing(outputs):
         while True:
-            pending, timeout = asyncio.ensure_future(anext(outputs, None)), seconds
+            pending = asyncio.ensure_future(anext(outputs, None))
+            timeout = seconds
             try:
                 while not (await asyncio.wait({pending}, timeout=timeout))[0]:
                     if (timeout := seconds - count_silence()) <= 0:

@@ -39,7 +39,8 @@ def resolve_endpoint(bound: str, url: str, topic: str = "") -> str:
 
     The publisher is on the instance's host, unless it is bound to a routable IP address or its topic is ``host=IP``.
     """
-    parts, host = urlsplit(bound), urlsplit(url).hostname or ""
+    parts = urlsplit(bound)
+    host = urlsplit(url).hostname or ""
     if parts.scheme == "tcp":
         named = topic.removeprefix(_HOST_TOPIC) if topic.startswith(_HOST_TOPIC) else ""
         host = next(filter(_is_routable, (parts.hostname or "", named)), host)
@@ -76,7 +77,8 @@ class CacheMirror:
         self.block_size = 0
         self.is_complete = False
         self.cleared_at = self.removed_at = -math.inf
-        self._cached, cache.has_events = cache, True
+        self._cached = cache
+        cache.has_events = True
         self.runs = cache.runs
         self.events = PublishedEvents(has_copies=has_copies)
         self._has_copies = has_copies
@@ -111,9 +113,13 @@ class CacheMirror:
     async def _read_until_disconnected(self, socket: Socket) -> None:
         import zmq
 
-        socket.linger, socket.ipv6 = 0, "[" in self.endpoint
+        socket.linger = 0
+        socket.ipv6 = "[" in self.endpoint
         # A subscriber never writes, so without probes it would wait forever for a host that has vanished.
-        socket.tcp_keepalive, socket.tcp_keepalive_idle, socket.tcp_keepalive_intvl, socket.tcp_keepalive_cnt = 1, 10, 5, 3
+        socket.tcp_keepalive = 1
+        socket.tcp_keepalive_idle = 10
+        socket.tcp_keepalive_intvl = 5
+        socket.tcp_keepalive_cnt = 3
         socket.subscribe(b"")
         with socket.get_monitor_socket(zmq.EVENT_DISCONNECTED, f"inproc://{uuid.uuid4()}") as disconnects:
             reading = asyncio.create_task(self._read_events(socket))
@@ -146,7 +152,8 @@ class CacheMirror:
 
     def _stop(self) -> None:
         self._clear(is_complete=False)
-        self.block_size, self._cached.has_events = 0, False
+        self.block_size = 0
+        self._cached.has_events = False
 
     def _clear(self, *, is_complete: bool) -> None:
         if is_complete and len(self._cached):

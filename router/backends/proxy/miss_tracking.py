@@ -41,10 +41,12 @@ log = logging.getLogger(__name__)
 
 _LOOKUP_SECONDS = 1.0
 # A call to a sidecar costs about a fifth of a request, so each request earns this many, and a few can be saved up.
-_LOOKUPS_PER_REQUEST, _MAX_SAVED_LOOKUPS = 0.05, 32.0
+_LOOKUPS_PER_REQUEST = 0.05
+_MAX_SAVED_LOOKUPS = 32.0
 # Attribution takes a quarter of the time in batches, because its code then stays in the CPU's caches.
 _BATCH_SIZE = 64
-_BYTES_PER_TOKEN, _MAX_REPLY_BYTES = 4, 1 << 32
+_BYTES_PER_TOKEN = 4
+_MAX_REPLY_BYTES = 1 << 32
 _COMPARABLE_PATHS = frozenset({MESSAGES_PATH, RESPONSES_PATH})
 _RARE_FIELDS = OPTION_FIELDS | {"echo", "prompt_logprobs", "return_logprob"}
 _RESPONSE_ID = re.compile(rb'"id": ?"([!#-~]+)"')
@@ -163,7 +165,10 @@ class MissTracker:
         *,
         is_sglang: bool = False,
     ) -> None:
-        self._ledger, self._run, self._path, self._tenant = ledger, run, path, tenant
+        self._ledger = ledger
+        self._run = run
+        self._path = path
+        self._tenant = tenant
         self._prompt: Prompt | None = prompt
         self._namespace = derive_scope(body, reads_extra_key=is_sglang)
         if not _RARE_FIELDS.isdisjoint(body):
@@ -180,15 +185,22 @@ class MissTracker:
         if (prompt := self._prompt) is not None:
             base = monitor.cache.models[0] if monitor.cache.models else model
             variant = Variant(base, model if model in monitor.adapters else "", self._options)
-            self._match, self._prompt = self._ledger.memory.add(self._namespace, prompt, variant, label), None
+            self._match = self._ledger.memory.add(self._namespace, prompt, variant, label)
+            self._prompt = None
             if self._path in _COMPARABLE_PATHS:
                 self._sent = Sent.from_prompt(prompt, self._match.visit, digest(self._namespace))
             self._number = self._ledger.history.note_dispatch(self._match.visit, self._sent)
             if self._compared_id and (earlier := self._ledger.sent.get(self._tenant, self._compared_id)):
                 self._comparison = diagnostics.compare(prompt, self._match, digest(self._namespace), earlier)
-        visit, self._monitor, self._flight = self._match.visit, monitor, self._run.feedback.flight
-        visit.instance, visit.rank, visit.decode = label, rank, decode
-        self._dispatched_at, self._counts, self._lookup = self._ledger.cluster.clock.now(), None, None
+        visit = self._match.visit
+        self._monitor = monitor
+        self._flight = self._run.feedback.flight
+        visit.instance = label
+        visit.rank = rank
+        visit.decode = decode
+        self._dispatched_at = self._ledger.cluster.clock.now()
+        self._counts = None
+        self._lookup = None
 
     def note_prefill(self, response: bytes, found: Mapping[str, Any] | None = None) -> None:
         """Note the prefill instance's response, whose usage is ``found`` if it has been parsed.
@@ -197,7 +209,8 @@ class MissTracker:
         """
         if self._is_finished:
             return
-        visit, monitor = self._match.visit, self._monitor
+        visit = self._match.visit
+        monitor = self._monitor
         try:
             self._counts = usage.count(found or usage.find_trailing_usage(response) or {})
         except (ValueError, TypeError, AttributeError, OverflowError):
@@ -249,7 +262,9 @@ class MissTracker:
             log.exception("internal error while attributing cache misses")
 
     def _submit(self) -> None:
-        run, visit, monitor = self._run, self._match.visit, self._monitor
+        run = self._run
+        visit = self._match.visit
+        monitor = self._monitor
         self._is_attributed = self._read_counts()
         if visit.ready_at == math.inf and (run.first_token_at is not None or run.prompt_tokens):  # There was no hand-off.
             visit.used_at = self._ledger.cluster.clock.now()
@@ -284,7 +299,9 @@ class MissTracker:
 
     def _read_counts(self) -> bool:
         """Copy the prompt's token counts to its visit, and return whether both are known."""
-        run, visit, counts = self._run, self._match.visit, self._counts
+        run = self._run
+        visit = self._match.visit
+        counts = self._counts
         visit.num_tokens = counts.prompt if counts and counts.prompt else run.prompt_tokens
         cached = counts.cached if counts and counts.cached is not None else run.cached_tokens
         if (reports := self._monitor.reports_hits) is not None and self._path != "/generate":
@@ -295,7 +312,10 @@ class MissTracker:
         return True
 
     def _describe_circumstances(self) -> Circumstances:
-        monitor, flight, lookup, cache = self._monitor, self._flight, self._lookup, self._monitor.cache
+        monitor = self._monitor
+        flight = self._flight
+        lookup = self._lookup
+        cache = self._monitor.cache
         num_ranks = len(monitor.rank_loads)
         seen = Circumstances(
             self._dispatched_at,
@@ -312,7 +332,8 @@ class MissTracker:
             seen.reset_at = max(seen.reset_at, *(each.cleared_at for each in mirror.ranks))
             seen.removed_at = max(each.removed_at for each in mirror.ranks) if mirror.is_complete else math.inf
         if flight and (stored := flight.demand.stored_ratios) and monitor.instance.name in (flight.demand.fetchers or ()):
-            seen.num_stored, seen.may_fetch = round(max(stored.values()) * flight.demand.prompt_tokens), flight.fetch
+            seen.num_stored = round(max(stored.values()) * flight.demand.prompt_tokens)
+            seen.may_fetch = flight.fetch
         if lookup and lookup.done() and not lookup.cancelled():
             seen.lookup = lookup.result()
         if flight and flight.demand.block_hashes:

@@ -77,7 +77,8 @@ class ProxyMonitor:
         self.has_rust_frontend = False
         self.free_tokens = math.inf
         self.hit_tokens = self.num_computed = 0
-        self.has_prefix_cache, self.has_states = True, False
+        self.has_prefix_cache = True
+        self.has_states = False
         self.reports_hits: bool | None = None
         self.reset_at = -math.inf
         self.weights: object = None
@@ -181,7 +182,8 @@ class ProxyMonitor:
 
     def _report_load(self, num_requests: Sequence[int], capacity_tokens: int) -> None:
         """Apply the number of running and waiting requests of each data-parallel rank, and the capacity of all together."""
-        name, cluster = self.client.name, self._cluster
+        name = self.client.name
+        cluster = self._cluster
         self.rank_loads.report(num_requests)
         for rank in self.cache.ranks:
             rank.num_blocks = self.cache.num_blocks // len(self.cache.ranks)

@@ -91,7 +91,9 @@ class NativeStream:
     """The loans of one response. ``client`` is None if the router has to see each of its events."""
 
     def __init__(self, relay: NativeRelay, run: Run[Any], client: asyncio.Transport | None) -> None:
-        self._relay, self._run, self._client = relay, run, client
+        self._relay = relay
+        self._run = run
+        self._client = client
         self._obstacle = "core" if native.Relay is None else "format" if client is None else ""
         self._num_futile = 0
         self._has_relayed = False
@@ -158,7 +160,8 @@ class NativeStream:
 
     def _account(self, num_sent: int, seconds_ago: float, *, is_futile: bool) -> None:
         if num_sent:
-            self._has_relayed, self._num_futile = True, 0
+            self._has_relayed = True
+            self._num_futile = 0
             self._run.note_bypassed(num_sent, seconds_ago)
         self._num_futile += is_futile
         if self._num_futile >= _MAX_FUTILE_LOANS:

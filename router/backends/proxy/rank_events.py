@@ -19,7 +19,8 @@ class InstanceMirror:
         cache.ranks = [EngineCache() for _ in endpoints] if len(endpoints) > 1 else []
         caches = cache.ranks or [cache]
         self.endpoints = endpoints
-        self._cached, cache.has_events = cache, True
+        self._cached = cache
+        cache.has_events = True
         self.ranks = [create(endpoint, each) for endpoint, each in zip(endpoints, caches, strict=True)]
 
     @property

@@ -34,7 +34,8 @@ class RankAssignment:
 
     def __init__(self, cluster: Cluster, monitors: Mapping[str, ProxyMonitor]) -> None:
         self.ranks: dict[str, int] = {}
-        self._cluster, self._monitors = cluster, monitors
+        self._cluster = cluster
+        self._monitors = monitors
         self._chosen: set[str] = set()  # The instances whose rank the client has not named.
         self._counted: set[str] = set()
 

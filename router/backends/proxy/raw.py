@@ -26,9 +26,11 @@ _MAX_OUTLINE_BYTES = 64 << 10
 # The router needs the whole value of these.
 _NEEDED = ("model", "lora_path", "stop", "previous_response_id", "cache_salt")
 # Objects of options, such as sampling_params and its extra_args, are read field by field.
-_OPTIONS, _MAX_OPTIONS_DEPTH = ("args", "params", "options"), 2
+_OPTIONS = ("args", "params", "options")
+_MAX_OPTIONS_DEPTH = 2
 # What the router looks at in tools, messages and content blocks.
-_NESTING, _HINTS = ("content", "output"), ("type", "ttl", "cache_control", "prompt_cache_breakpoint")
+_NESTING = ("content", "output")
+_HINTS = ("type", "ttl", "cache_control", "prompt_cache_breakpoint")
 
 
 class Raw:
@@ -44,7 +46,9 @@ class Raw:
     __slots__ = ("num_media_bytes", "num_tokens", "outline", "text")  # Not a dataclass, which msgspec would serialize.
 
     def __init__(self, text: memoryview, num_tokens: int = 0, num_media_bytes: int = 0) -> None:
-        self.text, self.num_tokens, self.num_media_bytes = text, num_tokens, num_media_bytes
+        self.text = text
+        self.num_tokens = num_tokens
+        self.num_media_bytes = num_media_bytes
         self.outline: Any = None
 
     def drop(self, name: str, through: tuple[str, ...] = ()) -> None:
@@ -87,7 +91,8 @@ class RawReader:
 
     def __init__(self, parse: Callable[[bytes], Any]) -> None:
         self._parse = parse
-        self._num_fields_left, self._num_bytes_left = _MAX_FIELDS, _MAX_PARSED_BYTES
+        self._num_fields_left = _MAX_FIELDS
+        self._num_bytes_left = _MAX_PARSED_BYTES
 
     def read(self, raw: bytes | bytearray) -> dict[str, Any] | None:
         """Return the fields, or None for another value than an object. Raises ValueError or InvalidRequestError.

@@ -189,11 +189,14 @@ def _record_usage(request: ProxyRequest[Any], found: dict[str, Any]) -> None:
     """Count the tokens, and make ``found`` describe the prompt as the prefill instance saw it."""
     if request.prefill_usage:
         usage.adopt_prompt_usage(found, request.prefill_usage)
-    run, counts = request.run, usage.count(found)
+    run = request.run
+    counts = usage.count(found)
     if "finish_reason" in found:  # SGLang's /generate reports each sequence on its own.
-        run.prompt_tokens, run.completion_tokens = run.prompt_tokens + counts.prompt, run.completion_tokens + counts.output
+        run.prompt_tokens = run.prompt_tokens + counts.prompt
+        run.completion_tokens = run.completion_tokens + counts.output
     else:
-        run.prompt_tokens, run.completion_tokens = counts.prompt or run.prompt_tokens, counts.output or run.completion_tokens
+        run.prompt_tokens = counts.prompt or run.prompt_tokens
+        run.completion_tokens = counts.output or run.completion_tokens
     if run.cached_tokens is None:
         run.cached_tokens = counts.cached
     elif found.get("prompt_tokens_details") or not counts.cached:

@@ -127,7 +127,8 @@ class ProxyRequest(ABC, Generic[B]):
         self.encoded: Mapping[str, msgspec.Raw] = {}
         self._ranks: Mapping[str, int] = {}  # Those of the latest attempt.
         self._obstacle: str | None = None
-        self._backend, self.sampler = backend, backend.sampler
+        self._backend = backend
+        self.sampler = backend.sampler
         adapter = call.body.get("lora_path")  # SGLang's own routes name the adapter here.
         has_adapter = isinstance(adapter, str) and backend.cluster.registry.serves(adapter, SGLANG)
         self.model = self._model = backend.resolve_model(str((adapter if has_adapter else call.body.get("model")) or ""))
@@ -146,7 +147,8 @@ class ProxyRequest(ABC, Generic[B]):
 
     async def track_misses(self, tenant: str) -> None:
         """Prepare to explain the cache misses of a request that generates tokens. Raises InvalidRequestError."""
-        call, ledger = self.call, self._backend.misses
+        call = self.call
+        ledger = self._backend.misses
         if not ledger.is_enabled or call.body.get("prompt_embeds") or is_batch(call.body):
             return
         is_sglang = self._backend.engine == SGLANG
@@ -180,7 +182,8 @@ class ProxyRequest(ABC, Generic[B]):
         return transcript.build_ending() if (transcript := self._read_transcript()) and transcript.is_finished else None
 
     def resume(self) -> None:
-        self.transcript, self.journal = self._read_transcript(), None
+        self.transcript = self._read_transcript()
+        self.journal = None
         if self.trail:
             self.trail.is_resumed = True
 
@@ -195,10 +198,12 @@ class ProxyRequest(ABC, Generic[B]):
         """Fill in the run's token counts from the token IDs, for streams that report no usage."""
         run = self.run
         if self.transcript:
-            run.prompt_tokens, run.completion_tokens = len(self.transcript.prompt), len(self.transcript.tokens)
+            run.prompt_tokens = len(self.transcript.prompt)
+            run.completion_tokens = len(self.transcript.tokens)
         elif self.trail and not run.prompt_tokens:
             last = self.trail.read_last()
-            run.prompt_tokens, run.completion_tokens = last.num_prompt_tokens, last.num_output_tokens
+            run.prompt_tokens = last.num_prompt_tokens
+            run.completion_tokens = last.num_output_tokens
         elif self.journal and not run.prompt_tokens:
             # NumPy counts the commas of a long prompt many times faster than bytearray.count.
             run.prompt_tokens = int(np.count_nonzero(np.frombuffer(self.journal.prompt_ids, np.uint8) == ord(",")))
@@ -250,12 +255,15 @@ class ProxyRequest(ABC, Generic[B]):
         return hits
 
     def _build_demand(self, hits: Mapping[str, float], *, aggregated: bool) -> Demand:
-        engine, owner = self._backend.engine, self.call.owner
+        engine = self._backend.engine
+        owner = self.call.owner
         num_tokens, num_bytes = (self._prompt_size or measure_prompt(self.call.body)) if self.call.needs_prefill else (0, 0)
         if self.transcript:
-            num_tokens, num_bytes = len(self.transcript.prompt) + len(self.transcript.tokens), 0
+            num_tokens = len(self.transcript.prompt) + len(self.transcript.tokens)
+            num_bytes = 0
         elif self.trail and self.is_resumed and (last := self.trail.read_last()).num_prompt_tokens:
-            num_tokens, num_bytes = last.num_prompt_tokens + last.num_output_tokens, 0
+            num_tokens = last.num_prompt_tokens + last.num_output_tokens
+            num_bytes = 0
             aggregated |= last.has_finished and engine != SGLANG  # vLLM may then never ask for the KV.
         return Demand(
             self._model,

@@ -28,7 +28,8 @@ async def read_events(
     def forward_if_normal(chunk: bytes) -> bool:
         return sse.is_normal(chunk, chunk.index(b"\n") + 1, len(chunk) - len(b"\r\n")) and forward(chunk)
 
-    shortcut, reader = Shortcut(forward_if_normal, lend), sse.BlockReader()
+    shortcut = Shortcut(forward_if_normal, lend)
+    reader = sse.BlockReader()
     while part := await response.read_part(shortcut if reader.is_between_blocks else None):
         if pieces := reader.feed(part):
             batches = await offload(sum(map(len, pieces)), sse.normalize, pieces)

@@ -58,7 +58,8 @@ def adopt_prompt_usage(usage: dict[str, Any], prefill: Mapping[str, Any]) -> Non
 
     To the decode instance, the whole prompt was a cache hit, and it wrote nothing to its cache.
     """
-    ours, theirs = _get_prompt_fields(usage), _get_prompt_fields(prefill)
+    ours = _get_prompt_fields(usage)
+    theirs = _get_prompt_fields(prefill)
     if ours != theirs and ours.keys() == theirs.keys() and count(usage).prompt == count(prefill).prompt:
         for name, value in theirs.items():
             if isinstance(value, dict):  # A stream omits the null fields that an unstreamed response has.

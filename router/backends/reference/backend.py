@@ -53,7 +53,8 @@ class ReferenceBackend:
         self._models: dict[str, tuple[WorkerInfo, float]] = {}  # The worker with the smallest context, and an expiry time.
 
     def discover(self, nodes: Sequence[NodeInfo]) -> list[Instance]:
-        known, self._instances = self._instances, {}
+        known = self._instances
+        self._instances = {}
         now = self.cluster.clock.now()
         self._models = {
             name: (each, min(end, now + _RETENTION_SECONDS)) for name, (each, end) in self._models.items() if end > now

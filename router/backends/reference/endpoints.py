@@ -72,7 +72,8 @@ async def _generate(
     context = () if is_chat else prompt[-_NUM_CONTEXT_TOKENS:]
     run = backend.create_run(job, lambda: TextStream(text.decode, body.stop, context), exchange.idle_seconds)
     exchange.attach(run)
-    logprobs, formatter = params.top_logprobs is not None, ChatReply if is_chat else CompletionReply
+    logprobs = params.top_logprobs is not None
+    formatter = ChatReply if is_chat else CompletionReply
     reply = formatter(job.id, job.model, int(time.time()), text.shown, logprobs, body.return_token_ids)
     extra = {"prompt_token_ids": prompt} if body.return_token_ids else {}
     if body.stream:
@@ -103,7 +104,8 @@ async def _stream(
             finish = piece.finish
             if piece.text:
                 await exchange.send_event({**reply.chunk(piece.text, unsent, None), **first, **common})
-                unsent, first = [], {}
+                unsent = []
+                first = {}
     closing = reply.chunk("", unsent if reports_tokens else (), finish or FinishReason.LENGTH)
     await exchange.send_event({**closing, **first, **common, "kvferry": run.summarize()})
     if include_usage:

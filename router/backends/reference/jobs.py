@@ -48,11 +48,14 @@ def names_directory(name: str, model_dir: str) -> bool:
 def prompt_ids(body: ChatBody | CompletionBody, text: ModelText, context: int) -> tuple[int, ...]:
     """Tokenize the prompt. Raises InvalidRequestError, or ContextLengthError if no output token fits into ``context``."""
     if isinstance(body, ChatBody):
-        field, ids = "messages", text.chat_prompt(body.messages, context)
+        field = "messages"
+        ids = text.chat_prompt(body.messages, context)
     elif isinstance(body.prompt, str):
-        field, ids = "prompt", text.completion_prompt(body.prompt, context)
+        field = "prompt"
+        ids = text.completion_prompt(body.prompt, context)
     else:
-        field, ids = "prompt", body.prompt
+        field = "prompt"
+        ids = body.prompt
         if max(ids) >= text.tokens:
             raise InvalidRequestError(
                 f"prompt: contains token ID {max(ids)}, but the model's largest ID is {text.tokens - 1}", field="prompt"

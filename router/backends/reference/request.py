@@ -64,7 +64,8 @@ class ReferenceRequest:
         self._keys: dict[tuple[Fingerprint, int], list[BlockKey]] = {}
 
     async def prepare(self) -> Demand:
-        job, hits = self.job, dict[str, float]()
+        job = self.job
+        hits = dict[str, float]()
         if self._index is not None and self._cluster.directory_error is None:
             workers = [instance.worker for instance in self._cluster.registry.sample_formats(job.model)]
             for worker in {(each.fingerprint, each.layout.block_tokens): each for each in workers}.values():
@@ -86,9 +87,11 @@ class ReferenceRequest:
         """The last token ends the run, so no failure can follow it."""
 
     def resume(self) -> None:
-        job, new = self.job, [token.token_id for token in self._tokens[self._num_resumed :]]
+        job = self.job
+        new = [token.token_id for token in self._tokens[self._num_resumed :]]
         sampling = replace(job.sampling, max_tokens=job.sampling.max_tokens - len(new))
-        self.job, self._num_resumed = replace(job, prompt=(*job.prompt, *new), sampling=sampling), len(self._tokens)
+        self.job = replace(job, prompt=(*job.prompt, *new), sampling=sampling)
+        self._num_resumed = len(self._tokens)
         self._keys.clear()
 
     async def compute_keys(self, worker: WorkerInfo) -> list[BlockKey]:
@@ -106,7 +109,9 @@ class _Attempt:
 
     def __init__(self, request: ReferenceRequest, cluster: Cluster, pair: Pair, text: TextStream, tokens: list[Token]) -> None:
         assert pair.decode.node is not None  # noqa: S101 - reference workers are always announced
-        self._request, self._job, self._run = request, request.job, request.run
+        self._request = request
+        self._job = request.job
+        self._run = request.run
         self._id = RequestId(f"{request.job.id}-{request.run.attempts}")
         self._cluster = cluster
         self._pair = pair
@@ -125,7 +130,9 @@ class _Attempt:
         require_same_fingerprint(self._pair.decode.worker.fingerprint, ticket.fingerprint, self._pair.decode.name, Stage.GRANT)
 
     async def prefill(self) -> None:
-        job, run, instance = self._job, self._run, self._pair.prefill
+        job = self._job
+        run = self._run
+        instance = self._pair.prefill
         work = PrefillWork(
             self._id,
             job.namespace,
@@ -150,7 +157,8 @@ class _Attempt:
 
     async def decode(self) -> None:
         assert self._ticket is not None  # noqa: S101 - decode starts after Granted and FirstToken
-        job, instance = self._job, self._pair.decode
+        job = self._job
+        instance = self._pair.decode
         capacity = instance.max_tokens - len(job.prompt) + 1  # The last token's KV is never computed.
         work = DecodeWork(
             request=self._id,
@@ -174,7 +182,9 @@ class _Attempt:
         return error
 
     def abort(self, why: str) -> None:
-        ticket, self._ticket, self._is_aborted = self._ticket, None, True
+        ticket = self._ticket
+        self._ticket = None
+        self._is_aborted = True
         if ticket is not None:
             _ = self._cluster.spawn(self._revoke(RevokeGrant(ticket.grant.grant, ticket.grant.epoch, why)))
 
@@ -187,7 +197,8 @@ class _Attempt:
         return self._text.push(token)
 
     async def _open_grant(self, grant: OpenGrant) -> Ticket:
-        timeout, channel = min(grant.timeout_seconds, _OPEN_GRANT_SECONDS), self._cluster.channels.to(self._daemon)
+        timeout = min(grant.timeout_seconds, _OPEN_GRANT_SECONDS)
+        channel = self._cluster.channels.to(self._daemon)
         try:
             ticket = self._ticket = await rpc.call(channel, api.OPEN_GRANT, grant, timeout, self._pair.decode.name)
         except DeadlineExceededError as error:

@@ -93,7 +93,8 @@ class StopFilter:
 
     def finish(self) -> str:
         """Flush the text that was held back."""
-        rest, self._held = self._held, ""
+        rest = self._held
+        self._held = ""
         return rest
 
 

@@ -31,13 +31,18 @@ class Fanout:
 
     async def pieces(self) -> AsyncGenerator[bytes, None]:
         """Yield the joined output, like ``Run.pieces``. The first failure aborts the other samples."""
-        pending, first = iter(range(self._num_samples)), self.first
+        pending = iter(range(self._num_samples))
+        first = self.first
         workers = [asyncio.create_task(self._work(pending)) for _ in range(min(self._num_samples, _MAX_RUNNING))]
-        joiner, bodies, num_complete = samples.StreamJoiner(self._num_samples), [b""] * self._num_samples, 0
+        joiner = samples.StreamJoiner(self._num_samples)
+        bodies = [b""] * self._num_samples
+        num_complete = 0
         try:
             while num_complete < self._num_samples:
                 index, request, output = await self._queue.get()
-                first.status, first.headers, first.is_stream = request.status, request.headers, request.is_stream
+                first.status = request.status
+                first.headers = request.headers
+                first.is_stream = request.is_stream
                 if isinstance(output, Exception):
                     first.refusal = request.refusal
                     raise output

@@ -43,11 +43,9 @@ _PROMPT_TOKENS = re.compile(rb"\nsglang:prompt_tokens_total\{.*\} (\d[\d.e+]*)")
 _CACHED_TOKENS = re.compile(rb'\nsglang:cached_tokens_total\{.*\bcache_source="(\w+)".*\} (\d[\d.e+]*)')
 _TIMED = ("busy_us", "uncached_tokens")
 # How kvferry's transfer backend refuses a hand-off.
-_OTHER_WEIGHTS, _OTHER_ADAPTER, _OTHER_TOKENS = (
-    "weights of the instances differ",
-    "different LoRA adapters",
-    "different token IDs",
-)
+_OTHER_WEIGHTS = "weights of the instances differ"
+_OTHER_ADAPTER = "different LoRA adapters"
+_OTHER_TOKENS = "different token IDs"
 
 
 class Monitor(ProxyMonitor):
@@ -61,7 +59,8 @@ class Monitor(ProxyMonitor):
 
     def __init__(self, client: Client, role: Role, cluster: Cluster, stall_seconds: float) -> None:
         super().__init__(client, role, cluster, SGLANG)
-        self.bootstrap_host, self.bootstrap_port = urlsplit(client.name).hostname or "", 0
+        self.bootstrap_host = urlsplit(client.name).hostname or ""
+        self.bootstrap_port = 0
         self.returns_experts = self._has_metrics = False
         self._num_initial_ranks = 1
         self._publishers: list[str] = []
@@ -70,7 +69,8 @@ class Monitor(ProxyMonitor):
         self._settings: list[tuple[str, str]] = []  # Empty after a failure, because the instance may restart with others.
         self._model = ""
         self._load_timestamp = 0.0
-        self._alive_at, self._checked_at = cluster.clock.now(), -math.inf
+        self._alive_at = cluster.clock.now()
+        self._checked_at = -math.inf
         self._is_hung = False
         self._unidentified = ""  # Why the instance cannot identify its weights, if it cannot.
 
@@ -152,11 +152,13 @@ class Monitor(ProxyMonitor):
         return is_paused
 
     async def _read_weights(self) -> None:
-        info, registry = await self._get("/model_info"), self._cluster.registry
+        info = await self._get("/model_info")
+        registry = self._cluster.registry
         version = "weight_version", str(info["weight_version"])
         if self._settings:
             self._update(kv_format=replace(self.instance.kv_format, settings=(*self._settings, version)))
-        was_unidentified, self._unidentified = bool(self._unidentified), str(info.get("kvferry_unidentified_weights") or "")
+        was_unidentified = bool(self._unidentified)
+        self._unidentified = str(info.get("kvferry_unidentified_weights") or "")
         record = registry.records.get(self.client.name)
         if record and record.was_probed and was_unidentified != bool(self._unidentified):
             registry.note_change(self.instance.models, self._cluster.clock.now())
@@ -169,7 +171,8 @@ class Monitor(ProxyMonitor):
             if response.status == 503:  # It is starting, or its forward pass has timed out.
                 kind = HungError if self._is_hung else PeerUnavailableError
                 raise kind("the instance failed", where=self._where, why="/health returned HTTP 503")
-        info, role = await self._get("/server_info"), self.instance.role.value
+        info = await self._get("/server_info")
+        role = self.instance.role.value
         if (mode := info["disaggregation_mode"]) != role:
             why = f"its --disaggregation-mode is {mode}"
             raise WrongRoleError(f"the instance cannot have the role {role}", where=self._where, why=why)
@@ -178,7 +181,8 @@ class Monitor(ProxyMonitor):
         self.returns_experts = bool(info.get("enable_return_routed_experts"))
         self.has_rust_frontend = info.get("frontend") == "rust"
         self._has_metrics = bool(info.get("enable_metrics"))
-        self.reports_hits, self.has_states = bool(info.get("enable_cache_report")), bool(info.get("uses_mamba_radix_cache"))
+        self.reports_hits = bool(info.get("enable_cache_report"))
+        self.has_states = bool(info.get("uses_mamba_radix_cache"))
         self.has_prefix_cache = not info.get("disable_radix_cache")
         self._num_initial_ranks = max(int(info.get(name) or 1) for name in ("dp_size", "attn_dp_size"))
         self._settings = [(name, str(info[name])) for name in _SHARED_SETTINGS]
@@ -200,8 +204,10 @@ class Monitor(ProxyMonitor):
 
     def _read_loads(self, loads: list[dict[str, Any]], *, is_paused: bool) -> None:
         """Apply the load of each DP rank."""
-        now, timestamp = self._cluster.clock.now(), min((each["timestamp"] for each in loads), default=0.0)
-        has_run, self._load_timestamp = timestamp != self._load_timestamp, timestamp
+        now = self._cluster.clock.now()
+        timestamp = min((each["timestamp"] for each in loads), default=0.0)
+        has_run = timestamp != self._load_timestamp
+        self._load_timestamp = timestamp
         if has_run or is_paused or not loads or not self._cluster.registry.get_load(self.client.name):
             self._alive_at = now
         if has_run:
@@ -219,10 +225,12 @@ class Monitor(ProxyMonitor):
         self._report_load(counts if has_all_ranks else [sum(counts)], capacity)
 
     async def _read_totals(self, loads: list[dict[str, Any]]) -> None:
-        cache, cached = self.cache, Counter[bytes]()
+        cache = self.cache
+        cached = Counter[bytes]()
         cache.wants_totals = False
         if not self._has_metrics:
-            cache.totals, cache.lacks_totals = None, "Start SGLang with --enable-metrics."
+            cache.totals = None
+            cache.lacks_totals = "Start SGLang with --enable-metrics."
             return
         status, metrics = await self.client.fetch("/metrics")
         if status != 200:
@@ -231,7 +239,8 @@ class Monitor(ProxyMonitor):
             cached[source] += int(float(count))
         num_tokens = int(sum(map(float, _PROMPT_TOKENS.findall(metrics))))
         microseconds, num_timed = (sum(each.get(f"total_prefill_{name}", 0) for each in loads) for name in _TIMED)
-        num_stored, cache.lacks_totals = cached[b"storage"], ""
+        num_stored = cached[b"storage"]
+        cache.lacks_totals = ""
         saved = {"engine": cached.total() - num_stored}  # This includes HiCache's own host memory.
         token_seconds = microseconds / 1e6 / max(num_timed, 1)
         cache.totals = PromptTotals(self.client.name, num_tokens, saved, token_seconds, num_stored, self._cluster.clock.now())

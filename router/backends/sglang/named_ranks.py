@@ -10,7 +10,8 @@ from kvferry.errors import InvalidRequestError
 
 __all__ = ["PREFILL_RANK", "RANK", "resolve"]
 
-RANK, PREFILL_RANK = "routed_dp_rank", "disagg_prefill_dp_rank"
+RANK = "routed_dp_rank"
+PREFILL_RANK = "disagg_prefill_dp_rank"
 
 
 def resolve(body: Mapping[str, Any], num_prefill_ranks: int, num_decode_ranks: int) -> tuple[int | None, int | None]:

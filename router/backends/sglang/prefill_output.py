@@ -67,7 +67,8 @@ class PrefillOutput:
         self._check_hidden_states()
         if self._has_experts or self._is_aborted or not self._identity:
             return event
-        self._has_experts, rows = True, (self._source.get("sglext") or {}).get("routed_experts")
+        self._has_experts = True
+        rows = (self._source.get("sglext") or {}).get("routed_experts")
         added = self._identity | {"choices": [], "usage": None, "sglext": {"routed_experts": rows}}
         return b"data: %b\n\n%b" % (write(added), event) if rows else event
 

@@ -35,14 +35,16 @@ __all__ = ["SPLIT_PATHS", "SglangRequest"]
 SPLIT_PATHS = (*COMPLETION_PATHS, "/generate", "/v1/responses", "/v1/messages")
 
 # SGLang refuses `return_token_ids` in a chat stream. kvferry's plugin adds the IDs if it sees this header.
-_CHAT_PATH, _CHAT_IDS_HEADER = "/v1/chat/completions", "x-kvferry-token-ids"
+_CHAT_PATH = "/v1/chat/completions"
+_CHAT_IDS_HEADER = "x-kvferry-token-ids"
 _TRANSFER_ERROR = re.compile(r'KVTransferError(?:[^"\\]|\\.)*')  # Up to the end of the JSON string.
 _WRAPPED_TRANSFER_ERROR = re.compile(rb'\{"error": ?\{"message": ?"500: [^"]*KVTransferError')
 # A failed hand-off fails on both instances. The decode instance's error usually names the cause, so it gets a head start.
 _DECODE_ERROR_SECONDS = 0.25
 # An abort on the prefill instance reaches the decode instance as a failed transfer, before the prefill instance has responded.
 # This is the wait for that response, if the transfer's error mentions an abort and otherwise.
-_ABORT_SECONDS, _UNEXPLAINED_SECONDS = 10.0, 0.25
+_ABORT_SECONDS = 10.0
+_UNEXPLAINED_SECONDS = 0.25
 _UNRECORDED_OUTPUTS = (token_outputs.HIDDEN_STATES, token_outputs.ROUTED_EXPERTS, "return_indexer_topk", "return_sampling_mask")
 _ABORT_REASON = "Aborted by AbortReq"
 
@@ -78,7 +80,8 @@ class SglangRequest(ProxyRequest[SglangBackend]):
                     yield source.merge_events(output) if self.is_stream else source.merge_body(output)
 
     async def prepare(self) -> Demand:
-        splits, registry = self.call.path in SPLIT_PATHS, self._backend.cluster.registry
+        splits = self.call.path in SPLIT_PATHS
+        registry = self._backend.cluster.registry
         if splits and self._backend.history is not None and not self._prefixes:
             self._hash_prompt(serialize_prompt({**self.call.body, **self.encoded}))
         hits = await self._estimate_hits()
@@ -103,7 +106,9 @@ class SglangRequest(ProxyRequest[SglangBackend]):
     def _create_attempt(self, pair: Pair) -> _Attempt:
         # Until a request has output, only its first prefill's response has the details of its prompt.
         self.is_movable = is_set(self.call.body, "stream") or not self.needs_prefill_output
-        attempt, call, flight = _Attempt(self, self._backend, pair), self.call, self.run.feedback.flight
+        attempt = _Attempt(self, self._backend, pair)
+        call = self.call
+        flight = self.run.feedback.flight
         if call.path not in SPLIT_PATHS:
             return attempt
         prefill, decode = (self._backend.monitors[name] for name in pair.key)
@@ -127,7 +132,8 @@ class SglangRequest(ProxyRequest[SglangBackend]):
 class _Attempt(ProxyAttempt[Monitor]):
     def __init__(self, request: SglangRequest, backend: SglangBackend, pair: Pair) -> None:
         super().__init__(request, backend, pair)
-        self._backend, self._sglang_request = backend, request
+        self._backend = backend
+        self._sglang_request = request
         self.ranks = RankAssignment(backend.cluster, self._monitors)
         self.named: dict[str, int | None] = {}  # The rank that the client has named on each instance, if any.
         self._room = 1 + secrets.randbits(62)  # 0 means that no metadata has arrived.
@@ -142,7 +148,8 @@ class _Attempt(ProxyAttempt[Monitor]):
             await self._run.emit(steps.DecodeReady())
             self.ranks.release(self._prefill)
             return
-        self._prefilled, answer = asyncio.get_running_loop().create_future(), b""
+        self._prefilled = asyncio.get_running_loop().create_future()
+        answer = b""
         await self._run.emit(steps.DecodeReady())
         try:
             with _attribute_to_pair():
@@ -229,7 +236,8 @@ class _Attempt(ProxyAttempt[Monitor]):
         """Return the body for both instances, and the fields for decode only."""
         body = {name: value for name, value in self._body.items() if name not in (RANK, PREFILL_RANK)}
         body |= {**token_outputs.adapt(self._call.path, body), **(self._trail.get_fields() if self._trail else {})}
-        fields, ranks = self._get_decode_fields(), {**self.named, **self.ranks.ranks}
+        fields = self._get_decode_fields()
+        ranks = {**self.named, **self.ranks.ranks}
         prefill = None if self._pair.is_aggregated else ranks[self._prefill]
         decode = ranks[self._decode]
         if prefill is not None:  # Without the second field, decode would derive the prefill rank from the room.
@@ -252,7 +260,8 @@ class _Attempt(ProxyAttempt[Monitor]):
         """End the request as a single server would after ``/abort_request``. A retry would undo the operator's abort."""
         if self._is_answered:
             return
-        request, self._is_answered = self._request, True
+        request = self._request
+        self._is_answered = True
         # A stream that has started cannot take a new response, and the Anthropic API has no stop reason for an abort.
         if self._is_resumed or self._call.path == "/v1/messages":
             raise InvalidRequestError("the request was aborted on the prefill instance", where=Where(peer=self._prefill))

@@ -14,7 +14,9 @@ from kvferry.router.backends.sglang.bodies import is_batch
 
 __all__ = ["HIDDEN_STATES", "ROUTED_EXPERTS", "adapt", "check", "make_refusal"]
 
-HIDDEN_STATES, ROUTED_EXPERTS, _INDEXER_TOPK = "return_hidden_states", "return_routed_experts", "return_indexer_topk"
+HIDDEN_STATES = "return_hidden_states"
+ROUTED_EXPERTS = "return_routed_experts"
+_INDEXER_TOPK = "return_indexer_topk"
 
 
 def check(path: str, body: Mapping[str, Any]) -> None:

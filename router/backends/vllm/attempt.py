@@ -54,7 +54,8 @@ class VllmAttempt(ProxyAttempt[Monitor]):
 
     def __init__(self, request: VllmRequest, backend: VllmBackend, pair: Pair) -> None:
         super().__init__(request, backend, pair)
-        self._backend, self._vllm_request = backend, request
+        self._backend = backend
+        self._vllm_request = request
         self._source = self._monitors[self._prefill]  # The instance that hands the KV off.
         self.ranks = RankAssignment(backend.cluster, self._monitors)
         self._params: dict[str, Any] | None = None  # The decode request's kv_transfer_params.
@@ -77,7 +78,8 @@ class VllmAttempt(ProxyAttempt[Monitor]):
             self._obstacle = plan
             plan = None
         claim = self._held = plan.params if plan else _name_transfer(self._source)
-        self._is_prefilling, monitor = True, self._monitors[self._prefill]
+        self._is_prefilling = True
+        monitor = self._monitors[self._prefill]
         monitor.note_request(request=self)
         try:
             if plan or not (claim or monitor.has_other_connector):
@@ -95,7 +97,8 @@ class VllmAttempt(ProxyAttempt[Monitor]):
             monitor.note_done(self)
         self._has_kv = bool(actual)
         if self._params is None:
-            self._params, self._request.aggregation_reason = actual, None if actual else "not_kept"
+            self._params = actual
+            self._request.aggregation_reason = None if actual else "not_kept"
             if actual and self._obstacle:
                 self._backend.cluster.metrics.counter("sequential_dispatches").labels(self._obstacle.value).inc()
             return steps.DecodeReady(), None
@@ -130,7 +133,10 @@ class VllmAttempt(ProxyAttempt[Monitor]):
     def abort(self, why: str) -> None:
         if self._is_delivered:
             self._held = None
-        held, self._held, self._moving, self._is_aborted = [self._held, *self._moving.values()], None, {}, True
+        held = [self._held, *self._moving.values()]
+        self._held = None
+        self._moving = {}
+        self._is_aborted = True
         self._monitors[self._decode].note_done(self)
         self.ranks.release(*self._pair.key)
         for params in filter(None, held):
@@ -223,7 +229,8 @@ class VllmAttempt(ProxyAttempt[Monitor]):
         self._monitors[self._decode].note_request(self._source.client.name if self._params else None, request=self)
 
     def _build_decode_body(self) -> Outgoing | None:
-        call, body = self._call, {**self._body, **self._encoded, **self._get_decode_fields()}
+        call = self._call
+        body = {**self._body, **self._encoded, **self._get_decode_fields()}
         if call.path == "/v1/responses":
             # vLLM uses this as the response's ID. The tag lets any router find the instance again, without keeping state.
             request = self._vllm_request
@@ -326,7 +333,9 @@ class VllmAttempt(ProxyAttempt[Monitor]):
             )
 
     async def _cut_at_failure(self, output: bytes) -> tuple[bytes, Exception | None]:
-        monitor, path, is_stream = self._monitors[self._decode], self._call.path, self._request.is_stream
+        monitor = self._monitors[self._decode]
+        path = self._call.path
+        is_stream = self._request.is_stream
         offset = find_abort(path, output, is_stream=is_stream) if self._call.needs_prefill else None
         if offset is None or (path == HIDES_ABORTS and not await monitor.has_aborted_since(self._num_aborted)):
             return output, None
@@ -398,7 +407,8 @@ def _name_transfer(monitor: Monitor) -> dict[str, Any] | None:
         addresses = [node.control, *addresses]
     if not addresses:
         return None
-    name, (host, _, port) = secrets.token_hex(12), addresses[0].rpartition(":")
+    name = secrets.token_hex(12)
+    (host, _, port) = addresses[0].rpartition(":")
     place = {"remote_host": host, "remote_port": port, "remote_other_ranks": addresses[1:]}
     return {"transfer_id": name, "remote_request_id": name, **place}
 

@@ -182,7 +182,8 @@ def params_in(answer: bytes) -> dict[str, Any] | None:
 
 def keepers(params: Mapping[str, Any]) -> tuple[RequestId, tuple[str, ...]]:
     """Return the transfer ID and each rank's connector address. Only kvferry's connector reports addresses."""
-    name, others = RequestId(str(params.get("remote_request_id"))), params.get("remote_other_ranks")
+    name = RequestId(str(params.get("remote_request_id")))
+    others = params.get("remote_other_ranks")
     if not isinstance(others, list):
         return name, ()
     return name, (f"{params.get('remote_host')}:{params.get('remote_port')}", *map(str, others))

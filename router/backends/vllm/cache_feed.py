@@ -37,7 +37,8 @@ class PolledMirror(CacheMirror):
 
     def __init__(self, client: Client, endpoint: str, cache: EngineCache) -> None:
         super().__init__(endpoint, cache)
-        self._client, cache.has_events = client, False
+        self._client = client
+        cache.has_events = False
         self.removed_at = math.inf  # Evictions are reported too late to rule one out as the cause of a miss.
 
     def count_cached(self, hashes: Sequence[int]) -> int:
@@ -60,10 +61,13 @@ class PolledMirror(CacheMirror):
             await asyncio.sleep(_POLL_SECONDS)
 
     async def _apply_changes(self, changes: CacheChanges) -> None:
-        cache, now = self._cached, time.monotonic()
+        cache = self._cached
+        now = time.monotonic()
         if changes.is_snapshot:
             cache.clear()
-        self.block_size, self.is_complete, cache.has_events = changes.block_tokens, changes.is_complete, True
+        self.block_size = changes.block_tokens
+        self.is_complete = changes.is_complete
+        cache.has_events = True
         cache.block_tokens = changes.block_tokens or cache.block_tokens
         cache.remove(changes.removed)
         for blocks, namespace in ((changes.stored, NO_NAMESPACE), (changes.salted, None)):

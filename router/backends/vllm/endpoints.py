@@ -106,7 +106,8 @@ def _parse(path: str, exchange: Exchange, raw: bytes) -> Call:
 
 def _parse_form(path: str, exchange: Exchange, raw: bytes) -> Call:
     _check_salt(path, exchange.parse_tenant(None, None).vllm_salt)
-    fields, boundary = forms.read(exchange.headers.get("content-type", ""), raw), secrets.token_hex(16)
+    fields = forms.read(exchange.headers.get("content-type", ""), raw)
+    boundary = secrets.token_hex(16)
     for field in fields:
         if field.name.endswith("args") and len(field.value) > MAX_INLINE_BYTES:
             raise InvalidRequestError(f"{field.name[:200]}: exceeds {MAX_INLINE_BYTES >> 10} KiB", field=field.name)

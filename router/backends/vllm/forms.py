@@ -70,7 +70,8 @@ def write(fields: Sequence[Field], boundary: str) -> Spliced:
 def _split(raw: bytes, delimiter: bytes) -> list[memoryview]:
     """Return what follows each delimiter, up to the next. The first needs no line break before it."""
     parts: list[memoryview] = []
-    view, end = memoryview(raw), -2 if raw.startswith(delimiter[2:]) else raw.find(delimiter)
+    view = memoryview(raw)
+    end = -2 if raw.startswith(delimiter[2:]) else raw.find(delimiter)
     while end != -1:
         start = end + len(delimiter)
         end = raw.find(delimiter, start) if len(parts) < _MAX_FIELDS else -1
@@ -81,7 +82,8 @@ def _split(raw: bytes, delimiter: bytes) -> list[memoryview]:
 def _read_field(part: memoryview, charset: str) -> Field:
     if (end := bytes(part[:_MAX_HEADER_BYTES]).find(b"\r\n\r\n")) < 0:
         raise ValueError("a field's headers do not end")
-    headers, value = HeaderParser().parsestr(str(part[:end], errors="replace").lstrip()), part[end + 4 :]
+    headers = HeaderParser().parsestr(str(part[:end], errors="replace").lstrip())
+    value = part[end + 4 :]
     name = collapse_rfc2231_value(headers.get_param("name", "", "content-disposition"))
     if not _NAME.fullmatch(name):
         raise ValueError("a field has no valid name")

@@ -32,7 +32,9 @@ class HandoffHealth:
     """
 
     def __init__(self) -> None:
-        self._num_received, self._num_lost, self._num_lost_before = math.nan, 0.0, 0.0
+        self._num_received = math.nan
+        self._num_lost = 0.0
+        self._num_lost_before = 0.0
         self._num_confirmed = 0
         self.failed_models: dict[str, set[str]] = {}
         self._models: set[str] = set()  # Unconfirmed since the last successful hand-off.
@@ -58,8 +60,12 @@ class HandoffHealth:
     def set_totals(self, num_received: float, num_lost: float) -> None:
         """Apply the decode instance's counters, which start from 0 when it restarts."""
         if num_received != self._num_received or num_lost < self._num_lost:
-            self._sources, self._models, self._num_lost_before, self._num_outages = set(), set(), num_lost, 0
-        self._num_received, self._num_lost = num_received, num_lost
+            self._sources = set()
+            self._models = set()
+            self._num_lost_before = num_lost
+            self._num_outages = 0
+        self._num_received = num_received
+        self._num_lost = num_lost
 
     def take_failing(self) -> dict[str, int]:
         """Return the sources to suspend, each with its number of consecutive suspensions, and start counting them again."""
@@ -70,9 +76,12 @@ class HandoffHealth:
             self._num_outages += bool(self._sources)
             failing = dict.fromkeys(self._sources, self._num_outages)
             self.failed_models = dict.fromkeys(self._sources, self._models)
-            self._sources, self._models, self._num_lost_before = set(), set(), self._num_lost
+            self._sources = set()
+            self._models = set()
+            self._num_lost_before = self._num_lost
         for source, streak in list(self._streaks.items()):
-            is_long, num_suspensions = streak.length >= _MAX_CONSECUTIVE_LOSSES, self._num_suspensions.get(source, 0)
+            is_long = streak.length >= _MAX_CONSECUTIVE_LOSSES
+            num_suspensions = self._num_suspensions.get(source, 0)
             has_losses = self._num_lost - streak.num_lost_before >= streak.length / 2  # The counter lags behind the responses.
             if has_losses and (num_suspensions or (is_long and self._num_confirmed > streak.num_confirmed_before)):
                 failing[source] = self._num_suspensions[source] = num_suspensions + 1

@@ -91,7 +91,8 @@ class Monitor(ProxyMonitor):
         self._stall_seconds = stall_seconds
         self._pending_since = math.inf  # Since when the engine has had work without showing progress.
         self._next_scrape = -math.inf
-        self._can_pause, self._is_paused = True, False
+        self._can_pause = True
+        self._is_paused = False
         self._is_frozen = False  # The API server did not respond to the last check, so a canary would only delay the next.
         self._is_down = False  # The last check failed outright.
         self._progress: list[bytes] = []
@@ -169,13 +170,19 @@ class Monitor(ProxyMonitor):
 
     async def check(self, *, follows_events: bool, follows_load: bool = False) -> None:
         """Run one health check. Raises PeerUnavailableError if the instance is down or hung."""
-        where, now = Where(peer=self.client.name), self._cluster.clock.now
-        next_scrape, self._next_scrape = self._next_scrape, -math.inf  # After a failure it may restart with other settings.
+        where = Where(peer=self.client.name)
+        now = self._cluster.clock.now
+        # After a failure it may restart with other settings.
+        next_scrape = self._next_scrape
+        self._next_scrape = -math.inf
         if self._can_pause or next_scrape == -math.inf:
             await self._check_paused()
         is_silent = self._cluster.registry.ledger.is_silent(self.client.name, now())
         is_overdue = is_silent or self._count_pending_seconds() >= self._stall_seconds / 2
-        is_frozen, was_down, self._is_frozen, self._is_down = self._is_frozen, self._is_down, False, False
+        is_frozen = self._is_frozen
+        was_down = self._is_down
+        self._is_frozen = False
+        self._is_down = False
         if is_overdue and not (self._is_paused or is_frozen or was_down):
             with contextlib.suppress(PeerUnavailableError):
                 await self._send_canary()  # Before the scrape, so that a step that ends meanwhile counts.
@@ -276,8 +283,11 @@ class Monitor(ProxyMonitor):
         self._read_totals(text)
         self._read_first_tokens(text)
         self._read_cache_config(text)
-        handoffs, block_size = _HANDOFFS.findall(text), _BLOCK_SIZE.search(text)
-        num_blocks, usage, cache = _NUM_BLOCKS.search(text), _USAGE.findall(text), self.cache
+        handoffs = _HANDOFFS.findall(text)
+        block_size = _BLOCK_SIZE.search(text)
+        num_blocks = _NUM_BLOCKS.search(text)
+        usage = _USAGE.findall(text)
+        cache = self.cache
         cache.num_blocks = int(num_blocks[1]) if num_blocks else 0  # vLLM reports the sum over all ranks.
         cache.usage = sum(map(float, usage)) / max(1, len(usage))
         if block_size and not len(cache):
@@ -297,7 +307,8 @@ class Monitor(ProxyMonitor):
         self.handoffs.set_totals(received, lost)
 
     def _read_totals(self, metrics: bytes) -> None:
-        cache, tokens = self.cache, Counter[str]()
+        cache = self.cache
+        tokens = Counter[str]()
         for source, count in _PROMPT_TOKENS.findall(metrics):
             tokens[source.decode()] += int(float(count))
         timed = _TIMED.findall(metrics)
@@ -327,7 +338,8 @@ class Monitor(ProxyMonitor):
 
     def _note_progress(self, since: float = -math.inf) -> None:
         """Restart the wait for progress. The engine has run a step at some time after ``since``."""
-        self.progressed_at, self.progressed_after = self._cluster.clock.now(), max(since, self.progressed_after)
+        self.progressed_at = self._cluster.clock.now()
+        self.progressed_after = max(since, self.progressed_after)
         self._pending_since = self.progressed_at if self._requests else math.inf
         self._cluster.registry.ledger.note_progress(self.client.name, since)
 

@@ -183,7 +183,8 @@ class Overlap:
 
         ``usage`` is the fraction of the decode instance's KV cache in use, as last seen. It includes other routers' requests.
         """
-        decode, capacity = flight.pair.decode.name, flight.decode.backlog.capacity_tokens
+        decode = flight.pair.decode.name
+        capacity = flight.decode.backlog.capacity_tokens
         others = self._reserved.get(decode, {})
         if capacity == math.inf:
             has_room = not others

@@ -24,7 +24,8 @@ log = logging.getLogger(__name__)
 
 _CALL_SECONDS = 1.0
 # How long a store gets no prefetches after a failed call, and after one that its sidecar is too old to serve.
-_PAUSE_SECONDS, _UNSUPPORTED_SECONDS = 5.0, 600.0
+_PAUSE_SECONDS = 5.0
+_UNSUPPORTED_SECONDS = 600.0
 
 
 class Prefetcher:
@@ -35,7 +36,8 @@ class Prefetcher:
     """
 
     def __init__(self, cluster: Cluster, prefixes: PrefixFinder) -> None:
-        self.cluster, self.prefixes = cluster, prefixes
+        self.cluster = cluster
+        self.prefixes = prefixes
         self.plans: dict[QueuedPrefetch, PrefillPlan] = {}
         self._paused_until: dict[NodeAddress, float] = {}
 
@@ -74,14 +76,16 @@ class QueuedPrefetch:
         return self._demand
 
     async def _run(self) -> None:
-        prefetcher, cluster = self._prefetcher, self._prefetcher.cluster
+        prefetcher = self._prefetcher
+        cluster = self._prefetcher.cluster
         demand, prefix = await self._look_up()
         if prefix is None:
             return
         if (expected := cluster.scheduler.preview(demand, prefetcher.plans.values(), cluster.clock.now(), cluster.rng)) is None:
             return
         plan, may_fetch = expected
-        name, stored = plan.record.instance.name, demand.stored_ratios
+        name = plan.record.instance.name
+        stored = demand.stored_ratios
         ratio = max(stored.values()) if may_fetch else stored.get(name, 0.0)
         if not ratio or (store := prefetcher.prefixes.get_store(name, prefix)) is None:
             return

@@ -34,7 +34,8 @@ async def relay(backend: VllmBackend, exchange: Exchange, _: bytes) -> None:
     if exchange.parse_tenant(None, None).name:
         raise InvalidRequestError(f"{PATH} does not support namespaces", why="vLLM has no cache_salt for it")
     headers = _filter_handshake(exchange.headers)
-    model, failures = backend.resolve_model(exchange.request.query.get("model", "")), Failures()
+    model = backend.resolve_model(exchange.request.query.get("model", ""))
+    failures = Failures()
     await backend.refresh_models(model, headers)
     while True:
         flight = await backend.cluster.acquire(Demand(model, aggregated=True, engine=VLLM), failures, exchange.deadline)

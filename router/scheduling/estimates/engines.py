@@ -44,11 +44,13 @@ class Profile:
         self.handoff = LinearFit(0.02, 1e-7)
         self.overlap = Ratio(0.0), Ratio(0.0)
         self.kv_bytes_per_token = Ratio(0.0)
-        self.prefill_reuse, self.decode_reuse = Ratio(1.0), Ratio(1.0)
+        self.prefill_reuse = Ratio(1.0)
+        self.decode_reuse = Ratio(1.0)
         self.tokens_per_byte = Ratio(0.25)
         self.prompt_tokens = Ratio(1024.0)
         self.output_tokens = Ratio(256.0)
-        self.output_steps, self.tpots = Samples(), Samples()
+        self.output_steps = Samples()
+        self.tpots = Samples()
         self.prefill_seconds = Ratio(0.1)
 
 
@@ -107,12 +109,14 @@ class Backlog:
 
     def add_prefill(self, seconds: float, window: float, now: float) -> None:
         if not self.num_prefills:
-            self._sample_since, self._queued_seconds = now, 0.0
+            self._sample_since = now
+            self._queued_seconds = 0.0
         self.num_prefills += 1
         self._queued_seconds += seconds
         self.total_prefill_seconds += seconds
         self.busy_until = max(self.busy_until, now) + seconds
-        self._recent_seconds, self._recent_at = self.get_recent_prefill_seconds(window, now) + seconds, now
+        self._recent_seconds = self.get_recent_prefill_seconds(window, now) + seconds
+        self._recent_at = now
         self._recent_window = window
 
     def remove_prefill(self, seconds: float, now: float, *, is_complete: bool) -> None:
@@ -158,4 +162,6 @@ class Backlog:
             error = max(-1.5, min(math.log(seconds / max(fit.predict(*total), 1e-6)), 1.5))
             self._log_slowdown = (1 - _SLOWDOWN_GAIN) * math.log(self.get_slowdown(now)) + _SLOWDOWN_GAIN * error
             self._slowdown_at = now
-        self._sample, self._sample_size, self._sample_since = (0.0, 0.0, 0.0), 0, now
+        self._sample = (0.0, 0.0, 0.0)
+        self._sample_size = 0
+        self._sample_since = now

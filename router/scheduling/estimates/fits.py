@@ -11,7 +11,8 @@ __all__ = ["LinearFit", "Ratio", "Samples"]
 
 _RETENTION = 0.995  # Per sample, which gives a memory of about 200 samples.
 _PRIOR_WEIGHT = 0.003  # In samples.
-_NUM_EAGER_SAMPLES, _BATCH_SIZE = 32, 16
+_NUM_EAGER_SAMPLES = 32
+_BATCH_SIZE = 16
 _MIN_SECONDS = 1e-4
 _NUM_KEPT = 512
 
@@ -77,11 +78,13 @@ class LinearFit:
             self._update()
 
     def _update(self) -> None:
-        rows, self._pending = self._pending, []
+        rows = self._pending
+        self._pending = []
         # The time that ends each row has no coefficient, so the prediction ignores it.
         scales = [(row[-1] + self.predict(*row)) / 2 for row in rows] if self.num_samples > 1 else [rows[0][-1]]
         columns = [list(map(truediv, column, scales)) for column in zip(*rows, strict=True)]
-        kept, units = _RETENTION ** len(rows), (*self._prior, 1.0)
+        kept = _RETENTION ** len(rows)
+        units = (*self._prior, 1.0)
         for i, moments in enumerate(self._moments):
             for j, unit in enumerate(units):
                 moments[j] = kept * moments[j] + units[i] * unit * sum(map(mul, columns[i], columns[j]))

@@ -19,7 +19,9 @@ __all__ = ["Network", "Transfer"]
 
 _INITIAL_BYTES_PER_SECOND = 10e9
 _QUANTILE = 0.75
-_MIN_SAMPLES, _NUM_LINK_SAMPLES, _NUM_FLEET_SAMPLES = 2, 12, 64
+_MIN_SAMPLES = 2
+_NUM_LINK_SAMPLES = 12
+_NUM_FLEET_SAMPLES = 64
 # A link that is avoided yields no samples, so after this time it is assumed to be typical again.
 _EXPIRY_SECONDS = 60.0
 # A link explains a transfer's rate if the transfer reached this fraction of its share of that link.
@@ -44,7 +46,8 @@ class _Capacity:
     __slots__ = ("_samples", "expires_at", "value")
 
     def __init__(self, num_samples: int) -> None:
-        self.value, self.expires_at = _INITIAL_BYTES_PER_SECOND, -math.inf
+        self.value = _INITIAL_BYTES_PER_SECOND
+        self.expires_at = -math.inf
         self._samples: deque[float] = deque(maxlen=num_samples)
 
     def add(self, sample: float, now: float) -> None:
@@ -60,7 +63,8 @@ class _Link:
     __slots__ = ("finished", "open", "own", "typical")
 
     def __init__(self, typical: _Capacity) -> None:
-        self.own, self.typical = _Capacity(_NUM_LINK_SAMPLES), typical
+        self.own = _Capacity(_NUM_LINK_SAMPLES)
+        self.typical = typical
         self.open: dict[Transfer, None] = {}
         self.finished: deque[Transfer] = deque(maxlen=16)
 
@@ -96,7 +100,8 @@ class Network:
 
     def __init__(self) -> None:
         self.health = LinkHealth()
-        self._nics, self._uplinks = _Links(), _Links()
+        self._nics = _Links()
+        self._uplinks = _Links()
         self._mean_bytes = Ratio(0.0)
 
     def get_health(self, sender: Instance, receiver: Instance) -> float:
@@ -109,7 +114,8 @@ class Network:
         seconds = 0.0
         for link in self._find_route(sender, receiver):
             alone = num_bytes / (link.own if now < link.own.expires_at else link.typical).value
-            shared, end = alone, start + alone
+            shared = alone
+            end = start + alone
             for other in link.open:
                 if other.end > start and other.start < end:
                     rest = other.end - other.start if other.start > start else other.end - start
@@ -131,7 +137,8 @@ class Network:
 
     def learn(self, transfer: Transfer, num_bytes: int, seconds: float, end: float) -> None:
         """Update the capacities of a closed transfer's links. A link is not blamed for a rate that another one explains."""
-        transfer.start, transfer.end = end - seconds, end
+        transfer.start = end - seconds
+        transfer.end = end
         self._mean_bytes.add(num_bytes)
         if transfer.start < end and num_bytes > _MIN_RELATIVE_SIZE * self._mean_bytes.value:
             rate = num_bytes / seconds / transfer.health
@@ -149,7 +156,8 @@ class Network:
         self._uplinks.retain(each.rack for each in instances)
 
     def _find_route(self, sender: Instance, receiver: Instance) -> tuple[_Link, ...]:
-        outgoing, incoming = self._nics[sender.name][0], self._nics[receiver.name][1]
+        outgoing = self._nics[sender.name][0]
+        incoming = self._nics[receiver.name][1]
         if sender.rack != receiver.rack and sender.rack and receiver.rack:
             return outgoing, incoming, self._uplinks[sender.rack][0], self._uplinks[receiver.rack][1]
         return outgoing, incoming

@@ -53,7 +53,8 @@ class Streams(dict[Stream, None]):
         for stream in reversed(self):
             if (first := stream.predict_start(now)) > start:  # It queues behind the prefill, which only delays its first token.
                 continue
-            num_before, num_needed = (start - first - stream.stalled) / step, (stream.stalled + seconds) / slack
+            num_before = (start - first - stream.stalled) / step
+            num_needed = (stream.stalled + seconds) / slack
             if num_before < num_needed:
                 num_done = max(0.0, num_before - (start - now) / step)
                 misses += predict_end(lengths, num_done, max(num_before, stream.stalled / slack), num_needed)

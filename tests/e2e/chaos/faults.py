@@ -120,7 +120,8 @@ async def _fill(control: str, seconds: float) -> bool:
 
 async def _fill_vllm(url: httpx.URL, seconds: float) -> bool:
     """Run prefills that keep their KV until vLLM admits no more, and release them after ``seconds``. Return whether any ran."""
-    body, held = {"prompt": [0] * 200, "max_tokens": 1, "kv_transfer_params": {"do_remote_decode": True}}, []
+    body = {"prompt": [0] * 200, "max_tokens": 1, "kv_transfer_params": {"do_remote_decode": True}}
+    held = []
     async with httpx.AsyncClient(base_url=url, timeout=_CALL_SECONDS, trust_env=False) as http:
         with contextlib.suppress(httpx.HTTPError):
             while True:

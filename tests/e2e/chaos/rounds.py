@@ -100,7 +100,8 @@ def play(round_: Round, folder: Path) -> Result:
     before = set(_SHM.iterdir())
     model = tiny_llama(folder / "model", seed=rng.randrange(1000), head_dim=32 if round_.vllm_python else 16)
     load = Load(make_asks(model, rng, 60), CLIENTS, DEADLINE, round_.seed)
-    result, options = Result(), {}
+    result = Result()
+    options = {}
     settings = ["--prefill=2", "--decode=2", f"--path={round_.path}", f"--request-timeout={DEADLINE}"]
     if round_.vllm_python:
         faults = list(adapt_to_vllm(faults))
@@ -130,7 +131,9 @@ def play(round_: Round, folder: Path) -> Result:
 
 
 async def _run_load(cluster: ClusterProcess, load: Load, faults: Sequence[Fault], seconds: float, result: Result) -> None:
-    begun, tally, is_vllm = time.monotonic(), result.tally, isinstance(cluster, VllmClusterProcess)
+    begun = time.monotonic()
+    tally = result.tally
+    is_vllm = isinstance(cluster, VllmClusterProcess)
     acting: set[Fault] = set()
     recent: set[Fault] = set()  # Those that have acted since the last samples.
 

@@ -45,8 +45,12 @@ def chunk_gated_delta_rule_cpu(*, q, k, v, g, beta, initial_state, cu_seqlens, i
     queries, keys = (
         functional.normalize(each[0].float(), dim=-1).repeat_interleave(v.shape[2] // k.shape[2], 1) for each in (q, k)
     )
-    queries, columns, rows = queries[..., None] * q.shape[-1] ** -0.5, keys[..., None], (keys * beta[0, ..., None])[:, :, None]
-    values, decays, outputs = v[0, ..., None].float(), g[0, ..., None, None].exp(), []
+    queries = queries[..., None] * q.shape[-1] ** -0.5
+    columns = keys[..., None]
+    rows = (keys * beta[0, ..., None])[:, :, None]
+    values = v[0, ..., None].float()
+    decays = g[0, ..., None, None].exp()
+    outputs = []
     for slot, (start, end) in zip(initial_state_indices.tolist(), pairwise(cu_seqlens.tolist()), strict=True):
         state = initial_state[slot]
         for token in range(start, end):

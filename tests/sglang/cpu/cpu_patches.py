@@ -155,7 +155,8 @@ def patch_hicache():
     from sglang.srt.mem_cache.pool_host import base, mamba, mha, mla
 
     def back_up(src_ptrs, dst_ptrs, src_indices, dst_indices, page_size):
-        pages, device_layers = dst_indices[::page_size] // page_size, iter(src_ptrs)
+        pages = dst_indices[::page_size] // page_size
+        device_layers = iter(src_ptrs)
         for host in dst_ptrs:
             for host_layer in host.unbind(1):
                 host_layer[pages] = next(device_layers)[src_indices].unflatten(0, (-1, page_size))
@@ -166,6 +167,7 @@ def patch_hicache():
             dst_ptrs[index][dst_indices] = host[pages, layer_id].flatten(0, 1)
 
     for pool in (mamba, mha, mla):
-        pool.transfer_kv_all_layer_direct_lf_pf, pool.transfer_kv_per_layer_direct_pf_lf = back_up, load
+        pool.transfer_kv_all_layer_direct_lf_pf = back_up
+        pool.transfer_kv_per_layer_direct_pf_lf = load
     base.HostKVCache.pin_memory = property(fget=lambda _: False, fset=lambda *_: None)
     base.HICACHE_HOST_MEMORY_RESERVE_BYTES = 0

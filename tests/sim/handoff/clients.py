@@ -66,7 +66,8 @@ class ClientEngine:
         request.finish(all(outcomes))
 
     async def _serve_rank(self, request, number):
-        rank, pool = self.ranks[number], self._pools[number]
+        rank = self.ranks[number]
+        pool = self._pools[number]
         blocks = pool.allocate(rank.layout.blocks_for(request.num_prompt_tokens))
         try:
             await (self._receive if request.source else self._send)(request, number, blocks)
@@ -80,12 +81,15 @@ class ClientEngine:
         return True
 
     async def _send(self, request, number, blocks):
-        rank, size, content = self.ranks[number], self.spec.block_tokens, request.prompt << 8 | self.version
+        rank = self.ranks[number]
+        size = self.spec.block_tokens
+        content = request.prompt << 8 | self.version
         routes = Routes(rank.layout.total_heads, self.spec.tp_size, request.peer.tp_size)
         if not (num_receivers := routes.count_receivers(number)):
             return
         handoff = self._track(request, self._caches[number].send(request.name, len(blocks), num_receivers=num_receivers))
-        width, is_layerwise = max(1, self.spec.step_tokens // size), self._random.random() < 0.5
+        width = max(1, self.spec.step_tokens // size)
+        is_layerwise = self._random.random() < 0.5
         for first in range(0, len(blocks), width):
             chunk = blocks[first : first + width]
             tokens = range(first * size, (first + len(chunk)) * size)
@@ -97,7 +101,10 @@ class ClientEngine:
         await handoff
 
     async def _receive(self, request, number, blocks):
-        rank, cache, peer, content = self.ranks[number], self._caches[number], request.peer, request.prompt << 8 | self.version
+        rank = self.ranks[number]
+        cache = self._caches[number]
+        peer = request.peer
+        content = request.prompt << 8 | self.version
         routes = Routes(rank.layout.total_heads, peer.tp_size, self.spec.tp_size)
         sources = [f"{peer.name}:1/{source}/{peer.num_slots // 4}" for source in routes.list_sources(number)]
         if request.num_cached >= request.num_prompt_tokens:

@@ -84,7 +84,8 @@ class Copier:
         return self._busy_until[stream]
 
     def _submit(self, stream, copy, after):
-        future, seconds = Future(), self._random.random() * self._random.choice((0.001, 0.001, 0.005))
+        future = Future()
+        seconds = self._random.random() * self._random.choice((0.001, 0.001, 0.005))
 
         def start():
             if future.set_running_or_notify_cancel():
@@ -102,7 +103,9 @@ class Copier:
         return future
 
     def _move(self, stream, copy, half):
-        blocks, slots, is_upload = list(map(int, copy.blocks)), list(copy.slots), stream == "upload"
+        blocks = list(map(int, copy.blocks))
+        slots = list(copy.slots)
+        is_upload = stream == "upload"
         self.rank.require_blocks(blocks, f"a device {stream}", is_write=is_upload, slots=slots)
         if copy.device is not self.rank.direct_pages:  # The test pattern has host buffers of its own.
             self.rank.require_slots(slots, f"a device {stream}", is_receive=is_upload)

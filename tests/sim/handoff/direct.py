@@ -33,7 +33,8 @@ class DirectMemory:
         return [memory[start:end].copy() for memory, start, end in located]
 
     def write(self, addresses, payload, health, actor):
-        rank, blocks = self._rank, set()
+        rank = self._rank
+        blocks = set()
         if health is Health.DROPS or self._process.life is Life.DEAD:
             return
         stride = rank.layout.strides[Axis.BLOCK]
@@ -87,7 +88,9 @@ def check_holds(rank, holds):
 
 def expect_report(rank, load):
     """Require that the engine soon learns of a load that has just failed, unless the engine is frozen meanwhile."""
-    process, since, request = current(), rank.loop.time(), re.match(r"r\d+", load.name)[0] + "-decode"
+    process = current()
+    since = rank.loop.time()
+    request = re.match(r"r\d+", load.name)[0] + "-decode"
 
     def check():
         if request in rank.loading and process.woken_at < since:

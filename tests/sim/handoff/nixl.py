@@ -16,7 +16,8 @@ class NixlReader:
     """One rank's registration. Its ``metadata`` never leads to a later life of that rank."""
 
     def __init__(self, device, _):
-        self.rank, self.process = device.rank, current()
+        self.rank = device.rank
+        self.process = current()
         if self.rank.get_health(DevicePath.NIXL) is Health.ABSENT:
             raise RuntimeError("NIXL is not installed")
         self._readers = self.rank.world.readers
@@ -35,8 +36,12 @@ class _Read:
 
     def __init__(self, source, target, remote, local, sizes, on_end):
         self._world = world = target.rank.world
-        self._source, self._target, self._on_end = source, target, on_end
-        self._remote, self._local, self._sizes = remote, local, sizes
+        self._source = source
+        self._target = target
+        self._on_end = on_end
+        self._remote = remote
+        self._local = local
+        self._sizes = sizes
         self._is_cancelled = False
         self._health = find_health(DevicePath.NIXL, source.rank, target.rank, remote)
         if self._health is Health.FAILS:

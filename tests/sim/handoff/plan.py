@@ -146,7 +146,9 @@ class Plan:
 
     def make_layout(self, spec, rank):
         """Return the layout of a rank's KV cache, in which a head has four bytes."""
-        heads, layers, (stage, rank) = self.num_heads or 1, NUM_LAYERS // spec.pp_size, divmod(rank, spec.tp_size)
+        heads = self.num_heads or 1
+        layers = NUM_LAYERS // spec.pp_size
+        (stage, rank) = divmod(rank, spec.tp_size)
         return Layout(
             layers, 2 if self.num_heads else 1, max(1, heads // spec.tp_size), 2, DType.FLOAT16, spec.block_tokens,
             _NUM_BLOCKS, _ORDER, Kind.HEADS if self.num_heads else Kind.LATENT, rank, spec.tp_size, max(1, spec.tp_size // heads),
@@ -207,9 +209,11 @@ def draw_plan(seed):
 
 def draw_direct_plan(seed):
     """Return the plan of ``seed``, in which most engines have direct paths. Some of those are broken."""
-    plan, random = draw_plan(seed), Random(f"direct plan {seed}")
+    plan = draw_plan(seed)
+    random = Random(f"direct plan {seed}")
     common = random.choice((DevicePath.AUTO, DevicePath.AUTO, DevicePath.RDMA, DevicePath.NIXL))
-    largest, engines = max(spec.block_tokens for spec in plan.engines), []
+    largest = max(spec.block_tokens for spec in plan.engines)
+    engines = []
     for spec in plan.engines:
         path = common if random.random() < 0.75 else random.choice(list(DevicePath))
         weights = (15, 1, 1, 1, plan.outages != Outages(), 1, 1)

@@ -133,7 +133,8 @@ def large_lease_waits(_, slots):
 
 @_replaces(OfferTable, "_stage_ahead", "wrong KV")
 def staged_ahead_from_the_cursor(original, table, send, offer, ticket):
-    end, send.end = send.end, send.cursor
+    end = send.end
+    send.end = send.cursor
     original(table, send, offer, ticket)
     if send.ahead and (num_tokens := send.ahead.end - send.cursor) and end + num_tokens <= ticket.grant.tokens:
         send.ahead.end = end + num_tokens

@@ -163,7 +163,8 @@ class Rank:
             Violation(f"{actor} accesses slots of {self.name} that are not leased for it")
 
     def list_leaks(self):
-        sender, direct = self.engine.sender, self.direct and self.engine.receiver
+        sender = self.engine.sender
+        direct = self.direct and self.engine.receiver
         receiver = direct._staged if direct else self.engine.receiver
         found = {
             "offers": sender.offers,
@@ -195,7 +196,8 @@ class Rank:
             await asyncio.sleep(_RETRY_SECONDS)
 
     async def _attach(self):
-        channel, sidecar = rpc.connect(f"unix:{self.name}"), self.world.sidecars[self.spec.name]
+        channel = rpc.connect(f"unix:{self.name}")
+        sidecar = self.world.sidecars[self.spec.name]
         with suppress(KvferryError):
             async for attached in rpc.stream(channel, api.ATTACH, self.worker, None, "the sidecar"):
                 if sidecar.pools[self.info.rank].address != attached.address:

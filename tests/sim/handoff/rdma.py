@@ -28,7 +28,8 @@ class Export:
 
     def __init__(self, device, cache, _, attachment, _view):
         self.rank = rank = device.rank
-        self.world, self.cache = rank.world, cache
+        self.world = rank.world
+        self.cache = cache
         self.sidecar = sidecar = self.world.sidecars[rank.spec.name]
         self.windows = {}
         self._engine = current()
@@ -70,7 +71,8 @@ class _Window:
     """A grant on an exported cache. Its NIC accepts writes until the sidecar has torn down their queue pairs, or has died."""
 
     def __init__(self, export, grant, on_end):
-        self.export, self.grant = export, grant
+        self.export = export
+        self.grant = grant
         self.error = None
         self._on_end = on_end
         self._is_closed = False
@@ -103,9 +105,14 @@ class _Push:
 
     def __init__(self, source, window, order, on_end):
         self._world = world = source.world
-        self._source, self._window, self._order, self._on_end = source, window, order, on_end
+        self._source = source
+        self._window = window
+        self._order = order
+        self._on_end = on_end
         self._has_ended = False
-        ours, theirs, grant = source.cache, window.export.cache, order.ticket.grant
+        ours = source.cache
+        theirs = window.export.cache
+        grant = order.ticket.grant
         layers = find_overlap(ours.layout, theirs.layout).shard.layers
         span = PagesReady(layers.start, len(layers), grant.cached_tokens, grant.tokens - grant.cached_tokens)
         copies = plan(ours.layout, np.array(order.blocks), theirs.layout, np.array(grant.blocks), span)
@@ -140,7 +147,9 @@ class _Push:
             world.control.at(world.loop.time() + world.draw_delay(), None, self._land, half, payload)
 
     def _land(self, half, payload):
-        world, window, target = self._world, self._window, self._window.export
+        world = self._world
+        window = self._window
+        target = self._window.export
         if target.sidecar.process.life is Life.DEAD:
             world.control.at(world.loop.time() + _RETRY_SECONDS, None, self.abort, PeerUnavailableError("the peer is gone"))
         elif not window.accepts_writes:
@@ -155,7 +164,8 @@ class _Push:
 
     def _end(self, error):
         if not self._has_ended:
-            self._has_ended, ticket = True, self._order.ticket
+            self._has_ended = True
+            ticket = self._order.ticket
             source = self._source.sidecar.pools[self._source.rank.info.rank].address
             sizes = ticket.grant.tokens, 0 if error else int(self._sizes.sum()), len(self._sizes)
             self._on_end(HandoffReport(ticket.grant.request, source, ticket.target, Path.RDMA, *sizes, 0.0, 0.0), error)
@@ -182,7 +192,8 @@ class DirectPlane(PoolPlane):
     def open_grant(self, wanted, on_open, on_end, on_device=False, on_progress=None, view=0):
         if not on_device:
             return super().open_grant(wanted, on_open, on_end, on_progress=on_progress)
-        pool, windows = self._pool, self._world.windows
+        pool = self._pool
+        windows = self._world.windows
         try:
             export = self._find_export()
         except KvferryError as error:

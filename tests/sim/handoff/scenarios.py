@@ -59,7 +59,8 @@ def mutual_with_tiny_pools(seed):
 
 def segments_of_many_ranks(seed):
     """Credits cover several segments, which several ranks fill at their own pace, often from pools that must stage on demand."""
-    plan, random = draw_plan(seed), Random(f"segments {seed}")
+    plan = draw_plan(seed)
+    random = Random(f"segments {seed}")
     engines = tuple(
         replace(
             spec,
@@ -84,7 +85,8 @@ def _choose_path(seed):
 
 def direct_abort_with_late_writes(seed):
     """An aborted load's blocks are wanted again while its transfer still writes them."""
-    mishaps, network = Mishaps(abort=0.7), Faults(late=0.5)
+    mishaps = Mishaps(abort=0.7)
+    network = Faults(late=0.5)
     return Plan(seed, _make_direct(_choose_path(seed)), uses_client=seed % 4 > 1, early=1.0, mishaps=mishaps, network=network)
 
 
@@ -108,7 +110,8 @@ def direct_source_restarts(seed):
 
 def direct_with_busy_devices(seed):
     """Requests overtake the kernels that compute their source, and those that last used their destination."""
-    prefill, decode = replace(_STAGED[0], step_seconds=0.05), replace(_STAGED[1], reuse_seconds=0.05)
+    prefill = replace(_STAGED[0], step_seconds=0.05)
+    decode = replace(_STAGED[1], reuse_seconds=0.05)
     return Plan(seed, _make_direct(_choose_path(seed), prefill, decode), uses_client=seed % 4 > 1, arrival_seconds=0.4, early=1.0)
 
 

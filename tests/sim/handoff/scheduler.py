@@ -83,8 +83,13 @@ class Request:
 
 class _Cache(DeviceCache):
     def __init__(self, rank):
-        self.copier, self.memory, self.direct = rank.copier, rank.memory, rank.direct
-        self.is_packed, self.packing_obstacle, self.detail, self._holds = False, "", "", {}
+        self.copier = rank.copier
+        self.memory = rank.memory
+        self.direct = rank.direct
+        self.is_packed = False
+        self.packing_obstacle = ""
+        self.detail = ""
+        self._holds = {}
 
 
 class Instance:
@@ -126,14 +131,16 @@ class Instance:
         return leaks + [leak for rank in self.ranks for leak in rank.list_leaks()]
 
     async def _run(self):
-        spec, settings = self.spec, Settings(None, keep_seconds=self._world.keep_seconds)
+        spec = self.spec
+        settings = Settings(None, keep_seconds=self._world.keep_seconds)
         self.ranks = [Rank(self._world, spec, n, self._pool.counts.__contains__, self._wake.set) for n in range(spec.num_ranks)]
         self._caches = [_Cache(rank) if rank.is_staged else None for rank in self.ranks]
         self._agents = []
         for rank, cache in zip(self.ranks, self._caches, strict=True):
             with mock.patch.object(agent_module.Runtime, "__init__", partialmethod(_borrow_runtime, rank)):
                 stage, tp_rank = divmod(rank.info.rank, spec.tp_size)
-                shards, topology = HeadShards(tp_rank, spec.tp_size), Topology(tp_rank, spec.tp_size, stage, spec.pp_size)
+                shards = HeadShards(tp_rank, spec.tp_size)
+                topology = Topology(tp_rank, spec.tp_size, stage, spec.pp_size)
                 groups = [rank.layout.layers] * len(self._groups.members)
                 self._agents.append(TransferAgent(settings, rank.worker, shards, groups, topology=topology, device_cache=cache))
         pause = 0.0
@@ -148,8 +155,10 @@ class Instance:
         """Run one step, and return whether anything has changed."""
         self._version = self.version
         plan, scheduled = self._schedule()
-        finished, self._finished = self._finished, []
-        freed, self._pool.freed = self._pool.freed, []
+        finished = self._finished
+        self._finished = []
+        freed = self._pool.freed
+        self._pool.freed = []
         for rank, agent in zip(self.ranks, self._agents, strict=True):
             rank.relocate()
             self._prepare_blocks(rank, plan, freed, scheduled)
@@ -181,8 +190,13 @@ class Instance:
         return bool(scheduled or plan.loads or finished or has_news)
 
     def _schedule(self):
-        loads, declined, prompts, started, scheduled = [], [], [], [], {}
-        arrivals, self._arrivals = self._arrivals, []
+        loads = []
+        declined = []
+        prompts = []
+        started = []
+        scheduled = {}
+        arrivals = self._arrivals
+        self._arrivals = []
         for request in arrivals:
             self.requests[request.request_id] = request
             if request.source is None:
@@ -199,7 +213,9 @@ class Instance:
         for _, request in self._prefills.values():
             if request.tables and self._random.random() < request.preempt:
                 self._free_blocks(request)
-                request.tables, request.num_preemptions, request.preempt = [], request.num_preemptions + 1, request.preempt / 4
+                request.tables = []
+                request.num_preemptions = request.num_preemptions + 1
+                request.preempt = request.preempt / 4
                 request.is_offered = False
             elif budget and (is_new := not request.tables) | (request.num_computed_tokens < request.num_prompt_tokens):
                 if is_new:
@@ -238,7 +254,8 @@ class Instance:
         request.version = self._version
 
     def _plan_load(self, request):
-        groups, length = self._groups, request.num_prompt_tokens
+        groups = self._groups
+        length = request.num_prompt_tokens
         if request.is_aborted or request.num_cached >= groups.tokens(length):
             return None
         self._allocate(request)
@@ -246,11 +263,13 @@ class Instance:
         order = order_blocks(groups.blocks(request.tables, length), num_missing)
         for rank in self.ranks:
             rank.loading[request.request_id] = order.blocks[order.there :]
-        cached_tokens, digest = order.there * groups.block_tokens, self._make_digest(request)
+        cached_tokens = order.there * groups.block_tokens
+        digest = self._make_digest(request)
         return Load(request.request_id, request.source, order.blocks, cached_tokens, digest, num_missing=num_missing)
 
     def _describe(self, request, *, is_last):
-        groups, length = self._groups, request.num_prompt_tokens
+        groups = self._groups
+        length = request.num_prompt_tokens
         return Prompt(
             request.request_id,
             request.name,
@@ -308,7 +327,8 @@ class Instance:
         return has_news
 
     def _check_load(self, rank, request):
-        groups, size = self._groups, self.spec.block_tokens
+        groups = self._groups
+        size = self.spec.block_tokens
         end = groups.tokens(request.num_prompt_tokens)
         for number, (group, table) in enumerate(zip(groups.members, request.tables, strict=True)):
             tokens = range(max(request.num_cached, group.find_needed(end).start * size), end)

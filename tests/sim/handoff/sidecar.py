@@ -61,7 +61,8 @@ class _Port(DataPort):
 
     def _find_blocks(self, offsets, write):
         layout = self.identity.layout
-        stride, runs = layout.strides[Axis.BLOCK], zip(offsets.tolist(), write.batch.lengths.tolist(), strict=True)
+        stride = layout.strides[Axis.BLOCK]
+        runs = zip(offsets.tolist(), write.batch.lengths.tolist(), strict=True)
         return {index % layout.blocks for start, size in runs for index in range(start // stride, -(-(start + size) // stride))}
 
 
@@ -82,7 +83,8 @@ class Sidecar:
     def list_leaks(self):
         counts = {}
         for number, pool in enumerate(self.pools):
-            channel, store = self.connector._ranks[number].channel, pool.generation.store
+            channel = self.connector._ranks[number].channel
+            store = pool.generation.store
             counts[f"offers in pool {number}"] = not channel.exchange.offers.is_empty
             counts[f"fills in pool {number}"] = not channel.exchange.fills.is_empty
             counts[f"held loads in pool {number}"] = channel.exchange.holds
@@ -96,7 +98,8 @@ class Sidecar:
         return [f"{self.process.name} has {what}" for what, count in counts.items() if count]
 
     async def _run(self):
-        spec, control = self.spec, self._world.control
+        spec = self.spec
+        control = self._world.control
         self.connector = ConnectorService(Channels(self._clock, 100.0), self.data_port, spec.name)
         is_released = spec.reach is Reach.RELEASED
         handlers = [each for each in self.connector.inbound_handlers() if not (is_released and each[0] is api.LOCATE_POOLS)]
@@ -133,11 +136,16 @@ class Sidecar:
         session.on_end(session.device_engine.close)
 
     def _create_engine(self, port, transports, checks):
-        address, layout, run = port.identity.address, port.identity.layout, partial(run_link, self.process)
+        address = port.identity.address
+        layout = port.identity.layout
+        run = partial(run_link, self.process)
         return Engine(address, layout, transports, PathPolicy.AUTO, self.spec.host, self._clock, self._random, run, checks)
 
     def _create_generation(self, number, numbers, layout, fingerprint, on_settled):
-        world, pool, arena, clock = self._world, self.pools[number], self.arenas[number], self._clock
+        world = self._world
+        pool = self.pools[number]
+        arena = self.arenas[number]
+        clock = self._clock
         rank = world.engines[self.spec.name].ranks[number]
         port = world.data.ports[pool.endpoint.tcp] = _Port(
             world, self.process, Identity(pool.address, layout, fingerprint), arena, rank

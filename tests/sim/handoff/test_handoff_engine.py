@@ -165,7 +165,10 @@ def count_unsent(prefill_slots, decode_slots, length, pause=0.0):
     prefill = EngineSpec("prefill", num_slots=prefill_slots, step_tokens=STEP_TOKENS, step_seconds=0.08)
     engines = prefill, EngineSpec("decode", num_slots=decode_slots)
     plan = Plan(0, engines, num_requests=8, prompt_tokens=(length, length), arrival_seconds=0.0, early=1.0, cached=0.0)
-    world, num_unsent, write, submit = CountingWorld(plan), [], Rank.write, Instance.submit
+    world = CountingWorld(plan)
+    num_unsent = []
+    write = Rank.write
+    submit = Instance.submit
 
     def run_kernel(rank, table, content, tokens, layers):
         if tokens.stop == length and layers.stop == NUM_LAYERS:

@@ -67,10 +67,17 @@ class World:
 
     def __init__(self, plan, *, is_traced=False):
         self.plan = plan
-        self.violations, self.warnings, self.trace = [], [], []
-        self.outcomes, self.engines, self.sidecars = {}, {}, {}
-        self.ports, self.readers = [], []
-        self.exports, self.windows = {}, {}  # by session and by grant
+        self.violations = []
+        self.warnings = []
+        self.trace = []
+        self.outcomes = {}
+        self.engines = {}
+        self.sidecars = {}
+        self.ports = []
+        self.readers = []
+        # by session and by grant
+        self.exports = {}
+        self.windows = {}
         self.version = 0
         self.outages = Outages()
         self.loop = SocketLoop(self.make_random("threads"))
@@ -87,7 +94,8 @@ class World:
 
     def draw_delay(self):
         """Return how long one leg of a direct transfer takes."""
-        chance, faults = self.data.chance, self.data.faults
+        chance = self.data.chance
+        faults = self.data.faults
         longest = 15.0 if chance.random() < faults.stall / 2 else 2.0 if chance.random() < faults.late / 2 else 0.0
         return self.control.latency() + chance.random() * longest
 
@@ -110,7 +118,8 @@ class World:
         table.check_invariants()
         if not isinstance(table, OfferTable):
             return
-        spec, plan = self._find_spec(table._address), self.plan
+        spec = self._find_spec(table._address)
+        plan = self.plan
         for command in commands:
             if (
                 isinstance(command, StartPush)
@@ -150,7 +159,8 @@ class World:
         return self
 
     async def _live(self):
-        plan, random = self.plan, self.make_random("outages")
+        plan = self.plan
+        random = self.make_random("outages")
         for spec in plan.engines:
             self._start(spec, is_sidecar=True)
             self._start(spec, is_sidecar=False)
@@ -172,7 +182,8 @@ class World:
             await self._check_recovery()
 
     async def _wait_until(self, list_obstacles, seconds):
-        end, pause = self.loop.time() + seconds, 0.02
+        end = self.loop.time() + seconds
+        pause = 0.02
         while obstacles := list_obstacles():
             if Violation.found or self.loop.time() > end:
                 raise Violation(f"still waiting after {seconds:g} s: {', '.join(obstacles)}")
@@ -214,11 +225,14 @@ class World:
     # --- the router ---------------------------------------------------------------------------------------------------
 
     async def _route(self, number, *, is_probe=False):
-        plan, random, name = self.plan, self.make_random(f"request {number}"), f"r{number}"
+        plan = self.plan
+        random = self.make_random(f"request {number}")
+        name = f"r{number}"
         mishaps = {kind for kind, rate in vars(plan.mishaps).items() if random.random() < rate and not is_probe}
         await asyncio.sleep(random.random() * plan.arrival_seconds)
         source, target = (plan.engines[index] for index in random.choice(plan.pairs))
-        length, is_early = random.randint(*plan.prompt_tokens), plan.uses_client or random.random() < plan.early
+        length = random.randint(*plan.prompt_tokens)
+        is_early = plan.uses_client or random.random() < plan.early
         prefill, load = (
             Request(name, f"{name}-{side}", number + 1, length, cached, self.loop.create_future(), peer)
             for side, peer in (("prefill", target), ("decode", source))
@@ -274,12 +288,14 @@ class World:
         await event(random, random.choice(self.plan.engines), random.random() < 0.7)
 
     def _disturb(self, source, target):
-        random, process = self._disturbances, self.sidecars[source.name].process
+        random = self._disturbances
+        process = self.sidecars[source.name].process
         if random.random() < self.outages.sender_naps:
             self.control.at(self.loop.time(), None, process.stop)
             self.control.at(self.loop.time() + _NAP_SECONDS, None, process.go_on)
         elif random.random() < self.outages.mid_transfer:
-            event, spec = random.choice((self._freeze, self._freeze, self._freeze, self._kill)), random.choice((source, target))
+            event = random.choice((self._freeze, self._freeze, self._freeze, self._kill))
+            spec = random.choice((source, target))
             work = event(random, spec, random.random() < 0.6)
             self.control.at(self.loop.time(), None, lambda: self._tasks.append(self.loop.create_task(work)))
 
@@ -330,8 +346,10 @@ class World:
 
     def _send_hello(self, sock, frames, fds):
         name, number = sock.pool.split(".")
-        sidecar, hello = self.sidecars[name], msgspec.msgpack.decode(frames[0][4:], type=Hello)
-        theirs, marks = sock.pair(sidecar.process), self._open_marks(os.dup(fds[0]))
+        sidecar = self.sidecars[name]
+        hello = msgspec.msgpack.decode(frames[0][4:], type=Hello)
+        theirs = sock.pair(sidecar.process)
+        marks = self._open_marks(os.dup(fds[0]))
 
         def accept():
             pool = sidecar.pools[int(number)]
@@ -374,7 +392,8 @@ class World:
             if is_error or record.exc_info or "invalid message" in record.getMessage():
                 Violation(f"logged: {record.getMessage()} {record.exc_info and record.exc_info[1]!r}")
 
-        logger, handler = logging.getLogger("kvferry"), logging.Handler(logging.WARNING)
+        logger = logging.getLogger("kvferry")
+        handler = logging.Handler(logging.WARNING)
         handler.emit = emit
         sockets = SimpleNamespace(
             socket=self._create_rank_socket, send_fds=self._send_hello, AF_UNIX=0, SOCK_STREAM=0, SOCK_NONBLOCK=0
@@ -416,7 +435,8 @@ def _needs_prefill_step(send):
     """Return whether a request for KV asks for pages that have not been promised."""
     if send.state is SendState.WAITING:
         return True
-    pages, grant = send.offer.pages, send.ticket.grant
+    pages = send.offer.pages
+    grant = send.ticket.grant
     base = send.request.first_block * send.ticket.layout.block_tokens
     return PageState.UNKNOWN in pages.get_states(pages.cover(send.reading.find_runs(base + send.cursor, base + grant.tokens)))
 

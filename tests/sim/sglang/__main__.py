@@ -68,7 +68,8 @@ def main():
     parser.add_argument("--seed", type=int, help="replay this seed and print its trace")
     parser.add_argument("--family", choices=FAMILIES, action="append", help="use only these kinds of pairs")
     parser.add_argument("--planted", action="store_true", help="then check that the seeds find each planted bug")
-    options, has_failed = parser.parse_args(), False
+    options = parser.parse_args()
+    has_failed = False
     instances.prepare()
     planted.install()
     for family in options.family or FAMILIES:  # Only a process without threads can fork the schedulers.

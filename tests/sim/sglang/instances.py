@@ -70,7 +70,8 @@ def _host(flags, environment, log, connection, violations, frozen_from):
         configurator.current_platform = mock.Mock(wraps=configurator.current_platform, is_cpu=lambda: False)
     if any("index_head_dim" in flag for flag in flags):  # Sparse models need a GPU, so a dense one gets their pool.
         configurator = import_module("sglang.srt.mem_cache.kv_cache_configurator")
-        configurator.is_deepseek_dsa, configurator.get_dsa_index_head_dim = lambda _: True, lambda config: config.index_head_dim
+        configurator.is_deepseek_dsa = lambda _: True
+        configurator.get_dsa_index_head_dim = lambda config: config.index_head_dim
         configurator._should_elide_dsa_index_k = lambda *_, **__: False
     started, _ = engine.Engine._launch_scheduler_processes(args, PortArgs.init_new(args), run_scheduler_process)
     connection.close()
@@ -104,7 +105,8 @@ def _take_control(connection, violations, frozen_from):
     from tests.sim.sglang.stalls import StalledReads
 
     import_module("kvferry.workers.sglang.pd.moves")._OFFER_SECONDS = 40  # A plan can pause an instance for many slow ticks.
-    outputs, run_event_loop = [], Scheduler.run_event_loop
+    outputs = []
+    run_event_loop = Scheduler.run_event_loop
 
     def send_output(sender, output, recv_obj=None):
         if sender.socket is None:
@@ -126,7 +128,10 @@ def _take_control(connection, violations, frozen_from):
             outputs.append(("flush", [], {"type": output.success}))
 
     def run(scheduler):
-        model, run_batch, parallel, has_stepped = Model(scheduler, violations.put), scheduler.run_batch, get_parallel(), False
+        model = Model(scheduler, violations.put)
+        run_batch = scheduler.run_batch
+        parallel = get_parallel()
+        has_stepped = False
 
         is_last = (parallel.pp_rank + 1, parallel.tp_rank + 1) == (parallel.pp_size, parallel.tp_size)
         stalled = StalledReads(frozen_from) if is_last else None
@@ -164,11 +169,13 @@ def _take_control(connection, violations, frozen_from):
             has_stepped = True
             return connection.recv()
 
-        scheduler.run_batch, scheduler.tp_worker.model_runner.model.forward = run_with_prompts, model.forward
+        scheduler.run_batch = run_with_prompts
+        scheduler.tp_worker.model_runner.model.forward = model.forward
         if scheduler.disaggregation_mode.value == "prefill":
             EarlyPrefixes(scheduler, model, violations.put, lambda name: outputs.append((name, [], None)))
         if is_first:
             type(scheduler.request_receiver)._pull_raw_reqs = pull
         run_event_loop(scheduler)
 
-    SenderWrapper.send_output, Scheduler.run_event_loop = send_output, run
+    SenderWrapper.send_output = send_output
+    Scheduler.run_event_loop = run

@@ -13,7 +13,9 @@ from tests.sim.sglang.plan import MAX_OUTPUT_TOKENS
 @lru_cache(256)
 def continue_prompt(prompt, version):
     """Return a prompt with its continuation, and the hash of each of its prefixes."""
-    tokens, hashes, value = list(prompt), [], sum(version.encode())
+    tokens = list(prompt)
+    hashes = []
+    value = sum(version.encode())
     for position in range(len(prompt) + MAX_OUTPUT_TOKENS + 2):  # The overlap scheduler runs ahead of the last token.
         if position == len(tokens):
             tokens.append(value % 256)
@@ -26,11 +28,14 @@ class Model:
 
     def __init__(self, scheduler, report):
         self.prompts = {}
-        self._scheduler, self._report = scheduler, report
-        self._pool, self._requests = scheduler.tp_worker.model_runner.token_to_kv_pool, scheduler.req_to_token_pool
+        self._scheduler = scheduler
+        self._report = report
+        self._pool = scheduler.tp_worker.model_runner.token_to_kv_pool
+        self._requests = scheduler.req_to_token_pool
 
     def forward(self, input_ids, _positions, batch, **_):
-        ends, logits = batch.seq_lens.tolist(), torch.zeros(len(batch.rids), self._scheduler.model_config.vocab_size)
+        ends = batch.seq_lens.tolist()
+        logits = torch.zeros(len(batch.rids), self._scheduler.model_config.vocab_size)
         counts = [1] * len(ends) if batch.forward_mode.is_decode() else list(batch.extend_seq_lens_cpu)
         rows = zip(batch.rids, batch.req_pool_indices.tolist(), ends, input_ids.split(counts), strict=True)
         for index, (name, row, end, inputs) in enumerate(rows):
@@ -62,14 +67,17 @@ class Model:
 
     def _attend(self, row, hashes, start):
         """Check the KV before ``start``, and write the rest."""
-        pool, parallel, slots = self._pool, get_parallel(), self._requests.req_to_token[row, : len(hashes)].long()
+        pool = self._pool
+        parallel = get_parallel()
+        slots = self._requests.req_to_token[row, : len(hashes)].long()
         windows = self._list_layers()
         first_head = parallel.attn_tp_rank * self._scheduler.model_config.get_total_num_kv_heads() // parallel.attn_tp_size
         for layer in windows:
             first = max(0, start - self._scheduler.sliding_window_size) if windows.get(layer) else 0
             places = pool.translate_loc_from_full_to_swa(slots[first:]).long() if windows.get(layer) else slots
             for kind, cache in enumerate(each.view(torch.uint8) for each in self._list_caches(layer)):
-                heads, columns = torch.arange(cache.shape[1])[:, None] + first_head, torch.arange(cache.shape[2])
+                heads = torch.arange(cache.shape[1])[:, None] + first_head
+                columns = torch.arange(cache.shape[2])
                 right = ((hashes[first:, None, None] >> columns % 4 * 8) + 16 * layer + 8 * kind + heads + columns).byte()
                 if not torch.equal(cache[places[: start - first]], right[: start - first]):
                     yield f"wrong KV in layer {layer}"
@@ -87,8 +95,10 @@ class Model:
         """Check that the states are those of the tokens before ``start``, and advance them."""
         if (pool := getattr(self._pool, "mamba_pool", None)) is None:
             return
-        config, parallel = self._scheduler.model_config.hf_text_config, get_parallel()
-        key_size, num_heads = config.linear_num_key_heads * config.linear_key_head_dim, config.linear_num_value_heads
+        config = self._scheduler.model_config.hf_text_config
+        parallel = get_parallel()
+        key_size = config.linear_num_key_heads * config.linear_key_head_dim
+        num_heads = config.linear_num_value_heads
         sections = [key_size, key_size, num_heads * config.linear_value_head_dim]
         slot = self._requests.req_index_to_mamba_index_mapping[row]
         for states, sizes in (pool.mamba_cache.conv[0], sections), (pool.mamba_cache.temporal, [num_heads]):

@@ -114,7 +114,8 @@ def add_stalled_request(plan):
 def draw_plan(seed):
     rng = random.Random(seed)
     has_aborts, has_losses, has_pauses, has_flushes = (rng.random() < chance for chance in (0.5, 0.2, 0.3, 0.3))
-    num_ticks, stems = rng.choice([1, 10, 60]), [rng.choices(range(256), k=260) for _ in range(2)]
+    num_ticks = rng.choice([1, 10, 60])
+    stems = [rng.choices(range(256), k=260) for _ in range(2)]
     requests = []
     for _ in range(rng.randint(1, 10)):
         length = max(1, rng.choice([0, 16, 16, 32, 48, 64, 128, 192, 256]) + rng.choice([-1, 0, 0, 1, 3]))
@@ -129,7 +130,8 @@ def draw_plan(seed):
         requests.append(Request(prompt, rng.choice([1, 2, 5, 18, MAX_OUTPUT_TOKENS]), arrivals, aborts))
     events = [(rng.randrange(num_ticks + 20), "flush", rng.choice(SIDES)) for _ in range(2 * has_flushes)]
     if has_pauses:
-        start, side = rng.randrange(num_ticks + 10), rng.choice(SIDES)
+        start = rng.randrange(num_ticks + 10)
+        side = rng.choice(SIDES)
         events += [(start, "pause", side), (start + rng.randint(1, 20), "continue", side)]
     if rng.random() < 0.1:
         events.append((rng.randrange(num_ticks + 10), "restart", rng.choice(SIDES)))

@@ -12,14 +12,21 @@ class StalledReads:
     """Holds back the reads that this process starts for the views from the shared ``frozen_from`` on, unless that is 0."""
 
     def __init__(self, frozen_from):
-        self._frozen_from, self._read, self._stalled, self._lock = frozen_from, NixlReader.read, [], threading.Lock()
-        self._view, self._room, read_loan = 0, "", DirectReceiver._read
+        self._frozen_from = frozen_from
+        self._read = NixlReader.read
+        self._stalled = []
+        self._lock = threading.Lock()
+        self._view = 0
+        self._room = ""
+        read_loan = DirectReceiver._read
 
         def note_view(receiver, attempt, loan):
-            self._view, self._room = attempt.credit.view, attempt.load.name.partition("#")[0]
+            self._view = attempt.credit.view
+            self._room = attempt.load.name.partition("#")[0]
             read_loan(receiver, attempt, loan)
 
-        DirectReceiver._read, NixlReader.read = note_view, lambda *arguments: self._start(arguments)
+        DirectReceiver._read = note_view
+        NixlReader.read = lambda *arguments: self._start(arguments)
         threading.Thread(target=self._resume, daemon=True).start()
 
     def has_room(self, room):

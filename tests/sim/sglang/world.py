@@ -43,7 +43,9 @@ class Sidecar:
     def __init__(self, path, loop, has_store):
         flags = [f"--socket-dir={path}", "--pool-bytes=1MiB", "--grow-pool", "--verify=full", "--log-level=error"]
         flags += ["--store-bytes=16MiB"] * has_store
-        self._config, self._loop, self._stack = parse(DaemonConfig, flags, {}, prog="daemon"), loop, AsyncExitStack()
+        self._config = parse(DaemonConfig, flags, {}, prog="daemon")
+        self._loop = loop
+        self._stack = AsyncExitStack()
 
     def restart(self):
         async def restart():
@@ -57,7 +59,11 @@ class Flight:
     """A request in a run. ``ends`` has each side's finish reason, and ``aborts`` the tick at which each is told to abort."""
 
     def __init__(self, room, request, resumption=None):
-        self.name, self.room, self.request, self.tokens, self.ends = f"r{room}.", room, request, [], {}
+        self.name = f"r{room}."
+        self.room = room
+        self.request = request
+        self.tokens = []
+        self.ends = {}
         self.aborts = dict(request.aborts)
         self.report = Report()
         self.reports = {}  # By the length of the output that each describes.
@@ -66,7 +72,9 @@ class Flight:
         self.num_earlier = 0
         self.obstacle = None
         self.original = None  # the flight that it continues
-        self.resumption, self.is_ordered, self.may_fail = resumption, False, bool(request.aborts)
+        self.resumption = resumption
+        self.is_ordered = False
+        self.may_fail = bool(request.aborts)
         if len(request.arrivals) == 1 and not resumption:
             self.may_fail = True
             self.aborts = {side: tick + _ROUTER_TICKS for side, tick in request.arrivals.items()} | self.aborts
@@ -127,7 +135,10 @@ class World(ExitStack):
 
     def __init__(self, family, directory):
         super().__init__()
-        self.counts, self.trace, self._rooms, self._instances = Counter(), [], count(1), {}
+        self.counts = Counter()
+        self.trace = []
+        self._rooms = count(1)
+        self._instances = {}
         self._has_decode_stages = "--pp-size" in family.decode
         # SGLang's decode stages deadlock in a flush: the first waits for their vote, and the next for its queue consensus.
         self._unflushed = DECODE if self._has_decode_stages else None
@@ -160,7 +171,9 @@ class World(ExitStack):
         self._sidecars = {side: Sidecar(directory / side, loop, family.has_store) for side in SIDES}
         for sidecar in self._sidecars.values():
             sidecar.restart()
-        self._needs_recovery, self._has_long_freeze, self._frozen_at = True, False, 0.0
+        self._needs_recovery = True
+        self._has_long_freeze = False
+        self._frozen_at = 0.0
 
     def run(self, plan):
         """Return what the plan violates."""
@@ -232,8 +245,13 @@ class World(ExitStack):
         for side in SIDES:
             self._reset(side, plan.versions[side])
         flights = {flight.name: flight for flight in (Flight(next(self._rooms), each) for each in plan.requests)}
-        rng, self.trace, inputs, idle = random.Random(plan.seed), [], {side: [] for side in SIDES}, set()
-        deadline, last_tick, violations = time.monotonic() + _LIVENESS_SECONDS, max([0, *(each[0] for each in plan.events)]), []
+        rng = random.Random(plan.seed)
+        self.trace = []
+        inputs = {side: [] for side in SIDES}
+        idle = set()
+        deadline = time.monotonic() + _LIVENESS_SECONDS
+        last_tick = max([0, *(each[0] for each in plan.events)])
+        violations = []
         for tick in count():
             unfinished = [each for each in flights.values() if each.ends.keys() != each.request.arrivals.keys()]
             if tick > last_tick and not unfinished and len(idle) == 2 and not any(inputs.values()):
@@ -246,7 +264,8 @@ class World(ExitStack):
                 if rng.random() < plan.speeds[side]:
                     outputs, is_idle = self._instances[side].step(inputs[side])
                     self.trace += [f"{tick} {side} gets {type(each).__name__} {each.rid or ''}" for each in inputs[side]]
-                    inputs[side], idle = [], idle | {side} if is_idle else idle - {side}
+                    inputs[side] = []
+                    idle = idle | {side} if is_idle else idle - {side}
                     self._take_outputs(flights, outputs, side, tick)
                 while not (reported := self._instances[side].violations).empty():
                     violations.append(f"{side}: {reported.get()}")
@@ -281,7 +300,8 @@ class World(ExitStack):
             if operation == "restart":
                 self._sidecars[side].restart()
             elif operation in FREEZES:
-                self._instances[side].frozen_from.value, self._frozen_at = 1 + FREEZES.index(operation), time.monotonic()
+                self._instances[side].frozen_from.value = 1 + FREEZES.index(operation)
+                self._frozen_at = time.monotonic()
             elif operation == "thaw":
                 self._instances[side].frozen_from.value = 0
                 self._has_long_freeze = time.monotonic() - self._frozen_at > _FREEZE_SECONDS
@@ -303,7 +323,8 @@ class World(ExitStack):
         earlier = msgspec.json.encode(Output(old.tokens[: len(old.tokens) - move.num_behind])).decode()
         request = old.request._replace(arrivals={DECODE: tick + 3}, aborts={}, move=None)
         new = Flight(next(self._rooms), request, {EARLIER_OUTPUT: earlier, OFFER: text, MOVE: "true"})
-        flights[new.name], new.may_fail = new, offer.is_suspended and move.num_behind
+        flights[new.name] = new
+        new.may_fail = offer.is_suspended and move.num_behind
         new.num_earlier = len(old.tokens) - move.num_behind
         new.earlier = _build_computation(old.reports[new.num_earlier], move.obstacle)
         new.original = old
@@ -314,7 +335,8 @@ class World(ExitStack):
             if move.obstacle == "withdrawal":
                 self._withdrawals.append(offer.name)
         elif move.aborts_original:
-            old.aborts[DECODE], old.may_fail = tick + 1, True
+            old.aborts[DECODE] = tick + 1
+            old.may_fail = True
 
     def _take_outputs(self, flights, outputs, side, tick):
         for name, tokens, reason in outputs:

@@ -73,7 +73,8 @@ class Calls:
 
     async def put_part(self, tenant, part):
         """Write a part as ``PartClient`` does. The caller accounts for the whole chain in the oracle."""
-        client, tags = tenant.client, part.chain.tags
+        client = tenant.client
+        tags = part.chain.tags
         keys = client._key_space.hash_names([str(tag) for tag in tags])
         work = partial(client._store.put, keys, part, np.arange(len(tags)), part=part.number, num_parts=part.num_parts)
         what = f"put part {part.number} of {part.num_parts} of {part.chain}"
@@ -113,7 +114,8 @@ class Calls:
             memory.end_write(chain.tags)
 
     async def _get_chain(self, tenant, chain):
-        memory, out = tenant.host.memory, np.zeros((len(chain.tags), BLOCK_BYTES), np.uint8)
+        memory = tenant.host.memory
+        out = np.zeros((len(chain.tags), BLOCK_BYTES), np.uint8)
         memory.begin(chain.tags, writes=False)
         num_present = memory.count_present(chain.tags)
         getting = tenant.client.get_blocks([str(tag) for tag in chain.tags], as_cache(out), **self._draw_options())
@@ -128,7 +130,8 @@ class Calls:
         return num_hits
 
     async def _put_value(self, tenant, value):
-        world, memory = self._world, tenant.host.memory
+        world = self._world
+        memory = tenant.host.memory
         tags = [next(self._tags) for _ in range(self._random.choice((1, 1, 2, 3, 5)))]
         data = fill_blocks(tags).tobytes()[VALUE_HEADER_BYTES : -self._random.randrange(1, BLOCK_BYTES // 2)]
         version = Version(tags, data, world.loop.time())
@@ -143,7 +146,9 @@ class Calls:
         memory.end_write(tags)
 
     async def _get_value(self, tenant, value):
-        world, memory, started_at = self._world, tenant.host.memory, self._world.loop.time()
+        world = self._world
+        memory = tenant.host.memory
+        started_at = self._world.loop.time()
         memory.begin([tag for version in value.versions for tag in version.tags], writes=False)
         settled = value.find_settled()
         if (found := await self._call(f"get {value}", tenant.client.get_values([value.name], **self._draw_options()))) is None:

@@ -16,7 +16,8 @@ from tests.sim.loop import current
 from tests.sim.store.plan import BLOCK_BYTES
 
 _SECTOR_BYTES = 512
-_HEADER_BYTES, _RECORD_BYTES = 4096, 64
+_HEADER_BYTES = 4096
+_RECORD_BYTES = 64
 _REAL = SimpleNamespace(**vars(os), io_open=io.open)
 
 

@@ -96,13 +96,16 @@ class Tenant:
     """A process with one client. With ``is_released``, it leaves out what clients have learned since the last release."""
 
     def __init__(self, host, plan, loop, tenant, model, rank, *, is_released):
-        self.host, self.tenant, self.model = host, tenant, model
+        self.host = host
+        self.tenant = tenant
+        self.model = model
         self.process = FreezingProcess(f"{tenant}{rank}@{host.name}", loop)
         self.process.is_released = is_released
         self.calls = []
         options = {"namespace": tenant, "timeout": TIMEOUT_SECONDS, "replace": True}
         if plan.pool == "values":
-            spec, options["value_block_bytes"] = None, BLOCK_BYTES
+            spec = None
+            options["value_block_bytes"] = BLOCK_BYTES
         else:
             shape = {"layers": 1, "heads": 1, "head_dim": BLOCK_BYTES, "dtype": "uint8", "block_tokens": 1, "latent": True}
             spec = kvferry.KVSpec(model, **shape, tp_rank=rank % plan.num_drives, tp_size=plan.num_drives)

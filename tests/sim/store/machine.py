@@ -155,7 +155,10 @@ class Machine:
                 arena.close()
 
     def _list_patches(self):
-        loop, random, plan, threading = self._loop, self._random, self._plan, self._loop.make_threading()
+        loop = self._loop
+        random = self._random
+        plan = self._plan
+        threading = self._loop.make_threading()
         native_pool = sys.modules.get("kvferry.kvstore.native_pool")
         unused = ("FabricMonitor", "Exporter", "LinkService", "DeviceSocket", "OfferSocket")
         return [
@@ -231,7 +234,8 @@ class Machine:
 
     def _open_doorbell(self, *_):
         reader = _Stub()
-        reader.descriptors, reader._thread = (self._doorbell, self._doorbell), _Stub()
+        reader.descriptors = (self._doorbell, self._doorbell)
+        reader._thread = _Stub()
         return reader
 
     def _open_data_port(self, *_):
@@ -249,7 +253,8 @@ class Machine:
         return arena
 
     def _allocate(self, config, nbytes, *_):
-        fd, process = os.memfd_create("arena"), current()
+        fd = os.memfd_create("arena")
+        process = current()
         os.ftruncate(fd, nbytes)
         arena = arenas.Arena(fd, nbytes, arenas.ArenaKind.MEMFD)
         self.pool_arenas.append((process, arena))
@@ -259,7 +264,8 @@ class Machine:
             port.require_held = port.require_held_to_read = lambda _: None  # `make sim` checks transfers.
             policy = policy_of(config.eviction, layout.blocks, config.ttl, layout.block_tokens)
             quotas = {quota.namespace: quota.blocks(layout) for quota in config.quota}
-            numbers, clock = GrantNumbers(Random(self._random.random())), node.clock
+            numbers = GrantNumbers(Random(self._random.random()))
+            clock = node.clock
             port.store = Store(layout, fingerprint, numbers, clock, port, 0, settled, policy=policy, quotas=quotas)
             self.stores.append((process, port.store))
             self._data.ports[node.address.node] = port
@@ -316,7 +322,8 @@ class Machine:
         if process.life is Life.DEAD:
             return None
         channel = framed.FramedChannel()
-        ours, theirs = _Pipe(self.net, current(), channel), _Pipe(self.net, process, serve())
+        ours = _Pipe(self.net, current(), channel)
+        theirs = _Pipe(self.net, process, serve())
         ours.other, theirs.other = theirs, ours
         return channel
 

@@ -98,10 +98,8 @@ class Media:
             num_slots = min(len(index) // _RECORD.size, -(-len(index.rstrip(b"\0")) // _RECORD.size))
             blocks = read_file(folder / "blocks", 0, num_slots * BLOCK_BYTES)
             for slot in range(num_slots):
-                record, block = (
-                    index[slot * _RECORD.size :][: _RECORD.size],
-                    blocks[slot * BLOCK_BYTES : (slot + 1) * BLOCK_BYTES],
-                )
+                record = index[slot * _RECORD.size :][: _RECORD.size]
+                block = blocks[slot * BLOCK_BYTES : (slot + 1) * BLOCK_BYTES]
                 key, parent, checksum, _, _, seal = _RECORD.unpack(record)
                 if seal == xxhash.xxh3_64_intdigest(record[:-8]) and checksum == xxhash.xxh3_64_intdigest(block):
                     tag = int.from_bytes(block[VALUE_HEADER_BYTES : VALUE_HEADER_BYTES + 8], "little") >> 16

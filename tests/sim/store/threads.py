@@ -22,7 +22,8 @@ class FreezingProcess(Process):
     skew_seconds = 0.0
 
     def interrupt_after(self, num_steps, interrupt):
-        self.steps_left, self.on_last_step = num_steps, interrupt
+        self.steps_left = num_steps
+        self.on_last_step = interrupt
 
     def stepped(self):
         self.steps_left -= 1
@@ -90,7 +91,8 @@ class ThreadLoop(SimLoop):
     def block(self, register):
         """Pass ``register`` a function that wakes this thread, and wait for its first call."""
         assert self.is_on_thread, "the event loop waits for a thread"
-        waiting, context = [getcurrent()], copy_context()
+        waiting = [getcurrent()]
+        context = copy_context()
 
         def wake(*_):
             if waiting:

@@ -33,7 +33,8 @@ class World(Run):
         self._all_clients = []
 
     async def _play(self):
-        plan, random = self.plan, self.random
+        plan = self.plan
+        random = self.random
         self._host = Host("near", plan, self.loop, self.machine, self.violate)
         self._hosts = [self._host, *[Host("far", plan, self.loop, self.machine, self.violate)] * ("peer" in plan.features)]
         owners = [("a", "m"), ("b", "n" if "two_models" in plan.features else "m")]
@@ -62,7 +63,8 @@ class World(Run):
 
     async def _play_round(self):
         """Run one or two kinds of traffic, perhaps under faults, and then some of the checks."""
-        plan, random = self.plan, self.random
+        plan = self.plan
+        random = self.random
         faults = random.sample(plan.faults, min(len(plan.faults), random.choice((0, 1, 1, 1, 1, 2))))
         kinds = (
             self._put_all,
@@ -115,17 +117,22 @@ class World(Run):
 
     async def _put_jointly(self):
         """Have the ranks of one or two engines write a chain in parts. A rank may abort, die, or be late or absent."""
-        random, calls, memory, was_calm = self.random, self._calls, self._host.memory, self.is_calm
+        random = self.random
+        calls = self._calls
+        memory = self._host.memory
+        was_calm = self.is_calm
         if random.random() < 0.6:
             self._items.append(calls.make_chain(*random.choice(self._owners), self.plan.max_chain_blocks, self._items))
         chain = [each for each in self._items if isinstance(each, Chain)][-1]
         if not (ranks := [each for each in self._host.clients if each.owns(chain) and each.process.life is Life.RUNNING]):
             return
-        fate, num_parts = random.choice(("", "", "abort", "die", "late", "absent")), random.choice((2, 3))
+        fate = random.choice(("", "", "abort", "die", "late", "absent"))
+        num_parts = random.choice((2, 3))
         between = random.choice(
             (None, None, self._evict_all, self._mix, lambda: self.run_calls([(ranks[0], calls.evict, chain)], 0))
         )
-        num_engines, is_clean = random.choice((1, 1, 2)), was_calm and not (fate or between or self.has_quarantine)
+        num_engines = random.choice((1, 1, 2))
+        is_clean = was_calm and not (fate or between or self.has_quarantine)
         parts = [Part(chain, number, num_parts) for number in range(num_parts) for _ in range(num_engines)]
         writes = [(ranks[part.number % len(ranks)], calls.put_part, part) for part in random.sample(parts, len(parts))]
         self.log(f"{num_engines} engines write {chain} jointly, with the fate {fate or 'none'}")
@@ -134,12 +141,14 @@ class World(Run):
         if fate == "absent":
             writes.remove(write)
         if fate in ("abort", "die"):
-            self.is_calm, self._is_disturbed = False, True
+            self.is_calm = False
+            self._is_disturbed = True
         if fate == "die":
             self.interrupt(victim.process, 6, "death", victim.process.kill)
         for _ in range(num_engines):
             memory.begin(chain.tags, writes=True)
-        self._parts_linger_until, cut = math.inf, random.randint(1, len(writes))
+        self._parts_linger_until = math.inf
+        cut = random.randint(1, len(writes))
         started = [(tenant, tenant.process.start(call(tenant, part))) for tenant, call, part in writes[:cut]]
         await asyncio.sleep(random.choice((9.99, 10.0, 11.0)) if fate == "late" else 0.005 * random.random())
         if between:
@@ -157,7 +166,9 @@ class World(Run):
             await self._recover()
 
     async def _mix(self):
-        calls, random, chosen = self._calls, self.random, []
+        calls = self._calls
+        random = self.random
+        chosen = []
         for item in random.choices(self._items, k=random.randint(2, 6)):
             other = calls.delete if isinstance(item, Value) else calls.pin if "pins" in self.plan.features else calls.get
             chosen += [
@@ -184,7 +195,9 @@ class World(Run):
         values = [(item, each) for item in self._items if isinstance(item, Value) for each in self._pick_client(item)]
         if not values or not self.is_calm:
             return
-        (value, writer), is_done, num_hits = self.random.choice(values), False, 0
+        (value, writer) = self.random.choice(values)
+        is_done = False
+        num_hits = 0
 
         async def read(tenant, _):
             nonlocal num_hits
@@ -214,7 +227,8 @@ class World(Run):
 
     async def _audit(self):
         """Read everything at once. Whatever is intact on a working drive must hit, unless a write can evict it meanwhile."""
-        host, plan = self._host, self.plan
+        host = self._host
+        plan = self.plan
         has_only_dead_drives = (
             host.is_up and not self._is_disturbed and all(each.fault in ("", "fail", "hang") for each in host.drives)
         )
@@ -289,10 +303,12 @@ class World(Run):
 
     async def _strike(self, fault):
         """Start a fault now, or after a random number of some process's steps."""
-        host, random = self._host, self.random
+        host = self._host
+        random = self.random
         self._is_disturbed |= fault != "fail"
         if fault in _LASTING_FAULTS:
-            drive, self._has_failed_drives = random.choice(host.drives), True
+            drive = random.choice(host.drives)
+            self._has_failed_drives = True
             if fault in ("slow_open", "fill_up") or random.random() < 0.3:  # These matter when the disk opens.
                 await host.stop()
                 drive.fault = fault
@@ -368,7 +384,8 @@ class World(Run):
             process.steps_left = None
             process.go_on()
         self._frozen.clear()
-        has_failed_drives, self._has_failed_drives = self._has_failed_drives, False
+        has_failed_drives = self._has_failed_drives
+        self._has_failed_drives = False
         for drive in self._host.drives:
             drive.repair()
         for tenant in self._all_clients:
@@ -382,7 +399,8 @@ class World(Run):
             self.violate("stuck: a client cannot attach although no fault is in effect")
         if has_failed_drives:
             await asyncio.sleep(2 * MAX_RETRY_SECONDS + 2 * POLL_SECONDS)
-        self.is_calm, self._is_disturbed = True, False
+        self.is_calm = True
+        self._is_disturbed = False
         self.log("all is calm")
 
     async def _start_all(self):

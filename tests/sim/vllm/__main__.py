@@ -47,7 +47,8 @@ def run(seed, family=None, early_sends=None):
 
 def search(seeds, family):
     """Run ``seeds``, and return the number that fail."""
-    families, num_broken = Counter(), 0
+    families = Counter()
+    num_broken = 0
     early_sends = Counter()
     for seed in seeds:
         families[name := draw_plan(seed, family).engines[0].config.model] += 1

@@ -51,14 +51,16 @@ def _copy_template(config):
         setattr(engine, f"{name}_config", copy.copy(getattr(engine, f"{name}_config")))
     configure(engine, config)
     parallel = engine.parallel_config
-    parallel.pipeline_parallel_size, parallel.prefill_context_parallel_size = config.pp, config.pcp
+    parallel.pipeline_parallel_size = config.pp
+    parallel.prefill_context_parallel_size = config.pcp
     parallel.world_size = config.tp * config.pp * config.pcp
     return engine
 
 
 def _plan(config, layers, num_blocks, max_tokens):
     engine = _copy_template(config)
-    engine.cache_config.num_gpu_blocks_override, engine.model_config.max_model_len = num_blocks, max_tokens
+    engine.cache_config.num_gpu_blocks_override = num_blocks
+    engine.model_config.max_model_len = max_tokens
     return plan_cache(engine, config, layers)
 
 
@@ -77,7 +79,8 @@ def open_cache(name, config, max_tokens, room):
 
     Allocating takes longer than a run, so runs share the memory.
     """
-    layers, (unit, num_blocks) = make_layers(config), measure(config)
+    layers = make_layers(config)
+    (unit, num_blocks) = measure(config)
     scheduled, stages = _plan(config, layers, int((-(-max_tokens // unit) + 2) * num_blocks * room) + 1, max_tokens)
     ranks = []
     for pp_rank, pcp_rank, tp_rank in product(range(config.pp), range(config.pcp), range(config.tp)):
@@ -89,7 +92,8 @@ def open_cache(name, config, max_tokens, room):
 
 def build_config(spec, plan, unit_tokens, kv_cache):
     """Return the ``VllmConfig`` of an engine, as it is after its KV cache has been planned."""
-    engine, groups = _copy_template(spec.config), kv_cache.scheduled.kv_cache_groups
+    engine = _copy_template(spec.config)
+    groups = kv_cache.scheduled.kv_cache_groups
     engine.model_config.max_model_len = MAX_UNITS * unit_tokens
     engine.compilation_config.static_forward_context = kv_cache.modules
     engine.lora_config = LoRAConfig(max_loras=2) if plan.has_adapters else None
@@ -97,18 +101,23 @@ def build_config(spec, plan, unit_tokens, kv_cache):
     engine.num_hash_lookahead_tokens = spec.lookahead
     engine.kv_transfer_config = _build_transfer_config(spec, plan)
 
-    scheduler, caching = engine.scheduler_config, engine.cache_config
-    scheduler.async_scheduling, scheduler.policy = spec.is_async, spec.policy
+    scheduler = engine.scheduler_config
+    caching = engine.cache_config
+    scheduler.async_scheduling = spec.is_async
+    scheduler.policy = spec.policy
     scheduler.max_num_batched_tokens = int(spec.step_units * unit_tokens)
-    scheduler.max_num_seqs, scheduler.scheduler_reserve_full_isl = spec.max_running, spec.reserves_prompts
+    scheduler.max_num_seqs = spec.max_running
+    scheduler.scheduler_reserve_full_isl = spec.reserves_prompts
     has_states = kv_cache.scheduled.has_mamba_layers
     caching.enable_prefix_caching = spec.has_prefix_cache or has_states
-    caching.num_gpu_blocks, caching.enable_extensible_kv_cache = kv_cache.scheduled.num_blocks, False
+    caching.num_gpu_blocks = kv_cache.scheduled.num_blocks
+    caching.enable_extensible_kv_cache = False
     caching.block_size = min(group.block_size for group in groups if group.prefix_cacheable)
     caching.prefix_match_unit = 8 if spec.has_partial_hits and has_states and spec.config.dcp == 1 else None
     sizes = kv_cache_utils.resolve_kv_cache_block_sizes(kv_cache.scheduled, engine)
     alignment = kv_cache_utils.resolve_cache_hit_alignment_tokens(kv_cache.scheduled, engine, *sizes)
-    kv_cache.scheduled.hash_block_size, kv_cache.scheduled.cache_hit_alignment_tokens = sizes[1], alignment
+    kv_cache.scheduled.hash_block_size = sizes[1]
+    kv_cache.scheduled.cache_hit_alignment_tokens = alignment
     return engine
 
 

@@ -68,9 +68,11 @@ class Response:
 class Clients:
     def __init__(self, world):
         self._world = world
-        self._numbers, self._num_concurrent = count(), 0
+        self._numbers = count()
+        self._num_concurrent = 0
         self._source = None  # the latest kv_transfer_params of the prefill instance
-        random, unit = world.make_random("prefixes"), world.unit_tokens
+        random = world.make_random("prefixes")
+        unit = world.unit_tokens
         self._prefixes = [self.draw_tokens(random, 5 * unit) for _ in range(2)]
 
     @staticmethod
@@ -84,7 +86,9 @@ class Clients:
 
     async def converse(self, random):
         """Send a few turns, each of which continues, repeats or shortens the previous one."""
-        world, traffic, unit = self._world, self._world.plan.traffic, self._world.unit_tokens
+        world = self._world
+        traffic = self._world.plan.traffic
+        unit = self._world.unit_tokens
         await asyncio.sleep(random.random() * world.plan.arrival_seconds)
         length = self.draw_length(random, 5)
         prompt = random.choice(self._prefixes)[: random.choice((length, length, self.draw_length(random, 4)))]
@@ -122,10 +126,13 @@ class Clients:
 
     async def route(self, job, random, traffic, engines=None):
         """Serve a job, check its hand-off, and return the tokens that its client receives."""
-        world, name, sent = self._world, f"r{next(self._numbers)}", []
+        world = self._world
+        name = f"r{next(self._numbers)}"
+        sent = []
         prefill, decode = engines or (world.engines[0], world.engines[-1])
         num_samples = 2 if random.random() < traffic.several_samples / 2 else 1
-        has_left, later = [], None
+        has_left = []
+        later = None
 
         def leave():
             has_left.append(True)
@@ -158,7 +165,8 @@ class Clients:
         # Like the router, leave half of the decode instance's cache to the prompts whose prefill has finished.
         may_overlap = self._source and world.plan.sibling != "NixlStandIn" and self._num_concurrent < decode.spec.room // 1.5
         if is_concurrent := bool(may_overlap) and random.random() < traffic.concurrent_dispatch:
-            params, self._num_concurrent = self._source | {"transfer_id": name}, self._num_concurrent + 1
+            params = self._source | {"transfer_id": name}
+            self._num_concurrent = self._num_concurrent + 1
             first, response = await asyncio.gather(
                 send(prefill, "p", first_job, {"do_remote_decode": True, "transfer_id": name}), send(decode, "d", job, params)
             )
@@ -167,7 +175,9 @@ class Clients:
             first, later = await asyncio.gather(
                 *(send(prefill, side, first_job, {"do_remote_decode": True}, num_samples=1) for side in "pq")
             )
-            params, later_params, sent_at = first and first.params, later and later.params, world.loop.time()
+            params = first and first.params
+            later_params = later and later.params
+            sent_at = world.loop.time()
             response = await send(decode, "d", job, copy.deepcopy(params), {**copy.deepcopy(later_params or {}), AFTER_SAMPLE: 0})
             if has_left:
                 await self._decline(later_params)
@@ -200,7 +210,8 @@ class Clients:
 
     def send(self, engine, name, job, params=None):
         """Submit one request as vLLM's API server does, and check its tokens."""
-        world, expected = self._world, generate(job.prompt, job.num_tokens)
+        world = self._world
+        expected = generate(job.prompt, job.num_tokens)
         response = Response(name, world.loop.create_future(), [*job.earlier])
         if job.earlier:
             params = {**(params or {}), PARAM: [*job.earlier]}
@@ -253,7 +264,8 @@ class Clients:
 
     async def _decline(self, params):
         if params and params.get("do_remote_prefill") and self._world.plan.sibling != "NixlStandIn":
-            name, address = params.get("transfer_id", params["remote_request_id"]), f"{params['remote_host']}:1"
+            name = params.get("transfer_id", params["remote_request_id"])
+            address = f"{params['remote_host']}:1"
             with suppress(KvferryError):
                 await rpc.call(rpc.connect(address), api.DECLINE, name, 5.0, address)
 

@@ -89,10 +89,13 @@ class Copier:
         pass
 
     def _submit(self, copy, after, *, to_host):
-        future, device = Future(), self.device
-        faults, random = device.world.faults, device.random
+        future = Future()
+        device = self.device
+        faults = device.world.faults
+        random = device.random
         is_slow = random.random() < faults.slow_copies and self._num_slow < _MAX_SLOW_COPIES
-        seconds, self._num_slow = random.random() * (0.3 if is_slow else 0.002), self._num_slow + is_slow
+        seconds = random.random() * (0.3 if is_slow else 0.002)
+        self._num_slow = self._num_slow + is_slow
         has_failed = random.random() < faults.failed_copies
 
         def enqueue():

@@ -64,8 +64,10 @@ class _Sockets:
         return sock
 
     def send_fds(self, sock, frames, fds):
-        sidecar, hello = self._find_sidecar(sock.pool), msgspec.msgpack.decode(frames[0][4:], type=Hello)
-        theirs, marks = sock.pair(sidecar.process), self.open_marks(os.dup(fds[0]))
+        sidecar = self._find_sidecar(sock.pool)
+        hello = msgspec.msgpack.decode(frames[0][4:], type=Hello)
+        theirs = sock.pair(sidecar.process)
+        marks = self.open_marks(os.dup(fds[0]))
 
         def accept():
             pool = sidecar.pools.get(sock.pool)
@@ -106,8 +108,10 @@ class _Sockets:
 
 @contextmanager
 def replace_edges(world):
-    loop, sockets = world.loop, _Sockets(world)
-    logger, handler = logging.getLogger("kvferry"), logging.Handler(logging.WARNING)
+    loop = world.loop
+    sockets = _Sockets(world)
+    logger = logging.getLogger("kvferry")
+    handler = logging.Handler(logging.WARNING)
     handler.emit = world.note_record
     replacements = (
         (time, "monotonic", loop.time),

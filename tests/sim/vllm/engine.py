@@ -26,7 +26,9 @@ class _Core(EngineCoreProc):
     """The engine core without its sockets. A function in its input queue stands for a utility call."""
 
     def __init__(self, config):
-        self.input_queue, self.output_queue, self._deferred_inputs = queue.Queue(), queue.SimpleQueue(), deque()
+        self.input_queue = queue.Queue()
+        self.output_queue = queue.SimpleQueue()
+        self._deferred_inputs = deque()
         self.engines_running = self.reject_new_requests = self.process_input_queue_block = False
         self.shutdown_state = EngineShutdownState.RUNNING
         EngineCore.__init__(self, config, Executor, collect_stats=False)
@@ -57,7 +59,8 @@ class Engine:
     """
 
     def __init__(self, world, spec, unit_tokens):
-        self.world, self.spec = world, spec
+        self.world = world
+        self.spec = spec
         self.unit_tokens = measure(spec.config)[0]
         self.process = Process(spec.name, world.loop)
         self.device = Device(world, spec.name)
@@ -67,8 +70,12 @@ class Engine:
         self.model.discard()
         self.config = build_config(spec, world.plan, unit_tokens, self.kv_cache)
         self.config.simulated_engine = self
-        self.outdated, self.failed_loads, self.first_starts, self.num_starts = set(), set(), {}, Counter()
-        self.last_starts, self.num_steps = {}, 0
+        self.outdated = set()
+        self.failed_loads = set()
+        self.first_starts = {}
+        self.num_starts = Counter()
+        self.last_starts = {}
+        self.num_steps = 0
         self.token_weights = {}
         self.adopted = {}
         self.has_padded_prefill = False
@@ -241,7 +248,9 @@ class Engine:
 
     def _apply_pressure(self):
         """Do what other requests cause: preempt a running request, and overwrite the free blocks."""
-        scheduler, random, faults = self.scheduler, self.device.random, self.world.faults
+        scheduler = self.scheduler
+        random = self.device.random
+        faults = self.world.faults
         if scheduler.running and random.random() < faults.preemptions:
             victim = random.choice(scheduler.running)
             # Up to vLLM 0.32, a prefill instance also preempts the requests of a step in flight.

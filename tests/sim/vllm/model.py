@@ -34,7 +34,8 @@ def sample(prefix_hash):
 
 def generate(prompt, count):
     """Return the tokens that follow a prompt."""
-    state, output = 0, []
+    state = 0
+    output = []
     for token in prompt:
         state = extend_hash(state, token)
     for _ in range(count):
@@ -58,7 +59,8 @@ class Sequence:
     hashes: np.ndarray = field(default_factory=lambda: np.zeros(1024, np.uint32))
 
     def append(self, tokens):
-        state, first = int(self.hashes[self.num_tokens]), self.num_tokens + 1
+        state = int(self.hashes[self.num_tokens])
+        first = self.num_tokens + 1
         self.hashes[first : first + len(tokens)] = [state := extend_hash(state, token) for token in tokens]
         self.num_tokens += len(tokens)
 
@@ -74,8 +76,10 @@ class _Rows:
 
     def __init__(self, number, group, shape, dcp, members):
         self.lookahead = 0
-        self.number, self._group = number, group
-        self._kind, self._params = group.manager_cls.__name__, group.manager_config.params
+        self.number = number
+        self._group = group
+        self._kind = group.manager_cls.__name__
+        self._params = group.manager_config.params
         self.is_ring = self._kind == "CircularBufferManager"
         self._kernel_tokens, self._block_stride, self._token_stride = shape
         self._dcp_size, self._dcp_rank, self._interleave = dcp
@@ -87,7 +91,8 @@ class _Rows:
 
     def list_read(self, sequence, start, end, replay_tokens):
         """Return the positions before the step [start, end) that it reads."""
-        params, first = self._params, 0
+        params = self._params
+        first = 0
         if self.is_ring:
             first = start - start % self._group.block_size
         elif self._kind == "DFlashSlidingWindowManager":  # The drafter runs only behind the last token.
@@ -130,14 +135,16 @@ class _Rows:
         return sequence.hashes[ends] * key + self._salts
 
     def _locate(self, sequence, positions, *, skips_null):
-        local, size = positions, self._group.block_size
+        local = positions
+        size = self._group.block_size
         if self._dcp_size > 1:
             positions = positions[positions // self._interleave % self._dcp_size == self._dcp_rank]
             local = positions // (self._interleave * self._dcp_size) * self._interleave + positions % self._interleave
         blocks = np.array(sequence.tables[self.number])[local * 0 if self.is_ring else local // size]
         rows = blocks * size + local % size
         if skips_null and not blocks.all():
-            positions, rows = positions[blocks > 0], rows[blocks > 0]
+            positions = positions[blocks > 0]
+            rows = rows[blocks > 0]
         return positions, self._find_offsets(rows)
 
     def _find_offsets(self, rows):
@@ -149,7 +156,9 @@ class _State:
     """One rank's recurrent state of one layer. Each pair of its bytes is a fixed pattern combined with the hash."""
 
     def __init__(self, number, group, view, pattern, label):
-        self._number, self._block_tokens, self._label = number, group.block_size, label
+        self._number = number
+        self._block_tokens = group.block_size
+        self._label = label
         self._pattern = pattern.view(np.uint16)
         self._pages = view[:, 0, 0, : len(pattern)].view(np.uint16)
 
@@ -173,13 +182,16 @@ class Model:
 
     def __init__(self, config, layers, ranks):
         self.ranks = ranks
-        self._states, self._views, members = [], [], defaultdict(list)
+        self._states = []
+        self._views = []
+        members = defaultdict(list)
         groups = ranks[0][1].kv_cache_groups
         self._replay_tokens = max(group.prefix_replay_tokens for group in groups)
         for topology, cache_config, tensors in ranks:
             for number, group in enumerate(cache_config.kv_cache_groups):
                 for name in filter(tensors.__contains__, group.layer_names):
-                    view, content = tensors[name].view(torch.uint8).numpy(), layers[name].content
+                    view = tensors[name].view(torch.uint8).numpy()
+                    content = layers[name].content
                     label = f"{name} on rank {topology.rank}"
                     self._views.append(view.reshape(cache_config.num_blocks, -1, *view.shape[1:]))
                     if content == "state":

@@ -37,7 +37,8 @@ class Operator:
     async def _on_engines(self, action, random):
         """Do the same to most engines, at about the same time."""
         self._version += 1
-        version, seed = self._version, random.random()
+        version = self._version
+        seed = random.random()
 
         async def run(engine, delay):
             await asyncio.sleep(delay)
@@ -53,7 +54,8 @@ class Operator:
         await self._follow_up(engine, version, random)
 
     async def _update_paused(self, engine, version, random):
-        mode, clears_first = random.choice(("abort", "wait", "keep")), random.random() < 0.5
+        mode = random.choice(("abort", "wait", "keep"))
+        clears_first = random.random() < 0.5
         if await self._pause(engine, mode, engine.core.pause_scheduler, mode, clears_first):
             await self._idle(engine, random)
             ways = ("reload",) if engine in self._unnamed and not clears_first else ("reload", "apply", "shared", "shared")
@@ -62,7 +64,8 @@ class Operator:
         await engine.call(engine.core.resume_scheduler)
 
     async def _sleep(self, engine, version, random):
-        level, mode = random.choice((1, 1, 2)), random.choice(("abort", "wait", "keep"))
+        level = random.choice((1, 1, 2))
+        mode = random.choice(("abort", "wait", "keep"))
         if not await self._pause(engine, mode, engine.core.sleep, level, mode):
             await engine.call(engine.core.resume_scheduler)
             return

@@ -118,7 +118,8 @@ def draw_plan(seed, family=None):
     configs = _draw_configs(random, family or random.choice([*FAMILIES, *_STATE_FAMILIES]))
     roles = random.choice((("kv_producer", "kv_consumer"), ("kv_producer", "kv_consumer"), ("kv_both", "kv_both")))
     if random.random() < 0.25:
-        configs, roles = configs[:1], (random.choice(("kv_both", "kv_producer")),)
+        configs = configs[:1]
+        roles = (random.choice(("kv_both", "kv_producer")),)
     engines = tuple(map(_draw_engine, [random] * 2, "pd", roles, configs))
     sibling = random.choice(("", "", "", "", "NixlStandIn", "NixlStandIn", "OtherStore"))
     if sibling == "NixlStandIn" and any(config.pp * config.pcp > 1 for config in configs):
@@ -133,8 +134,10 @@ def draw_plan(seed, family=None):
     traffic = Traffic(*(random.choice((0.0, 0.0, 0.2, 0.6)) for _ in fields(Traffic)[:-1]), interrupted)
     traffic = replace(traffic, aborted=random.choice((0.0, 0.3, 0.7)), concurrent_dispatch=random.choice((0.0, 0.5, 1.0)))
     faults = Faults(**{name: worst for name, (worst, share) in _FAULTS.items() if random.random() < share})
-    has_adapters, num_conversations = random.random() < 0.2, random.randint(1, 5)
-    has_remote_ranks, arrival_seconds = random.random() < 0.15, random.choice((0.0, 0.02, 0.2))
+    has_adapters = random.random() < 0.2
+    num_conversations = random.randint(1, 5)
+    has_remote_ranks = random.random() < 0.15
+    arrival_seconds = random.choice((0.0, 0.02, 0.2))
     return Plan(seed, engines, sibling, has_adapters, has_remote_ranks, num_conversations, arrival_seconds, traffic, faults)
 
 
@@ -162,7 +165,8 @@ def _draw_configs(random, family):
     """Return a pair that differs in parallelism, blocks or layout, or else two equal engines."""
     if (pairs := [pair for pair in _PAIRS if pair[0].model == family]) and random.random() < 0.3:
         return random.choice(pairs)
-    layout, dtype = "BLHNC" if family in _BLOCK_MAJOR_FAMILIES else "LBHNC", "fp8_ds_mla" if family == "v3.2" else "auto"
+    layout = "BLHNC" if family in _BLOCK_MAJOR_FAMILIES else "LBHNC"
+    dtype = "fp8_ds_mla" if family == "v3.2" else "auto"
     return (Config(family, dtype, tp=random.choice((1, 1, 1, 2)), layout=layout),) * 2
 
 

@@ -29,7 +29,9 @@ from kvferry.workers.vllm.store.rank import RankStore
 from kvferry.workers.vllm.store.scheduler import StoreScheduler
 from kvferry.workers.vllm.store.tails import Tails
 
-_WRONG_KV, _LEAK, _MISS = "reads wrong KV", "does not end", "hits [0-9]+ tokens instead"
+_WRONG_KV = "reads wrong KV"
+_LEAK = "does not end"
+_MISS = "hits [0-9]+ tokens instead"
 
 
 class Planted(NamedTuple):

@@ -59,7 +59,8 @@ async def _store(world, send, engine, job):
 
 async def _generate_token(engine, name, prompt, **fields):
     """Return one token for a request with fields that :class:`Job` lacks."""
-    outputs, hasher = asyncio.Queue(), engine.core.request_block_hasher
+    outputs = asyncio.Queue()
+    hasher = engine.core.request_block_hasher
     engine.submit(Request(name, prompt, SamplingParams(max_tokens=1), None, block_hasher=hasher, **fields), outputs.put_nowait)
     return (await outputs.get()).new_token_ids
 
@@ -155,7 +156,8 @@ async def state_is_stored_under_context_parallelism(world, send, engine):
 async def prefill_is_preempted_under_concurrent_dispatch(world, send, prefill, decode):
     source = (await send(prefill, "known", Job([1], 1), dict(_PREFILL)).done).params
     await send(decode, "known-d", Job([1], 1), dict(source)).done
-    job, transfer = Job(_PROMPT[:60], 1), {"transfer_id": "t"}
+    job = Job(_PROMPT[:60], 1)
+    transfer = {"transfer_id": "t"}
     response = send(decode, "d", job, source | transfer)
     await asyncio.sleep(0.1)
     send(prefill, "p", job, _PREFILL | transfer)
@@ -167,7 +169,8 @@ async def prefill_is_preempted_under_concurrent_dispatch(world, send, prefill, d
 
 @_scenario(_ENGINE, replace(_DECODE, room=1, policy="priority"))
 async def urgent_handoff_follows_a_failed_one(world, send, prefill, decode):
-    failing, urgent = Job(_PROMPT[:96], 1, priority=1), Job(_PROMPT[100:196], 1)
+    failing = Job(_PROMPT[:96], 1, priority=1)
+    urgent = Job(_PROMPT[100:196], 1)
     source = (await send(prefill, "p", urgent, dict(_PREFILL)).done).params
     response = send(decode, "failing", failing, source | {"remote_request_id": "unknown"})
     await _reach(world, lambda: decode.get_state("failing") == "WAITING_FOR_REMOTE_KVS")
@@ -309,7 +312,8 @@ async def stream_with_a_prompt_of_one_token_moves_with_its_state(world, send, pr
 @_scenario(_ENGINE, _DECODE, is_lockstep=True)
 async def data_parallel_steps_never_sleep(world, send, prefill, decode):
     def call_timed(function, *arguments, **named):
-        started_at, result = world.loop.time(), function(*arguments, **named)
+        started_at = world.loop.time()
+        result = function(*arguments, **named)
         _require(world.loop.time() - started_at, 0.0, f"the time in {function.__name__}")
         return result
 

@@ -19,7 +19,9 @@ class _Sibling(base.KVConnectorBase_V1, base.SupportsHMA):
         super().__init__(config, role, kv_cache_config)
         self._engine = config.simulated_engine
         self._random = self._engine.world.make_random(f"sibling {self._engine.spec.name}")  # the same on all ranks
-        self._work, self._results, self._num_cached = _Work(), base.KVConnectorTransferResults(), {}
+        self._work = _Work()
+        self._results = base.KVConnectorTransferResults()
+        self._num_cached = {}
 
     def get_num_new_matched_tokens(self, request, num_cached):
         self._num_cached[request.request_id] = num_cached
@@ -31,26 +33,28 @@ class _Sibling(base.KVConnectorBase_V1, base.SupportsHMA):
             self._work.loads.append((self._engine.describe(request, blocks.get_block_ids()), start, start + num_tokens))
 
     def build_connector_meta(self, _):
-        work, self._work = self._work, _Work()
+        work = self._work
+        self._work = _Work()
         return work
 
     def request_finished_all_groups(self, request, tables):
         return False, None
 
     def start_load_kv(self, *_, **__):
-        engine, work = self._engine, self._get_connector_metadata()
-        loop, kernels_end = engine.world.loop, max(engine.device.record_event().due, engine.world.loop.time())
+        engine = self._engine
+        work = self._get_connector_metadata()
+        loop = engine.world.loop
+        kernels_end = max(engine.device.record_event().due, engine.world.loop.time())
         for sequence, start, end in work.loads:
-            has_failed, due = (
-                self._random.random() < engine.world.faults.failed_copies,
-                kernels_end + self._random.random() * 0.02,
-            )
+            has_failed = self._random.random() < engine.world.faults.failed_copies
+            due = kernels_end + self._random.random() * 0.02
             loop.call_at(due, self._end_load, sequence, None if has_failed else engine.weights, start, end)
         for name in work.sends:
             loop.call_later(self._random.random() * 0.05, lambda name=name: self._results.finished_sending.add(name))
 
     def get_transfer_results(self, _):
-        results, self._results = self._results, base.KVConnectorTransferResults()
+        results = self._results
+        self._results = base.KVConnectorTransferResults()
         return results
 
     def wait_for_layer_load(self, *_, **__):
@@ -86,7 +90,8 @@ class NixlStandIn(_Sibling):
         super().__init__(config, role, kv_cache_config)
         if role.name == "SCHEDULER":
             self._nixl = nixl = NixlConnector(config, role, kv_cache_config)
-            self.on_new_request, self.bind_kv_cache_manager = nixl.on_new_request, nixl.bind_kv_cache_manager
+            self.on_new_request = nixl.on_new_request
+            self.bind_kv_cache_manager = nixl.bind_kv_cache_manager
             self.get_loaded_kv_cache_group_ids = nixl.get_loaded_kv_cache_group_ids
 
     def _match(self, request, num_cached):

@@ -51,7 +51,8 @@ class Sidecar:
     def __init__(self, world, spec):
         self.process = Process(f"{spec.name}/sidecar", world.loop)
         self.data_port = SimpleNamespace(services={}, advertised=spec.name)
-        self.pools, self.arenas = {}, {}
+        self.pools = {}
+        self.arenas = {}
         self._spec = spec
         self._world = world
         self._clock = SimClock(world.loop)
@@ -101,16 +102,20 @@ class Sidecar:
         if name not in self.arenas:
             layout = worker.layout
             nbytes = layout.pool_bytes if worker.gives_blocks else layout.block_bytes * self._spec.store_blocks
-            self.arenas[name], self.pools[name].arena_bytes = np.empty(nbytes, np.uint8), nbytes
+            self.arenas[name] = np.empty(nbytes, np.uint8)
+            self.pools[name].arena_bytes = nbytes
         return attach(worker, call)
 
     def _create_generation(self, name, numbers, layout, fingerprint, on_settled):
-        net, pool, clock = self._world.data, self.pools[name], self._clock
+        net = self._world.data
+        pool = self.pools[name]
+        clock = self._clock
         identity = Identity(pool.address, layout, fingerprint)
         port = net.ports[pool.endpoint.tcp] = _Port(net, self.process, identity, self.arenas[name])
         policy = Adaptive(layout.blocks) if self._world.plan.seed % 2 else None
         port.store = Store(layout, fingerprint, numbers, clock, port, 0, on_settled, policy=policy)
-        transports, run = {Path.TCP: SimTransport(net, Path.TCP, port)}, partial(run_link, self.process)
+        transports = {Path.TCP: SimTransport(net, Path.TCP, port)}
+        run = partial(run_link, self.process)
         engine = Engine(pool.address, layout, transports, PathPolicy.AUTO, self._spec.name, clock, self._random, run, None)
         regions = SimpleNamespace(memory=lambda _: port.memory)
         return PoolGeneration(regions, port.store, engine, port)

@@ -77,7 +77,8 @@ class WorkerBase:
         self._model = _Weights()
 
     def initialize(self, cache_config, tensors):
-        topology, stages = self._topology, self._engine.kv_cache.stages
+        topology = self._topology
+        stages = self._engine.kv_cache.stages
         groups = [SimpleNamespace(rank_in_group=each) for each in (topology.tp_rank, topology.pp_rank, topology.pcp_rank)]
 
         def gather(own, count):
@@ -85,7 +86,8 @@ class WorkerBase:
             return [stages[stage] for stage in range(count)]
 
         self.connector = KVConnectorFactory.create_connector(self.vllm_config, KVConnectorRole.WORKER, cache_config)
-        connector.get_process_groups, rank.gather_stages = lambda: groups, gather
+        connector.get_process_groups = lambda: groups
+        rank.gather_stages = gather
         kv_connector.get_kv_transfer_group = lambda: self.connector
         if hasattr(kv_connector, "create_kv_checksum_worker"):
             self._replace_checksum_kernels()
@@ -248,8 +250,10 @@ class Executor(abstract.Executor):
         return output
 
     def _execute(self, step):
-        engine, device = self._engine, self._engine.device
-        batch, sampled = self._update_sequences(step), []
+        engine = self._engine
+        device = self._engine.device
+        batch = self._update_sequences(step)
+        sampled = []
         self._scheduled = list(step.num_scheduled_tokens)
         if step.new_block_ids_to_zero:
             device.launch(0, engine.model.zero, step.new_block_ids_to_zero)
@@ -278,12 +282,14 @@ class Executor(abstract.Executor):
 
     def _forward(self, batch, sampled):
         """Accept a random number of each request's draft tokens. The others leave wrong KV behind."""
-        engine, spans = self._engine, []
+        engine = self._engine
+        spans = []
         if not engine.device.is_mapped:
             Violation("a sleeping engine computes")
         for sequence, start, end, num_drafts in batch:
             first = min(start, sequence.num_tokens - 1)  # An asynchronous scheduler assumes that all drafts are accepted.
-            last, accepted = first + end - start, []
+            last = first + end - start
+            accepted = []
             for _ in range(engine.device.random.randint(0, num_drafts)):
                 accepted.append(sample(int(sequence.hashes[sequence.num_tokens])))
                 sequence.append(accepted[-1:])
@@ -301,9 +307,11 @@ class Executor(abstract.Executor):
         """Return each scheduled sequence, the tokens [start, end) that the step computes, and how many of them are drafts."""
         for name in step.finished_req_ids:
             self._sequences.pop(name, None)
-        starts, cached = {}, step.scheduled_cached_reqs
+        starts = {}
+        cached = step.scheduled_cached_reqs
         for new in step.scheduled_new_reqs:
-            inputs, tables = self._engine.world.inputs[new.req_id], [*map(list, new.block_ids)]
+            inputs = self._engine.world.inputs[new.req_id]
+            tables = [*map(list, new.block_ids)]
             sequence = self._sequences[new.req_id] = Sequence(new.req_id, inputs, tables, new.prompt_len, new.replay_start)
             sequence.append(list(new.prefill_token_ids))
             sequence.num_final = new.num_computed_tokens

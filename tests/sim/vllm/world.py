@@ -38,10 +38,17 @@ class World:
     """
 
     def __init__(self, plan, *, is_traced=False):
-        self.plan, self.is_traced = plan, is_traced
-        self.violations, self.warnings, self.trace = [], [], []
-        self.engines, self.sidecars, self.inputs, self.marks = [], {}, {}, []
-        self.faults, self.is_probing = plan.faults, False
+        self.plan = plan
+        self.is_traced = is_traced
+        self.violations = []
+        self.warnings = []
+        self.trace = []
+        self.engines = []
+        self.sidecars = {}
+        self.inputs = {}
+        self.marks = []
+        self.faults = plan.faults
+        self.is_probing = False
         self.early_sends = Counter()
         self._watchers = []
         self.unit_tokens = lcm(*(measure(spec.config)[0] for spec in plan.engines))
@@ -92,8 +99,10 @@ class World:
         for spec in self.plan.engines:
             self.sidecars[spec.name] = Sidecar(self, spec)
             self.engines.append(Engine(self, spec, self.unit_tokens))
-        loop, random = self.loop, self.make_random("turns")
-        life, deadline = loop.create_task(script(self)), loop.time() + _MAX_SECONDS
+        loop = self.loop
+        random = self.make_random("turns")
+        life = loop.create_task(script(self))
+        deadline = loop.time() + _MAX_SECONDS
 
         def list_ready():
             return [engine for engine in self.engines if engine.next_turn <= loop.time() and engine.has_work]
@@ -112,8 +121,10 @@ class World:
             life.result()
 
     async def _live(self):
-        plan, random = self.plan, self.make_random("events")
-        clients, operator = Clients(self), Operator(self)
+        plan = self.plan
+        random = self.make_random("events")
+        clients = Clients(self)
+        operator = Operator(self)
         events = {
             self._restart_sidecar: plan.faults.sidecar_restarts,
             partial(self._freeze_sidecar, plan.engines[:1], (0.02, 0.1, 0.5)): plan.faults.sidecar_stalls,
@@ -137,7 +148,8 @@ class World:
         )
         if plan.traffic.interrupted:
             await Moves(self, clients, operator).run(self.make_random("moves"))
-        self.faults, self.is_probing = Faults(), True
+        self.faults = Faults()
+        self.is_probing = True
         self._watchers.clear()
         await operator.unify_weights()
         await self._probe(clients, random)
@@ -210,7 +222,8 @@ class World:
 
 def _find_names(root, names):
     """Return the path to a container in the connector's own objects that still has one of ``names``, or None."""
-    pending, seen = deque([(root, "connector")]), set()
+    pending = deque([(root, "connector")])
+    seen = set()
     while pending:
         value, path = pending.popleft()
         if isinstance(value, dict | set | list):

@@ -19,7 +19,10 @@ class ScriptedRank:
     def call(self, method, arguments):
         result = None
         if method == "open":
-            self._gpu, self._path, self._num_calls, result = arguments[0], arguments[2].value, Counter(), (7100, 8)
+            self._gpu = arguments[0]
+            self._path = arguments[2].value
+            self._num_calls = Counter()
+            result = (7100, 8)
         elif method == "prepare":
             self._source = arguments[1]
         elif method == "transfer" and self._source:
@@ -48,7 +51,8 @@ class ScriptedRanks:
 
 
 if __name__ == "__main__":
-    rank, connection = ScriptedRank(sys.argv[1]), Connection(int(sys.argv[2]))
+    rank = ScriptedRank(sys.argv[1])
+    connection = Connection(int(sys.argv[2]))
     with suppress(EOFError):
         while True:
             connection.send(rank.call(*connection.recv()))

@@ -17,7 +17,8 @@ from kvferry.types import Role
 OURS = WorkerInfo(
     Role.PREFILL, "t", "m", "/m", 64, Layout(1, 2, 1, 8, DType.FLOAT32, block_tokens=16), Fingerprint("m", "r1", "float32")
 )
-A, B = Namespace("a"), Namespace("b")
+A = Namespace("a")
+B = Namespace("b")
 
 
 def test_each_guess_differs_in_one_thing() -> None:
@@ -49,7 +50,8 @@ def test_only_what_was_never_stored_has_another_reason_and_only_as_far_as_it_was
 
 @given(st.lists(st.tuples(st.integers(1, 4), st.sampled_from([None, *MissReason])), max_size=5), st.integers(0, 300))
 def test_no_block_is_lost_or_told_twice(fates: list[tuple[int, MissReason | None]], tokens: int) -> None:
-    parts, first = [], 0
+    parts = []
+    first = 0
     for blocks, missed in fates:
         parts.append(LookupPart(first, blocks, missed))
         first += blocks

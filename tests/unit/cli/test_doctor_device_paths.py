@@ -165,7 +165,8 @@ def test_certificate_without_the_sidecar_role_is_named(create, meet, tmp_path, m
 
 
 OFFER = {"gpus": 1, "tokens": 16, "seconds": 30.0, "host": False}
-OPENED, DONE = {"results": [[7100, 8]]}, {"results": [[]]}
+OPENED = {"results": [[7100, 8]]}
+DONE = {"results": [[]]}
 
 
 @pytest.mark.parametrize(
@@ -184,7 +185,8 @@ OPENED, DONE = {"results": [[7100, 8]]}, {"results": [[]]}
 def test_invalid_message_ends_the_check(create, script, messages):
     script("none")
     with socket.create_server(("127.0.0.1", 0)) as listener:
-        peer, talk = Talk(socket.create_connection(listener.getsockname())), Talk(listener.accept()[0])
+        peer = Talk(socket.create_connection(listener.getsockname()))
+        talk = Talk(listener.accept()[0])
     with closing(peer), closing(talk):
         for message in messages:
             peer.tell(message)

@@ -14,7 +14,8 @@ from kvferry.cli.links import print_matrix
 from kvferry.common.printable import escape_unprintable
 from kvferry.proto import admin_pb2 as pb
 
-TEXT, LITERAL = "a\x1b]0;b\x07\r\n:smile:[/c]", r"a\x1b]0;b\x07\r\n:smile:[/c]"
+TEXT = "a\x1b]0;b\x07\r\n:smile:[/c]"
+LITERAL = r"a\x1b]0;b\x07\r\n:smile:[/c]"
 
 
 @given(st.text(st.characters()))

@@ -124,7 +124,10 @@ class FakeRouter:
     """Two pairs with one prefill instance. ``stored`` has the first blocks of the prompts that were served."""
 
     def __init__(self):
-        self.stored, self.lengths, self.num_timeouts, self.recomputes_hits = set(), [], 0, False
+        self.stored = set()
+        self.lengths = []
+        self.num_timeouts = 0
+        self.recomputes_hits = False
         self.stalled = self.signal = self.eviction_error = self.eviction_exception = None
 
     async def send(self, method, request):
@@ -142,7 +145,8 @@ class FakeRouter:
             response.operation.error = self.eviction_error or ""
         elif self.stalled in (each.name for each in request.instances) and (request.token_ids or self.num_timeouts):
             self.num_timeouts += 1
-            response.outcome, response.reason = "untested", "an audit's request timed out"
+            response.outcome = "untested"
+            response.reason = "an audit's request timed out"
         elif request.token_ids:
             if number := self.signal:
                 self.signal = None

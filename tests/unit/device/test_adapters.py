@@ -23,7 +23,8 @@ from kvferry.workers.device.pages import PageArray, PageCopy, choose_pool_layout
 from tests.fakes.device import EmulatedDevice, swap_blocks_batch
 
 CPU = torch.device("cpu")
-BLOCKS, SLOTS = [7, 2, 3, 4, 0, 1], [0, 1, 2, 3, 5, 4]
+BLOCKS = [7, 2, 3, 4, 0, 1]
+SLOTS = [0, 1, 2, 3, 5, 4]
 
 
 def open_cuda_device(monkeypatch, batch):
@@ -77,7 +78,9 @@ def test_copy_changes_exactly_the_named_pages(run_copy, on_device, on_host, to_h
 )
 def test_scattered_segment_needs_few_descriptors(monkeypatch, cache, max_descriptors, max_kernels):
     """128 MiB of Llama-70B at TP8 are 16,320 pages of 8 KiB, or twice as many on SGLang. Pinned chunks split two extents."""
-    is_split, num_blocks, calls = cache == "separate K and V", 256, Counter()
+    is_split = cache == "separate K and V"
+    num_blocks = 256
+    calls = Counter()
     layout = Layout(80, 2, 1, 128, DType.BFLOAT16, 16, num_blocks, NHD if is_split else FUSED)
     pool = choose_pool_layout(layout, (128 << 20) // layout.block_bytes)
     memory = np.random.default_rng(0).integers(1 << 63, size=pool.pool_bytes // 8).view(np.uint8)
@@ -94,10 +97,8 @@ def test_scattered_segment_needs_few_descriptors(monkeypatch, cache, max_descrip
     monkeypatch.setattr(torch.Tensor, "index_copy_", count("kernels", torch.Tensor.index_copy_))
     monkeypatch.setattr(torch, "index_select", count("kernels", torch.index_select))
     device = open_cuda_device(monkeypatch, not is_split and count("descriptors", swap_blocks_batch, lambda *each: len(each[0])))
-    blocks, host = (
-        np.random.default_rng(0).permutation(num_blocks)[: pool.blocks],
-        view_slots(memory, pool, split_tensors=is_split),
-    )
+    blocks = np.random.default_rng(0).permutation(num_blocks)[: pool.blocks]
+    host = view_slots(memory, pool, split_tensors=is_split)
     for to_host in (False, True):
         calls.clear()
         memory *= not to_host
@@ -110,7 +111,8 @@ def test_scattered_segment_needs_few_descriptors(monkeypatch, cache, max_descrip
 
 
 def test_arrays_are_measured_once_and_not_kept_alive():
-    device, host = [torch.zeros(4, 8, dtype=torch.uint8)], [np.zeros((4, 8), np.uint8)]
+    device = [torch.zeros(4, 8, dtype=torch.uint8)]
+    host = [np.zeros((4, 8), np.uint8)]
     geometry = PageCopy(device, [0], host, [0]).measure()
     assert PageCopy(device[:], [1], host[:], [2]).measure() is geometry
     references = [weakref.ref(device.pop()), weakref.ref(host.pop())]
@@ -122,7 +124,8 @@ def test_arrays_are_measured_once_and_not_kept_alive():
 
 
 def test_dma_buf_export_covers_whole_pages(monkeypatch):
-    result, page = enum.IntEnum("CUresult", {"CUDA_SUCCESS": 0, "CUDA_ERROR_NOT_SUPPORTED": 801}), mmap.PAGESIZE
+    result = enum.IntEnum("CUresult", {"CUDA_SUCCESS": 0, "CUDA_ERROR_NOT_SUPPORTED": 801})
+    page = mmap.PAGESIZE
     driver = SimpleNamespace(
         CUresult=result,
         CUmemRangeHandleType=SimpleNamespace(CU_MEM_RANGE_HANDLE_TYPE_DMA_BUF_FD=1),
@@ -175,7 +178,9 @@ def test_doctor_passes_exactly_if_there_is_an_accelerator():
 
 
 def test_threads_share_a_large_upload_on_the_host():
-    device, blocks, slots = HostDevice(), [6, 0, 3, 2, 5], [1, 4, 0, 6, 2]
+    device = HostDevice()
+    blocks = [6, 0, 3, 2, 5]
+    slots = [1, 4, 0, 6, 2]
     device.max_upload_threads = 3
     host = np.random.default_rng(0).integers(0, 256, (7, 1_500_001), np.uint8)
     pages, expected = np.zeros((2, *host.shape), np.uint8)

@@ -14,7 +14,10 @@ from kvferry.workers.device.pages import view_host_memory, view_pages
 from kvferry.workers.handoff.direct.pattern import Pattern, make_pattern
 
 LAYOUT = Layout(3, 2, 2, 8, DType.FLOAT16, 4, 5)
-LAYERS, TENSORS, BLOCKS, PAGE = 3, 2, 5, LAYOUT.page_bytes
+LAYERS = 3
+TENSORS = 2
+BLOCKS = 5
+PAGE = LAYOUT.page_bytes
 UNEVEN = replace(LAYOUT, order=FUSED, layer_dims=(8, 4, 6), layer_order=(2, 0, 1))
 
 
@@ -54,7 +57,8 @@ def copy_between(source, source_blocks, target, target_blocks):
 def test_a_plan_between_maps_copies_the_right_pages(name):
     pages, layout, num_allocations = CACHES[name]()
     zeros = [np.zeros(tuple(each.shape), np.uint8) for each in pages]
-    source, target = map_cache(HostDevice(), pages, layout), map_cache(HostDevice(), zeros, layout)
+    source = map_cache(HostDevice(), pages, layout)
+    target = map_cache(HostDevice(), zeros, layout)
     assert len(source.allocations) == num_allocations + 1
     assert (source.pieces.offsets + source.pieces.sizes).tolist() == [*source.pieces.offsets[1:], source.layout.pool_bytes]
     assert all(start + size <= len(source.allocations[number]) for _, size, number, start in zip(*source.pieces, strict=True))
@@ -66,7 +70,8 @@ def test_a_plan_between_maps_copies_the_right_pages(name):
 @pytest.mark.parametrize("name", CACHES)
 def test_the_spare_block_passes_the_check_of_another_cache(name):
     pages, layout, _ = CACHES[name]()
-    copier, event = Copier(HostDevice()), HostDevice().record_event()
+    copier = Copier(HostDevice())
+    event = HostDevice().record_event()
     source = map_cache(copier.device, pages, layout)
     target = map_cache(copier.device, [np.ones(tuple(each.shape), np.uint8) for each in pages], layout)
     Pattern(copier, source).write_spare().result()
@@ -88,7 +93,8 @@ def test_the_spare_block_passes_the_check_of_another_cache(name):
 def test_ranks_of_any_shape_agree_on_the_pattern(order):
     whole = replace(LAYOUT, blocks=1)
     part = replace(whole, order=order, heads=1, tp_size=2, tp_rank=1, layers=2, first_layer=1, block_tokens=8)
-    copies, source = plan(whole, [0, 0], part, [0], PagesReady(1, 2, 0, 8)), make_pattern(whole)
+    copies = plan(whole, [0, 0], part, [0], PagesReady(1, 2, 0, 8))
+    source = make_pattern(whole)
     received = np.zeros(part.block_bytes, np.uint8)
     for first, to, size in zip(copies.src_offsets, copies.dst_offsets, copies.lengths, strict=True):
         received[to : to + size] = source[first : first + size]

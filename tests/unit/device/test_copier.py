@@ -105,7 +105,8 @@ def test_failed_kernel_fails_the_copies_behind_it(copier, device, cache, host):
 
 
 def test_pinning_and_unpinning_never_block_the_caller(copier, device, host, monkeypatch):
-    may_go_on, calls = threading.Event(), []
+    may_go_on = threading.Event()
+    calls = []
     for name in ("pin", "unpin"):
         monkeypatch.setattr(device, name, lambda _, name=name: (may_go_on.wait(60), calls.append(name)))
     copier.start_pinning(host)

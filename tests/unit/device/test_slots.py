@@ -56,7 +56,8 @@ def test_pools_that_send_to_each_other_never_deadlock(run_seed):
 def test_small_leases_do_not_starve_a_large_one():
     table = SlotTable(8)
     held = [table.request(Purpose.SEND, 1) for _ in range(8)]
-    large, small = table.request(Purpose.RECEIVE, 2), table.request(Purpose.SEND, 1)
+    large = table.request(Purpose.RECEIVE, 2)
+    small = table.request(Purpose.SEND, 1)
     assert [table.release(lease) for lease in held[:3]] == [[], [large], [small]]
 
 
@@ -67,9 +68,11 @@ def test_lease_above_a_quarter_of_the_pool_is_refused():
 
 def test_a_prefill_rank_refuses_loads_only_until_it_has_regained_their_reserve():
     layout = Layout(1, 2, 1, 2, DType.FLOAT16, 4, 8)
-    memory, outbox = StagedMemory(Copier(HostDevice()), [], layout), Outbox(pytest.fail)
+    memory = StagedMemory(Copier(HostDevice()), [], layout)
+    outbox = Outbox(pytest.fail)
     outbox.switch(link := mock.Mock())
-    receiver, table = Receiver(memory, outbox, layout), memory.slots
+    receiver = Receiver(memory, outbox, layout)
+    table = memory.slots
 
     def load():
         incoming = Incoming("load", BlockCredits([0, 1], (("peer:1", Request("prompt")),), 2), (), None, lambda _: None)

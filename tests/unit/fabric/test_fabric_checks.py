@@ -124,7 +124,8 @@ def test_doctor_prints_the_checks_for_its_flags(examine, tmp_path, monkeypatch, 
 
 
 def test_dcb_response_is_parsed():
-    name, pfc = "09000100 65746831 00000000", "8c000200 0828" + "00" * 134
+    name = "09000100 65746831 00000000"
+    pfc = "8c000200 0828" + "00" * 134
     apps = "14000300 08000100 05031a00 08000100 01041589"
     assert parse_dcb(bytes.fromhex(f"00150000 {name} a4000d00 {pfc} {apps}")) == Dcb((3, 5), {26: 3})
     assert read_dcb("lo") is None

@@ -48,7 +48,8 @@ def test_capped_sender_is_not_a_fault():
 )
 async def test_driver_counters_reach_metrics_and_diagnosis(tmp_path, packets, counter, event, cause):
     add_device(tmp_path, "nic", {})
-    monitor, metrics = FabricMonitor("127.0.0.1", root=tmp_path), Metrics(SIDECAR_TABLE, "")
+    monitor = FabricMonitor("127.0.0.1", root=tmp_path)
+    metrics = Metrics(SIDECAR_TABLE, "")
     monitor.on_sample = FabricMetrics(metrics).add
     for step in (1, 2):
         write(
@@ -74,7 +75,8 @@ async def test_driver_counters_reach_metrics_and_diagnosis(tmp_path, packets, co
 )
 async def test_pod_that_shares_a_device_is_diagnosed_over_netlink(tmp_path, monkeypatch, increases, cause, evidence):
     add_device(tmp_path, "nic", {})
-    monitor, totals = FabricMonitor("127.0.0.1", root=tmp_path), Counter()
+    monitor = FabricMonitor("127.0.0.1", root=tmp_path)
+    totals = Counter()
     monkeypatch.setattr("kvferry.transfer.fabric.netlink.read_rdma_counters", lambda *port: {("nic", 1): totals}[port])
     monitor.watch_ports(discover(tmp_path))
     for _ in range(2):
@@ -87,7 +89,8 @@ async def test_pod_that_shares_a_device_is_diagnosed_over_netlink(tmp_path, monk
 
 
 def test_port_counters_survive_resets_and_failed_reads(tmp_path):
-    counters, deltas = PortCounters(tmp_path), []
+    counters = PortCounters(tmp_path)
+    deltas = []
     for value in ("100", "N/A (no PMA)", "130", "4"):
         write(tmp_path, {"counters/port_xmit_packets": value, "hw_counters/tx_pkts": value})
         deltas.append(counters.read_deltas()[Signal.SENT_PACKETS])
@@ -117,7 +120,8 @@ def test_tcp_info_matches_ss_and_does_not_keep_connections_open():
 
 
 def test_peer_labels_are_bounded_and_expire():
-    metrics, usage = Metrics(SIDECAR_TABLE, ""), Usage(Counter({Signal.RETRANSMITS: 1}))
+    metrics = Metrics(SIDECAR_TABLE, "")
+    usage = Usage(Counter({Signal.RETRANSMITS: 1}))
     exporter = FabricMetrics(metrics)
     exporter.add(Sample(0, {}, {f"old{number}": usage for number in range(100)}, {}, 0))
     assert metrics.registry.get_sample_value("tcp_events_total", {"peer": "(other)", "event": "retransmits"}) == 68

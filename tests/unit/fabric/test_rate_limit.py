@@ -9,7 +9,9 @@ RATE = 10**9
 def simulate(background, limiter=None, start=0.0):
     """Return the fraction of the cap that each saturated link gets in 2 s, if its thread wakes up 1 ms late."""
     limiter = limiter or RateLimiter(RATE)
-    pacers, due, sent = [Pacer(limiter) for _ in background], [start] * len(background), [0] * len(background)
+    pacers = [Pacer(limiter) for _ in background]
+    due = [start] * len(background)
+    sent = [0] * len(background)
     while (now := min(due)) < start + 2:
         link = due.index(now)
         while (when := pacers[link].schedule(limiter.max_frame_bytes, now, is_background=background[link])) <= now:

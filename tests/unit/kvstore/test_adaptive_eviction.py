@@ -33,9 +33,11 @@ def make_keys(name, length):
 
 def generate_sessions(seed, start, seconds, lasting, once):
     """One session starts per second. Those of ``lasting`` blocks return three times after about 12 s, and others never do."""
-    rng, trace = random.Random(seed), []
+    rng = random.Random(seed)
+    trace = []
     for number in range(seconds):
-        now, length = start + number + rng.random(), lasting if rng.random() < 0.3 else once
+        now = start + number + rng.random()
+        length = lasting if rng.random() < 0.3 else once
         for turn in range(4 if length == lasting else 1):
             trace.append(TraceRequest(now, make_keys(f"{seed}.{number}", length + turn)))
             now += rng.uniform(10, 14)
@@ -105,7 +107,8 @@ def test_learns_from_a_trace_without_times():
 
 
 def test_follows_a_workload_that_reverses():
-    first, second = generate_sessions(1, 0, 600, lasting=6, once=20), generate_sessions(2, 700, 600, lasting=20, once=6)
+    first = generate_sessions(1, 0, 600, lasting=6, once=20)
+    second = generate_sessions(2, 700, 600, lasting=20, once=6)
     hits, by_lru = (
         count_hits(first + second, each, 300) - count_hits(first, each, 300) for each in (Eviction.ADAPTIVE, Eviction.LRU)
     )
@@ -115,7 +118,8 @@ def test_follows_a_workload_that_reverses():
 def test_a_restore_before_its_request_is_not_a_reuse():
     """Every prompt is restored and then used at once. If that counted, all of them would seem to return."""
     trace = sorted(generate_sessions(1, 0, 600, lasting=20, once=60), key=lambda request: request.seconds)
-    pool, hits = BlockPool(NUM_BLOCKS, policy_of(Eviction.ADAPTIVE, NUM_BLOCKS, 0)), 0
+    pool = BlockPool(NUM_BLOCKS, policy_of(Eviction.ADAPTIVE, NUM_BLOCKS, 0))
+    hits = 0
     for request in trace:
         hits += serve(pool, request.keys, request.seconds, counts=False)
         serve(pool, request.keys, request.seconds + 0.002)
@@ -124,7 +128,8 @@ def test_a_restore_before_its_request_is_not_a_reuse():
 
 @pytest.mark.parametrize(("num_held_back", "num_spared"), [(0, 70), (300, 280)])
 def test_worthless_blocks_stay_until_a_lower_tier_has_copied_them(num_held_back, num_spared):
-    pool, recent = BlockPool(NUM_BLOCKS, policy_of(Eviction.ADAPTIVE, NUM_BLOCKS, 0)), []
+    pool = BlockPool(NUM_BLOCKS, policy_of(Eviction.ADAPTIVE, NUM_BLOCKS, 0))
+    recent = []
     pool.spare_for_copies(num_held_back)
     for number in range(300):
         serve(pool, make_keys(f"returns {number % 40}", 1), number)
@@ -136,9 +141,11 @@ def test_worthless_blocks_stay_until_a_lower_tier_has_copied_them(num_held_back,
 def count_hits_behind_an_engine(trace, eviction, num_blocks, num_engine_blocks):
     """Return the store's hits if it sees only the blocks that the engine's LRU cache lacks."""
     engine = BlockPool(num_engine_blocks, policy_of(Eviction.LRU, num_engine_blocks, 0))
-    pool, hits = BlockPool(num_blocks, policy_of(eviction, num_blocks, 0)), 0
+    pool = BlockPool(num_blocks, policy_of(eviction, num_blocks, 0))
+    hits = 0
     for request in trace:
-        keys, now = request.keys[: min(num_blocks, num_engine_blocks)], request.seconds
+        keys = request.keys[: min(num_blocks, num_engine_blocks)]
+        now = request.seconds
         if (hidden := serve(engine, keys, now)) < len(keys):
             hits += serve(pool, keys[hidden:], now, after=keys[hidden - 1] if hidden else None)
     return hits
@@ -161,7 +168,8 @@ def test_learns_although_the_engine_hides_the_quick_turns():
 
 @pytest.mark.parametrize("num_needed", [1, 2, 3, 6])
 def test_a_prefix_outlasts_its_tail(num_needed):
-    pool, keys = BlockPool(8, policy_of(Eviction.ADAPTIVE, 8, 0)), make_keys("prefix", 6)
+    pool = BlockPool(8, policy_of(Eviction.ADAPTIVE, 8, 0))
+    keys = make_keys("prefix", 6)
     tail = tuple(map(mark_tail, make_keys("t", 2)))
     serve(pool, keys, 0.0)
     serve(pool, tail, 100.0, after=keys[-1])
@@ -170,7 +178,8 @@ def test_a_prefix_outlasts_its_tail(num_needed):
 
 
 def test_keys_that_form_a_cycle_are_still_evicted():
-    pool, (first, second) = BlockPool(2, policy_of(Eviction.ADAPTIVE, 2, 0)), make_keys("cycle", 2)
+    pool = BlockPool(2, policy_of(Eviction.ADAPTIVE, 2, 0))
+    (first, second) = make_keys("cycle", 2)
     serve(pool, (first,), 0.0, after=second)
     serve(pool, (second,), 1.0, after=first)
     serve(pool, keys := make_keys("other", 2), 2.0)

@@ -39,7 +39,8 @@ OPERATIONS = {
 
 
 def count_lines(operation, pool):
-    num_lines, before = 0, sys.gettrace()
+    num_lines = 0
+    before = sys.gettrace()
 
     def trace(frame, event, argument):
         nonlocal num_lines

@@ -97,7 +97,8 @@ class Books(RuleBasedStateMachine):
         expected = self.pushes.get(push)
         self.announced.forget(push)
         if expected is not None and expected.open:
-            expected.open, expected.ended = False, True
+            expected.open = False
+            expected.ended = True
 
     @invariant()
     def agrees(self) -> None:

@@ -73,7 +73,8 @@ def test_memory_is_really_reserved_and_cannot_change_its_size() -> None:
 def mapped(arena: Arena, what: str) -> int:
     """Bytes of the arena that this process has mapped; ``what`` is a row of /proc/self/smaps."""
     inode = f" {os.fstat(arena.fd).st_ino} "
-    here, total = False, 0
+    here = False
+    total = 0
     for line in Path("/proc/self/smaps").read_text().splitlines():
         if "-" in line.split(" ", 1)[0]:
             here = inode in line
@@ -136,13 +137,15 @@ def test_memory_that_cannot_be_reserved_is_given_back(monkeypatch: pytest.Monkey
     def full(fd: int, offset: int, size: int) -> None:
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    taken, take = [], os.memfd_create
+    taken = []
+    take = os.memfd_create
 
     def taking(name: str, flags: int) -> int:
         taken.append(take(name, flags))
         return taken[-1]
 
-    closed, close = [], os.close
+    closed = []
+    close = os.close
 
     def closing(fd: int) -> None:
         closed.append(fd)

@@ -166,7 +166,8 @@ async def test_who_asks_for_memory_while_there_are_no_descriptors_waits(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(sockets, "_PAUSE_SECONDS", 0.0)
-    loop, arena = asyncio.get_running_loop(), create_arena(4096, None)
+    loop = asyncio.get_running_loop()
+    arena = create_arena(4096, None)
     accept = loop.sock_accept
 
     async def out_of_descriptors(_: socket.socket) -> tuple[socket.socket, object]:

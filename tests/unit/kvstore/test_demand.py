@@ -66,9 +66,13 @@ def test_what_the_readers_had_already_is_not_in_demand() -> None:
 def test_copies_never_move_more_than_the_reads_that_ask_for_them(
     reads: list[tuple[str, str, int, float, bool]],
 ) -> None:
-    demand, now, moved, copied = HotPrefixTracker(), 0.0, 0, 0
+    demand = HotPrefixTracker()
+    now = 0.0
+    moved = 0
+    copied = 0
     for reader, text, known, pause, busy in reads:
-        now, had = now + pause, min(known, len(text) - 1)
+        now = now + pause
+        had = min(known, len(text) - 1)
         moved += len(text) - had
         hot = demand.was_read(NodeId(reader), chain(text), had, now, busy=busy)
         if hot is not None:

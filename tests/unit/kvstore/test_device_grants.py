@@ -69,7 +69,8 @@ def test_failed_grant_keeps_its_blocks_until_its_window_has_quiesced(grants, set
 
 
 def test_grant_without_a_writer_ends_at_once(grants, windows, settled):
-    windows.has_writer, grant = False, grants.receive(WANTED)
+    windows.has_writer = False
+    grant = grants.receive(WANTED)
     grants.revoke(grant.grant, grant.epoch, CancelledByCallerError("aborted"))
     assert settled == [grant.grant]
 

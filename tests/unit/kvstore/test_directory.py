@@ -104,11 +104,13 @@ async def test_an_answer_that_comes_late_undoes_no_later_one(redis_server: Redis
     directory = RedisDirectory(redis_server.url)
     await until(lambda: is_up(directory))
     run = directory._link.run
-    keys, holder = [BlockKey(b"k" * 16)], node("n")
+    keys = [BlockKey(b"k" * 16)]
+    holder = node("n")
 
     async def locate_late() -> tuple[asyncio.Event, asyncio.Task[tuple[Replica, ...]]]:
         """Redis has answered when this returns, and nobody hears it before the event is set."""
-        answered, heard = asyncio.Event(), asyncio.Event()
+        answered = asyncio.Event()
+        heard = asyncio.Event()
 
         async def delayed(scripts: Sequence[Script]) -> list[Any]:
             answers = await run(scripts)

@@ -79,7 +79,8 @@ def test_blocks_and_their_records_are_there_when_the_files_are_opened_again(tmp_
 @pytest.mark.parametrize("harm", ["a flipped bit", "a lost end", "other content"])
 def test_content_that_is_not_what_was_written_is_dropped(tmp_path: Path, harm: str) -> None:
     written = stored(tmp_path, range(SLOTS))
-    path, slot_bytes = tmp_path / "blocks", len(written) // SLOTS
+    path = tmp_path / "blocks"
+    slot_bytes = len(written) // SLOTS
     data = bytearray(path.read_bytes())
     at = 4 * slot_bytes
     match harm:
@@ -100,7 +101,8 @@ def test_content_that_is_not_what_was_written_is_dropped(tmp_path: Path, harm: s
 
 def test_a_bad_sector_costs_its_own_block_alone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     written = stored(tmp_path, range(SLOTS))
-    files, preadv = opened(tmp_path), os.preadv
+    files = opened(tmp_path)
+    preadv = os.preadv
 
     def failing(fd: int, buffers: Sequence[memoryview], offset: int) -> int:
         if offset <= 2 * files.slot_bytes < offset + len(buffers[0]):
@@ -108,7 +110,8 @@ def test_a_bad_sector_costs_its_own_block_alone(tmp_path: Path, monkeypatch: pyt
         return preadv(fd, buffers, offset)
 
     monkeypatch.setattr(os, "preadv", failing)
-    found, memory = sorted(files.records(), key=lambda record: record.slot), content(2, files)
+    found = sorted(files.records(), key=lambda record: record.slot)
+    memory = content(2, files)
     assert files.read(memory, found) == 2
     left = sorted(files.records(), key=lambda record: record.slot)
     assert left == found[:2] + found[3:]
@@ -232,7 +235,8 @@ def test_a_buffer_has_blocks_one_after_the_other(order: tuple[Axis, ...], head_d
 def test_copies_return_the_checksums_of_their_slots(order, head_dim, is_fused, monkeypatch):
     if not is_fused:
         monkeypatch.setattr(native, "copy_and_hash", None)
-    layout, blocks = replace(LAYOUT, order=order, head_dim=head_dim), [5, 6, 0, 3]
+    layout = replace(LAYOUT, order=order, head_dim=head_dim)
+    blocks = [5, 6, 0, 3]
     pool = np.random.default_rng(3).integers(0, 256, layout.pool_bytes, dtype=np.uint8)
     plain, hashing = (SlotBuffer(layout, layout.block_bytes + 40, 4, replace(layout, order=NHD)) for _ in range(2))
     plain.fill(pool, blocks)
@@ -250,7 +254,8 @@ def test_copies_return_the_checksums_of_their_slots(order, head_dim, is_fused, m
 
 def test_large_layers_of_different_sizes_are_gathered_in_model_order() -> None:
     layout = Layout(3, 1, 1, 3072, DType.UINT8, 1, 2, FUSED, layer_dims=(1024, 3072, 1024), layer_order=(0, 2, 1))
-    pool, buffer = np.arange(10, dtype=np.uint8).repeat(1024), SlotBuffer(layout, 5 * 1024, 2)
+    pool = np.arange(10, dtype=np.uint8).repeat(1024)
+    buffer = SlotBuffer(layout, 5 * 1024, 2)
     buffer.fill(pool, [BlockId(1), BlockId(0)])
     assert np.array_equal(buffer.memory, np.repeat([1, 7, 8, 9, 3, 0, 4, 5, 6, 2], 1024))
     buffer.empty(pool, [BlockId(0), BlockId(1)])

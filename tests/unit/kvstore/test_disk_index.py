@@ -21,7 +21,9 @@ from kvferry.kvstore.disk.slot_queues import SlotQueues
 from kvferry.kvstore.pool.journal import Changes, Removed, Stored
 
 SLOTS = 5
-A, B, QUOTA = 1, 2, 3
+A = 1
+B = 2
+QUOTA = 3
 
 
 def key(text: str) -> BlockKey:
@@ -203,12 +205,14 @@ def test_an_index_is_made_of_whatever_records_are_found(found: list[Record], slo
 def test_an_index_loaded_in_chunks_behaves_like_a_dict(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """The records have duplicates, missing parents, cycles and a parent with many children. The dict is in LRU order."""
     monkeypatch.setattr(record_table, "CHUNK_SLOTS", 16)
-    random, num_slots = Random(seed), 100
+    random = Random(seed)
+    num_slots = 100
     keys = [BlockKey(number.to_bytes(16)) for number in range(1, 200)]
     parents = {each: random.choice((None, keys[0], keys[at - 1], random.choice(keys))) for at, each in enumerate(keys)}
     turns = random.sample(range(1, 1000), num_slots)
     found = [Record(slot, each, parents[each], 0, turns[slot]) for slot, each in enumerate(random.choices(keys, k=num_slots))]
-    index, model = DiskIndex(num_slots, allocated=()), dict[BlockKey, Record]()
+    index = DiskIndex(num_slots, allocated=())
+    model = dict[BlockKey, Record]()
     for first in range(0, num_slots, 25):
         index.slots.load(*make_rows(found[first : first + 25]))
     index.link()
@@ -217,7 +221,8 @@ def test_an_index_loaded_in_chunks_behaves_like_a_dict(seed: int, monkeypatch: p
         model.pop(record.key, None)
         model[record.key] = record
     for step in range(400):
-        chosen, action = random.choice(keys), random.random()
+        chosen = random.choice(keys)
+        action = random.random()
         if action < 0.02:
             gone = {chosen}
             while more := {each for each in model if parents[each] in gone} - gone:
@@ -287,15 +292,20 @@ def test_what_leaves_the_pool_while_it_is_read_is_not_taken_for_whole() -> None:
 
 @pytest.mark.parametrize("seed", range(4))
 def test_slot_queues_agree_with_a_search_of_all_slots(seed: int) -> None:
-    random, queues, queue_of, ranks = Random(seed), SlotQueues(40, 2), dict[int, int](), [0] * 40
+    random = Random(seed)
+    queues = SlotQueues(40, 2)
+    queue_of = dict[int, int]()
+    ranks = [0] * 40
     for _ in range(2000):
-        slot, wanted = random.randrange(40), random.choice(((1,), (2,), (1, 2)))
+        slot = random.randrange(40)
+        wanted = random.choice(((1,), (2,), (1, 2)))
         if random.random() < 0.6:
             queues.push(slot, queue_of.setdefault(slot, wanted[0]))
         else:
             ranks[slot] = random.randrange(30)
             queues.set_rank(slot, ranks[slot])
-        found, queued = queues.find_first(wanted), [each for each, queue in queue_of.items() if queue in wanted]
+        found = queues.find_first(wanted)
+        queued = [each for each, queue in queue_of.items() if queue in wanted]
         assert found in ([each for each in queued if ranks[each] == min(map(ranks.__getitem__, queued))] or [None])
         if found is not None and random.random() < 0.2 * (1 + seed):
             queues.remove(slot := random.choice((found, slot)))
@@ -303,7 +313,8 @@ def test_slot_queues_agree_with_a_search_of_all_slots(seed: int) -> None:
 
 
 def test_a_locked_slot_is_not_reused_until_it_is_unlocked() -> None:
-    index, (first, second) = DiskIndex(1), (Stored(BlockKey(bytes([number]) * 16), None) for number in (1, 2))
+    index = DiskIndex(1)
+    (first, second) = (Stored(BlockKey(bytes([number]) * 16), None) for number in (1, 2))
     index.place(first, 0)
     index.lock(0)
     with pytest.raises(SlotBusyError):
@@ -316,7 +327,8 @@ def test_a_locked_slot_is_not_reused_until_it_is_unlocked() -> None:
 
 
 def test_blocks_are_evicted_by_level_and_then_by_age() -> None:
-    index, keys = DiskIndex(4), [BlockKey(bytes([number + 1]) * 16) for number in range(8)]
+    index = DiskIndex(4)
+    keys = [BlockKey(bytes([number + 1]) * 16) for number in range(8)]
     for key, level in zip(keys, (Keep.PINNED, Keep.RETAINED, Keep.PINNED, Keep.NORMAL), strict=False):
         index.keep(key, level)
         index.place(Stored(key, None), 0)

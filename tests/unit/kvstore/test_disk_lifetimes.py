@@ -30,7 +30,8 @@ def count_hits(index, trace):
 
 def test_keeps_the_sessions_that_will_return_and_follows_a_reversal():
     index = make_index()
-    before, after = generate_sessions(1, 0, 300, lasting=4, once=16), generate_sessions(3, 0, 300, lasting=8, once=7)
+    before = generate_sessions(1, 0, 300, lasting=4, once=16)
+    after = generate_sessions(3, 0, 300, lasting=8, once=7)
     assert count_hits(index, before) > 2 * count_hits(DiskIndex(NUM_SLOTS), before)
     count_hits(index, generate_sessions(2, 0, 700, lasting=8, once=7))  # This replaces what the model remembers.
     assert count_hits(index, after) > 2 * count_hits(DiskIndex(NUM_SLOTS), after)
@@ -38,7 +39,9 @@ def test_keeps_the_sessions_that_will_return_and_follows_a_reversal():
 
 
 def test_pins_retention_and_quotas_outrank_what_was_learned():
-    index, pinned, retained = make_index({TENANT: 20}), make_keys("pinned", 20), make_keys("retained", 20)
+    index = make_index({TENANT: 20})
+    pinned = make_keys("pinned", 20)
+    retained = make_keys("retained", 20)
     for keys, level in ((pinned, Keep.PINNED), (retained, Keep.RETAINED)):
         index.keep(keys[-1], level)
         serve(index, keys)

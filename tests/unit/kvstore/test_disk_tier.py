@@ -165,7 +165,8 @@ async def test_what_continues_a_stored_prefix_is_brought_and_nothing_stays_held(
 
 async def test_what_is_brought_for_one_tenant_takes_no_blocks_of_another(world: World) -> None:
     await world.keep(3)
-    others, own = [BlockKey(bytes([number]) * 16) for number in range(100, 105)], [BlockKey(b"own%d" % n * 4) for n in range(3)]
+    others = [BlockKey(bytes([number]) * 16) for number in range(100, 105)]
+    own = [BlockKey(b"own%d" % n * 4) for n in range(3)]
     for namespace, keys in ((Namespace("other"), others), (READER, own)):
         world.store.seal(W, world.store.acquire(W, (), len(keys), namespace).blocks, keys)
         world.store.release(W)
@@ -183,7 +184,8 @@ async def test_what_is_brought_for_a_tenant_at_its_quota_stays_until_its_request
 
 async def test_who_floods_a_disk_keeps_to_its_quota_there_and_leaves_others_alone(world: World) -> None:
     """Before and after a restart. Of 16 places the reader has 3 of 8, as of the pool."""
-    others, floods = [BlockKey(b"others%02d" % number * 2) for number in range(10)], 0
+    others = [BlockKey(b"others%02d" % number * 2) for number in range(10)]
+    floods = 0
 
     async def store(tier: DiskTier, keys: Sequence[BlockKey], namespace: Namespace) -> None:
         before = use.written if (use := tier.use()) else 0
@@ -256,7 +258,9 @@ async def test_nothing_is_brought_for_a_worker_that_has_left(world: World) -> No
 
 async def test_what_another_model_left_in_the_arena_is_not_written_as_ours(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     """It came and went while a block was being copied out, and the files are those of our model again."""
-    copying, go, fill = threading.Event(), threading.Event(), SlotBuffer.copy_and_hash
+    copying = threading.Event()
+    go = threading.Event()
+    fill = SlotBuffer.copy_and_hash
 
     def late(*copied: Any, to_pool: bool) -> list[int]:
         copying.set()
@@ -381,7 +385,8 @@ async def wait_until(condition: Callable[[], object]) -> None:
 
 async def test_a_repaired_disk_serves_its_blocks_again(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(disk_tier, "_MIN_RETRY_SECONDS", 0.05)
-    content, inventory = await world.keep(3), world.tier.stored()
+    content = await world.keep(3)
+    inventory = world.tier.stored()
     world.gate.error = OSError(5, "Input/output error")
     assert await world.tier.bring(KEYS[:3], 0) == 0
     assert "Input/output error" in world.tier.describe_failure()
@@ -397,7 +402,8 @@ async def test_a_full_disk_is_retried_with_backoff_until_a_write_succeeds(
     world: World, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(disk_tier, "_MIN_RETRY_SECONDS", 0.01)
-    attempts, write = list[tuple[float, str]](), DiskFiles.write_contents
+    attempts = list[tuple[float, str]]()
+    write = DiskFiles.write_contents
 
     def write_when_freed(*arguments: Any) -> None:
         attempts.append((time.monotonic(), world.tier.describe_failure()))
@@ -438,7 +444,8 @@ async def switch_model(world: World, revision: str, monkeypatch: pytest.MonkeyPa
 async def store_chain(world: World, name: bytes, count: int) -> list[BlockKey]:
     """Store a new prefix and wait until it is on disk."""
     await world.tier.find_format_dirs()
-    keys, before = [BlockKey((name + bytes([number])).ljust(16)) for number in range(count)], count_written(world)
+    keys = [BlockKey((name + bytes([number])).ljust(16)) for number in range(count)]
+    before = count_written(world)
     world.store.seal(W, world.store.acquire(W, (), count).blocks, keys)
     world.store.release(W)
     await wait_until(lambda: count_written(world) == before + count)
@@ -499,7 +506,9 @@ async def test_a_slow_read_holds_up_writes_but_not_other_restores(world: World, 
 async def test_blocks_are_not_released_while_a_thread_copies_into_them(
     world: World, monkeypatch: pytest.MonkeyPatch, end: str
 ) -> None:
-    copying, empty, seen = threading.Event(), SlotBuffer.copy_and_hash, []
+    copying = threading.Event()
+    empty = SlotBuffer.copy_and_hash
+    seen = []
     await world.keep(3)
     store = world.store
 
@@ -523,7 +532,9 @@ async def test_blocks_are_not_released_while_a_thread_copies_into_them(
 
 async def test_a_block_that_is_replaced_during_its_write_gets_no_record(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     """The key returns in another block meanwhile, and that copy is the one on disk."""
-    copying, go, fill = threading.Event(), threading.Event(), SlotBuffer.copy_and_hash
+    copying = threading.Event()
+    go = threading.Event()
+    fill = SlotBuffer.copy_and_hash
 
     def late(*copied: Any, to_pool: bool) -> list[int]:
         if not copying.is_set():
@@ -602,7 +613,9 @@ async def test_blocks_but_not_values_hit_while_records_are_read(
     world: World, monkeypatch: pytest.MonkeyPatch, is_value: bool
 ) -> None:
     await world.keep(3)
-    waiting, go, read_rows = threading.Event(), threading.Event(), DiskFiles.read_rows
+    waiting = threading.Event()
+    go = threading.Event()
+    read_rows = DiskFiles.read_rows
 
     def read_slowly(files: DiskFiles, first: int, count: int) -> Any:
         if first:
@@ -628,7 +641,9 @@ async def test_blocks_but_not_values_hit_while_records_are_read(
 
 async def test_a_large_index_that_is_loading_is_not_a_stalled_disk(world, monkeypatch):
     await world.keep(3)
-    waiting, go, prepare = threading.Event(), threading.Event(), disk_tier.prepare_changes
+    waiting = threading.Event()
+    go = threading.Event()
+    prepare = disk_tier.prepare_changes
     monkeypatch.setattr(disk_tier, "prepare_changes", lambda *arguments: (waiting.set(), go.wait(60), prepare(*arguments)))
     await world.restart()
     try:
@@ -647,7 +662,9 @@ async def test_a_large_index_that_is_loading_is_not_a_stalled_disk(world, monkey
 
 async def test_a_restore_that_precedes_its_records_does_not_wait_for_all_others(world, monkeypatch):
     await world.keep(3)
-    gates, tried, read_rows = [threading.Event(), threading.Event()], asyncio.Event(), DiskFiles.read_rows
+    gates = [threading.Event(), threading.Event()]
+    tried = asyncio.Event()
+    read_rows = DiskFiles.read_rows
     find = disk_blocks.DiskBlocks._find_written
     monkeypatch.setattr(stripes, "CHUNK_SLOTS", 4)
     monkeypatch.setattr(DiskFiles, "read_rows", lambda files, at, count: gates[at > 0].wait(60) and read_rows(files, at, count))

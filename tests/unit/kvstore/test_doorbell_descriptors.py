@@ -8,7 +8,8 @@ from tests.conformance.test_native_leaks import descriptors
 
 
 def test_closed_readers_keep_no_descriptors():
-    before, readers = descriptors(), [DoorbellReader(2, ManualClock(0.0), pytest.fail) for _ in range(30)]
+    before = descriptors()
+    readers = [DoorbellReader(2, ManualClock(0.0), pytest.fail) for _ in range(30)]
     for reader in readers:
         reader.start()
         reader.close()

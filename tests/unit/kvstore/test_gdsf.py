@@ -46,13 +46,15 @@ class Reference:
             entry = self.stored.setdefault(text, Entry())
             self.turn += 1
             worth = max(worth, entry.worth, self.clock + entry.uses * len(text))
-            entry.worth, entry.turn = worth, self.turn
+            entry.worth = worth
+            entry.turn = self.turn
         return len(there)
 
 
 @given(st.lists(st.text("xyz", min_size=1, max_size=5), max_size=60))
 def test_the_least_worth_goes_first(prompts: list[str]) -> None:
-    pool, reference = BlockPool(SIZE, Gdsf(30_000)), Reference()
+    pool = BlockPool(SIZE, Gdsf(30_000))
+    reference = Reference()
     for now, prompt in enumerate(prompts):
         keys = [BlockKey(prompt[:end].encode()) for end in range(1, len(prompt) + 1)]
         held = pool.acquire(A, keys, len(keys), None, now)

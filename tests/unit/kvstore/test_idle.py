@@ -94,7 +94,8 @@ KINDS = st.sampled_from(["", "t", "held", "pin"])
 def test_whatever_gives_way_only_idle_blocks_go_and_none_before_what_continues_it(
     stores: list[tuple[str, float, str]], blocks: int
 ) -> None:
-    pool, now = BlockPool(80, quotas={TENANT: 80}), 0.0
+    pool = BlockPool(80, quotas={TENANT: 80})
+    now = 0.0
     for number, (text, pause, kind) in enumerate(stores):
         now += pause
         store(pool, text, now, TENANT if kind == "t" else NO_NAMESPACE, OwnerId(f"h{number}") if kind == "held" else OWNER)

@@ -30,13 +30,15 @@ def test_cells_summarize_their_slots(slots):
         states, tenants, values = zip(*sample, strict=True)
         return Columns(states, tenants, values, values)
 
-    found, scale = build_map("host", slots, describe, MapBlocks(max_cells=4)), {0: 0, 1: 8, 7: 24}
+    found = build_map("host", slots, describe, MapBlocks(max_cells=4))
+    scale = {0: 0, 1: 8, 7: 24}
     cells = [slots[at : at + found.blocks_per_cell] for at in range(0, len(slots), found.blocks_per_cell)]
     for cell, fill, state, tenant, age, heat in zip(
         cells, found.fill, found.state, found.tenant_index, found.age, found.heat, strict=True
     ):
         used = [slot for slot in cell if slot[0]]
-        values, votes = [scale[slot[2]] for slot in used] or [255], Counter(slot[1] for slot in used)
+        values = [scale[slot[2]] for slot in used] or [255]
+        votes = Counter(slot[1] for slot in used)
         assert (fill, state, age, heat) == (-(-255 * len(used) // len(cell)), max(cell)[0], min(values), max(values))
         assert votes[found.tenants[tenant]] == max(votes.values()) if used else tenant == 255
 
@@ -55,7 +57,8 @@ def test_sampling_is_bounded_and_reaches_every_cell(size, start, end, max_cells)
 @settings(max_examples=50)
 @given(st.lists(st.lists(st.integers(0, 2), min_size=1, max_size=6), max_size=12), st.sampled_from(["", "a", "3"]))
 def test_catalog_lists_what_a_full_walk_finds(sequences, digits):
-    pool, disk = BlockPool(10), DiskIndex(20)
+    pool = BlockPool(10)
+    disk = DiskIndex(20)
     for now, tokens in enumerate(sequences):
         keys = store(pool, tokens, now)
         for key, parent in zip(keys, (None, *keys), strict=False):
@@ -83,7 +86,9 @@ async def test_pool_may_change_during_a_listing(monkeypatch):
 
 def test_links_of_evicted_blocks_are_dropped(monkeypatch):
     monkeypatch.setattr(key_links, "_MIN_LINKS", 8)
-    group, ranks, keys = key_links.RankGroup(), [key_links.KeyLinks() for _ in range(3)], [n.to_bytes(16) for n in range(300)]
+    group = key_links.RankGroup()
+    ranks = [key_links.KeyLinks() for _ in range(3)]
+    keys = [n.to_bytes(16) for n in range(300)]
     for rank, links in enumerate(ranks):
         links.join(group, rank, 3)
     ranks[0].is_stored = keys[0].__eq__

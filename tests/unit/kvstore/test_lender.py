@@ -81,7 +81,8 @@ class Halting(Disk):
     async def bring_for(
         self, owner: OwnerId, keys: Sequence[BlockKey], stored: int, came: ProgressCallback, namespace: Namespace
     ) -> int:
-        store, half = self.node.generation.store, self.blocks // 2
+        store = self.node.generation.store
+        half = self.blocks // 2
         blocks = store.acquire(owner, keys, len(keys)).blocks
         came(len(blocks), 0)
         store.seal(owner, blocks[:half], keys[:half])
@@ -178,7 +179,8 @@ async def test_who_leaves_while_the_disk_still_reads_leaves_all_blocks_free(
 
 async def test_the_beginning_of_a_prompt_stays_whose_end_alone_was_read(node: CachePool, engine: FakeEngine) -> None:
     """As where another neighbour sends that: without it the end could not be found."""
-    store, owner = node.generation.store, OwnerId("writer")
+    store = node.generation.store
+    owner = OwnerId("writer")
     for keys in (KEYS[:4], KEYS[4:6]):
         store.seal(owner, store.acquire(owner, (), len(keys)).blocks, keys)
         store.release(owner)
@@ -193,10 +195,13 @@ async def test_the_beginning_of_a_prompt_stays_whose_end_alone_was_read(node: Ca
 
 
 async def test_readers_that_stall_have_half_of_what_is_free_between_them(node: CachePool, engine: FakeEngine) -> None:
-    halting, page = Halting(node, 2), LAYOUT.block_tokens
+    halting = Halting(node, 2)
+    page = LAYOUT.block_tokens
     halting.open.set()
     engine.handoff.ends = False
-    lender, announced, stalled = lending(node, halting), list[PagesReady](), list[asyncio.Task[BlocksRead]]()
+    lender = lending(node, halting)
+    announced = list[PagesReady]()
+    stalled = list[asyncio.Task[BlocksRead]]()
     for first in (0, 2):
         stalled.append(asyncio.create_task(lender.lend(wanted(2, first=first), 5.0)))
         announced += [PagesReady(0, LAYOUT.layers, 0, page), PagesReady(0, LAYOUT.layers, page, page)]
@@ -243,7 +248,8 @@ async def test_a_disk_that_hangs_costs_a_part_of_the_reader_s_time(node: CachePo
 
 @pytest.mark.parametrize("why", ["no worker", "an engine that may use all of the memory"])
 async def test_nothing_is_written_to_a_pool_that_may_be_another_s(node: CachePool, why: str) -> None:
-    never, attendance = disk(node, 4), node.session_or_none
+    never = disk(node, 4)
+    attendance = node.session_or_none
     assert attendance is not None
     if why == "no worker":
         node.detach(attendance)

@@ -9,7 +9,9 @@ from kvferry.transfer.fabric import netlink
 
 
 class FakePort:
-    device, number, gids = "mlx5_0", 1, ()
+    device = "mlx5_0"
+    number = 1
+    gids = ()
 
     def __str__(self):
         return "mlx5_0/1"
@@ -23,13 +25,15 @@ def test_cross_traffic_counts_words_and_excludes_the_probe(tmp_path):
         (folder / "port_rcv_data").write_text(f"{received_words}\n")
         return replace(read_byte_counts([FakePort()], tmp_path), at=at)
 
-    before, after = read(0, 1000, 1000), read(2, 2000, 1100)
+    before = read(0, 1000, 1000)
+    after = read(2, 2000, 1100)
     assert after.compute_cross_rate(before, "mlx5_0/1", sent=2000) == pytest.approx(950)
     assert after.compute_cross_rate(before, "mlx5_0/1", sent=4000) == 200
     assert read(4, 0, 0).compute_cross_rate(after, "mlx5_0/1") == 0, "the counters were reset"
 
 
 def test_flaps_add_up_until_the_carrier_has_been_stable(monkeypatch):
-    totals, carriers = iter([7, 9, 11, 11, 11, 12]), Carriers()
+    totals = iter([7, 9, 11, 11, 11, 12])
+    carriers = Carriers()
     monkeypatch.setattr(netlink, "read_carrier_changes", lambda _: next(totals))
     assert [carriers.count_changes("eth0", now) for now in (0, 20, 25, 34, 36, 90)] == [0, 2, 4, 4, 0, 1]

@@ -95,7 +95,8 @@ def test_probes_are_not_counted_and_namespaces_are_bounded() -> None:
 
 
 def test_cache_salts_are_counted_under_their_name():
-    world, salted = World(), derive_namespace(ACME, "alice")
+    world = World()
+    salted = derive_namespace(ACME, "alice")
     world.prefill("r1-1", KEYS[:1])
     world.prefill("r2-1", KEYS[1:3], salted)
     world.lookups.sent("r2-1", salted, 7)

@@ -73,12 +73,10 @@ def test_topology_is_read_or_ignored(tmp_path):
 
 
 def test_chunks_alternate_between_nodes_and_are_filled_at_once(monkeypatch):
-    nodes, local, placed, together = (
-        [NumaNode(each, frozenset()) for each in (0, 2, 3)],
-        threading.local(),
-        {},
-        threading.Barrier(3),
-    )
+    nodes = [NumaNode(each, frozenset()) for each in (0, 2, 3)]
+    local = threading.local()
+    placed = {}
+    together = threading.Barrier(3)
     monkeypatch.setattr(os, "sched_getaffinity", lambda _: {0})
     monkeypatch.setattr(populating, "prefer_node", lambda node: setattr(local, "node", node.number))
 
@@ -91,13 +89,16 @@ def test_chunks_alternate_between_nodes_and_are_filled_at_once(monkeypatch):
 
 
 def test_arena_is_filled_under_a_preference_that_the_caller_does_not_keep(monkeypatch):
-    node, seen, allocate = require_policies(), set(), os.posix_fallocate
+    node = require_policies()
+    seen = set()
+    allocate = os.posix_fallocate
     node = node._replace(cpus=frozenset({max(node.cpus & os.sched_getaffinity(0))}))
     monkeypatch.setattr(arena, "_CHUNK_BYTES", MIB)
     monkeypatch.setattr(
         os, "posix_fallocate", lambda *call: (seen.add((read_policy(), frozenset(os.sched_getaffinity(0)))), allocate(*call))
     )
-    cpus, progress = os.sched_getaffinity(0), []
+    cpus = os.sched_getaffinity(0)
+    progress = []
     with closing(arena.create_arena(5 * MIB, None, huge_pages=False, nodes=[node], on_progress=progress.append)) as created:
         assert os.fstat(created.fd).st_blocks * 512 == 5 * MIB
     assert seen == {(f"prefer:{node.number}", node.cpus)}
@@ -124,10 +125,15 @@ def test_operators_policy_is_left_alone_until_it_is_reset():
 
 def deny_policy_calls():
     """Install a seccomp filter that fails them with EPERM, as Docker's default profile does."""
-    load, jump_if_equal, finish, allow, fail = 0x20, 0x15, 0x06, 0x7FFF0000, 0x50000 | errno.EPERM
+    load = 0x20
+    jump_if_equal = 0x15
+    finish = 0x06
+    allow = 0x7FFF0000
+    fail = 0x50000 | errno.EPERM
     steps = [(load, 0, 0, 0), (jump_if_equal, 2, 0, 238), (jump_if_equal, 1, 0, 239), (finish, 0, 0, allow), (finish, 0, 0, fail)]
     words = (ctypes.c_uint64 * len(steps))(*(code | true << 16 | false << 24 | value << 32 for code, true, false, value in steps))
-    program, libc = (ctypes.c_uint64 * 2)(len(steps), ctypes.addressof(words)), ctypes.CDLL(None)
+    program = (ctypes.c_uint64 * 2)(len(steps), ctypes.addressof(words))
+    libc = ctypes.CDLL(None)
     assert libc.prctl(38, 1, 0, 0, 0) == libc.prctl(22, 2, program, 0, 0) == 0
 
 

@@ -45,7 +45,8 @@ def server(monkeypatch):
 
 @pytest.mark.parametrize(("method", "arguments"), [("has", ()), ("read", (60.0,)), ("write", ([b"content"],))])
 async def test_three_refusals_are_retried(server, method, arguments):
-    bucket, server.num_refusals = Bucket("s3://bucket", ManualClock()), 3
+    bucket = Bucket("s3://bucket", ManualClock())
+    server.num_refusals = 3
     await getattr(bucket, method)("name", *arguments)
     assert server.num_refusals == -1
     assert bucket.works(*Ask)
@@ -53,7 +54,8 @@ async def test_three_refusals_are_retried(server, method, arguments):
 
 async def test_burst_of_failed_requests_pauses_briefly_and_the_next_failure_longer(server):
     clock = ManualClock()
-    bucket, server.num_refusals = Bucket("s3://bucket", clock), 1000
+    bucket = Bucket("s3://bucket", clock)
+    server.num_refusals = 1000
     for limit in 0.5, 1.0:
         outcomes = await asyncio.gather(*(bucket.has(str(number)) for number in range(4)), return_exceptions=True)
         assert all(isinstance(outcome, KvferryError) for outcome in outcomes)
@@ -74,7 +76,9 @@ def test_credential_with_a_line_break_is_named_but_not_shown(server, monkeypatch
 
 
 def test_cooldown_grows_to_a_limit_with_jitter_and_success_resets_it():
-    cooldown, now, shares = Cooldown(Random(0)), 0.0, set()
+    cooldown = Cooldown(Random(0))
+    now = 0.0
+    shares = set()
     for _ in range(2):
         for limit in 0.5, 1, 2, 4, 8, 16, 30, 30:
             cooldown.record_failure(now, now)

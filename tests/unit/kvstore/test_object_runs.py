@@ -35,7 +35,8 @@ class BacklogMachine(RuleBasedStateMachine):
 
     @rule(chain=st.sampled_from(CHAINS), blocks=st.integers(1, 3 * RUN_BLOCKS + 2))
     def store(self, chain: list[BlockKey], blocks: int) -> None:
-        before, owner = set(self.pool.stored()), OwnerId("r")
+        before = set(self.pool.stored())
+        owner = OwnerId("r")
         got = self.pool.acquire(owner, chain[:blocks], blocks, 1.0, 0.0)
         self.pool.seal(owner, got.blocks[got.cached_blocks :], chain[got.cached_blocks : blocks])
         self.pool.release(owner)
@@ -69,7 +70,8 @@ class BacklogMachine(RuleBasedStateMachine):
     @rule(most=st.integers(1, 3))
     def take(self, most: int) -> None:
         self.whole_runs_are_owed()
-        self.taken, self.lost = self.backlog.next(most), set()
+        self.taken = self.backlog.next(most)
+        self.lost = set()
 
     @rule()
     def finish(self) -> None:

@@ -199,7 +199,9 @@ async def test_what_another_model_left_in_the_arena_is_not_copied_as_ours(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its worker came while a run was being copied out."""
-    copying_out, go, fill = threading.Event(), threading.Event(), SlotBuffer.fill
+    copying_out = threading.Event()
+    go = threading.Event()
+    fill = SlotBuffer.fill
 
     def late(*copied: Any) -> None:
         copying_out.set()
@@ -234,7 +236,8 @@ async def test_a_store_that_does_not_answer_is_left_alone_for_a_while(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(bucket_module, "_METADATA_SECONDS", 0.05)
-    answer, asked = Bucket._request, list[socket.socket]()
+    answer = Bucket._request
+    asked = list[socket.socket]()
     with socket.create_server(("127.0.0.1", 0)) as silent:
         silent.settimeout(60)
 
@@ -265,7 +268,9 @@ async def test_a_store_that_does_not_answer_is_left_alone_for_a_while(
 
 async def test_what_comes_in_time_stays(tmp_path: Path, kept: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(tier_module, "_READ_SECONDS", 0.3)
-    get, read, first = Bucket._get, Bucket.read, KEYS[RUN_BLOCKS - 1].hex()
+    get = Bucket._get
+    read = Bucket.read
+    first = KEYS[RUN_BLOCKS - 1].hex()
 
     async def first_alone(bucket: Bucket, name: str) -> object:
         if not name.endswith(first):
@@ -343,7 +348,8 @@ def test_a_url_that_is_none_is_refused() -> None:
 
 async def test_few_threads_work_at_once(tmp_path: Path) -> None:
     """However many objects are read: the cores are the engine's."""
-    tier, go = World(tmp_path.as_uri()).tier, threading.Event()
+    tier = World(tmp_path.as_uri()).tier
+    go = threading.Event()
     work = [asyncio.create_task(tier._in_thread(go.wait)) for _ in range(8)]
     await asyncio.sleep(0)  # all of them begin, or wait for their turn
     assert len(tier._threads._working) == tier_module._THREADS

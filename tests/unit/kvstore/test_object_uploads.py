@@ -29,7 +29,8 @@ def test_window_grows_to_its_memory_limit_and_backs_off(object_bytes, expected):
 async def test_uploads_wait_neither_for_a_timer_nor_for_a_straggler(monkeypatch):
     monkeypatch.setattr(objects, "_POLL_SECONDS", 3600.0)
     monkeypatch.setattr(window, "_TARGET_SECONDS", 3600.0)
-    names, is_full = [], asyncio.Event()
+    names = []
+    is_full = asyncio.Event()
 
     class StallingBucket:
         """Completes the 100 writes after the first, and no others."""

@@ -60,7 +60,8 @@ def test_an_answer_s_blocks_say_nothing() -> None:
 
 
 def test_who_had_to_wait_for_others_says_nothing() -> None:
-    made, other = CostModel(), OwnerId("s/prefill")
+    made = CostModel()
+    other = OwnerId("s/prefill")
     made.begin(WORKER, 0.0)
     made.begin(other, 0.0)
     made.computed(WORKER, 10, 1.0)

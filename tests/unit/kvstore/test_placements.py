@@ -111,7 +111,8 @@ def test_a_full_directory_still_hears_what_is_gone(monkeypatch: pytest.MonkeyPat
 async def test_only_listed_nodes_are_located() -> None:
     clock = ManualClock()
     directory = EmbeddedDirectory(clock)
-    one, other = node("a"), node("b")
+    one = node("a")
+    other = node("b")
     report = InventoryReport(one.address, tuple(KEYS[:5]))
     assert await directory.report(report) == InventoryDigest(0, 0)
     assert await directory.locate(KEYS) == ()

@@ -20,7 +20,9 @@ from kvferry.kvstore.pool import BlockPool
 from kvferry.kvstore.pool.journal import Removed
 from kvferry.types import BlockId, BlockState, Eviction, OwnerId, Pin, PoolCounts
 
-A, B, C = OwnerId("a"), OwnerId("b"), OwnerId("c")
+A = OwnerId("a")
+B = OwnerId("b")
+C = OwnerId("c")
 
 
 def chain(name: str, length: int) -> list[BlockKey]:
@@ -112,7 +114,8 @@ def test_a_parent_outlives_its_child_even_where_the_child_was_computed_beside_a_
 
 def test_copies_that_take_the_place_of_evicted_blocks_are_told_of_from_the_beginning_on() -> None:
     """Whoever follows the pool knows nothing of a block whose parent it has not heard of."""
-    pool, keys = BlockPool(6), chain("pqr", 3)
+    pool = BlockPool(6)
+    keys = chain("pqr", 3)
     for owner in (A, B):
         pool.acquire(owner, [], 3, None, 0)
     for owner in (A, B):
@@ -214,9 +217,13 @@ def test_freed_neighbours_are_one_run_again_and_an_owner_goes_on_where_it_ends()
 
 
 def test_prompts_lie_in_few_runs_however_often_a_pool_of_cached_blocks_was_filled() -> None:
-    pool, random, live, found = BlockPool(1024), Random(1), list[OwnerId](), list[int]()
+    pool = BlockPool(1024)
+    random = Random(1)
+    live = list[OwnerId]()
+    found = list[int]()
     for turn in range(3000):
-        owner, length = OwnerId(str(turn)), random.randint(1, 39)
+        owner = OwnerId(str(turn))
+        length = random.randint(1, 39)
         if len(live) > 20:
             pool.release(live.pop(random.randrange(len(live))))
         blocks = pool.acquire(owner, [], length, None, 0).blocks
@@ -287,7 +294,8 @@ def test_a_lease_holds_what_is_stored_until_it_is_not_renewed_any_more() -> None
 def test_stored_prompts_are_told_a_part_at_a_time_and_all_in_the_end() -> None:
     """Each has all of its keys, so that the long beginning of many chats would be told as often as there are chats."""
     pool = BlockPool(402)
-    beginning, chats = chain("ab", 2), [OwnerId(str(number)) for number in range(400)]
+    beginning = chain("ab", 2)
+    chats = [OwnerId(str(number)) for number in range(400)]
     for chat in chats:
         keys = [*beginning, BlockKey(chat.encode())]
         pool.seal(chat, pool.acquire(chat, keys, 3, None, 0).blocks, keys)
@@ -543,7 +551,8 @@ class PoolMachine(RuleBasedStateMachine):
         for place, block in enumerate(got.blocks[:expected]):
             assert self.contents[block] == text[: place + 1], "a shared block holds the prefix asked for"
         self.model.owners[name] = Owner(list(got.blocks), expected, text, expected, self.now, due)
-        shared, new = got.blocks[:expected], got.blocks[expected:]
+        shared = got.blocks[:expected]
+        new = got.blocks[expected:]
         self.model.owners[name].blocks = list(shared)
         self.take(name, new)
         self.model.owners[name].blocks = list(got.blocks)
@@ -661,7 +670,8 @@ class PoolMachine(RuleBasedStateMachine):
         owner = self.model.owners.get(name)
         if owner is not None and not owner.quarantined:
             self.pool.quarantine(name)
-            owner.quarantined, owner.deadline = True, None
+            owner.quarantined = True
+            owner.deadline = None
 
     @rule(name=NAMES)
     def bind(self, name: OwnerId) -> None:
@@ -678,14 +688,16 @@ class PoolMachine(RuleBasedStateMachine):
         assert sorted(self.pool.expire(self.now, touched)) == sorted(name for _, name in due)
         for _, name in due:
             if name in touched:
-                self.model.owners[name].quarantined, self.model.owners[name].deadline = True, None
+                self.model.owners[name].quarantined = True
+                self.model.owners[name].deadline = None
             else:
                 self.forget(name)
 
     @invariant()
     def agrees_with_the_model(self) -> None:
         self.pool.check_invariants()
-        counts, expected = self.pool.counts(), self.model.counts()
+        counts = self.pool.counts()
+        expected = self.model.counts()
         assert {
             "free": counts.free,
             "owned": counts.owned,
@@ -737,9 +749,11 @@ TestPool = PoolMachine.TestCase
 def test_keys_that_come_before_each_other_hang_nothing() -> None:
     """No chain of hashes has such, but an engine may say anything."""
     pool = BlockPool(4)
-    one, other = OwnerId("one"), OwnerId("other")
+    one = OwnerId("one")
+    other = OwnerId("other")
     blocks = {owner: pool.acquire(owner, (), 2, None, 0.0).blocks for owner in (one, other)}
-    first, second = BlockKey(b"a"), BlockKey(b"b")
+    first = BlockKey(b"a")
+    second = BlockKey(b"b")
     pool.seal(other, blocks[other][1:], [second])
     pool.seal(one, blocks[one], [second, first])
     pool.seal(other, blocks[other], [first, second])
@@ -748,7 +762,9 @@ def test_keys_that_come_before_each_other_hang_nothing() -> None:
 
 @pytest.mark.parametrize("step", ["release", "expire", "quarantine", "extend", "seal", "slots", "holdings", "acquire", "quotas"])
 def test_a_claim_is_consistent_whichever_call_sees_it_first(step: str) -> None:
-    pool, owner, blocks = BlockPool(4), OwnerId("claim"), (BlockId(2), BlockId(0))
+    pool = BlockPool(4)
+    owner = OwnerId("claim")
+    blocks = (BlockId(2), BlockId(0))
     pool.acquire(OwnerId("earlier"), (), 4, None, 0.0, Namespace("tenant"))
     pool.release(OwnerId("earlier"))
     pool.claim(owner, blocks, 1.0, 0.0)

@@ -33,7 +33,9 @@ def test_sampled_prediction_matches_a_replay(eviction, num_blocks):
 
 
 def test_pinned_blocks_hit_and_deleted_ones_miss_at_every_size():
-    pool, pinned, deleted = BlockPool(16), make_keys("pinned", 4), make_keys("deleted", 4)
+    pool = BlockPool(16)
+    pinned = make_keys("pinned", 4)
+    deleted = make_keys("deleted", 4)
     assert predict(pool) == {}
     for keys in (pinned, deleted):
         serve(pool, keys, 0)

@@ -26,7 +26,8 @@ def stored(*prompts: str) -> dict[BlockKey, Block]:
     for when, prompt in enumerate(prompts):
         for end in range(1, len(prompt) + 1):
             block = found.setdefault(key(prompt[:end]), Block(BlockId(len(found))))
-            block.key, block.parent = key(prompt[:end]), key(prompt[: end - 1]) if end > 1 else None
+            block.key = key(prompt[:end])
+            block.parent = key(prompt[: end - 1]) if end > 1 else None
             block.used_at = float(when)
     return found
 
@@ -73,7 +74,8 @@ def test_the_stem_is_the_first_block_that_only_this_prompt_has(prompts: set[str]
 
 def pool_with(*parents: tuple[str, str | None]) -> BlockPool:
     """A block each for these keys, which continue others."""
-    pool, owner = BlockPool(2 * len(parents)), OwnerId("writer")
+    pool = BlockPool(2 * len(parents))
+    owner = OwnerId("writer")
     for text, parent in parents:
         blocks = pool.acquire(owner, (), 1, None, 0).blocks
         pool.seal(owner, blocks, (key(text),), None if parent is None else key(parent))

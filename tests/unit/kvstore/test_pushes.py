@@ -134,7 +134,9 @@ class FakeEngine:
     ) -> FakeHandoff:
         if ticket.target in self.silent:
             self.silent[ticket.target].wait(60.0)
-        self.blocks, self.namespace, self.traffic = source_blocks, namespace, traffic
+        self.blocks = source_blocks
+        self.namespace = namespace
+        self.traffic = traffic
         if self.failure is not None:
             raise self.failure
         return self.handoff
@@ -236,7 +238,9 @@ async def test_only_owed_pages_are_announced_and_the_report_comes_back(world: Wo
 
 
 async def test_what_is_sent_is_its_namespace_s_also_where_stored_blocks_are_read(world: World) -> None:
-    acme, owner, reader = Namespace("acme"), OwnerId("acme's"), OwnerId("neighbour")
+    acme = Namespace("acme")
+    owner = OwnerId("acme's")
+    reader = OwnerId("neighbour")
     sent: list[tuple[RequestId, Namespace, int]] = []
     world.pushes.sent = lambda *told: sent.append(told)
     world.engine.handoff.room.set()
@@ -459,7 +463,8 @@ async def test_many_silent_peers_hold_up_no_hand_offs_to_those_that_are_linked(w
     world.store.seal(OWNER, world.store.blocks_of(OWNER), KEYS)
     waiting = []
     for number in range(pushes_module._THREADS + 1):
-        reader, silent = OwnerId(f"reader {number}"), NodeAddress(NodeId(f"n{number}"), Incarnation("1"))
+        reader = OwnerId(f"reader {number}")
+        silent = NodeAddress(NodeId(f"n{number}"), Incarnation("1"))
         world.engine.silent[silent] = answers
         world.engine.linked = False
         world.store.lease(reader, KEYS, 60.0)

@@ -13,7 +13,8 @@ from kvferry.kvstore.pool.journal import Removal, Removed
 from kvferry.layout import DType, Layout
 from kvferry.types import OwnerId, Pin
 
-A, B = Namespace("a"), Namespace("b")
+A = Namespace("a")
+B = Namespace("b")
 OWNER = OwnerId("r/prefill")
 
 

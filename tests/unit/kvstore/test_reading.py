@@ -36,7 +36,8 @@ def test_what_follows_a_gap_is_dropped(stored: int, sizes: list[int], failed: se
     reading = StripedRead(store, KEYS, stored, 1.0, NO_NAMESPACE)
     for first, size, number in order.sample(parts, len(parts)):
         if number not in failed:
-            held, owner = ExitStack(), OwnerId(f"part-{number}")
+            held = ExitStack()
+            owner = OwnerId(f"part-{number}")
             held.callback(store.release, owner)
             there = 0 if number else stored  # who brings the first part holds what comes before it
             blocks = store.acquire(owner, KEYS[first - there : first], there + size).blocks

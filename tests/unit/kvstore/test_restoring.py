@@ -69,7 +69,8 @@ class Shelf:
         has = min(self.blocks, len(keys))
         if has <= stored:
             return stored
-        store, owner = self.node.generation.store, OwnerId(f"shelf-{len(self.asked)}")
+        store = self.node.generation.store
+        owner = OwnerId(f"shelf-{len(self.asked)}")
         store.seal(owner, store.acquire(owner, keys[:has], has).blocks, keys[:has])
         store.release(owner)
         return has
@@ -92,7 +93,9 @@ def all_free(node: CachePool) -> bool:
 
 
 async def test_each_source_continues_what_those_before_it_brought(node: CachePool) -> None:
-    disk, neighbours, never = shelf(node, 2), shelf(node, 4), shelf(node, 4)
+    disk = shelf(node, 2)
+    neighbours = shelf(node, 4)
+    never = shelf(node, 4)
     got = await Restorer(node, [disk, neighbours, never], disk).acquire(request())
     assert (len(got.blocks), got.cached_blocks, got.restored) == (5, 4, (2, 2, 0))
     assert (disk.asked, neighbours.asked, never.asked) == ([(4, 0)], [(4, 2)], [])
@@ -103,7 +106,8 @@ async def test_each_source_continues_what_those_before_it_brought(node: CachePoo
 
 async def test_what_is_brought_stays_until_the_worker_has_it(node: CachePool) -> None:
     """Others want all blocks while a second source is still at work."""
-    store, slow = node.generation.store, shelf(node, 0, is_open=False)
+    store = node.generation.store
+    slow = shelf(node, 0, is_open=False)
     asking = asyncio.create_task(Restorer(node, [shelf(node, 2), slow]).acquire(request(keys=KEYS[:3], blocks=3)))
     await slow.reached.wait()
     store.acquire(OwnerId("greedy"), (), 6)
@@ -184,7 +188,8 @@ async def test_who_lets_go_while_it_is_asked_for_is_told_at_once_and_gets_no_blo
 
 
 async def test_skip_peer_fetch_reads_only_the_disk_and_does_not_bind_a_waiting_request(node: CachePool) -> None:
-    disk, peers = shelf(node, 0, is_open=False), shelf(node, 2)
+    disk = shelf(node, 0, is_open=False)
+    peers = shelf(node, 2)
     restorer = Restorer(node, [disk, peers], disk)
     recomputing = asyncio.create_task(restorer.acquire(Acquire(OwnerId("a/prefill"), KEYS[:2], 2, skip_peer_fetch=True)))
     fetching = asyncio.create_task(restorer.acquire(request("b/prefill", KEYS[:2], 2)))

@@ -37,7 +37,8 @@ def take_heads(layout, pool, heads):
 def test_joined_slots_restore_the_whole_pool(changes):
     layout = replace(WHOLE.layout, **changes)
     pool = np.random.default_rng(0).integers(1, 256, layout.pool_bytes, np.uint8)
-    joined, restored = SlotBuffer(layout, layout.block_bytes, 2), np.zeros_like(pool)
+    joined = SlotBuffer(layout, layout.block_bytes, 2)
+    restored = np.zeros_like(pool)
     for rank in range(2):
         shard = make_shard(layout, rank)
         slots = SlotBuffer(shard.layout, 4096, 2)

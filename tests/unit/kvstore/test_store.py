@@ -129,7 +129,8 @@ def test_where_all_pages_are_compared_such_a_router_gets_no_grant(world: World) 
 
 
 def test_grants_have_ids_and_epochs_of_their_own(world: World) -> None:
-    first, second = world.open("a"), world.open("b")
+    first = world.open("a")
+    second = world.open("b")
     assert first.grant != second.grant
     assert first.epoch != second.epoch
     with pytest.raises(StaleGrantError):

@@ -39,7 +39,8 @@ NODES = st.builds(
     blocks=st.dictionaries(st.builds(lambda info: info.address, NODES), st.integers(1, 3)),
 )
 def test_the_longest_prefix_comes_first_and_of_equals_the_nearest(listed: list[NodeInfo], blocks: dict[NodeAddress, int]) -> None:
-    reader, listing = node("a"), {info.address: info for info in listed}
+    reader = node("a")
+    listing = {info.address: info for info in listed}
     found = rank_sources(reader, [Replica(address, count) for address, count in blocks.items()], listing)
     asked = {info.address for info, _ in found}
     for address in blocks:

@@ -29,7 +29,8 @@ async def pool():
         store = Store(layout, fingerprint, GrantNumbers(Random(1)), clock, mock.MagicMock(), 0, settled)
         return PoolGeneration(mock.Mock(), store, mock.Mock(), mock.Mock())
 
-    address, endpoint = NodeAddress("n", "0" * 16), DataEndpoint("h", "/d", "t:1")
+    address = NodeAddress("n", "0" * 16)
+    endpoint = DataEndpoint("h", "/d", "t:1")
     pool = BasePool(address, endpoint, LAYOUT.pool_bytes, clock, new_generation, lambda _: None, on_sent=mock.Mock())
     await pool.attach(WorkerInfo(Role.DECODE, "", "m", "", 64, LAYOUT, WORKER.fingerprint))
     sweeping = asyncio.create_task(pool.sweep())
@@ -44,7 +45,8 @@ def receive(pool, seconds=60.0, block=0):
 
 
 async def test_a_watcher_runs_on_the_settling_thread_without_waking_the_loop(pool):
-    grants, threads = [receive(pool, block=block) for block in range(2)], []
+    grants = [receive(pool, block=block) for block in range(2)]
+    threads = []
     for grant in grants:
         pool.incoming.watch(grant.grant, lambda: threads.append(threading.current_thread()))
     pool.incoming.unwatch(grants[1].grant)
@@ -62,7 +64,8 @@ async def test_a_watcher_runs_on_the_settling_thread_without_waking_the_loop(poo
 
 
 async def test_a_failed_grant_shows_in_the_status_and_concludes_only_once_quiescent(pool):
-    store, grant = pool.generation.store, receive(pool)
+    store = pool.generation.store
+    grant = receive(pool)
     store._ledger.windows.close_window.return_value = False
     assert not store.conclude(grant)
     assert [each.grant for each in pool.status().holdings] == [grant.grant]
@@ -94,7 +97,8 @@ async def test_only_an_earlier_deadline_wakes_the_sweeper(pool):
 
 
 async def test_session_callbacks_run_once_before_grants_fail(pool):
-    events, session = [], pool.session
+    events = []
+    session = pool.session
     pool.incoming.watch(receive(pool).grant, lambda: events.append("grant failed"))
 
     def ended():

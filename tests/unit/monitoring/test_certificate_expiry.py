@@ -13,7 +13,8 @@ NAME = "kvferry_certificate_expiry_timestamp_seconds"
 
 
 def test_expiry_is_that_of_the_certificate_or_infinite(tmp_path, monkeypatch):
-    registry, authority = metrics.Metrics().registry, Authority.create()
+    registry = metrics.Metrics().registry
+    authority = Authority.create()
     assert registry.get_sample_value(NAME) == math.inf
     expires_at = authority.issue(tmp_path, "kvferry-sidecar", ["sidecar.kvferry.internal"], timedelta(days=1))
     (tmp_path / "ca.crt").write_bytes(authority.pem)

@@ -15,7 +15,8 @@ from kvferry.common import metrics
 from kvferry.errors import Reason
 
 ROOT = Path(__file__).parents[3]
-ALERTS, CASES = ROOT / "docker/monitoring/alerts.yaml", Path(__file__).with_name("alert_cases.yaml")
+ALERTS = ROOT / "docker/monitoring/alerts.yaml"
+CASES = Path(__file__).with_name("alert_cases.yaml")
 RULES = [rule for group in yaml.safe_load(ALERTS.read_text())["groups"] for rule in group["rules"]]
 PANELS = json.loads(ALERTS.with_name("grafana-dashboard.json").read_text())["panels"]
 TARGETS = [

@@ -293,7 +293,8 @@ async def test_calls_that_wait_at_their_bound_keep_out_their_like_and_not_who_en
     tmp_path: FilePath, monkeypatch: pytest.MonkeyPatch, bound: str, told: str
 ) -> None:
     monkeypatch.setattr(places, bound, 1)
-    waiting, over = asyncio.Event(), asyncio.Event()
+    waiting = asyncio.Event()
+    over = asyncio.Event()
 
     async def extend(request: control.Extend, call: rpc.Call) -> tuple[BlockId, ...]:
         waiting.set()
@@ -308,7 +309,8 @@ async def test_calls_that_wait_at_their_bound_keep_out_their_like_and_not_who_en
     server = await rpc.new_server([[(api.EXTEND, extend), (api.RELEASE, release)]])
     rpc.bind(server, target)
     await server.start()
-    channel, wanted = rpc.connect(target), control.Extend(OwnerId("o"), 1)
+    channel = rpc.connect(target)
+    wanted = control.Extend(OwnerId("o"), 1)
     first = asyncio.create_task(rpc.call(channel, api.EXTEND, wanted, 30, "peer"))
     await waiting.wait()
     with pytest.raises(OverloadedError) as refused:

@@ -45,7 +45,8 @@ async def test_watching_resumes_at_the_oldest_retained_event(after, expected):
 
 
 async def test_memo_shares_bounds_and_forgets_calls():
-    memo, numbers = Memo(1), iter(range(9))
+    memo = Memo(1)
+    numbers = iter(range(9))
 
     async def compute():
         return next(numbers)
@@ -58,7 +59,8 @@ async def test_memo_shares_bounds_and_forgets_calls():
 
 
 def test_savings_survive_restarts_and_are_priced_once_prefill_is_timed():
-    savings, cache = Savings(metrics := Metrics()), EngineCache()
+    savings = Savings(metrics := Metrics())
+    cache = EngineCache()
     cache.models, members = ("m",), [Member("p", [], cache)]
 
     def report(num_tokens, num_saved, token_seconds):
@@ -90,7 +92,8 @@ def test_savings_survive_restarts_and_are_priced_once_prefill_is_timed():
     ],
 )
 def test_stages_start_with_their_work(prefill, spans, expected):
-    log, pair = RequestLog(), Pair(*(Instance(name, Role.BOTH, standalone=True) for name in (prefill, "d")))
+    log = RequestLog()
+    pair = Pair(*(Instance(name, Role.BOTH, standalone=True) for name in (prefill, "d")))
     log.add(
         FinishedRequest("r", 0, 0, 7, "", "", "", "ok", pair=pair, timeline=Timeline([Span(*each) for each in spans]), ttft=4)
     )

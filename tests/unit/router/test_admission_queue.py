@@ -21,7 +21,9 @@ def serve(queue):
 
 @pytest.mark.parametrize("seed", range(5))
 def test_backlogged_tenants_get_tokens_by_weight_whatever_their_prompt_sizes(seed):
-    rng, sizes, served = Random(seed), {"small": 50, "large": 5000, "triple": 1000}, Counter()
+    rng = Random(seed)
+    sizes = {"small": 50, "large": 5000, "triple": 1000}
+    served = Counter()
     queue = TenantQueue({"triple": 3})
     for tenant in [*sizes] * 2:
         add(queue, tenant, sizes[tenant])
@@ -34,7 +36,8 @@ def test_backlogged_tenants_get_tokens_by_weight_whatever_their_prompt_sizes(see
 
 
 def test_a_tenant_with_one_request_at_a_time_still_pays_for_it():
-    queue, served = TenantQueue({}), Counter()
+    queue = TenantQueue({})
+    served = Counter()
     for _ in range(500):
         add(queue, "steady", 100)
     add(queue, "serial", 2000)
@@ -58,7 +61,8 @@ def test_an_idle_tenant_earns_no_credit():
 
 
 def test_a_stream_of_new_tenants_neither_starves_others_nor_accumulates():
-    queue, served = TenantQueue({}), []
+    queue = TenantQueue({})
+    served = []
     for _ in range(1000):
         add(queue, "steady", 1000)
     add(queue, "first", 100)
@@ -84,7 +88,8 @@ def test_the_predicted_wait_matches_the_order_of_service(tenant):
     queue = TenantQueue({"light": 2})
     for name in ["heavy"] * 60 + ["light"] * 10:
         add(queue, name, 100)
-    entry, actual = add(queue, tenant, 100), 0.0
+    entry = add(queue, tenant, 100)
+    actual = 0.0
     predicted = queue.predict_seconds_ahead(entry)
     while (other := serve(queue)) is not entry:
         actual += other.prefill_seconds
@@ -93,7 +98,8 @@ def test_the_predicted_wait_matches_the_order_of_service(tenant):
 
 @pytest.mark.parametrize("seed", range(5))
 def test_the_listed_requests_are_served_next(seed):
-    rng, queue = Random(seed), TenantQueue({"a": 3})
+    rng = Random(seed)
+    queue = TenantQueue({"a": 3})
     for tenant in "abcdef":  # Each starts from a different amount of service, so there are no ties.
         add(queue, tenant, rng.randint(1, 9999))
     for _ in range(60):

@@ -68,7 +68,8 @@ def test_timeouts_count_only_against_an_instance_that_stands_out():
 
 
 def test_success_resets_the_cooldown():
-    registry, error = Registry(), PeerUnavailableError("")
+    registry = Registry()
+    error = PeerUnavailableError("")
     registry.set_instances([Instance("d", Role.DECODE, standalone=True)], 0)
     for now in range(3):
         registry.instance_failed("d", error, now)

@@ -50,7 +50,9 @@ class Script:
     """A server that answers each request's head with the next reply. None closes the connection, as does an empty last part."""
 
     def __init__(self, *replies):
-        self.replies, self.num_connections, self._tasks = list(replies), 0, []
+        self.replies = list(replies)
+        self.num_connections = 0
+        self._tasks = []
 
     async def __aenter__(self):
         self._server = await asyncio.start_server(self._serve, "127.0.0.1", 0)
@@ -228,7 +230,8 @@ async def test_idle_connections_are_closed(session, monkeypatch):
 
 async def test_a_burst_shares_one_lookup_and_skips_a_dead_address(session, monkeypatch):
     async with Script(*[OK] * 8) as server:
-        port, lookups = int(server.url.rpartition(":")[2]), []
+        port = int(server.url.rpartition(":")[2])
+        lookups = []
 
         def look_up(host, *_, flags=0, **__):
             if flags & socket.AI_NUMERICHOST:

@@ -7,7 +7,8 @@ from kvferry.router.backends.proxy.failover.journal import Journal
 from kvferry.router.backends.sglang.bodies import DIALECT as SGLANG
 from kvferry.router.backends.vllm.bodies import DIALECT as VLLM
 
-IDS, NULL = b',"token_ids":[7,8]', b',"token_ids":null'
+IDS = b',"token_ids":[7,8]'
+NULL = b',"token_ids":null'
 OPEN = b'"logprobs":null,"finish_reason":null'
 
 
@@ -28,7 +29,9 @@ def test_only_single_unfinished_events_are_forwarded(dialect, choice, hidden):
         sent.append(chunk)
         return True
 
-    journal, sent, event = Journal({}, dialect), [], b'data: {"choices":[{%b%b}]}\n\n' % (choice, IDS)
+    journal = Journal({}, dialect)
+    sent = []
+    event = b'data: {"choices":[{%b%b}]}\n\n' % (choice, IDS)
     assert journal.record(event) == event.replace(IDS, hidden)
     assert all(journal.forward(send, frame(event)) for _ in range(99))
     assert not journal.forward(lambda _: False, frame(event))
@@ -50,7 +53,8 @@ def test_taking_the_prompt_first_changes_neither_the_output_nor_the_record(body)
 
 
 def test_event_that_exists_only_for_its_token_ids_is_dropped():
-    journal, event = Journal({}, VLLM), b'data: {"choices":[{"delta":{},%b%b}]}\n\n' % (OPEN, IDS)
+    journal = Journal({}, VLLM)
+    event = b'data: {"choices":[{"delta":{},%b%b}]}\n\n' % (OPEN, IDS)
     assert journal.record(event) == b""
     assert not journal.forward(lambda _: True, frame(event))
     assert Journal({"return_token_ids": True}, VLLM).record(event) == event
@@ -58,6 +62,7 @@ def test_event_that_exists_only_for_its_token_ids_is_dropped():
 
 @pytest.mark.parametrize("value", ["false", "No", "0", "OFF", "f", "n", 0, False, "true", "yes", "1", 1, True])
 def test_flags_are_read_as_the_engines_read_them(value):
-    expected, event = TypeAdapter(bool).validate_python(value), b'data: {"choices":[{"text":"a",%b%b}]}\n\n' % (OPEN, IDS)
+    expected = TypeAdapter(bool).validate_python(value)
+    event = b'data: {"choices":[{"text":"a",%b%b}]}\n\n' % (OPEN, IDS)
     assert (Journal({"return_token_ids": value}, VLLM).record(event) == event) is expected
     assert (VLLM.find_obstacle("/v1/completions", {"prompt": "a", "stream": value}) is None) is expected

@@ -10,11 +10,15 @@ from kvferry.router.scheduling.ranks import RankHistory
 
 
 def test_history_keeps_the_last_instances_of_each_prefix():
-    history, rng, prompts, known = RoutingHistory(max_prefixes=300), Random(0), [b""], {}
+    history = RoutingHistory(max_prefixes=300)
+    rng = Random(0)
+    prompts = [b""]
+    known = {}
     pairs = [(f"p{rng.randrange(30)}", f"d{rng.randrange(5)}") for _ in range(30)] + [("d0", "d0")]
     for _ in range(1000):
         prompts.append(rng.choice(prompts[-8:])[: rng.randrange(1000)] + rng.randbytes(rng.choice([0, 200])))
-        prefixes, pair = hash_prefixes(0, prompts[-1]), rng.choice(pairs)
+        prefixes = hash_prefixes(0, prompts[-1])
+        pair = rng.choice(pairs)
         assert history.match(prefixes) == {name: ratio for key, ratio in prefixes for name in known.get(key, ())}
         history.record(prefixes, pair)
         known |= {key: list(dict.fromkeys([*pair, *known.get(key, ())]))[:16] for key, _ in prefixes}
@@ -22,7 +26,8 @@ def test_history_keeps_the_last_instances_of_each_prefix():
 
 @pytest.mark.parametrize("num_others", range(0, 220, 7))
 def test_histories_keep_between_half_and_all_of_their_limit(num_others):
-    instances, ranks = RoutingHistory(max_prefixes=100), RankHistory(max_prefixes=100)
+    instances = RoutingHistory(max_prefixes=100)
+    ranks = RankHistory(max_prefixes=100)
     for key in range(num_others + 1):
         for prefixes, rank in ([(key, 1.0)], 0), ([(-1, 1.0)], key % 2):
             instances.record(prefixes, (f"p{rank}",))
@@ -35,7 +40,9 @@ def test_histories_keep_between_half_and_all_of_their_limit(num_others):
 
 
 def test_a_full_history_needs_under_100_bytes_per_prefix():
-    history, rng, names = RoutingHistory(max_prefixes=12_500), Random(0), ("p", "d")
+    history = RoutingHistory(max_prefixes=12_500)
+    rng = Random(0)
+    names = ("p", "d")
     tracemalloc.start()
     try:
         for _ in range(1000):

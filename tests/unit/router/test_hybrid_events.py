@@ -10,7 +10,8 @@ from kvferry.router.fleet.engine_cache import EngineCache, hash_blocks
 
 @pytest.mark.parametrize("kinds", list(permutations(["mamba", "sliding_window", "full_attention"])))
 async def test_the_mirror_follows_the_group_with_full_attention(kinds):
-    mirror, hashes = CacheMirror("inproc://unused", EngineCache()), hash_blocks((), [1, 2, 3, 4], 2)
+    mirror = CacheMirror("inproc://unused", EngineCache())
+    hashes = hash_blocks((), [1, 2, 3, 4], 2)
     mirror.close()
     mirror._apply({"type": "AllBlocksCleared"})
     stored = {"type": "BlockStored", "block_size": 2, "medium": "GPU", "parent_block_hash": None, "token_ids": [1, 2, 3, 4]}

@@ -62,6 +62,7 @@ async def test_long_prompt_is_looked_up_by_a_sample_of_its_keys(num_stored: int)
             assert len(keys) <= 160
             return (Replica(ONE, sum(int.from_bytes(key) < num_stored for key in keys)),)
 
-    clock, keys = ManualClock(), [BlockKey(number.to_bytes(16)) for number in range(10_001)]
+    clock = ManualClock()
+    keys = [BlockKey(number.to_bytes(16)) for number in range(10_001)]
     num_found = round((await Index(Stores(clock), clock).shares(keys))[ONE] * len(keys))
     assert 0 <= num_stored - num_found <= min((len(keys) - num_stored) / 16, len(keys) / 64)

@@ -32,7 +32,8 @@ def encode(value, **options):
 
 
 def test_scanner_accepts_and_preserves_exactly_what_python_parses():
-    rng, num_valid = random.Random(0), 0
+    rng = random.Random(0)
+    num_valid = 0
     seeds = [
         encode(SAMPLE),
         encode(SAMPLE, ensure_ascii=False, indent=1),
@@ -150,7 +151,8 @@ def test_long_pieces_are_sent_without_a_copy():
 
 async def test_large_events_are_folded_and_their_parts_freed_once_sent():
     large = json.dumps({"items": list(range(100_000)), "text": "a" * 1000}).encode()
-    folds, events = Folds(), b"data: {}\n\nevent: done\ndata: %b\n\n: ping\n\ndata: %b\n\ndata: [DONE]\n\n" % (large, large)
+    folds = Folds()
+    events = b"data: {}\n\nevent: done\ndata: %b\n\n: ping\n\ndata: %b\n\ndata: [DONE]\n\n" % (large, large)
     folded = await folds.fold_events(events)
     assert len(folded) < 1000
     assert [bytes(folds.unfold(each)) for each in folded.split(b"\n\n")] == events.split(b"\n\n")
@@ -163,7 +165,8 @@ async def test_folded_responses_can_be_joined_and_merged_like_whole_ones():
         choice = {"index": 0, "text": LONG + seed, "logprobs": logprobs, "finish_reason": "abort"}
         return encode({"choices": [choice], "usage": {"prompt_tokens": 1, "completion_tokens": 2}})
 
-    folds, whole = Folds(), [build("a"), build("b")]
+    folds = Folds()
+    whole = [build("a"), build("b")]
     folded = [await folds.fold(each) for each in whole]
     assert max(map(len, folded)) < 400
     assert bytes(folds.unfold(folded[1])) == whole[1]

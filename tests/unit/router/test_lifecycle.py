@@ -358,7 +358,8 @@ class World:
                     changed = command.error is CHANGED and not self.decoded
                     assert changed or not (self.streams and self.tokens), "a second attempt after the client has seen a token"
                     assert not self.running
-                    self.tokens, self.decoded = 0, False
+                    self.tokens = 0
+                    self.decoded = False
                 case steps.End(error):
                     assert error is not None or self.tokens
                     self.ended = True

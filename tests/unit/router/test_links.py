@@ -183,7 +183,8 @@ def test_a_rail_is_avoided_only_if_a_healthy_one_is_left(pattern, avoided, facto
 
 
 def test_replicas_share_probes_and_a_new_one_finds_an_old_fault():
-    one, three = ModelledFabric("abcde"), ModelledFabric("abcde")
+    one = ModelledFabric("abcde")
+    three = ModelledFabric("abcde")
     three.add_router()
     three.add_router()
     assert three.run(100).probes == one.run(100).probes
@@ -209,7 +210,8 @@ def test_a_link_whose_acks_cross_a_faulty_port_is_not_another_incident():
 
 def test_a_link_that_was_never_faster_is_eventually_accepted():
     probe = Probe("b", "tcp", bytes_per_second=RATE / 4)
-    link, states = LinkSeries(End("a", "tcp", ""), End("b", "tcp", ""), probe), []
+    link = LinkSeries(End("a", "tcp", ""), End("b", "tcp", ""), probe)
+    states = []
     for minute in range(75):
         link.add(probe, 60.0 * minute, RATE)
         states.append(link.state)
@@ -286,7 +288,8 @@ def test_failed_transfers_do_not_make_the_whole_fleet_probe_one_receiver():
 
 def test_sampling_is_balanced_stable_and_skips_the_own_host():
     hosts = {f"n{index}": f"h{index}" for index in range(200)}
-    before, after = sample_peers(hosts, 4), sample_peers({**hosts, "new": "new"}, 4)
+    before = sample_peers(hosts, 4)
+    after = sample_peers({**hosts, "new": "new"}, 4)
     assert set(Counter(peer for peers in before.values() for peer in peers).values()) == {4}
     assert sum(before[name] != after[name] for name in hosts) == 4
     assert sample_peers({"a": "x", "b": "x", "c": "y"}, 4)["a"] == ["c"]

@@ -23,9 +23,12 @@ def count_named(result):
 
 def check(seed):
     """Return the missed tokens of a seed by their true cause, and those of them that were named correctly."""
-    expected, agreed, world = Counter(), Counter(), World(seed)
+    expected = Counter()
+    agreed = Counter()
+    world = World(seed)
     for result in world.run(NUM_SCENARIOS):
-        named, where = count_named(result), (seed, result.planted, result.chat.path, result.expected, result.misses)
+        named = count_named(result)
+        where = (seed, result.planted, result.chat.path, result.expected, result.misses)
         assert named.total() == result.num_missed, where
         assert all(each.num_tokens > 0 for each in result.misses), where
         assert set(named) <= {result.planted, "new_content", "no_state"}, where
@@ -56,7 +59,8 @@ def test_tenant_sees_the_same_whether_or_not_another_has_sent_its_prompt(seed):
 
 @pytest.mark.parametrize("seed", range(2))
 def test_batches_change_no_cause(seed):
-    world, unbatched = World(seed), World(seed)
+    world = World(seed)
+    unbatched = World(seed)
     world.tracking.flushes = False
     results = world.run(NUM_SCENARIOS)
     assert (bool(results[0].misses), results[-1].misses) == (True, []), "only a full batch is attributed unasked"

@@ -41,7 +41,8 @@ def chat(*texts, **fields):
 
 class Instance:
     def __init__(self, block_tokens=16, **attributes):
-        self.tracking, self.monitor = Tracking(), create_monitor("a", block_tokens, 10**7 // block_tokens, **attributes)
+        self.tracking = Tracking()
+        self.monitor = create_monitor("a", block_tokens, 10**7 // block_tokens, **attributes)
 
     def dispatch(self, body, path=CHAT, **options):
         return self.tracking.dispatch(path, json.dumps(body).encode(), self.monitor, **options)
@@ -61,7 +62,10 @@ def test_system_prompt_that_is_shorter_than_a_block():
 
 
 def test_tools_that_the_template_ignores_cost_no_hit():
-    instance, body, first, second = Instance(128), {"input": write(294)}, {"id": "resp_1"}, {"id": "resp_2"}
+    instance = Instance(128)
+    body = {"input": write(294)}
+    first = {"id": "resp_1"}
+    second = {"id": "resp_2"}
     instance.send(body, 294, 0, RESPONSES, first)
     body |= {"tools": [{"name": write(20)}], "prompt_cache_options": {"comparison_response_id": first["id"]}}
     assert instance.send(body, 294, 256, RESPONSES, second)[0] is Cause.BELOW_BLOCK
@@ -90,7 +94,8 @@ def test_state_lies_in_the_tokens_that_differ(path):
 
 
 def test_state_lies_in_the_opening_of_the_response():
-    instance, turns = Instance(64, has_states=True), [write(100), write(900)]
+    instance = Instance(64, has_states=True)
+    turns = [write(100), write(900)]
     instance.send(chat(*turns), 1026, 0)
     assert instance.send(chat(*turns, "OK", write(50)), 1090, 0)[0] is Cause.NO_STATE
 
@@ -101,7 +106,8 @@ def test_billing_header_changes_the_system_prompt_unless_the_engine_drops_it(dro
     for turn in range(2):
         system = [{"type": "text", "text": text} for text in (f"x-anthropic-billing-header: cch={turn};", write(4800))]
         body = {"system": system, "messages": [{"role": "user", "content": "hi"}], "diagnostics": {"previous_message_id": "m0"}}
-        num_cached, response = 4800 * turn * drops_billing, {"id": f"m{turn}"}
+        num_cached = 4800 * turn * drops_billing
+        response = {"id": f"m{turn}"}
         cause, _ = instance.send(body, 4810, num_cached, MESSAGES, response, drops_billing=drops_billing)
     assert cause is (Cause.BELOW_BLOCK if drops_billing else Cause.SYSTEM_CHANGED)
     assert (response["diagnostics"] is None) == drops_billing
@@ -114,7 +120,8 @@ def as_block(message):
 @pytest.mark.parametrize("path", [CHAT, MESSAGES])
 @pytest.mark.parametrize("role", ["system", "user"])
 def test_string_that_was_a_block_with_a_cache_hint_does_not_hide_an_eviction(path, role):
-    instance, first = Instance(), {"role": role, "content": write(3000)}
+    instance = Instance()
+    first = {"role": role, "content": write(3000)}
     instance.send({"messages": [as_block(first)]}, 3000, 0, path)
     instance.tracking.clock.advance(600)
     turn = {"messages": [first, as_block({"role": "user", "content": write(50)})]}
@@ -123,7 +130,8 @@ def test_string_that_was_a_block_with_a_cache_hint_does_not_hide_an_eviction(pat
 
 @pytest.mark.parametrize(("num_cached", "kind"), [(2992, "cache_hit"), (2976, "cache_miss")])
 def test_difference_is_no_miss_if_all_blocks_of_the_compared_prompt_hit(num_cached, kind):
-    instance, messages = Instance(), chat("", write(3000), write(100), write(100, 1))["messages"][1:]
+    instance = Instance()
+    messages = chat("", write(3000), write(100), write(100, 1))["messages"][1:]
     instance.send({"input": messages[:1]}, 3000, 0, RESPONSES, {"id": "r1"})
     body = {"input": [each | {"type": "message"} for each in messages], "prompt_cache_options": {"comparison_response_id": "r1"}}
     misses = instance.dispatch(body, RESPONSES)(3400, num_cached, response := {})
@@ -176,7 +184,8 @@ def test_timestamp_in_the_system_prompt_of_single_turns():
 
 
 def test_system_message_that_the_template_moves_to_the_start():
-    instance, turns = Instance(), [write(1800), write(60000)]
+    instance = Instance()
+    turns = [write(1800), write(60000)]
     instance.send(chat(*turns), 61800, 0)
     cause, detail = instance.send(chat(*turns, "OK", write(20), {"role": "system", "content": "A reminder."}), 61850, 1792)
     assert (cause, detail.split(" is ")[0]) == (Cause.SYSTEM_CHANGED, "message 4")
@@ -184,13 +193,15 @@ def test_system_message_that_the_template_moves_to_the_start():
 
 @pytest.mark.parametrize("ranks", [(None, None), (0, 3)])
 def test_turns_that_rotate_over_data_parallel_ranks(ranks):
-    instance, turns = Instance(256, rank_loads=[0] * 4), [write(100), write(30000)]
+    instance = Instance(256, rank_loads=[0] * 4)
+    turns = [write(100), write(30000)]
     instance.send(chat(*turns), 30100, 0, rank=ranks[0])
     assert instance.send(chat(*turns, "OK", write(50)), 30160, 0, rank=ranks[1])[0] is Cause.ROUTED_ELSEWHERE
 
 
 def test_engine_that_never_hits_is_not_said_to_evict():
-    instance, body = Instance(), chat(write(100), write(3000))
+    instance = Instance()
+    body = chat(write(100), write(3000))
     assert [instance.send(body, 3100, 0)[0] for _ in range(3)] == [Cause.NEW_CONTENT, Cause.UNEXPLAINED, Cause.UNEXPLAINED]
     instance.tracking.clock.advance(600)
     assert instance.send(body, 3100, 0) == (Cause.EVICTED, "last used 602 s before")
@@ -225,7 +236,8 @@ def test_image_counts_as_its_tokens_and_not_as_its_bytes():
 
 
 def test_stored_conversation_is_part_of_the_prompt():
-    instance, first = Instance(), {"instructions": write(500), "input": write(2000)}
+    instance = Instance()
+    first = {"instructions": write(500), "input": write(2000)}
     instance.send(first, 2500, 0, RESPONSES, {"id": "r1"})
     turn = {"input": write(20), "previous_response_id": "r1", "prompt_cache_options": {"comparison_response_id": "r1"}}
     assert instance.send(turn | {"instructions": write(500)}, 2530, 2496, RESPONSES, hit := {})[0] is Cause.NEW_CONTENT
@@ -243,7 +255,8 @@ def test_stored_conversation_is_part_of_the_prompt():
     ],
 )
 def test_option_is_a_reason_only_if_it_has_cost_a_hit(field, reason):
-    instance, body = Instance(), {"input": write(1000), "prompt_cache_options": {"comparison_response_id": "r1"}}
+    instance = Instance()
+    body = {"input": write(1000), "prompt_cache_options": {"comparison_response_id": "r1"}}
     instance.send(body, 1000, 0, RESPONSES, {"id": "r1"})
     instance.send(body | field, 1000, 0, RESPONSES, miss := {})
     instance.send(body | field, 1000, 992, RESPONSES, hit := {})
@@ -269,12 +282,15 @@ def test_evidence_from_the_stores(evidence, cause, detail):
     memory = PromptMemory()
     for instance in "ab":
         match = memory.add("", split(chat("", write(1000))), BASE)
-        match.visit.instance, match.visit.num_tokens = instance, 1000
+        match.visit.instance = instance
+        match.visit.num_tokens = 1000
     assert attribution.attribute(match, attribution.Circumstances(0, 16, **evidence))[0] == (cause, 992, detail)
 
 
 def test_memory_is_bounded_and_keeps_what_is_in_use():
-    memory, sent, kept = PromptMemory(max_hashes=2000), SentPrompts(50_000), chat(write(100), write(100, -1))
+    memory = PromptMemory(max_hashes=2000)
+    sent = SentPrompts(50_000)
+    kept = chat(write(100), write(100, -1))
     for number in range(500):
         match = memory.add("", prompt := split(chat(write(50, number), write(60, number))), BASE)
         sent.add("", str(number), Sent.from_prompt(prompt, match.visit, 0))
@@ -299,9 +315,11 @@ FIELDS = ["messages", "input", "prompt", "text", "tools", "system", "reasoning",
 
 @given(st.lists(st.dictionaries(st.sampled_from(FIELDS), VALUES, max_size=4), max_size=4), st.data())
 def test_any_body_and_any_counts_add_up(bodies, data):
-    instance, path = Instance(), data.draw(st.sampled_from([CHAT, MESSAGES, RESPONSES]))
+    instance = Instance()
+    path = data.draw(st.sampled_from([CHAT, MESSAGES, RESPONSES]))
     for body in bodies * 2:
-        num_tokens, num_cached = data.draw(st.integers(1, 500)), data.draw(st.integers(-1, 600))
+        num_tokens = data.draw(st.integers(1, 500))
+        num_cached = data.draw(st.integers(-1, 600))
         try:
             misses = instance.dispatch(body, path, drops_billing=True)(num_tokens, num_cached, {"id": "user"})
         except InvalidRequestError:
@@ -316,7 +334,8 @@ def test_guide_lists_every_cause():
 
 
 def test_missing_count_of_cached_tokens_does_not_look_like_a_hit(caplog):
-    tracking, monitor = Tracking(), create_monitor("a", 16, 100)
+    tracking = Tracking()
+    monitor = create_monitor("a", 16, 100)
     body = {"messages": [{"role": "user", "content": write(400)}], "diagnostics": {"previous_message_id": None}}
     for _ in range(2):
         tracking.dispatch(MESSAGES, json.dumps(body).encode(), monitor)(400, None, response := {"id": "msg_1"})

@@ -7,7 +7,8 @@ import pytest
 from kvferry.router.backends.proxy.bodies import MAX_PARSED_BYTES, read
 from kvferry.router.backends.proxy.resume.moves import has_media_url
 
-URL, INLINE = "http://127.0.0.1/a.png", "data:image/png;base64,AAAA"
+URL = "http://127.0.0.1/a.png"
+INLINE = "data:image/png;base64,AAAA"
 
 
 @pytest.mark.parametrize("padding", [0, MAX_PARSED_BYTES], ids=["parsed", "raw"])

@@ -54,12 +54,16 @@ def generate(rng):
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_parts_and_common_prefixes_are_those_of_the_parsed_messages(seed):
-    rng, memory, has_blocks = random.Random(seed), PromptMemory(), seed % 2 == 1
-    hashes, history = {}, {"red": [], "blue": []}
+    rng = random.Random(seed)
+    memory = PromptMemory()
+    has_blocks = seed % 2 == 1
+    hashes = {}
+    history = {"red": [], "blue": []}
     for number, messages in enumerate(generate(rng)):
         hinted = [add_hint(rng, each, has_blocks) if rng.random() < 0.2 else each for each in messages]
         body = bodies.read(bytearray(json.dumps({"messages": hinted}, indent=rng.choice((None, 1))).encode()))
-        prompt, parts = split(body, bodies.encode_messages(body), seed), list_parts(messages)
+        prompt = split(body, bodies.encode_messages(body), seed)
+        parts = list_parts(messages)
         assert list(array("Q", prompt.pack_sizes())) == list(map(len, parts))
         for part, found in zip(parts, array("Q", prompt.pack_hashes()), strict=True):
             assert hashes.setdefault(part, found) == found

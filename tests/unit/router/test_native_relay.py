@@ -81,7 +81,8 @@ def relay(data, journal=None, read_size=1 << 15):
     st.integers(200, 2000),
 )
 def test_output_and_journal_match_the_python_relay(tokens, mutants, settings, read_size):
-    payloads, (journal, expected) = tokens + mutants, (settings and Journal(*settings) for _ in range(2))
+    payloads = tokens + mutants
+    (journal, expected) = (settings and Journal(*settings) for _ in range(2))
     output, left = relay(b"".join(map(frame, payloads)), journal, read_size)
     [count] = [count for count in range(len(payloads) + 1) if b"".join(map(frame, payloads[count:])) == left]
     assert count >= len(tokens)
@@ -97,7 +98,10 @@ def test_output_and_journal_match_the_python_relay(tokens, mutants, settings, re
 )
 def test_trail_matches_the_python_relay(parts, read_size):
     payloads = [event[:-3] + record + event[-3:] for event, record in parts]
-    trail, expected, forwarded, sent = Trail("a"), Trail("a"), Trail("a"), []
+    trail = Trail("a")
+    expected = Trail("a")
+    forwarded = Trail("a")
+    sent = []
     output, left = relay(b"".join(map(frame, payloads)), trail, read_size)
     [count] = [count for count in range(len(payloads) + 1) if b"".join(map(frame, payloads[count:])) == left]
     events = [event for payload in payloads[:count] for event in read_in_python(payload)]
@@ -112,7 +116,9 @@ def test_trail_matches_the_python_relay(parts, read_size):
 def test_any_line_ends_and_comments_match_the_python_relay(run_seed):
     num_relayed = 0
     for seed in range(run_seed, run_seed + 200):
-        rng, journal, expected = Random(seed), Journal({}, VLLM), Journal({}, VLLM)
+        rng = Random(seed)
+        journal = Journal({}, VLLM)
+        expected = Journal({}, VLLM)
         payloads = sse.Writer(rng).write(sse.parse(b"".join(rng.choices(TOKENS, k=6))))
         output, left = relay(b"".join(map(frame, payloads)), journal, rng.randint(200, 2000))
         [count] = [count for count in range(len(payloads) + 1) if b"".join(map(frame, payloads[count:])) == left]
@@ -153,6 +159,7 @@ def test_anything_unusual_is_returned_with_all_that_follows(rest):
 
 
 def test_recorded_ids_are_bounded():
-    chunk, journal = frame(b'data: {%b,"token_ids":[%b1]}\n\n' % (OPEN, b"1," * 20_000)), Journal({}, VLLM)
+    chunk = frame(b'data: {%b,"token_ids":[%b1]}\n\n' % (OPEN, b"1," * 20_000))
+    journal = Journal({}, VLLM)
     assert relay(chunk * 3, journal)[1] == chunk
     assert journal.output_ids == b"1," * 40_002

@@ -51,7 +51,8 @@ def test_every_private_attribute_is_the_routers_own():
 
 
 def test_subclasses_share_no_private_name_with_a_librarys_class():
-    shared, num_checked = [], 0
+    shared = []
+    num_checked = 0
     for module, node in walk(ast.ClassDef):
         kind = getattr(importlib.import_module(module), node.name, object) if node.bases else object
         for base in kind.__mro__:

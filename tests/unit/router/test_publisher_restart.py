@@ -36,6 +36,7 @@ async def test_the_kernel_probes_a_silent_publisher():
         return any(row[2].endswith(f":{port:04X}") and row[5].startswith("02:") for row in rows)
 
     with zmq.asyncio.Context() as context, context.socket(zmq.XPUB) as publisher:
-        publisher.linger, port = 0, publisher.bind_to_random_port("tcp://127.0.0.1")
+        publisher.linger = 0
+        port = publisher.bind_to_random_port("tcp://127.0.0.1")
         with contextlib.closing(CacheMirror(f"tcp://127.0.0.1:{port}", EngineCache())):
             await eventually(has_keepalive_timer, "the subscription has a keepalive timer")

@@ -37,7 +37,8 @@ def node(name, incarnation=1, *, revision="r", context=64, **layout):
     return NodeInfo(NodeAddress(name, str(incarnation)), f"{name}:0", DataEndpoint("h", "u", "t"), worker)
 
 
-P, D = node("p"), node("d")
+P = node("p")
+D = node("d")
 REPORT = HandoffReport("probe", P.address, D.address, Path.SHM, 33, 1000, 4, 0.1, 0.1)
 
 
@@ -61,7 +62,8 @@ class Fleet:
     def __init__(self, *nodes, probe=True):
         self.clock = ManualClock()
         self.cluster = Cluster(None, None, self.clock, Metrics())
-        self.backend, self.registry = ReferenceBackend(self.cluster), self.cluster.registry
+        self.backend = ReferenceBackend(self.cluster)
+        self.registry = self.cluster.registry
         self.announce(*nodes)
         if probe:
             self.probe()
@@ -144,7 +146,8 @@ def test_dead_probe_partners_do_not_keep_an_instance_out():
 
 
 def test_capacity_is_remembered_while_the_largest_pair_is_away():
-    small, large = node("bs", blocks=5), node("bl", blocks=9)
+    small = node("bs", blocks=5)
+    large = node("bl", blocks=9)
     fleet = Fleet(small, large)
     assert {name: pair.max_tokens for name, pair in fleet.usable().items()} == {
         "bs-bs": 32,
@@ -159,7 +162,8 @@ def test_capacity_is_remembered_while_the_largest_pair_is_away():
 
 
 def test_a_new_incarnation_or_worker_is_probed_again():
-    fleet, newer = Fleet(P, D), node("d", 2)
+    fleet = Fleet(P, D)
+    newer = node("d", 2)
     for listing in ((P, D, newer), (P, newer, D)):
         fleet.announce(*listing)
         assert [(each.pair.decode.name, each.state) for each in fleet.registry.statuses()] == [("d@2", PairState.NEW)]
@@ -238,10 +242,14 @@ def test_models_are_remembered_for_a_restart():
 
 @given(st.integers())
 def test_only_probed_instances_serve_after_any_history(seed):
-    rng, fleet, pending, proven = random.Random(seed), Fleet(), [], set()
+    rng = random.Random(seed)
+    fleet = Fleet()
+    pending = []
+    proven = set()
     world = [*many(6), node("b"), node("b", 2), node("p0", 2), node("dx", revision="other"), replace(node("d0"), worker=None)]
     for _ in range(40):
-        action, now = rng.randrange(5), fleet.clock.now()
+        action = rng.randrange(5)
+        now = fleet.clock.now()
         if action == 0:
             fleet.announce(*rng.sample(world, rng.randrange(len(world) + 1)), after=rng.choice((1, 100)))
         elif action == 1:
@@ -249,7 +257,8 @@ def test_only_probed_instances_serve_after_any_history(seed):
         elif action == 2 and fleet.usable():
             fleet.registry.pair_failed(rng.choice(list(fleet.usable().values())), ERROR, now)
         elif pending := pending + fleet.registry.take_due(now, 3):
-            pair, result = pending.pop(rng.randrange(len(pending))), rng.choice((REPORT, REPORT, ERROR))
+            pair = pending.pop(rng.randrange(len(pending)))
+            result = rng.choice((REPORT, REPORT, ERROR))
             fleet.registry.record_probe(pair, result, now)
             proven.update(pair.key if result is REPORT else ())
         fleet.registry.check_invariants()
@@ -265,7 +274,8 @@ def test_the_policy_matches_a_search_over_all_pairs(data):
     for pair in fleet.usable().values():
         if data.draw(st.booleans()):
             fleet.registry.pair_failed(pair, ERROR, 0)
-    records, tokens = fleet.registry.records, data.draw(st.integers(1, 64))
+    records = fleet.registry.records
+    tokens = data.draw(st.integers(1, 64))
     for record in records.values():
         record.load = data.draw(st.integers(0, 3))
     hits = {name: data.draw(st.sampled_from([0, 0.25, 0.5, 1])) for name in records}
@@ -278,7 +288,8 @@ def test_the_policy_matches_a_search_over_all_pairs(data):
 
 
 async def test_equally_loaded_instances_take_turns():
-    fleet, used = Fleet(*many(3), node("d3", block_tokens=8)), []
+    fleet = Fleet(*many(3), node("d3", block_tokens=8))
+    used = []
     for _ in range(12):
         flight = await fleet.cluster.acquire(Demand("m"), Failures(), 1)
         flight.finish(0)
@@ -287,7 +298,8 @@ async def test_equally_loaded_instances_take_turns():
 
 
 def test_the_cooldown_of_a_standalone_instance_doubles_and_resets():
-    registry, now = Registry(), 0
+    registry = Registry()
+    now = 0
     registry.set_instances([Instance(name, ROLES[name], standalone=True) for name in "pd"], now)
     for pair in registry.take_due(now, 1):
         registry.record_probe(pair, None, now)
@@ -302,7 +314,8 @@ def test_the_cooldown_of_a_standalone_instance_doubles_and_resets():
 
 
 def test_routing_history_is_scoped_approximate_and_bounded():
-    history, prompt = RoutingHistory(max_prefixes=100), random.Random(0).randbytes(100_000)
+    history = RoutingHistory(max_prefixes=100)
+    prompt = random.Random(0).randbytes(100_000)
     history.record(hash_prefixes("tenant", prompt), ("p",))
     assert 0.44 <= history.match(hash_prefixes("tenant", prompt[:50_000] + bytes(50_000)))["p"] <= 0.5
     assert not history.match(hash_prefixes("other", prompt))

@@ -9,7 +9,9 @@ from kvferry.router.fleet.engine_cache import PromptTotals
 
 
 def test_each_hit_counts_once_however_the_estimate_moves(run_seed):
-    rng, savings, num_hit = random.Random(run_seed), Savings(Metrics()), 0
+    rng = random.Random(run_seed)
+    savings = Savings(Metrics())
+    num_hit = 0
     status = Fake(info=Fake(address="a"), disk=Fake(restored=0), reads=[], objects=None, reuse=None, namespaces=[])
     status.predicted_hit_ratios = []
     member = Fake(is_follower=False, error="", model="m", worker=None, engines=[0], block_tokens=16)

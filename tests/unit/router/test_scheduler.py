@@ -23,7 +23,9 @@ from kvferry.router.scheduling.policy import Choice, Demand, Failures
 from kvferry.router.scheduling.scheduler import Scheduler
 from kvferry.types import Role
 
-KV_BYTES, BANDWIDTH, STEP = 300_000, 10e9, 0.02
+KV_BYTES = 300_000
+BANDWIDTH = 10e9
+STEP = 0.02
 ERROR = PeerUnavailableError("down")
 each_policy = pytest.mark.parametrize("policy", [Joint(), LeastLoad()])
 
@@ -36,8 +38,11 @@ class Fleet:
     """Instances whose names give their role and their rack, as in ``p1``."""
 
     def __init__(self, names, policy=None):
-        self.registry, self.now, self.rng = Registry(), 0.0, Random(0)
-        self.scheduler, roles = Scheduler(self.registry, policy or Joint()), {"p": Role.PREFILL, "d": Role.DECODE}
+        self.registry = Registry()
+        self.now = 0.0
+        self.rng = Random(0)
+        self.scheduler = Scheduler(self.registry, policy or Joint())
+        roles = {"p": Role.PREFILL, "d": Role.DECODE}
         self.instances = {
             name: Instance(name, roles[name[0]], ("m",), KvFormat(engine=VLLM), standalone=True, rack=name[1:])
             for name in names.split()
@@ -60,12 +65,14 @@ class Fleet:
 
     def train(self, get_bandwidth=lambda *_: BANDWIDTH, **fields):
         """Serve uncached requests on random pairs, one at a time, without telling the scheduler their lengths."""
-        policy, pick = self.scheduler.policy, self.rng.choice
+        policy = self.scheduler.policy
+        pick = self.rng.choice
         self.scheduler.policy = guard(lambda each: Choice(pick(each.prefills), pick(each.decodes)))
         for _ in range(32):
             length = self.rng.randrange(1000, 12_000)
             flight = self.place(0, prompt_bytes=3 * length, **fields)
-            prefilled, wire = self.now + time_prefill(length), length * KV_BYTES / get_bandwidth(*flight.pair.key)
+            prefilled = self.now + time_prefill(length)
+            wire = length * KV_BYTES / get_bandwidth(*flight.pair.key)
             flight.prefill_done(prefilled, length, 0)
             flight.first_token(first := prefilled + wire + STEP)
             flight.transfer_done(first, length, length * KV_BYTES, wire, wire)
@@ -81,7 +88,8 @@ def guard(choose, **methods):
 
 @pytest.mark.parametrize("scale", [0.1, 1, 300])
 def test_fit_recovers_the_curve_despite_noise_stalls_and_a_wrong_prior(scale):
-    fit, rng = LinearFit(0.02, 6e-5, 2e-9), Random(0)
+    fit = LinearFit(0.02, 6e-5, 2e-9)
+    rng = Random(0)
     for number in range(400):
         length = round(2 ** rng.uniform(7, 17))
         cached = rng.randrange(length)
@@ -96,13 +104,15 @@ def test_fit_recovers_the_curve_despite_noise_stalls_and_a_wrong_prior(scale):
 def test_fit_drops_a_feature_whose_coefficient_would_be_negative():
     fit = LinearFit(0.02, 1e-4, 1e-8)
     for number in range(400):
-        first, second = 100 * (number % 7), 1e5 * (number % 5)
+        first = 100 * (number % 7)
+        second = 1e5 * (number % 5)
         fit.add((1.0, first, second), 0.1 + 2e-4 * first - 1e-8 * second)
     assert fit.coefficients == pytest.approx([0.098, 2e-4, 0], rel=0.02, abs=0)
 
 
 def test_estimate_matches_the_engines_and_includes_the_queue():
-    fleet, demand = Fleet("p d", LeastLoad()).train(), Demand("m", engine=VLLM, prompt_bytes=24_000)
+    fleet = Fleet("p d", LeastLoad()).train()
+    demand = Demand("m", engine=VLLM, prompt_bytes=24_000)
     idle = fleet.scheduler.estimate(demand, fleet.now)
     expected = time_prefill(8000) + 8000 * KV_BYTES / BANDWIDTH + STEP
     assert (idle.ttft, idle.tpot, idle.uncached_tokens) == pytest.approx((expected, STEP, 8000), rel=0.03)
@@ -114,7 +124,8 @@ def test_estimate_matches_the_engines_and_includes_the_queue():
 
 def test_sharing_a_link_is_not_mistaken_for_slowness():
     fleet = Fleet("p d")
-    network, ends = fleet.scheduler.network, fleet.instances.values()
+    network = fleet.scheduler.network
+    ends = fleet.instances.values()
     for transfer in [network.open(*ends, 0, 4) for _ in range(4)]:
         network.close(transfer)
         network.learn(transfer, 10**9, 4, 4)
@@ -202,7 +213,8 @@ def test_observed_tpot_misses_lower_the_accepted_risk():
 
 @pytest.mark.parametrize(("queues", "prefill"), [((1, 0), "p1"), ((10, 0), "p2"), ((20, 10), "p1"), ((90, 10), "p2")])
 def test_prefix_is_copied_to_escape_a_long_queue_but_less_readily_if_all_queues_are_long(queues, prefill):
-    fleet, hits = Fleet("p1 p2 d").train(), {"p1": 0.9}
+    fleet = Fleet("p1 p2 d").train()
+    hits = {"p1": 0.9}
     for name, seconds in zip(("p1", "p2"), queues, strict=True):
         fleet.registry.records[name].backlog.busy_until = fleet.now + seconds
     assert fleet.choose(hit_ratios=hits, stored_ratios=hits, needs_handoff=True).pair.prefill.name == prefill
@@ -306,7 +318,9 @@ def test_ties_are_random_and_other_routers_requests_count():
 
 @pytest.mark.parametrize("seed", range(4))
 def test_any_order_of_reports_keeps_predictions_finite_and_leaks_nothing(seed):
-    fleet, rng, flights = Fleet("p1 p2 d1 d2"), Random(seed), []
+    fleet = Fleet("p1 p2 d1 d2")
+    rng = Random(seed)
+    flights = []
     for _ in range(300):
         sizes = rng.choices((0, 1, 900, 10**9 - 1), k=3)
         flags = {"streams": rng.random() < 0.5, "needs_handoff": rng.random() < 0.5}
@@ -367,7 +381,8 @@ def test_inline_media_does_not_count_as_text():
 
 @each_policy
 def test_previews_spread_over_instances_and_place_nothing(policy):
-    fleet, plans = Fleet("p1 p2 p3 d1", policy), []
+    fleet = Fleet("p1 p2 p3 d1", policy)
+    plans = []
     for _ in range(3):
         plans.append(fleet.scheduler.preview(Demand("m", engine=VLLM, prompt_tokens=8000), plans, 0.0, fleet.rng)[0])
     assert {plan.record.instance.name for plan in plans} == {"p1", "p2", "p3"}

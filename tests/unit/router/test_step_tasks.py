@@ -10,7 +10,10 @@ class Request:
     """Each event is a function, which reporting calls. ``log`` has the starts and cancellations of the steps."""
 
     def __init__(self):
-        self.steps, self.log, self.tasks, self.proceed = StepTasks(), [], {}, asyncio.Event()
+        self.steps = StepTasks()
+        self.log = []
+        self.tasks = {}
+        self.proceed = asyncio.Event()
 
     def start(self, part, *events, waits=False):
         async def work():

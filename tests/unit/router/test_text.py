@@ -134,7 +134,8 @@ def test_a_stream_of_tokens(text: str, stops: list[str], edges: list[int], finis
         tokens.append(Token(len(parts), finish=FinishReason.STOP))  # shown to nobody
     else:
         tokens[-1] = Token(len(parts) - 1, finish=FinishReason.LENGTH)
-    sent, ended = "", None
+    sent = ""
+    ended = None
     for token in tokens:
         piece = stream.push(token)
         sent += piece.text

@@ -27,7 +27,10 @@ class Engine:
     """Stands in for the client of an instance, with a chat template and one token per word."""
 
     def __init__(self):
-        self.num_bytes, self.seconds, self.now, self.numbers_turns = 0, 0, 0, False
+        self.num_bytes = 0
+        self.seconds = 0
+        self.now = 0
+        self.numbers_turns = False
         self.tokenizer = Tokenizer(SimpleNamespace(now=lambda: self.now))
 
     def encode(self, body):
@@ -56,7 +59,8 @@ def build_chat(*texts, role_first=True):
 @needs_core
 @pytest.mark.parametrize("role_first", [True, False])
 async def test_only_the_new_end_of_a_chat_is_tokenized(role_first):
-    engine, texts = Engine(), [DOCUMENT + " Why?"]
+    engine = Engine()
+    texts = [DOCUMENT + " Why?"]
     assert await engine.check(messages=build_chat(*texts, role_first=role_first)) > len(DOCUMENT)
     assert await engine.check(messages=build_chat(DOCUMENT + " How so?", role_first=role_first)) < 1500
     for turn in range(5):
@@ -93,14 +97,18 @@ async def test_time_limit_grows_with_the_text():
 
 
 def test_oldest_prompts_make_room():
-    known, prompts = KnownPrompts(max_bytes=50_000), [Prompt(b"", letter * 10_000) for letter in (b"a", b"b", b"c")]
+    known = KnownPrompts(max_bytes=50_000)
+    prompts = [Prompt(b"", letter * 10_000) for letter in (b"a", b"b", b"c")]
     for prompt in prompts:
         known.add(prompt, np.zeros(1, np.uint32), 0)
     assert [known.find(each, 0) is not None for each in prompts] == [False, True, True]
 
 
 def test_prompts_that_are_never_continued_leave_room_for_conversations():
-    known, tokens, rng = KnownPrompts(), np.zeros(1 << 18, np.uint32), random.Random(0)  # 1 MiB of tokens
+    # 1 MiB of tokens
+    known = KnownPrompts()
+    tokens = np.zeros(1 << 18, np.uint32)
+    rng = random.Random(0)
     ongoing, slow, *others = [Prompt(b"", rng.randbytes(20_000)) for _ in range(200)]
 
     def add_turn(prompt):
@@ -122,7 +130,8 @@ def test_prompts_that_are_never_continued_leave_room_for_conversations():
 
 @pytest.mark.parametrize("block_tokens", [1, 16, 25, 26, 27, 58, 528])  # 26 and 58 end exactly with a BLAKE2b block.
 def test_native_keys_equal_the_stored_format(block_tokens):
-    rng, model = random.Random(block_tokens), Fingerprint("m", "r", "float32")
+    rng = random.Random(block_tokens)
+    model = Fingerprint("m", "r", "float32")
     tokens = [rng.getrandbits(32) for _ in range(4 * block_tokens - 1)]
     parsed = parse_tokens(json.dumps(tokens).encode())
     assert hash_keys("n", model, block_tokens, parsed, [b"v"]) == block_keys("n", model, block_tokens, tokens, [b"v"])

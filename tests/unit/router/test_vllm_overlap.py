@@ -23,7 +23,8 @@ def create_overlap(response=RESPONSE, **options):
 
 
 def test_only_a_busy_instance_is_asked_for_the_start():
-    fleet, overlap = Fleet("p0 d0"), create_overlap()
+    fleet = Fleet("p0 d0")
+    overlap = create_overlap()
     assert [overlap.plan(fleet.place(), "t", 0).awaits_start for _ in range(3)] == [False, True, True]
 
 
@@ -34,7 +35,8 @@ def test_requests_of_other_routers_make_an_instance_busy():
 
 
 def test_without_start_reports_only_an_idle_instance_overlaps_until_it_is_asked_again():
-    fleet, overlap = Fleet("p0 d0"), create_overlap()
+    fleet = Fleet("p0 d0")
+    overlap = create_overlap()
     overlap.note_start_unsupported("p0", 0)
     assert overlap.plan(fleet.place(), "t", 1)
     overlap.note_response("p0", RESPONSE)
@@ -43,7 +45,8 @@ def test_without_start_reports_only_an_idle_instance_overlaps_until_it_is_asked_
 
 
 def test_a_long_prefill_overlaps_only_for_its_last_seconds():
-    fleet, overlap = Fleet("p0 d0"), create_overlap()
+    fleet = Fleet("p0 d0")
+    overlap = create_overlap()
     assert overlap.plan(fleet.place(8000), "t", 0).delay == 0
     flight = fleet.place(500_000)
     assert flight.prediction.plan.compute - overlap.plan(flight, "t", 0).delay == pytest.approx(10)
@@ -55,7 +58,8 @@ def test_a_long_prefill_overlaps_only_for_its_last_seconds():
     ids=["empty", "half full", "nearly full", "unknown size"],
 )
 def test_unfinished_prefills_get_at_most_half_of_the_free_blocks(capacity, usage, expected):
-    fleet, overlap = Fleet("p0 d0"), create_overlap()
+    fleet = Fleet("p0 d0")
+    overlap = create_overlap()
     fleet.scheduler.report_engine_load("d0", 0, 0, capacity)
     for _ in range(2):
         flights = [fleet.place(8000) for _ in range(5)]

@@ -108,7 +108,8 @@ async def test_a_lost_connection_raises():
 @pytest.mark.parametrize("seed", range(20))
 async def test_any_segmentation_preserves_whole_events(seed):
     def recut(parts):
-        whole, ends = b"".join(parts), [sum(map(len, parts[:count])) for count in range(len(parts)) if rng.random() < 0.9]
+        whole = b"".join(parts)
+        ends = [sum(map(len, parts[:count])) for count in range(len(parts)) if rng.random() < 0.9]
         return [whole[start:end] for start, end in pairwise(sorted({0, *ends, *rng.sample(range(len(whole)), 20), len(whole)}))]
 
     rng = Random(seed)

@@ -71,7 +71,8 @@ def test_only_the_codec_opens_grpc_ports_and_channels():
 )
 async def test_handler_runs_only_for_allowed_roles(pki, method, allowed):
     service, _, name = method.partition("/")
-    method, served = replace(ECHO, service=f"kvferry.v1.{service}", method=name), set()
+    method = replace(ECHO, service=f"kvferry.v1.{service}", method=name)
+    served = set()
     async with serving(pki / "sidecar", (method, name_caller)) as target:
         for role in ("admin", "router", "sidecar", "server"):
             async with pki.open_channel(role, target, "sidecar") as channel:
@@ -119,7 +120,8 @@ async def test_connector_listener_requires_a_certificate(pki):
 
 
 async def test_rotation_moves_new_calls_and_lets_a_stream_finish(pki, tmp_path):
-    rotated, successor = asyncio.Event(), Pki(tmp_path / "next")
+    rotated = asyncio.Event()
+    successor = Pki(tmp_path / "next")
     server, client = (mount_secret(pki / role, tmp_path / role) for role in ("sidecar", "admin"))
 
     async def count(request, call):
@@ -147,7 +149,8 @@ async def test_rotation_moves_new_calls_and_lets_a_stream_finish(pki, tmp_path):
 @pytest.mark.slow
 async def test_connection_renewal_loses_no_call_and_ends_withdrawn_trust(pki, tmp_path, monkeypatch):
     monkeypatch.setattr(rpc, "_MAX_CONNECTION_AGE_MS", 1000)
-    successor, peers = Pki(tmp_path / "next"), set()
+    successor = Pki(tmp_path / "next")
+    peers = set()
     pki.trust(successor)
 
     async def respond(request, call):

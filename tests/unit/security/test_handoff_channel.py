@@ -33,7 +33,8 @@ async def cluster(pki, tmp_path):
 
 
 async def test_requests_and_answers_are_encrypted(cluster, monkeypatch):
-    traffic, open_socket = bytearray(), peers._open_socket
+    traffic = bytearray()
+    open_socket = peers._open_socket
 
     async def copy(reader, writer):
         with contextlib.closing(writer), contextlib.suppress(ConnectionError):

@@ -24,7 +24,8 @@ def format_keys(num_keys, prefix="old"):
 
 def record_calls(monkeypatch, module, name, before=lambda: None):
     """Return a list that receives the thread of each call of a function."""
-    threads, function = [], getattr(module, name)
+    threads = []
+    function = getattr(module, name)
 
     def record(*arguments):
         threads.append(threading.current_thread())
@@ -59,7 +60,8 @@ async def test_an_invalid_key_file_is_parsed_once(tmp_path, monkeypatch, num_key
 
 @pytest.mark.parametrize("module", [tls, credentials], ids=["https", "mtls"])
 def test_an_invalid_certificate_is_parsed_once(pki, monkeypatch, module):
-    metrics, directory = Metrics(), pki / "router"
+    metrics = Metrics()
+    directory = pki / "router"
     if module is tls:
         tls.create_server_context(directory / "tls.crt", directory / "tls.key", metrics)
     else:
@@ -73,7 +75,8 @@ def test_an_invalid_certificate_is_parsed_once(pki, monkeypatch, module):
 async def test_a_large_key_file_is_reloaded_in_the_background_without_a_request(tmp_path, monkeypatch):
     (path := tmp_path / "keys").write_text(format_keys(1000))
     async with serving([], wait_ready=False, api_keys_file=path) as cluster:
-        may_parse, authenticator = threading.Event(), cluster.router.authenticator
+        may_parse = threading.Event()
+        authenticator = cluster.router.authenticator
         calls = record_calls(monkeypatch, auth, "parse_toml", lambda: may_parse.wait(10))
         path.write_text(format_keys(1000, "new"))
         await eventually(lambda: calls, "the router has noticed the change")

@@ -64,10 +64,8 @@ def test_comparison_is_reproducible_and_labels_reimplementations(sim):
     rows = sim(flags)["rows"]
     assert rows == sim(flags)["rows"]
     assert [(row["policy"], row["unserved"]) for row in rows] == [(name, 0) for name in BUILT_IN]
-    remote, conditional = (
-        {"sglang", "dynamo", "dynamo-topology", "mooncake", "llm-d"},
-        {"dynamo-isl", "dynamo-load", "llm-d-decider"},
-    )
+    remote = {"sglang", "dynamo", "dynamo-topology", "mooncake", "llm-d"}
+    conditional = {"dynamo-isl", "dynamo-load", "llm-d-decider"}
     assert {row["policy"] for row in rows if row["reimplemented"]} == remote | conditional
     assert {row["policy"] for row in rows if row["local"]} <= {"joint", "auto", *conditional}
 

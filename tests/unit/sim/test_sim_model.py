@@ -54,10 +54,14 @@ def serve(engine, requests):
 
 
 def serve_stepwise(engine, requests):
-    now, waiting, positions, times = 0, list(requests), {}, {each: [] for each in requests}
+    now = 0
+    waiting = list(requests)
+    positions = {}
+    times = {each: [] for each in requests}
     while waiting or positions:
         now = now if positions else max(now, waiting[0].seconds)
-        budget, seconds = engine.max_batched_tokens, engine.step_seconds
+        budget = engine.max_batched_tokens
+        seconds = engine.step_seconds
         for each in [*positions, *waiting]:
             if each not in positions:
                 needed = sum(other.num_prompt_tokens + other.num_output_tokens for other in [*positions, each])
@@ -84,14 +88,18 @@ def serve_stepwise(engine, requests):
 
 @pytest.mark.parametrize(("seconds", "kv_tokens"), [(60, 10_000), (10, 10_000), (30, 600)])
 def test_engine_matches_a_token_by_token_reference(seconds, kv_tokens):
-    rng, engine = Random(0), replace(ENGINE, attention_seconds=1e-6, context_seconds=2e-5, kv_tokens=kv_tokens)
+    rng = Random(0)
+    engine = replace(ENGINE, attention_seconds=1e-6, context_seconds=2e-5, kv_tokens=kv_tokens)
     arrivals = sorted(rng.uniform(0, seconds) for _ in range(60))
     requests = [Request(n, at, rng.randint(1, 300), rng.choice([1, 2, 30, 90])) for n, at in enumerate(arrivals)]
     assert serve(engine, requests) == list(map(pytest.approx, serve_stepwise(engine, requests)))
 
 
 def test_prefill_queue_matches_the_md1_formula():
-    rng, at, service, load = Random(0), 0, 0.11, 0.5
+    rng = Random(0)
+    at = 0
+    service = 0.11
+    load = 0.5
     requests = [Request(n, at := at + rng.expovariate(load / service), 100, 1) for n in range(4000)]
     ttfts = [first - each.seconds for each, (first, _) in zip(requests, serve(ENGINE, requests), strict=True)]
     assert fmean(ttfts) == pytest.approx(service * (1 + load / (2 * (1 - load))), rel=0.04)
@@ -113,7 +121,8 @@ def test_every_flow_is_among_the_fastest_on_a_saturated_link():
 
 def test_flow_speeds_up_when_another_ends_and_directions_are_independent():
     fabric = Fabric(Environment(), SPEC)
-    short, long = fabric.transfer("prefill-0", "decode-0", 1000), fabric.transfer("prefill-0", "decode-1", 5000)
+    short = fabric.transfer("prefill-0", "decode-0", 1000)
+    long = fabric.transfer("prefill-0", "decode-1", 5000)
     fabric.transfer("decode-0", "prefill-0", 9000)
     assert (time_of(short), time_of(long)) == (1, 2)
 
@@ -135,7 +144,8 @@ def test_tightest_link_limits_a_flow(changes, target, seconds):
 
 
 def test_cache_shares_pinned_blocks_and_evicts_suffixes_first():
-    cache, keys = KvCache(50, 10), (1, 2, 3)
+    cache = KvCache(50, 10)
+    keys = (1, 2, 3)
     first = cache.allocate(keys, 35)
     cache.publish(first, keys)
     second = cache.allocate(keys, 40)
@@ -161,7 +171,8 @@ def test_handoff_overlaps_with_prefill(dispatch, tail):
 
 @pytest.mark.parametrize(("has_cache", "num_sent"), [(True, 30), (False, 230)])
 def test_handoff_skips_what_decode_caches(has_cache, num_sent):
-    cluster, request = Cluster(Environment(), replace(SPEC, has_decode_cache=has_cache)), replace(PROMPT, num_prompt_tokens=230)
+    cluster = Cluster(Environment(), replace(SPEC, has_decode_cache=has_cache))
+    request = replace(PROMPT, num_prompt_tokens=230)
     cluster.env.run(cluster.decode("decode-0", PROMPT, None).finished)
     cluster.prefill("prefill-0", request, handoff := cluster.create_handoff(is_bootstrapped=False))
     cluster.env.run(cluster.decode("decode-0", request, handoff).finished)

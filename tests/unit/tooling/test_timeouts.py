@@ -44,7 +44,8 @@ async def test_next():
 @pytest.mark.slow
 def test_hung_tests_fail_on_uvloop_and_on_asyncio(tmp_path, pytestconfig):
     """The example runs under the real conftest.py, which selects uvloop by a test's path."""
-    suite, folders = tmp_path / "suite", ("tests/unit/router", "tests/unit/other")
+    suite = tmp_path / "suite"
+    folders = ("tests/unit/router", "tests/unit/other")
     for folder in folders:
         (suite / folder).mkdir(parents=True)
         (suite / folder / "test_hanging.py").write_text(HANGING)

@@ -42,7 +42,8 @@ def any_layouts(draw: st.DrawFn) -> Layout:
     made = replace(draw(layouts()), first_layer=draw(small), layers_after=draw(small), order=tuple(draw(st.permutations(AXES))))
     if draw(st.booleans()):
         made = replace(made, windows=tuple(draw(st.lists(st.integers(0, 9), min_size=made.layers, max_size=made.layers))))
-    copies, parts = draw(st.integers(1, 3)), draw(st.integers(1, 3))
+    copies = draw(st.integers(1, 3))
+    parts = draw(st.integers(1, 3))
     rank = draw(st.integers(0, copies * parts - 1))
     if draw(st.booleans()):
         return replace(made, tensors=1, heads=1, kind=Kind.LATENT, tp_size=copies, tp_rank=rank % copies, head_copies=copies)
@@ -65,7 +66,8 @@ def sides(draw: st.DrawFn, count: int) -> tuple[list[Side], PagesReady]:
 
 @st.composite
 def spans(draw: st.DrawFn, layers: int, tokens: int) -> PagesReady:
-    first_layer, first_token = draw(st.integers(0, layers - 1)), draw(st.integers(0, tokens - 1))
+    first_layer = draw(st.integers(0, layers - 1))
+    first_token = draw(st.integers(0, tokens - 1))
     return PagesReady(
         first_layer, draw(st.integers(1, layers - first_layer)), first_token, draw(st.integers(1, tokens - first_token))
     )

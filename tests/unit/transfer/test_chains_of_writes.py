@@ -18,7 +18,8 @@ from kvferry.transfer.native import verbs
 post_writes: Any = verbs.post_writes
 pytestmark = pytest.mark.skipif(post_writes is None, reason="the native core, or its part for RDMA, is not built")
 
-MEMORY, LOCAL_KEY = 1 << 40, 7
+MEMORY = 1 << 40
+LOCAL_KEY = 7
 MOST_PAGES = 1024
 
 Extent = tuple[int, int, int]

@@ -35,7 +35,8 @@ def ends(draw: st.DrawFn) -> tuple[Side, Side, Grant]:
     )
     tokens = draw(st.integers(1, min(len(side.blocks) * side.layout.block_tokens for side in (source, target))))
     blocks = target.blocks[: target.layout.blocks_for(tokens)]
-    cached, every = draw(st.integers(0, tokens)), draw(st.integers(0, 4))
+    cached = draw(st.integers(0, tokens))
+    every = draw(st.integers(0, 4))
     return source, target, Grant(GrantId(draw(st.integers(0, 9))), Epoch(1), RequestId("r"), blocks, tokens, cached, every)
 
 
@@ -52,7 +53,8 @@ def test_both_ends_have_equal_sums_until_a_checked_byte_changes(ends: tuple[Side
             *(column.tolist() for column in (moved.src_offsets, moved.dst_offsets, moved.lengths)), strict=True
         ):
             theirs[there : there + length] = ours[here : here + length]
-    sent, got = sums(source, target.layout, grant, ours), sums(target, target.layout, grant, theirs)
+    sent = sums(source, target.layout, grant, ours)
+    got = sums(target, target.layout, grant, theirs)
     assert sent == got
     checked = checked_blocks(target.layout, grant)
     assert len(sent) == len(checked)
@@ -64,7 +66,8 @@ def test_both_ends_have_equal_sums_until_a_checked_byte_changes(ends: tuple[Side
 
 def bytes_checked(target: Side, grant: Grant, block: int) -> set[int]:
     """Every byte of the pool that the checksum of a block is over, one by one."""
-    layout, found = target.layout, set[int]()
+    layout = target.layout
+    found = set[int]()
     strides = layout.strides
     for layer in range(layout.layers):
         window = layout.window(layer)

@@ -44,7 +44,9 @@ class Slow(FakeTransport):
 
 
 def test_a_path_on_which_nobody_answers_leaves_time_for_those_after_it() -> None:
-    clock, chance, peers = ManualClock(), Random(1), {TARGET: FakePeer()}
+    clock = ManualClock()
+    chance = Random(1)
+    peers = {TARGET: FakePeer()}
     paths = {
         Path.SHM: Silent(peers, clock, chance),
         Path.RDMA: Silent(peers, clock, chance),
@@ -60,7 +62,8 @@ def test_a_path_on_which_nobody_answers_leaves_time_for_those_after_it() -> None
 class Repairable(FakeTransport):
     """Fails until ``is_up`` is set. Each attempt waits for ``gate``."""
 
-    is_up, num_attempts = False, 0
+    is_up = False
+    num_attempts = 0
     gate: threading.Event
 
     def connect(self, endpoint: DataEndpoint, target: NodeAddress, seconds: float) -> FakeLink:
@@ -75,7 +78,10 @@ class Fallback:
     """An engine whose link has fallen back to TCP. ``links`` are all that it has made."""
 
     def __init__(self) -> None:
-        self.clock, self.links, chance, peers = ManualClock(), list[Link](), Random(1), {TARGET: FakePeer()}
+        self.clock = ManualClock()
+        self.links = list[Link]()
+        chance = Random(1)
+        peers = {TARGET: FakePeer()}
         self.rdma = Repairable(peers, self.clock, chance)
         self.rdma.gate = threading.Event()
         self.rdma.gate.set()
@@ -126,7 +132,8 @@ def test_rdma_link_is_closed_if_the_link_that_it_replaces_has_ended() -> None:
 
 
 def test_the_addresses_of_a_name_share_the_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    clock, tried = ManualClock(), list[str]()
+    clock = ManualClock()
+    tried = list[str]()
 
     class Socket:
         def __init__(self, *kind: int) -> None: ...

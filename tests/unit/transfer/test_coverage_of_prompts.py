@@ -16,7 +16,8 @@ from tests.unit.transfer.layouts import cells, spans
 
 @given(st.lists(spans(4, 30), max_size=40))
 def test_a_cell_is_taken_once(offered: list[PagesReady]) -> None:
-    coverage, taken = Coverage(4), set[tuple[int, int]]()
+    coverage = Coverage(4)
+    taken = set[tuple[int, int]]()
     for span in offered:
         if taken & cells(span):
             with pytest.raises(ProtocolError, match="duplicate pages"):
@@ -31,7 +32,8 @@ def test_a_cell_is_taken_once(offered: list[PagesReady]) -> None:
 
 @given(st.lists(spans(4, 4), max_size=30), st.integers(0, 3), st.integers(1, 4))
 def test_layers_are_whole_in_order(offered: list[PagesReady], first: int, count: int) -> None:
-    coverage, taken = Coverage(4), set[tuple[int, int]]()
+    coverage = Coverage(4)
+    taken = set[tuple[int, int]]()
     wanted = range(first, min(first + count, 4))
     for span in (replace(span, tokens=1) for span in offered):
         if span.first_token in wanted and not taken & cells(span):

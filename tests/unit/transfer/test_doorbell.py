@@ -23,7 +23,8 @@ from kvferry.transfer.native.fallback import doorbell as fallback
 from kvferry.transfer.send.doorbell import Announcement, Kind, announcements
 
 ROOT = Path(__file__).parents[3]
-HEAD, TAIL = 64, 128
+HEAD = 64
+TAIL = 128
 
 
 def _implementations() -> dict[str, Any]:
@@ -98,7 +99,8 @@ def test_a_ringer_cannot_hold_up_who_wakes_the_drainer(name: str) -> None:
 def test_it_is_a_bounded_queue_whatever_the_order_of_calls(pair: tuple[str, str], steps: list[int | None], capacity: int) -> None:
     ringing_module, draining_module = (IMPLEMENTATIONS[name] for name in pair)
     fds = draining_module.create_doorbell(capacity)
-    ringing, draining = ringing_module.Doorbell(*fds), draining_module.Doorbell(*fds)
+    ringing = ringing_module.Doorbell(*fds)
+    draining = draining_module.Doorbell(*fds)
     for fd in fds:
         os.close(fd)  # the ends have their own
     model: list[int] = []

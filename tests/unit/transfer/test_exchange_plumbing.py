@@ -54,7 +54,8 @@ async def test_the_ranks_of_a_request_share_a_log_line_unless_they_fail(caplog):
 @pytest.mark.parametrize("has_successor", [True, False])
 async def test_a_message_that_waits_for_more_arrives_with_or_without_it(has_successor):
     with socket.create_server(("127.0.0.1", 0)) as listener:
-        ours, theirs = socket.create_connection(listener.getsockname()), listener.accept()[0]
+        ours = socket.create_connection(listener.getsockname())
+        theirs = listener.accept()[0]
     ours.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     reads = asyncio.Queue()
     channels = [Channel(sock, m.Answer, reads.put_nowait, lambda: None) for sock in (ours, theirs)]
@@ -67,7 +68,8 @@ async def test_a_message_that_waits_for_more_arrives_with_or_without_it(has_succ
 
 
 def test_a_rank_is_woken_for_half_a_segment_and_not_after_its_fill_has_failed():
-    table, request = FillTable(), m.Request("r", block_tokens=4, segment_blocks=4)
+    table = FillTable()
+    request = m.Request("r", block_tokens=4, segment_blocks=4)
     table.handle(m.Fill(1, (("a:1", request),), Receive("r", 64, tuple(range(16)), 8, 30.0), reports_progress=True), 0.0)
     table.handle(GrantOpened(1, None), 0.0)
     reported = [each.end_token for end in range(12, 36, 4) for each in table.handle(m.Arrived(1, end), 0.0)]
@@ -81,9 +83,11 @@ def test_only_offers_wait_for_the_next_step():
         def send(self, messages):
             writes.append(messages)
 
-    writes, outbox = [], Outbox(pytest.fail)
+    writes = []
+    outbox = Outbox(pytest.fail)
     outbox.switch(Link())
-    offer, withdrawal = m.Offer(1, "r", (1,)), m.Withdraw(1)
+    offer = m.Offer(1, "r", (1,))
+    withdrawal = m.Withdraw(1)
     outbox.serial.run(lambda: (outbox.post(offer), outbox.defer_offers()))
     assert not writes
     outbox.serial.run(lambda: (outbox.post(withdrawal), outbox.defer_offers()))
@@ -95,10 +99,8 @@ async def test_ranks_share_a_block_table_only_if_they_report_the_same_pages():
     received = []
     for table in tables:
         ours, theirs = socket.socketpair()
-        rank, sidecar = (
-            Channel(ours, m.ToRank, pytest.fail, pytest.fail),
-            Channel(theirs, m.FromRank, received.extend, pytest.fail),
-        )
+        rank = Channel(ours, m.ToRank, pytest.fail, pytest.fail)
+        sidecar = Channel(theirs, m.FromRank, received.extend, pytest.fail)
         rank.send([m.Pages(1, 0, len(table), m.PageState.READY, table)])
         while sidecar.read():
             pass

@@ -81,7 +81,9 @@ def test_who_always_waits_is_never_a_frame_behind_its_share(chosen: list[float],
 def test_whoever_comes_and_goes_nobody_is_two_frames_behind_what_is_ideal(chosen: list[float], random: Random) -> None:
     """So what idle ones leave goes to the others by their weights, and one with a frame at a time gets no more than its share."""
     by_name = dict(zip(NAMES, chosen, strict=False))
-    senders, ideal, often = Senders(by_name), Fluid(by_name), random.random()
+    senders = Senders(by_name)
+    ideal = Fluid(by_name)
+    often = random.random()
     for _ in range(100):
         for name in by_name:
             if not senders.frames[name] and random.random() < often:
@@ -97,7 +99,8 @@ def test_whoever_comes_and_goes_nobody_is_two_frames_behind_what_is_ideal(chosen
 
 
 def test_one_that_comes_again_soon_after_each_frame_has_no_more_than_its_share() -> None:
-    senders, before = Senders({A: 10}), 0
+    senders = Senders({A: 10})
+    before = 0
     for _ in range(1100):
         while len(senders.frames[A]) < 2:
             senders.add(A, MOST)
@@ -136,7 +139,8 @@ def test_who_leaves_sends_nothing_and_delays_nobody() -> None:
 
 
 def test_cache_salts_share_the_weight_of_their_name():
-    queue, served = FairQueue({"acme": 3.0}, 100), []
+    queue = FairQueue({"acme": 3.0}, 100)
+    served = []
     for namespace in ("other", *(derive_namespace("acme", salt) for salt in "123456789")):
         queue.wait(namespace, namespace)
     for _ in range(400):

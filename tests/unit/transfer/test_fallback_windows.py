@@ -34,7 +34,8 @@ def a_slice(op: int, number: int, slices: int, nbytes: int = 10) -> Command:
 
 @given(st.lists(st.integers(0, 9), max_size=60))
 def test_a_batch_arrives_once_with_its_last_missing_slice(order: list[int]) -> None:
-    arrivals, landed = Arrivals(), set()
+    arrivals = Arrivals()
+    landed = set()
     for number in order:
         command = a_slice(1, number, 10)
         assert (arrivals.begin(command) is Status.OK) is (number in landed)

@@ -29,11 +29,16 @@ NODE = NodeAddress("node", "0")
 class Wire:
     """A link over a transport that completes one batch per poll, at ``rate`` bytes per second."""
 
-    detail, ended = "", False
+    detail = ""
+    ended = False
 
     def __init__(self, rate):
-        self.rate, self.clock, self.credit = rate, ManualClock(), Credit(64 * MIB)
-        self.queued, self.cancelled, self.submitted_at = deque(), set(), {}
+        self.rate = rate
+        self.clock = ManualClock()
+        self.credit = Credit(64 * MIB)
+        self.queued = deque()
+        self.cancelled = set()
+        self.submitted_at = {}
         self.link = Link(self, NODE, NODE, Path.RDMA, LAYOUT, self.clock, self.credit, lambda link: None)
 
     def send(self, traffic=TrafficClass.HANDOFF, namespace="", *, is_whole=False):
@@ -162,7 +167,8 @@ def test_merged_frames_keep_their_limit_with_sliding_windows(num_layers):
 def take_frames(layout, grant, frame_bytes):
     """Announce a whole grant, and return the frames into which a session cuts it."""
     ticket = Ticket(grant, NODE, DataEndpoint("", "", ""), layout, Fingerprint("m", "r", "f"))
-    session, frames = Session(layout, ticket, NODE, Path.TCP, frame_bytes=frame_bytes), []
+    session = Session(layout, ticket, NODE, Path.TCP, frame_bytes=frame_bytes)
+    frames = []
     session.ready(PagesReady(0, layout.layers, grant.cached_tokens, grant.tokens - grant.cached_tokens), 0)
     while session.has_frames:
         assert session.next_bytes <= frame_bytes

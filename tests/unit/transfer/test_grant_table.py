@@ -397,7 +397,8 @@ def test_a_grant_s_writable_bytes_are_those_its_writer_owes(made: tuple[list[Sid
 
 def test_a_rank_in_the_middle_of_the_model_counts_the_model_s_layers() -> None:
     layout = replace(LAYOUT, first_layer=5, layers_after=1)
-    table, grant = GrantTable(layout), grant_of()
+    table = GrantTable(layout)
+    grant = grant_of()
     table.open(grant, OWNER, 100.0)
     for layer, news in ((6, ()), (5, (CloseWindow(grant),))):
         span = replace(WHOLE, first_layer=layer, layers=1)
@@ -410,7 +411,8 @@ def test_a_rank_in_the_middle_of_the_model_counts_the_model_s_layers() -> None:
 
 
 def test_a_layer_with_a_window_may_be_written_as_chunks_of_the_prompt_need_it() -> None:
-    layout, grant = replace(LAYOUT, windows=(0, 2)), grant_of()
+    layout = replace(LAYOUT, windows=(0, 2))
+    grant = grant_of()
     found = writable(layout, grant)
     allowed = {byte for o, n in zip(found.offsets.tolist(), found.lengths.tolist(), strict=True) for byte in range(o, o + n)}
     table = GrantTable(layout)
@@ -571,7 +573,8 @@ class GrantMachine(RuleBasedStateMachine):
             return
         self.numbers += 1
         blocks = tuple(BlockId(self.free.pop()) for _ in range(needed))
-        number, owner = GrantId(self.numbers), OwnerId(f"o{self.numbers}")
+        number = GrantId(self.numbers)
+        owner = OwnerId(f"o{self.numbers}")
         grant = Grant(number, EPOCH, RequestId("r"), blocks, tokens, min(tokens, cached), every)
         self.blocks[owner] = set(blocks)
         self.told[number] = []

@@ -26,7 +26,8 @@ from kvferry.transfer.send.session import FRAME_BYTES, MAX_WAITING_FRAMES, TRANS
 from kvferry.types import BlockId, Epoch, GrantId, Incarnation, NodeAddress, NodeId, Path, RequestId
 from tests.unit.transfer.layouts import cells, spans
 
-LAYERS, TOKENS = 3, 12
+LAYERS = 3
+TOKENS = 12
 # One token of one layer is half a frame.
 LAYOUT = Layout(LAYERS, 1, 1, FRAME_BYTES // 8, DType.FLOAT32, block_tokens=4, blocks=3)
 SOURCE = NodeAddress(NodeId("p"), Incarnation("0"))
@@ -297,7 +298,8 @@ TestSessionMachine.settings = settings(max_examples=80, stateful_step_count=40)
 
 @pytest.mark.parametrize("cached", [0, 4, TOKENS])
 def test_announcing_everything_at_once_equals_one_span_and_finish(cached):
-    whole, stepwise = session_of(cached=cached), session_of(cached=cached)
+    whole = session_of(cached=cached)
+    stepwise = session_of(cached=cached)
     whole.ready_all(1.0)
     if cached < TOKENS:
         stepwise.ready(PagesReady(0, LAYOUT.layers, cached, TOKENS - cached), 1.0)

@@ -265,7 +265,8 @@ def test_a_file_that_is_cut_after_it_was_passed_fails_the_write_and_nobody_else(
         before = target.arena.bytes.copy()
         grant = target.gate.open(16)
         assert writer.write(grant, WHOLE) is Status.SOURCE_LOST
-        after, owed = target.arena.bytes.copy(), writable(LAYOUT, grant)
+        after = target.arena.bytes.copy()
+        owed = writable(LAYOUT, grant)
         for start, length in zip(owed.offsets.tolist(), owed.lengths.tolist(), strict=True):
             after[start : start + length] = before[start : start + length]
         assert np.array_equal(after, before)

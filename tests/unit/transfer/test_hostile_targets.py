@@ -159,7 +159,9 @@ def test_a_peer_that_never_answers_the_greeting_is_given_up(source: Source, impo
 COMMAND = struct.Struct("<IBBHQIIQII16sIIQ")
 REPLY = struct.Struct("<IBBHQIIQ")
 MAGIC = 0x3142564B
-WRITE, ACK, DATA = 1, 1, 2
+WRITE = 1
+ACK = 1
+DATA = 2
 
 
 def reply(op: int, part: int = 0, status: int = 0, kind: int = ACK, magic: int = MAGIC, nbytes: int = 0) -> bytes:

@@ -41,7 +41,8 @@ def target(tmp_path: FilePath) -> Iterator[Target]:
 
 # Writes
 
-CACHED, TOKENS = 8, 40
+CACHED = 8
+TOKENS = 40
 BAD_SPANS = {
     "cached tokens": PagesReady(0, 1, 7, 2),
     "tokens beyond": PagesReady(0, 1, 39, 2),
@@ -56,7 +57,8 @@ BAD_SPANS = {
 @PATHS
 @pytest.mark.parametrize("name", BAD_SPANS)
 def test_pages_of_a_wrong_name_break_their_grant_and_spare_the_link(target: Target, path: Path, name: str) -> None:
-    grant, other = target.gate.open(TOKENS, CACHED), target.gate.open(16)
+    grant = target.gate.open(TOKENS, CACHED)
+    other = target.gate.open(16)
     with Writer(target, path).greet() as writer:
         assert writer.write(grant, BAD_SPANS[name], PagesReady(0, 1, 8, 2)) is Status.OK
         assert isinstance(target.gate.wait_failed(grant), ProtocolError)
@@ -69,7 +71,8 @@ def test_pages_of_a_wrong_name_break_their_grant_and_spare_the_link(target: Targ
 
 @PATHS
 def test_pages_that_come_twice_or_not_whole_break_their_grant(target: Target, path: Path) -> None:
-    twice, less = target.gate.open(32), target.gate.open(32)
+    twice = target.gate.open(32)
+    less = target.gate.open(32)
     with Writer(target, path).greet() as writer:
         assert writer.write(twice, PagesReady(0, 1, 0, 16)) is Status.OK
         assert writer.write(twice, PagesReady(0, 3, 0, 32)) is Status.OK
@@ -83,9 +86,12 @@ def test_pages_that_come_twice_or_not_whole_break_their_grant(target: Target, pa
 def test_a_write_outside_of_what_is_owed_changes_nothing(target: Target, path: Path) -> None:
     """One byte beyond, before, between; another grant's; cached tokens'; outside of the pool."""
     before = target.arena.bytes.copy()
-    grant, other = target.gate.open(TOKENS, CACHED), target.gate.open(16)
-    owed, others = writable(LAYOUT, grant), writable(LAYOUT, other)
-    first, length = int(owed.offsets[0]), int(owed.lengths[0])
+    grant = target.gate.open(TOKENS, CACHED)
+    other = target.gate.open(16)
+    owed = writable(LAYOUT, grant)
+    others = writable(LAYOUT, other)
+    first = int(owed.offsets[0])
+    length = int(owed.lengths[0])
     bad = {
         "beyond": (first, length + 1),
         "before": (first - 1, 2),
@@ -159,7 +165,8 @@ def test_a_payload_that_stops_keeps_its_blocks_until_it_is_quiet(target: Target,
 
 @pytest.mark.parametrize("stop", ["within a payload", "within a head", "between writes"])
 def test_a_writer_that_is_gone_fails_the_grants_it_wrote_to(target: Target, stop: str) -> None:
-    grant, untouched = target.gate.open(32), target.gate.open(32)
+    grant = target.gate.open(32)
+    untouched = target.gate.open(32)
     with Writer(target, Path.TCP).greet() as writer:
         head, nbytes = command(grant, WHOLE)
         writer.sock.sendall(head + bytes(nbytes))
@@ -176,7 +183,8 @@ def test_a_writer_that_is_gone_fails_the_grants_it_wrote_to(target: Target, stop
 @PATHS
 @pytest.mark.parametrize("says_goodbye", [True, False])
 def test_a_grant_that_is_complete_survives_its_writer(target: Target, path: Path, says_goodbye: bool) -> None:
-    grant, other = target.gate.open(16), target.gate.open(32)
+    grant = target.gate.open(16)
+    other = target.gate.open(32)
     with Writer(target, path).greet() as writer:
         assert writer.write(grant, WHOLE) is Status.OK
         assert writer.write(other, WHOLE) is Status.OK
@@ -196,7 +204,8 @@ def test_a_grant_that_is_complete_survives_its_writer(target: Target, path: Path
 
 @PATHS
 def test_a_writer_may_give_a_grant_up(target: Target, path: Path) -> None:
-    grant, other = target.gate.open(32), target.gate.open(16)
+    grant = target.gate.open(32)
+    other = target.gate.open(16)
     with Writer(target, path).greet() as writer:
         assert writer.write(grant, WHOLE) is Status.OK
         writer.note(encode(Fail(grant.grant, grant.epoch, CancelledByCallerError("the client left"))))

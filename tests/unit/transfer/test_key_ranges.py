@@ -7,7 +7,8 @@ from kvferry.transfer.native import verbs
 
 pytestmark = pytest.mark.skipif(verbs.VerbsLink is None, reason="the native core has no RDMA support")
 
-GIB, PAGE = 1 << 30, 4096
+GIB = 1 << 30
+PAGE = 4096
 MLX5_MAX_BIND = 2 * GIB
 
 

@@ -8,7 +8,9 @@ from kvferry.transfer.exchange import marks
 from kvferry.transfer.native.fallback import doorbell, ring
 from kvferry.transfer.native.fallback.frames import Command, Kind
 
-HEAD, TAIL, FIRST_SLOT = 64, 128, 4096
+HEAD = 64
+TAIL = 128
+FIRST_SLOT = 4096
 
 
 @contextlib.contextmanager

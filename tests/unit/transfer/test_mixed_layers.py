@@ -14,7 +14,8 @@ MIXED = Layout(3, 1, 1, 3, DType.UINT8, 1, 2, FUSED, layer_dims=(1, 3, 1), layer
 
 
 def test_disk_slots_hold_layers_in_model_order():
-    pool, buffer = np.arange(10, dtype=np.uint8), SlotBuffer(MIXED, 5, 2)
+    pool = np.arange(10, dtype=np.uint8)
+    buffer = SlotBuffer(MIXED, 5, 2)
     buffer.fill(pool, (1, 0))
     assert buffer.memory.tolist() == [1, 7, 8, 9, 3, 0, 4, 5, 6, 2]
     buffer.empty(pool, (0, 1))

@@ -123,7 +123,8 @@ def test_functions_have_the_same_parameters(core: ModuleType, name: str) -> None
 
 @pytest.mark.parametrize("name", ["Doorbell", "Endpoint", "Link"])
 def test_classes_have_the_same_methods(core: ModuleType, name: str) -> None:
-    ours, theirs = public(getattr(fallback, name)), public(getattr(core, name))
+    ours = public(getattr(fallback, name))
+    theirs = public(getattr(core, name))
     assert set(theirs) == set(ours)
     for method, thing in ours.items():
         if isinstance(thing, property):

@@ -38,7 +38,8 @@ from tests.integration.daemons import Worker, worker_info
 from tests.unit.transfer.rdma_machine import NETWORKS, add_device, add_gpu_host, write
 
 PEER = ip_address("10.0.1.2")
-FAST, SLOW = [f"mlx5_{index}/1" for index in range(8)], "mlx5_10/1"
+FAST = [f"mlx5_{index}/1" for index in range(8)]
+SLOW = "mlx5_10/1"
 IB_PEER = QueueAddress(1, 1, ip_address("fe80::b:1").exploded, 7, 4096, 16, "ibp3s0/1", 400_000)
 ROCE_PEER = QueueAddress(1, 1, "0000:0000:0000:0000:0000:ffff:0a00:0102", 0, 4096, 16, "mlx5_0/1", 25_000)
 
@@ -58,7 +59,9 @@ def connect(host, monkeypatch):
     monkeypatch.setattr("kvferry.transfer.verbs.adapters.count_rails", lambda: loads)
 
     def open_link(gpu=None, avoided=(), dead=(), peer=IB_PEER, seed=""):
-        adapters, clock, tried = Adapters(host.ports), ManualClock(), []
+        adapters = Adapters(host.ports)
+        clock = ManualClock()
+        tried = []
         adapters.steering.gpu = gpu
         adapters.avoid(avoided, "d")
         native = MagicMock(rails=2, add_rail=lambda *_: len(tried))
@@ -128,7 +131,8 @@ def test_target_matches_the_link_layer_even_for_a_released_peer(host):
 
 
 def test_target_prefers_its_gpu_then_the_same_rail_then_the_least_used_port(host):
-    loads, aligned = dict.fromkeys(FAST[1:], 1), replace(IB_PEER, port=FAST[2])
+    loads = dict.fromkeys(FAST[1:], 1)
+    aligned = replace(IB_PEER, port=FAST[2])
     assert accept(host.ports, aligned, gpu=host.gpus[5], loads=loads) == FAST[5]
     assert accept(host.ports, replace(aligned, gid=ip_address("fec0::1").exploded), gpu=host.gpus[5]) == FAST[2]
     assert accept(host.ports, aligned, gpu=PciLocation(("pci0000:f0",), 0), loads=loads) == FAST[2]
@@ -144,7 +148,10 @@ class Fabric:
     """Connects real links between two equal hosts, whose ports ``reach`` each other or not. Only the devices are modelled."""
 
     def __init__(self, monkeypatch, ports, reach):
-        self.ports, self.reach, self.clock, self.num_timeouts = ports, reach, ManualClock(), 0
+        self.ports = ports
+        self.reach = reach
+        self.clock = ManualClock()
+        self.num_timeouts = 0
         monkeypatch.setattr("kvferry.transfer.verbs.adapters.Adapter", self._open)
         for name, fake in {
             "connect_verbs": self._create_link,
@@ -163,7 +170,8 @@ class Fabric:
 
     def connect(self, sender, receiver):
         """Return the ports of each rail of a new link."""
-        self._receiver, self._rails = receiver, []
+        self._receiver = receiver
+        self._rails = []
         regions = SimpleNamespace(adapters=sender, endpoint=None, has_device_memory=False)
         RdmaTransport(SimpleNamespace(address=address("p")), regions, 2, self.clock).connect(
             DataEndpoint("", "", f"{id(receiver)}:1"), address("d"), 10
@@ -215,7 +223,8 @@ class Fabric:
 
 def remodel(host, kind):
     """Return the host's fast ports and its GPUs as they would be on another kind of host."""
-    ports, gpus = [port for port in host.ports if str(port) in FAST], host.gpus
+    ports = [port for port in host.ports if str(port) in FAST]
+    gpus = host.gpus
     if kind.startswith("RoCE"):
         for index, port in enumerate(ports):
             own = ip_interface(f"10.1.{index * ('rail' in kind)}.{index + 1}/24")
@@ -311,7 +320,8 @@ def test_ports_that_refuse_a_dma_buf_leave_the_others_usable(host, monkeypatch, 
 
 
 def test_retry_from_another_port_avoids_the_dead_port_beside_the_gpu_of_the_target(host):
-    choice, accepted = PortChoice(), []
+    choice = PortChoice()
+    accepted = []
     for port in host.ports[:2]:
         on_port, on_link = choice.count_failures(port)
         peer = read_queue(asdict(replace(IB_PEER, num_failures=on_port, num_link_failures=on_link)))
@@ -390,7 +400,8 @@ def test_macvlan_pod_uses_its_own_gid(tmp_path, peer):
         "Local:\n  +-- 10.0.1.0/24 2 0 2\n     |-- 10.0.1.0\n        /24 link UNICAST\n     |-- 10.0.1.7\n        /32 host LOCAL"
     )
     write(tmp_path, {"proc/net/route": NETWORKS.replace("eth1", "net1"), "proc/net/fib_trie": trie})
-    of_host, of_other_pod = ("10.0.1.1", "RoCE v2", "ens1"), ("10.0.1.5", "RoCE v2", "net1")
+    of_host = ("10.0.1.1", "RoCE v2", "ens1")
+    of_other_pod = ("10.0.1.5", "RoCE v2", "net1")
     add_device(tmp_path, "mlx5_0", {3: of_host, 7: of_other_pod, 11: ("10.0.1.7", "RoCE v2", "net1")})
     add_device(tmp_path, "mlx5_1", {3: ("10.0.2.1", "RoCE v2", "ens2")}, rate="400 Gb/sec (4X NDR)")
     ports = discover(tmp_path)

@@ -27,7 +27,9 @@ GONE = PeerUnavailableError("nobody answers")
 
 
 def test_who_does_not_answer_is_left_alone_longer_each_time_up_to_a_bound() -> None:
-    links, now, pauses = PeerLinks(), 0.0, []
+    links = PeerLinks()
+    now = 0.0
+    pauses = []
     assert _may(links, now)
     for _ in range(8):
         links.unreached(PEERS[0], GONE, now, Random(3))
@@ -51,7 +53,10 @@ def _may(links: PeerLinks, now: float) -> bool:
 
 @given(st.lists(st.tuples(st.sampled_from(PEERS), st.sampled_from(["want", "reached", "refused", "unreached", "ended"]))))
 def test_whatever_happens_one_connects_and_the_others_wait(steps: list[tuple[NodeAddress, str]]) -> None:
-    links, connecting, up, now = PeerLinks(), set[NodeAddress](), set[NodeAddress](), 0.0
+    links = PeerLinks()
+    connecting = set[NodeAddress]()
+    up = set[NodeAddress]()
+    now = 0.0
     for peer, step in steps:
         now += 5  # longer than any pause
         if step == "want":
@@ -96,7 +101,8 @@ class Slow(FakeTransport):
 
 def test_a_hand_off_that_had_no_time_does_not_keep_others_from_its_peer() -> None:
     layout = Layout(layers=1, tensors=2, heads=1, head_dim=2, dtype=DType.FLOAT32, block_tokens=2, blocks=2)
-    clock, chance = ManualClock(), Random(1)
+    clock = ManualClock()
+    chance = Random(1)
     way = Slow({PEERS[1]: FakePeer()}, clock, chance)
     engine = Engine(PEERS[0], layout, {Path.TCP: way}, PathPolicy.TCP, "here", clock, chance, run=lambda link: None)
     grant = Grant(GrantId(1), Epoch(1), RequestId("r"), (BlockId(0),), tokens=2, cached_tokens=0)

@@ -111,7 +111,9 @@ def test_only_blocks_that_the_span_needs_are_looked_at() -> None:
 
 def test_a_million_pages() -> None:
     layout = Layout(layers=80, tensors=2, heads=8, head_dim=128, dtype=DType.BFLOAT16, block_tokens=16, blocks=6300)
-    source, target = np.arange(6250) * 37 % 6299, np.arange(6250) * 41 % 6299  # no two neighbours
+    # no two neighbours
+    source = np.arange(6250) * 37 % 6299
+    target = np.arange(6250) * 41 % 6299
     found = plan(layout, source, layout, target, PagesReady(0, 80, 0, 100_000))
     assert len(found.lengths) == 1_000_000
     assert (found.lengths == layout.page_bytes).all()

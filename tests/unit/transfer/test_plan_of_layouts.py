@@ -55,7 +55,8 @@ def deployments(draw: st.DrawFn, model: Model) -> list[Layout]:
     copies = draw(st.integers(1, 3)) if parts == model.heads else 1
     cuts = sorted(draw(st.sets(st.integers(1, model.layers - 1), max_size=2))) if model.layers > 1 else []
     edges = [0, *cuts, model.layers]
-    order, block_tokens = draw(ORDERS), draw(st.integers(1, 6))
+    order = draw(ORDERS)
+    block_tokens = draw(st.integers(1, 6))
     return [
         Layout(
             layers=end - first,
@@ -89,7 +90,8 @@ def tables(draw: st.DrawFn, layout: Layout) -> tuple[BlockId, ...]:
 def hand_offs(draw: st.DrawFn) -> tuple[Side, Side, PagesReady, int | None]:
     """Two ranks of two deployments of one model, a span that both tables hold, and the sequence's length or None."""
     model = draw(models())
-    src, dst = draw(st.sampled_from(draw(deployments(model)))), draw(st.sampled_from(draw(deployments(model))))
+    src = draw(st.sampled_from(draw(deployments(model))))
+    dst = draw(st.sampled_from(draw(deployments(model))))
     sides = (Side(src, draw(tables(src))), Side(dst, draw(tables(dst))))
     held = min(len(side.blocks) * side.layout.block_tokens for side in sides)
     span = draw(spans(model.layers, held))
@@ -105,7 +107,8 @@ def by_element(memory: Memory, layout: Layout) -> Memory:
 def moved_by_hand(src: Side, dst: Side, span: PagesReady, tokens: int | None, there: Memory, here: Memory) -> Memory:
     """``here`` after every element of ``span`` that both sides hold was fetched from ``there``, one by one."""
     after = here.copy()
-    from_, to = by_element(there, src.layout), by_element(after, dst.layout)
+    from_ = by_element(there, src.layout)
+    to = by_element(after, dst.layout)
     end = span.first_token + span.tokens
     for layer, tensor, token, head in itertools.product(
         range(span.first_layer, span.first_layer + span.layers),
@@ -149,7 +152,8 @@ def require_sound(found: Plan) -> None:
     assert found.src_offsets.dtype == found.dst_offsets.dtype == found.lengths.dtype == np.int64
     assert (found.lengths > 0).all()
     order = np.argsort(found.dst_offsets)
-    starts, ends = found.dst_offsets[order], (found.dst_offsets + found.lengths)[order]
+    starts = found.dst_offsets[order]
+    ends = (found.dst_offsets + found.lengths)[order]
     assert (ends[:-1] <= starts[1:]).all()
     follows_src = found.src_offsets[:-1] + found.lengths[:-1] == found.src_offsets[1:]
     follows_dst = found.dst_offsets[:-1] + found.lengths[:-1] == found.dst_offsets[1:]
@@ -313,7 +317,8 @@ def test_what_lies_together_on_both_sides_is_one_copy(
 
 
 def test_copies_of_unequal_shares_are_as_long_as_they_can_be() -> None:
-    narrow, wide = ranks_of(BASE, 2)[1], replace(BASE, heads=4)
+    narrow = ranks_of(BASE, 2)[1]
+    wide = replace(BASE, heads=4)
     assert runs(narrow, wide, APART) == 4 * 2 * 3 * 4  # a run a token
     head_major = [replace(layout, order=HND) for layout in (narrow, wide)]
     assert runs(head_major[0], head_major[1], APART) == 4 * 2 * 3  # a run a page: its heads are neighbours
@@ -337,7 +342,8 @@ def test_ranks_that_share_nothing_have_an_empty_plan() -> None:
 @pytest.mark.parametrize("block", [6, -1, 2**40, -(2**63)])
 def test_blocks_outside_a_pool_are_refused_in_every_order(order: tuple[Axis, ...], block: int) -> None:
     layout = replace(BASE, order=order)
-    good, bad = (0, 1), (0, block)
+    good = (0, 1)
+    bad = (0, block)
     for src, dst in ((good, bad), (bad, good)):
         with pytest.raises(ProtocolError, match=f"block {block} is outside the pool of 6 blocks"):
             plan(layout, [BlockId(b) for b in src], layout, [BlockId(b) for b in dst])

@@ -51,7 +51,8 @@ def test_a_port_that_broke_rests_and_is_then_taken_again() -> None:
 def test_a_port_that_fails_again_rests_longer_each_time_up_to_a_bound() -> None:
     choice = PortChoice()
     make(choice, 0.0, 2, WAYS[:1])
-    now, rests = 0.0, []
+    now = 0.0
+    rests = []
     for _ in range(10):
         choice.failed(B, now)
         choice.failed(B, now)  # two rails at once are one failure

@@ -17,8 +17,10 @@ from tests.unit.transfer.layouts import byte_offsets, sides
 
 @given(made=sides(1), data=st.data())
 def test_a_window_of_whole_blocks_has_exactly_their_bytes(made, data):
-    layout, blocks = replace(made[0][0].layout, windows=()), made[0][0].blocks
-    tokens, cached = len(blocks) * layout.block_tokens, data.draw(st.integers(0, len(blocks) - 1)) * layout.block_tokens
+    layout = replace(made[0][0].layout, windows=())
+    blocks = made[0][0].blocks
+    tokens = len(blocks) * layout.block_tokens
+    cached = data.draw(st.integers(0, len(blocks) - 1)) * layout.block_tokens
     with mock.patch.object(native, "open_strided_window") as general, mock.patch.object(native, "open_block_window") as opened:
         WindowOpener(layout, 0).open(mock.Mock(spec=native.Endpoint), Grant(1, 1, "r", blocks, tokens, cached))
     if layout.layer_dims:
@@ -26,7 +28,8 @@ def test_a_window_of_whole_blocks_has_exactly_their_bytes(made, data):
         runs = zip(offsets.tolist(), lengths.tolist(), strict=True)
     else:
         *_, table, first, num_blocks, size, num_planes = opened.call_args.args
-        runs, stride = [(block * size, size) for block in table[first:]], num_blocks * size
+        runs = [(block * size, size) for block in table[first:]]
+        stride = num_blocks * size
     plane = [byte for start, size in runs for byte in range(start, start + size)]
     expected = byte_offsets(layout, blocks, PagesReady(layout.first_layer, layout.layers, cached, tokens - cached))
     assert sorted(byte + index * stride for index in range(num_planes) for byte in plane) == sorted(expected)

@@ -41,7 +41,8 @@ class Streams:
         self.ended = False
 
     def broken_streams(self) -> int:
-        broken, self.broken = self.broken, 0
+        broken = self.broken
+        self.broken = 0
         return broken
 
     def poll(self, seconds: float) -> list[Any]:
@@ -92,7 +93,9 @@ def test_without_any_stream_or_for_another_reason_there_is_no_link(room: int, re
 def test_a_broken_stream_that_has_no_room_any_more_is_done_without() -> None:
     device = Device(2, OverloadedError("others need it"))
     link = device.connect(2)
-    device.link.streams, device.link.broken, device._room = 1, 1, 1
+    device.link.streams = 1
+    device.link.broken = 1
+    device._room = 1
     link.poll(0.0)
     wait_until(lambda: not link._redialing)
     assert (link.left(), link.ended, link.error, device.asked) == (1, False, None, 3)

@@ -65,7 +65,8 @@ def test_steps_read_only_finished_layers(pair, data):
 @pytest.mark.parametrize("corrupt_layer", [None, 0, 5, 7])
 def test_store_detects_corruption_in_any_step(corrupt_layer, max_inline_bytes, monkeypatch):
     monkeypatch.setattr(checksummer, "_MAX_AWAITED_BYTES", max_inline_bytes)
-    layout, settled = Layout(8, 2, 1, 4, DType.UINT8, block_tokens=2, blocks=128), queue.SimpleQueue()
+    layout = Layout(8, 2, 1, 4, DType.UINT8, block_tokens=2, blocks=128)
+    settled = queue.SimpleQueue()
     sent = np.random.default_rng(0).integers(1, 256, (8, layout.pool_bytes // 8), np.uint8)
     with open_pool(layout) as (memory, endpoint, checks):
         identity = layout, Fingerprint("m", "r", "f"), GrantNumbers(Random(0))
@@ -89,7 +90,8 @@ def test_store_detects_corruption_in_any_step(corrupt_layer, max_inline_bytes, m
 @given(pair=sides(2), data=st.data())
 def test_steps_read_only_finished_tokens(pair, data):
     (source, target), _ = pair
-    pool, theirs = source.layout, target.layout
+    pool = source.layout
+    theirs = target.layout
     tokens = data.draw(st.integers(1, min(len(source.blocks) * pool.block_tokens, theirs.blocks * theirs.block_tokens)))
     grant = Grant(0, 1, "r", tuple(range(theirs.blocks_for(tokens))), tokens, data.draw(st.integers(0, tokens - 1)), 2)
     final = np.random.default_rng(0).integers(1, 256, pool.pool_bytes, np.uint8)
@@ -105,7 +107,8 @@ def test_steps_read_only_finished_tokens(pair, data):
 
 @pytest.mark.parametrize("corrupt_chunk", [None, 0, 1, 3])
 def test_store_verifies_a_grant_that_arrives_in_chunks(corrupt_chunk):
-    layout, settled = Layout(8, 2, 1, 4, DType.UINT8, block_tokens=2, blocks=256, order=CROSS_LAYER), queue.SimpleQueue()
+    layout = Layout(8, 2, 1, 4, DType.UINT8, block_tokens=2, blocks=256, order=CROSS_LAYER)
+    settled = queue.SimpleQueue()
     sent = np.random.default_rng(0).integers(1, 256, (4, layout.pool_bytes // 4), np.uint8)
     with open_pool(layout) as (memory, endpoint, checks):
         identity = layout, Fingerprint("m", "r", "f"), GrantNumbers(Random(0))

@@ -20,7 +20,10 @@ def count_named(name):
 
 
 def test_frozen_peers_leave_threads_for_the_others(run_seed):
-    chance, threads, thawed, started = random.Random(run_seed), _SetUpThreads("under test", 8), threading.Event(), Counter()
+    chance = random.Random(run_seed)
+    threads = _SetUpThreads("under test", 8)
+    thawed = threading.Event()
+    started = Counter()
 
     def block(peer):
         started[peer] += 1
@@ -29,7 +32,8 @@ def test_frozen_peers_leave_threads_for_the_others(run_seed):
     frozen = []
     try:
         for number in range(200):
-            peer, delay = chance.randrange(3), chance.choice((0, 0, 0.001))
+            peer = chance.randrange(3)
+            delay = chance.choice((0, 0, 0.001))
             is_urgent = peer == 0 or chance.random() < 0.5
             if number % 4:
                 frozen.append(threads.submit(peer, lambda peer=peer: block(peer), is_urgent=is_urgent, delay=delay))

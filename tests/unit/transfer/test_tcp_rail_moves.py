@@ -9,7 +9,8 @@ from kvferry.transfer.transports.tcp_rails import TcpRails
 
 
 def test_a_stream_that_was_shut_down_but_is_still_open_does_not_count():
-    rails, streams = TcpRails(["a", "b"]), []
+    rails = TcpRails(["a", "b"])
+    streams = []
     link = rails.open_link("peer")
     with contextlib.ExitStack() as stack:
 

@@ -24,7 +24,8 @@ HANDOFF, STORE, BACKGROUND = TrafficClass
     ],
 )
 def test_the_more_urgent_go_first_and_nobody_is_starved(waiting: tuple[TrafficClass, ...], frames: tuple[int, int, int]) -> None:
-    turns, sent = TrafficScheduler[TrafficClass](), Counter[TrafficClass]()
+    turns = TrafficScheduler[TrafficClass]()
+    sent = Counter[TrafficClass]()
     for who in waiting:
         turns.wait(who, NO_NAMESPACE, who)
     for _ in range(640):

@@ -49,7 +49,9 @@ def pair(request: pytest.FixtureRequest) -> Iterator[Pair]:
 
 
 def pieces(data: memoryview, seed: int, largest: int) -> list[memoryview]:
-    chooser, cut, at = random.Random(seed), [], 0
+    chooser = random.Random(seed)
+    cut = []
+    at = 0
     while at < len(data):
         size = chooser.randint(1, largest)
         cut.append(data[at : at + size])
@@ -61,7 +63,8 @@ def pieces(data: memoryview, seed: int, largest: int) -> list[memoryview]:
 def test_bytes_arrive_in_order_whatever_the_pieces(pair: Pair, largest: int) -> None:
     """Also in more pieces than one system call takes, and with more bytes than the kernel holds."""
     size = min(3_000_000, largest * 20_000)
-    data, target = random.Random(1).randbytes(size), bytearray(size)
+    data = random.Random(1).randbytes(size)
+    target = bytearray(size)
     sender = threading.Thread(target=send_all, args=(pair[0], pieces(memoryview(data), 2, largest)))
     sender.start()
     receive_into(pair[1], pieces(memoryview(target), 3, largest), 30)

@@ -99,7 +99,8 @@ def same_error(read_back: KvferryError | None, sent: KvferryError | None) -> boo
     if read_back is None or sent is None:
         return read_back is sent
     texts = [(getattr(read_back, name), cut(getattr(sent, name), 1024)) for name in ("what", "why", "hint")]
-    where, sent_where = read_back.where, sent.where
+    where = read_back.where
+    sent_where = sent.where
     return (
         read_back.reason is sent.reason
         and type(read_back) is error_class(sent.reason)
@@ -115,7 +116,8 @@ def test_a_frame_comes_back_as_it_was(frame: Frame) -> None:
     found = read(encode(frame))
     assert type(found) is type(frame)
     for field in fields(frame):
-        ours, theirs = getattr(frame, field.name), getattr(found, field.name)
+        ours = getattr(frame, field.name)
+        theirs = getattr(found, field.name)
         if field.name == "error":
             assert same_error(theirs, ours)
         else:

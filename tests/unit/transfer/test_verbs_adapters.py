@@ -22,7 +22,9 @@ from kvferry.transfer.verbs.trial import refusal_of_dma_bufs
 from tests.unit.transfer.rdma_machine import add_device, write
 
 MEMORY = np.zeros(4096, np.uint8)
-LOCKED, CLOSED, GOOD = "mlx5_0", "mlx5_1", "mlx5_2"
+LOCKED = "mlx5_0"
+CLOSED = "mlx5_1"
+GOOD = "mlx5_2"
 
 
 class FakeAdapter:

@@ -14,7 +14,8 @@ def come(links: int, rails: int, limit: int) -> list[int]:
     """What each of them has that asks for ``rails`` when it comes, and for no more once it was refused."""
     have: list[int] = []
     for _ in range(links):
-        others, own = sum(have), 0
+        others = sum(have)
+        own = 0
         while own < rails and own < most_rails(limit, others, len(have) + 1):
             own += 1
         have.append(own)

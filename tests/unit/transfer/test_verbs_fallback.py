@@ -75,7 +75,8 @@ def verbs(tmp_path, monkeypatch):
         pytest.skip(str(error))
     mock = MagicMock()
     package = ModuleType("pyverbs")
-    package.__spec__, package.__path__ = ModuleSpec("pyverbs", None), [str(tmp_path)]
+    package.__spec__ = ModuleSpec("pyverbs", None)
+    package.__path__ = [str(tmp_path)]
     monkeypatch.setitem(sys.modules, "pyverbs", package)
     monkeypatch.setitem(sys.modules, "pyverbs.enums", None)
     for name in ("addr", "cq", "device", "mr", "pd", "pyverbs_error", "qp", "wr"):
@@ -180,9 +181,11 @@ async def test_daemon_serves_after_registration_fails(num_successes, verbs, tmp_
 
 def hand_off(rig, break_rdma):
     """Hand off 20 tokens after RDMA has started and then broken. Verify the pages and return the report."""
-    target, source = rig.target(), rig.source(PathPolicy.parse("allow=rdma,tcp"))
+    target = rig.target()
+    source = rig.source(PathPolicy.parse("allow=rdma,tcp"))
     break_rdma()
-    grant, blocks = target.gate.open(20), source.blocks(20)
+    grant = target.gate.open(20)
+    blocks = source.blocks(20)
     handoff = source.engine.open(target.ticket(grant), blocks, PATIENCE)
     send(handoff, spans_by_layer(grant, LAYOUT.layers))
     report = handoff.finish().result(PATIENCE)
@@ -262,7 +265,8 @@ def mlx5(verbs):
         return verbs.pair
 
     verbs.qp.QPCap = verbs.qp.QPInitAttr = SimpleNamespace
-    verbs.qp.QP.side_effect, created = create, MagicMock()
+    verbs.qp.QP.side_effect = create
+    created = MagicMock()
     vars(verbs.context.query_device.return_value).update(max_qp_wr=32768, max_cqe=1 << 22)
     connection._warn_once_of_depth.cache_clear()
     return created
@@ -305,7 +309,8 @@ def test_a_missing_provider_is_named_by_the_sidecar_and_the_doctor(verbs, tmp_pa
 
 @pytest.mark.parametrize("number", [errno.EINVAL, errno.EIO, errno.ENOMEM])
 def test_pool_above_the_largest_region_is_tried_and_the_limit_is_named(verbs, monkeypatch, number):
-    policy, memory = PathPolicy.parse("require=rdma"), np.zeros(8193, np.uint8)
+    policy = PathPolicy.parse("require=rdma")
+    memory = np.zeros(8193, np.uint8)
     assert allowed_ports(policy, memory)
     monkeypatch.setattr(RdmaError, "error_code", number)
     verbs.mr.MR.side_effect = RdmaError()

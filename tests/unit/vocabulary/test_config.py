@@ -158,7 +158,8 @@ def test_mistakes_name_their_source(arguments: list[str], variables: dict[str, s
 
 
 def test_a_list_reaches_another_process_whole() -> None:
-    quotas, weights = (Quota.parse("acme=2GiB"), Quota.parse("dev=10%")), (Bandwidth.parse("acme=3"), Bandwidth.parse("dev=0.5"))
+    quotas = (Quota.parse("acme=2GiB"), Quota.parse("dev=10%"))
+    weights = (Bandwidth.parse("acme=3"), Bandwidth.parse("dev=0.5"))
     config = replace(DAEMON, quota=quotas, bandwidth=weights)
     assert {"--quota=acme=2GiB,dev=10%", "--bandwidth=acme=3,dev=0.5"} <= set(to_arguments(config))
     assert parse(DaemonConfig, to_arguments(config), {}, prog="kvferry daemon") == config

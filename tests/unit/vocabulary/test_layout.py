@@ -140,7 +140,8 @@ def test_orders_and_block_sizes_are_no_difference(layout: Layout, order: list[Ax
 def test_shares_of_one_model_are_no_difference(
     heads: int, mine: int, copies: int, first: int, layers: int, data: st.DataObject
 ) -> None:
-    total, model = heads * mine, first + layers
+    total = heads * mine
+    model = first + layers
     whole = Layout(model, 2, total, 3, DType.FLOAT16, 16, windows=tuple(range(model)))
     rank = data.draw(st.integers(0, mine * copies - 1))
     part = replace(whole, layers=layers, first_layer=first, windows=whole.windows[first:])

@@ -25,6 +25,7 @@ def test_memfd_works_without_the_standard_function(monkeypatch):
 
 
 def test_no_other_module_uses_the_optional_names():
-    root, pattern = Path(__file__).parents[3], re.compile(r"os\.(memfd_create|MFD_|pidfd_open)|fcntl\.F_\w*SEAL")
+    root = Path(__file__).parents[3]
+    pattern = re.compile(r"os\.(memfd_create|MFD_|pidfd_open)|fcntl\.F_\w*SEAL")
     sources = (path for name in ("kvferry", "kvstore", "router", "transfer", "workers") for path in (root / name).rglob("*.py"))
     assert [path.name for path in sources if pattern.search(path.read_text())] == ["memfd.py"]

@@ -26,7 +26,8 @@ def load(tmp_path):
 
 def test_documented_example(load, tmp_path):
     example = re.search(r"(?s)```toml\n(.*?)```", (Path(__file__).parents[3] / "docs/reference/configuration.md").read_text())[1]
-    router, daemon = load("router", example), load("daemon", example)
+    router = load("router", example)
+    daemon = load("daemon", example)
     assert (router.port, router.directory) == (9000, "redis://redis:6379")
     assert (daemon.pool_bytes, daemon.disk_dir, daemon.directory) == (8 << 30, tmp_path / "cache", router.directory)
     assert [(quota.namespace, quota.share) for quota in daemon.quota] == [("acme", 0.25)]

@@ -44,12 +44,14 @@ def test_recorded_messages_mean_what_they_meant(path: Path) -> None:
 @each_record
 def test_a_recorded_version_can_read_what_this_one_says(path: Path) -> None:
     """No number, type or method of its has another meaning; and all that its greetings had, ours have."""
-    record, now = json.loads(path.read_text()), schema()
+    record = json.loads(path.read_text())
+    now = schema()
     for name, said in record["schema"].items():
         assert said.items() <= now[name].items(), name
     for name, recorded in record["messages"].items():
         if name.isupper():
-            theirs, ours = _frame(bytes.fromhex(recorded["bytes"])), _frame(KINDS[name].example)
+            theirs = _frame(bytes.fromhex(recorded["bytes"]))
+            ours = _frame(KINDS[name].example)
             assert _includes(ours, theirs), name
 
 
@@ -70,7 +72,8 @@ def test_fields_of_a_later_version_are_passed_over(kind: Kind) -> None:
     if not kind.name.isupper():
         later = kind.example + LATER_FIELDS
     else:
-        head, body = kind.example[: wire.HEAD_BYTES], kind.example[wire.HEAD_BYTES :]
+        head = kind.example[: wire.HEAD_BYTES]
+        body = kind.example[wire.HEAD_BYTES :]
         body = body.removesuffix(b"}") + b', "new": [1, {"a": null}]}'
         later = head[:-4] + struct.pack("<I", len(body)) + body
     assert plain(kind.read(later)) == plain(kind.read(kind.example))

@@ -190,11 +190,15 @@ class Carrier(Recorder):
 
     def __init__(self, source: Rig, target: Rig, target_blocks: Sequence[BlockId], present: int = 0) -> None:
         super().__init__()
-        self._source, self._target, self.target_blocks, self._present = source, target, target_blocks, present
+        self._source = source
+        self._target = target
+        self.target_blocks = target_blocks
+        self._present = present
 
     def on_pages(self, pages: PagesReady) -> None:
         super().on_pages(pages)
-        ours, theirs = self._source.layout.block_tokens, self._target.layout.block_tokens
+        ours = self._source.layout.block_tokens
+        theirs = self._target.layout.block_tokens
         layers = slice(pages.first_layer, pages.first_layer + pages.layers)
         for token in range(max(pages.first_token, self._present), pages.first_token + pages.tokens):
             self._target.tokens[layers, :, self.target_blocks[token // theirs], token % theirs] = self._source.tokens[

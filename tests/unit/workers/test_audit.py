@@ -31,7 +31,8 @@ def sketch(kv, num_ranks=1):
 
 
 def test_projections_preserve_distances():
-    pages, noise = draw(0, 4000, 1, 1001) + 3, draw(1, 4000, 1, 1001) + 0.5
+    pages = draw(0, 4000, 1, 1001) + 3
+    noise = draw(1, 4000, 1, 1001) + 0.5
     estimates = (project(pages + noise) - project(pages))[..., :-1].square().sum(-1) / noise.square().sum(-1)
     assert 0.7 < estimates.mean() < 1.3
     assert estimates.sqrt().min() > 0.2
@@ -41,7 +42,8 @@ def test_projections_preserve_distances():
 
 @pytest.mark.parametrize("seed", range(20))
 def test_one_wrong_page_is_located_across_parallel_sizes(seed):
-    rng, kv = np.random.default_rng(seed), draw(seed) * 10.0 ** (seed % 9 - 4)
+    rng = np.random.default_rng(seed)
+    kv = draw(seed) * 10.0 ** (seed % 9 - 4)
     served = (kv * (1 + 0.02 * draw(100 + seed))).bfloat16()
     assert judge(sketch(served, 2), [sketch(kv, 4)], 0, 96).outcome is Outcome.RIGHT
     layer, block, head = map(int, rng.integers(kv.shape[:3]))
@@ -78,7 +80,8 @@ def test_kv_that_is_not_finite_in_the_recomputation_too_does_not_pass(value):
 
 
 def test_scaled_latents_are_decoded():
-    tiles, rope = draw(0, 5, 4, 128) * draw(1, 5, 4, 1), draw(2, 5, 64).bfloat16()
+    tiles = draw(0, 5, 4, 128) * draw(1, 5, 4, 1)
+    rope = draw(2, 5, 64).bfloat16()
     scales = tiles.abs().amax(-1, keepdim=True) / 448
     rows = torch.cat([each.flatten(1).view(torch.uint8) for each in ((tiles / scales).to(torch.float8_e4m3fn), scales, rope)], 1)
     assert torch.allclose(decode_scaled_latent(rows), torch.cat((tiles.flatten(1), rope), 1), rtol=0.07, atol=1e-3)

@@ -3,7 +3,9 @@ import pytest
 from kvferry.types import DevicePath
 from kvferry.workers.handoff.direct.choice import PathChooser
 
-RDMA, NIXL, STAGED = DevicePath.RDMA, DevicePath.NIXL, DevicePath.STAGED
+RDMA = DevicePath.RDMA
+NIXL = DevicePath.NIXL
+STAGED = DevicePath.STAGED
 
 
 def make_chooser(obstacles, *, is_required=False):
@@ -36,7 +38,8 @@ def test_the_backoff_of_a_required_path_does_not_grow():
 
 
 def test_backoff_doubles_until_a_load_succeeds():
-    chooser, now = make_chooser({NIXL: ""}), 0
+    chooser = make_chooser({NIXL: ""})
+    now = 0
     for seconds in (5, 10, 20, 40, 80, 160, 300, 300):
         assert chooser.fail("a", NIXL, "garbage", now)
         assert not chooser.fail("a", NIXL, "garbage", now)

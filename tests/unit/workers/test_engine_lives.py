@@ -280,7 +280,8 @@ def test_a_preempted_sequence_is_brought_back_beside_the_others(llama: Pair, rng
 
 
 def test_a_daemon_that_goes_while_it_is_asked_ends_who_asked(llama: Pair, rng: random.Random) -> None:
-    rig, fresh = Rig(llama.paged), Rig(llama.paged)
+    rig = Rig(llama.paged)
+    fresh = Rig(llama.paged)
     rig.blocks.slow = {prefill_of(name) for name in "abc"}
     heard = {name: rig.prefill(name, prompt_of(rng, 20), LONG) for name in "abc"}
     rig.run()
@@ -435,7 +436,8 @@ def test_a_daemon_that_goes_ends_everything_and_new_memory_serves_again(
 
 
 def test_new_memory_ends_what_was_in_the_old(llama: Pair, rng: random.Random) -> None:
-    rig, fresh = Rig(llama.paged), Rig(llama.paged)
+    rig = Rig(llama.paged)
+    fresh = Rig(llama.paged)
     answered = rig.prefill("answered", prompt_of(rng, 8), LONG)
     rig.run()
     decoding, _ = filled(rig, "d", prompt_of(rng, 9), LONG)
@@ -487,7 +489,8 @@ def wait_until(condition: Callable[[], bool]) -> None:
 def test_the_thread_serves_sleeps_and_stops(llama: Pair, rng: random.Random) -> None:
     rig = Rig(llama.paged)
     steps = slept = 0
-    step, patience = rig.engine.step, rig.engine._get_idle_timeout
+    step = rig.engine.step
+    patience = rig.engine._get_idle_timeout
 
     def counted() -> bool:
         nonlocal steps

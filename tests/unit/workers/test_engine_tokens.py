@@ -72,7 +72,8 @@ def test_pages_cover_every_layer_and_token_once(tokens: int, llama: Pair, rng: r
 @pytest.mark.parametrize("kind", ["llama", "qwen3-window"])
 def test_a_reused_prefix_changes_no_token(kind: str, pair: Callable[[str], Pair], rng: random.Random) -> None:
     models = pair(kind)
-    source, target = Rig(models.paged, block_tokens=8, seed=1), Rig(models.paged, block_tokens=4, seed=2)
+    source = Rig(models.paged, block_tokens=8, seed=1)
+    target = Rig(models.paged, block_tokens=4, seed=2)
     common = prompt_of(rng, 40)
     for turn, (shared, extra) in enumerate([(40, 0), (40, 0), (40, 7), (17, 12), (16, 1), (39, 1), (7, 20)]):
         prompt = common[:shared] + prompt_of(rng, extra)
@@ -100,7 +101,8 @@ def test_a_prefix_is_found_by_blocks_and_within_its_namespace_only(llama: Pair, 
 
 
 def test_decode_makes_prompt_and_answer_findable(llama: Pair, rng: random.Random) -> None:
-    source, target = Rig(llama.paged), Rig(llama.paged, block_tokens=4)
+    source = Rig(llama.paged)
+    target = Rig(llama.paged, block_tokens=4)
     prompt = prompt_of(rng, 10)
     answer = split(source, target, {"a": prompt}, {"a": SamplingParams(max_tokens=13, ignore_eos=True)})["a"]
     written = [*prompt, *answer[:-1]]  # the last token is never fed to the model
@@ -138,7 +140,8 @@ def test_preempted_sequences_get_the_same_tokens(kind: str, pair: Callable[[str]
 @pytest.mark.parametrize("kind", ["llama", "qwen3"])
 def test_sampled_tokens_do_not_depend_on_who_draws_them(kind: str, pair: Callable[[str], Pair], rng: random.Random) -> None:
     models = pair(kind)
-    source, target = Rig(models.paged, seed=1), Rig(models.paged, block_tokens=4, chunk_tokens=5, seed=2)
+    source = Rig(models.paged, seed=1)
+    target = Rig(models.paged, block_tokens=4, chunk_tokens=5, seed=2)
     prompts = {str(i): prompt_of(rng, rng.randint(1, 40)) for i in range(8)}
     params = {
         name: SamplingParams(temperature=rng.uniform(0.3, 2), top_p=rng.uniform(0.3, 1), top_k=rng.choice([0, 5, 40]),
@@ -178,10 +181,12 @@ class _Ends:
     """What ends a generation, in one place for prefill and decode."""
 
     def __init__(self, models: Pair, prompt: list[int]) -> None:
-        self._models, self._prompt = models, prompt
+        self._models = models
+        self._prompt = prompt
 
     def __call__(self, params: SamplingParams, context: int = 1024) -> tuple[list[int], FinishReason | None]:
-        source, target = Rig(self._models.paged, context=context), Rig(self._models.paged, context=context)
+        source = Rig(self._models.paged, context=context)
+        target = Rig(self._models.paged, context=context)
         held = target.hold("a", self._prompt)
         first = source.prefill("a", self._prompt, params)
         source.run()

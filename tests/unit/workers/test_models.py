@@ -276,7 +276,8 @@ def test_sharded_weights_load_and_every_shard_counts(sharded: Path, tiny_directo
 @pytest.mark.parametrize("name", ["config.json", "generation_config.json", "model.safetensors.index.json"])
 def test_json_encoding_changes_neither_model_nor_fingerprint(sharded: Path, name: str, encoding: str) -> None:
     (sharded / "generation_config.json").write_text('{"eos_token_id": [3, 5]}')
-    expected, reference = fingerprint(sharded, F32), AutoModelForCausalLM.from_pretrained(sharded, local_files_only=True)
+    expected = fingerprint(sharded, F32)
+    reference = AutoModelForCausalLM.from_pretrained(sharded, local_files_only=True)
     encoded = (sharded / name).read_text().replace("\n", "\r\n").encode(encoding)
     (sharded / name).write_bytes(encoded)
     loaded = load_model(resolve_model(str(sharded)), F32, "sdpa", threads=1)

@@ -11,7 +11,9 @@ from kvferry.types import RequestId
 from kvferry.workers.reference.service import Prompts
 
 FINGERPRINT = Fingerprint("m", "r", "float32")
-R1, R2, R3 = RequestId("r1"), RequestId("r2"), RequestId("r3")
+R1 = RequestId("r1")
+R2 = RequestId("r2")
+R3 = RequestId("r3")
 
 
 def wanted(request: RequestId, namespace: str = "b") -> PromptKeys:

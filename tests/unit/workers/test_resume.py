@@ -28,7 +28,8 @@ def build_events(instance, texts):
 def serve(trail, events, num_passed):
     """Run an attempt that is cut after ``num_passed`` new events, and return what the client gets and what is withheld."""
     stream = Stream(Action.RESUME, msgspec.json.Decoder(Record).decode_lines(trail.get_fields().get(FIELD, "")))
-    earlier, output = stream.list_tokens(0, 0), b""
+    earlier = stream.list_tokens(0, 0)
+    output = b""
     assert earlier == [*range(len(earlier))]
     for number, event in enumerate(events[: len(earlier) + num_passed]):
         if number >= len(earlier):
@@ -41,7 +42,8 @@ def serve(trail, events, num_passed):
 
 @given(st.lists(st.text() | st.just('","id":"resp-1'), min_size=1, max_size=12), st.lists(st.integers(0, 4), max_size=4))
 def test_client_gets_each_event_once_with_the_first_ids(texts, cuts):
-    trail, received = Trail("a"), []
+    trail = Trail("a")
+    received = []
     for instance, cut in enumerate([*cuts, len(texts)]):
         events, withheld = serve(trail, build_events(instance, texts), cut)
         received += [json.loads(event.removeprefix(b"data: ")) for event in events]
@@ -91,7 +93,8 @@ async def reason_in_secret(scope, receive, send):
 
 @pytest.mark.parametrize("is_accepted", [True, False])
 async def test_silent_events_reach_only_the_trail_of_a_router_that_accepts_them(is_accepted):
-    trail, transport = Trail("a"), httpx.ASGITransport(ResumeMiddleware(reason_in_secret, Adapter()))
+    trail = Trail("a")
+    transport = httpx.ASGITransport(ResumeMiddleware(reason_in_secret, Adapter()))
     headers = {name: value for name, value in trail.get_headers().items() if is_accepted or name == ACTION_HEADER}
     async with httpx.AsyncClient(transport=transport, base_url="http://engine") as http:
         *events, _ = split_events((await http.post("/v1/completions", headers=headers)).content)
@@ -104,7 +107,8 @@ async def test_silent_events_reach_only_the_trail_of_a_router_that_accepts_them(
 
 @pytest.mark.parametrize("num_before_offer", [2, 4])
 async def test_trail_gets_the_hidden_tokens_of_a_suspended_request(num_before_offer):
-    trail, stream = Trail("a"), Stream(Action.RECORD)
+    trail = Trail("a")
+    stream = Stream(Action.RECORD)
 
     async def send_silent():
         assert trail.record(stream.take_silent_event()) == b""

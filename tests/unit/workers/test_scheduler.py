@@ -79,7 +79,9 @@ def test_the_victim_is_the_youngest_of_several_decoding(of: list[Sequence]) -> N
 
 
 def test_a_prompt_is_computed_beside_generation() -> None:
-    prompt, one, other = sequence(Stage.PREFILL, 50, 10), sequence(Stage.DECODE, 9, 8), sequence(Stage.DECODE, 5, 4)
+    prompt = sequence(Stage.PREFILL, 50, 10)
+    one = sequence(Stage.DECODE, 9, 8)
+    other = sequence(Stage.DECODE, 5, 4)
     assert plan_step([prompt, one, other], 20, 8) == [Slice(one, 1), Slice(other, 1), Slice(prompt, 18)]
 
 

@@ -12,7 +12,8 @@ ID = "0123456789abcdef" * 2
 class Loaded:
     def __init__(self, value=1.0, scaling=2.0, embedding=0.0):
         self.layers = [SimpleNamespace(weights={"layers.0.qkv_proj.lora_A": torch.full((2, 3), value, dtype=torch.bfloat16).T})]
-        self.embedding_layers, self.added_tokens_embeddings = {"embed_tokens.lora_A": torch.tensor([embedding])}, {}
+        self.embedding_layers = {"embed_tokens.lora_A": torch.tensor([embedding])}
+        self.added_tokens_embeddings = {}
         self.scaling = scaling
 
 
@@ -21,7 +22,8 @@ def label(extra_key=None, loaded=None, lora_id=None, modules=("qkv_proj",), **fi
     lora_id = lora_id or (loaded and ID)
     fields = dict.fromkeys(("input_embeds", "positional_embed_overrides", "multimodal_inputs")) | fields
     request = SimpleNamespace(extra_key=(extra_key or "") + lora_id if lora_id else extra_key, lora_id=lora_id, **fields)
-    request.origin_input_ids, request.output_ids = array("q", [1, 2]), array("q")
+    request.origin_input_ids = array("q", [1, 2])
+    request.output_ids = array("q")
     refs = {lora_id: SimpleNamespace(lora_name="tuned")}
     manager = SimpleNamespace(loras={lora_id: loaded}, lora_refs=refs, target_modules=modules)
     for _ in range(2):  # SGLang can queue a request twice.
@@ -71,7 +73,8 @@ def test_second_prefill_gets_the_same_inputs():
 
 
 def test_weight_status_reaches_only_its_own_server(tmp_path):
-    ranks, reader = [WeightStatus(str(tmp_path), 1) for _ in range(2)], WeightStatus(str(tmp_path), 1)
+    ranks = [WeightStatus(str(tmp_path), 1) for _ in range(2)]
+    reader = WeightStatus(str(tmp_path), 1)
     for stale, in_session, expected in ("a", False, [True, False]), ("a", True, [True, True]), (None, False, [False, False]):
         for rank in ranks:
             rank.publish(stale, in_session=in_session)

@@ -20,7 +20,8 @@ def test_routes_match_the_layouts_and_reach_every_prefill_rank():
             ]
             for size in sizes
         )
-        routes, ranks = Routes(heads, *sizes), range(len(decode))
+        routes = Routes(heads, *sizes)
+        ranks = range(len(decode))
         sources = [routes.list_sources(rank) for rank in ranks]
         assert sources == [list(source_ranks(layout, prefill)) for layout in decode]
         bystanders = [each for rank in ranks for each in routes.list_bystanders(rank)]

@@ -13,7 +13,9 @@ from kvferry.workers.sglang.resume.results import Results
 
 def generate(texts, ends, *, is_incremental, cached):
     """Yield an engine's results. One ends after each number of tokens and characters in ``ends``."""
-    tokens, text, start = [*range(len(texts))], "".join(texts), (0, 0)
+    tokens = [*range(len(texts))]
+    text = "".join(texts)
+    start = (0, 0)
     for end in ends:
         ids = tokens[start[0] : end[0]]
         meta = {"completion_tokens": end[0], "prompt_tokens": 9, "cached_tokens": cached, "output_token_logprobs_length": end[0]}

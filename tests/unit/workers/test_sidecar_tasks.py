@@ -11,7 +11,8 @@ from kvferry.workers.session.tasks import Tasks, settle
 
 
 async def test_close_also_cancels_the_cleanup_that_a_cancelled_task_waits_for():
-    tasks, cleanups = Tasks(asyncio.get_running_loop()), []
+    tasks = Tasks(asyncio.get_running_loop())
+    cleanups = []
 
     async def work():
         try:

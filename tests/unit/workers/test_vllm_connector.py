@@ -20,8 +20,11 @@ from kvferry.workers.vllm.identity.checkpoints import model_directory
 from kvferry.workers.vllm.params import Source, build_response_params, get_transfer_id, source_of
 from kvferry.workers.vllm.settings import settings_of
 
-R, OTHER, NAME = RequestId("r"), RequestId("other"), RequestId("what peers say")
-LAYERS, SIZE = 3, 4
+R = RequestId("r")
+OTHER = RequestId("other")
+NAME = RequestId("what peers say")
+LAYERS = 3
+SIZE = 4
 
 
 def views(layers: int, shape: tuple[int, int, int, int], *, blocks_outermost: bool) -> list[View]:

@@ -10,7 +10,8 @@ from kvferry.workers.vllm.compat.polling import IdleAffinity, is_worker_process
 
 def test_a_thread_rests_on_its_last_core_and_works_on_all() -> None:
     def look() -> None:
-        own, cores = os.sched_getaffinity(0), IdleAffinity()
+        own = os.sched_getaffinity(0)
+        cores = IdleAffinity()
         for _ in range(2):
             cores.work()
             assert os.sched_getaffinity(0) == own

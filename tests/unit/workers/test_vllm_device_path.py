@@ -12,7 +12,8 @@ from kvferry.workers.vllm.groups import Group
 from kvferry.workers.vllm.settings import settings_of
 from kvferry.workers.vllm.topology import Topology
 
-FULL, WINDOW = CacheGroup(Group(16), {}, 8), CacheGroup(Group(16, window=32), {}, 8)
+FULL = CacheGroup(Group(16), {}, 8)
+WINDOW = CacheGroup(Group(16, window=32), {}, 8)
 OBSTACLES = {
     "--enable-sleep-mode": {"sleeps": True},
     "reshard": {"reshard": True},
@@ -27,7 +28,8 @@ OBSTACLES = {
 
 
 def resolve(*, topology=None, groups=(FULL,), sleeps=False, sibling=None, **extra):
-    engine, settings = SimpleNamespace(model_config=SimpleNamespace(enable_sleep_mode=sleeps)), settings_of(extra)
+    engine = SimpleNamespace(model_config=SimpleNamespace(enable_sleep_mode=sleeps))
+    settings = settings_of(extra)
     return resolve_device_path(settings, find_direct_obstacle(engine, topology or Topology(), groups, settings, sibling))
 
 

@@ -38,14 +38,16 @@ def test_a_prompts_blocks_are_a_chain() -> None:
 def test_listeners_know_what_all_ranks_have(data: st.DataObject) -> None:
     """The word of an eviction comes late, sometimes after the block has been stored again for a request."""
     ranks = data.draw(st.integers(1, 3))
-    known, told = [RankBlockTracker() for _ in range(ranks)], EventAggregator(ranks)
+    known = [RankBlockTracker() for _ in range(ranks)]
+    told = EventAggregator(ranks)
     stores: list[set[int]] = [set() for _ in range(ranks)]
     heard: set[bytes] = set()
     for _ in range(data.draw(st.integers(0, 30))):
         rank = data.draw(st.integers(0, ranks - 1))
         places = data.draw(st.lists(st.integers(0, 3), unique=True))
         event = data.draw(st.sampled_from(("stored", "evicted", "both", "lost", "step")))
-        keys, blocks = [key(rank, place) for place in places], [BLOCKS[place] for place in places]
+        keys = [key(rank, place) for place in places]
+        blocks = [BLOCKS[place] for place in places]
         if event == "stored":
             known[rank].stored(keys, blocks)
             stores[rank].update(places)
@@ -69,7 +71,8 @@ def test_listeners_know_what_all_ranks_have(data: st.DataObject) -> None:
 
 
 def test_an_engine_that_uses_its_store_no_more_tells_of_nothing_there() -> None:
-    known, told = RankBlockTracker(), EventAggregator(1)
+    known = RankBlockTracker()
+    told = EventAggregator(1)
     known.stored([key(0, 0), key(0, 1)], BLOCKS)
     told.follow(known.take())
     assert told.take() == BLOCKS[:2]

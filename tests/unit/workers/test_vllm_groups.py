@@ -14,8 +14,10 @@ from kvferry.transfer.exchange.reading import locate
 from kvferry.types import RequestId
 from kvferry.workers.vllm.groups import Groups, order_blocks
 
-R, NAME = RequestId("r"), RequestId("name")
-SIZE, LAYERS = 4, 2
+R = RequestId("r")
+NAME = RequestId("name")
+SIZE = 4
+LAYERS = 2
 
 
 @dataclass(frozen=True)

@@ -27,7 +27,9 @@ from tests.fakes.vllm_config import attention_layer, engine_config
 
 PLAIN = digest_of([1, 2, 3])
 A, B = (WeightIdentity(Origin.CHECKPOINT, revision) for revision in "ab")
-Q, K, DRAFT = "layers.0.q", "layers.0.k", "layers.1.q"
+Q = "layers.0.q"
+K = "layers.0.k"
+DRAFT = "layers.1.q"
 
 
 def test_plain_prompt_on_checkpoint_keeps_released_digest():
@@ -149,7 +151,8 @@ class Model(torch.nn.Linear):
 def worker(tmp_path):
     """A stand-in for the calls that vLLM's CPU worker cannot make. ``step()`` returns the identity that the scheduler learns."""
     (tmp_path / "config.json").write_text("{}")
-    model, scheduler = Model(2, 2, bias=False), EngineWeights()
+    model = Model(2, 2, bias=False)
+    scheduler = EngineWeights()
     methods = dict.fromkeys(("sleep", "wake_up", "start_weight_update", "finish_weight_update"), lambda *_: None)
     worker = SimpleNamespace(vllm_config=engine_config(model=str(tmp_path)), get_model=lambda: model, model=model, **methods)
     watcher = WeightWatcher(worker, 0, "v1")

@@ -17,7 +17,8 @@ def poll(steps, *times):
 
 
 def test_a_pause_is_a_small_part_of_the_wait_so_far():
-    steps, pauses = IdleSteps(), []
+    steps = IdleSteps()
+    pauses = []
     for now in (100, 100.05, 101, 200):
         poll(steps, now)
         pauses.append(steps.take_pause())
@@ -74,7 +75,9 @@ def test_data_parallel_engines_do_not_pause():
 
 class SpinCondition:
     def __init__(self):
-        self.busy_loop_s, self.last_read, self.calls = 1, time.monotonic(), []
+        self.busy_loop_s = 1
+        self.last_read = time.monotonic()
+        self.calls = []
 
     def wait(self, timeout_ms=None):
         self.calls.append("spin" if time.monotonic() <= self.last_read + self.busy_loop_s else timeout_ms)
@@ -82,7 +85,8 @@ class SpinCondition:
 
 class WorkerProc:
     def __init__(self, condition):
-        self.rpc_broadcast_mq, self.readers = SimpleNamespace(_spin_condition=condition), StepReaders()
+        self.rpc_broadcast_mq = SimpleNamespace(_spin_condition=condition)
+        self.readers = StepReaders()
 
     def step(self, is_blocking):
         self.readers.set_blocking(is_blocking)

@@ -20,7 +20,9 @@ from kvferry.workers.vllm.params import Source, build_response_params, source_of
 from kvferry.workers.vllm.topology import Sharding
 from tests.unit.wire.messages import kinds
 
-NUM_BLOCKS, SHARD_BYTES, NUM_SLOTS = 24, 3, 4
+NUM_BLOCKS = 24
+SHARD_BYTES = 3
+NUM_SLOTS = 4
 NUM_SHARDS = (1, 4, 1)  # of each layer
 POOL = Layout(2, 1, 1, 14, DType.UINT8, 1, NUM_SLOTS, FUSED)
 
@@ -31,16 +33,20 @@ class Rank:
     def __init__(self, sharding, rank, num_positions):
         self.place = place = sharding.locate(rank)
         self.table = [NUM_BLOCKS - 1 - index for index in range(-(-num_positions // sharding.dcp_size))]
-        self.expected, layers, offset = [], [], 0
+        self.expected = []
+        layers = []
+        offset = 0
         for number, num_shards in enumerate(NUM_SHARDS):
-            first, count = place.tp_rank * num_shards // sharding.tp_size, max(1, num_shards // sharding.tp_size)
+            first = place.tp_rank * num_shards // sharding.tp_size
+            count = max(1, num_shards // sharding.tp_size)
             pages = np.zeros((NUM_BLOCKS, count, SHARD_BYTES), np.uint8)
             is_dealt = num_shards == 1
             for index, block in enumerate(self.table if sharding.stages[number] == place.stage else ()):
                 position = index * sharding.dcp_size + place.dcp_rank if is_dealt else 0
                 pages[block] = [(1 + number, shard, position) for shard in range(first, first + count)]
             self.expected.append(pages)
-            part, stride = Part(0, num_shards, SHARD_BYTES), count * SHARD_BYTES
+            part = Part(0, num_shards, SHARD_BYTES)
+            stride = count * SHARD_BYTES
             layers.append(Layer(int(not is_dealt), (part,), offset, stride, NUM_BLOCKS, 1, is_dealt, not is_dealt))
             offset += pages.nbytes
         self.caches = [pages.copy() for pages in self.expected]
@@ -51,7 +57,9 @@ class Rank:
 
 @st.composite
 def shardings(draw):
-    tp_size, pcp_size, pp_size = draw(st.sampled_from((1, 2, 4, 8))), draw(st.integers(1, 3)), draw(st.integers(1, 3))
+    tp_size = draw(st.sampled_from((1, 2, 4, 8)))
+    pcp_size = draw(st.integers(1, 3))
+    pp_size = draw(st.integers(1, 3))
     dcp_size = draw(st.sampled_from([size for size in range(1, 9) if tp_size * pcp_size % size == 0]))
     return Sharding(tp_size, pp_size, pcp_size, dcp_size, tuple(layer * pp_size // 3 for layer in range(3)))
 
@@ -64,7 +72,8 @@ def copy(packed, pool, slots, *, to_host):
 
 @given(shardings(), shardings(), st.integers(1, NUM_BLOCKS), st.integers(1, NUM_SLOTS))
 def test_every_rank_gets_its_shards_and_every_source_is_released(ours, theirs, num_positions, max_slots):
-    sources, calls = [Rank(theirs, rank, num_positions) for rank in range(theirs.num_ranks)], []
+    sources = [Rank(theirs, rank, num_positions) for rank in range(theirs.num_ranks)]
+    calls = []
     for rank in range(ours.num_ranks):
         target = Rank(ours, rank, num_positions)
         for cache in target.caches:
@@ -72,11 +81,9 @@ def test_every_rank_gets_its_shards_and_every_source_is_released(ours, theirs, n
         batches, unneeded = target.packer.plan(theirs, target.tables, max_slots)
         calls += unneeded
         for pieces, [call] in batches:
-            source, pool, packed = (
-                sources[call.rank],
-                np.zeros(POOL.pool_bytes, np.uint8),
-                target.packer.pack(pieces, target.tables),
-            )
+            source = sources[call.rank]
+            pool = np.zeros(POOL.pool_bytes, np.uint8)
+            packed = target.packer.pack(pieces, target.tables)
             assert packed.num_slots <= max_slots
             slots = range(NUM_SLOTS - 1, -1, -1)[: packed.num_slots]
             copy(source.packer.pack(pieces, source.tables), pool, slots, to_host=True)
@@ -103,7 +110,8 @@ def test_every_rank_gets_its_shards_and_every_source_is_released(ours, theirs, n
     ids=str,
 )
 def test_a_piece_that_the_rank_lacks_is_refused(change):
-    source, piece = Rank(Sharding(2, 2, 1, 2, (0, 0, 1)), 0, 8), Piece(0, 0, 0, 1, 0, 2, 4)
+    source = Rank(Sharding(2, 2, 1, 2, (0, 0, 1)), 0, 8)
+    piece = Piece(0, 0, 0, 1, 0, 2, 4)
     assert source.packer.pack([piece], source.tables).num_slots == 1
     with pytest.raises(LayoutMismatchError, match="cannot be resharded"):
         source.packer.pack([replace(piece, **change)], source.tables)
@@ -117,7 +125,8 @@ def test_pieces_survive_the_wire():
 
 def test_the_sharding_reaches_a_concurrently_dispatched_decode_request():
     sharding = Sharding(2, 1, 1, 2, (0, 0, 0))
-    params, overlap = build_response_params(Source("engine", ("host:1",) * 2, "r", sharding=sharding), []), Overlap()
+    params = build_response_params(Source("engine", ("host:1",) * 2, "r", sharding=sharding), [])
+    overlap = Overlap()
     for _ in range(3):
         overlap.note_response("url", params)
     assert source_of(overlap.predict_params("url", "name")).sharding == sharding

@@ -22,7 +22,9 @@ RANKS = st.sampled_from((1, 2, 4, 8))
 def pool(ranks: int, rank: int) -> tuple[Layout, np.ndarray]:
     """A rank's KV cache, in which each number says which layer, block and head of the model it belongs to."""
     shape = Layout(3, 2, HEADS // ranks, 1, DType.FLOAT32, 2, blocks=4, order=ORDER, tp_rank=rank, tp_size=ranks)
-    layers, blocks, heads = np.arange(3), np.arange(4), np.arange(HEADS)[shape.held_heads.start : shape.held_heads.stop]
+    layers = np.arange(3)
+    blocks = np.arange(4)
+    heads = np.arange(HEADS)[shape.held_heads.start : shape.held_heads.stop]
     marks = layers[:, None, None] * 1000 + blocks[:, None] * 100 + heads
     return shape, np.broadcast_to(marks[..., None, None, None], shape.pool_shape).copy()
 
@@ -37,7 +39,8 @@ def part(ranks: int, rank: int, most_ranks: int, number: int, blocks: tuple[Bloc
 
 @given(RANKS, RANKS, RANKS)
 def test_each_part_comes_from_who_has_the_same_heads(ours: int, theirs: int, others: int) -> None:
-    most, blocks = max(ours, theirs, others), (BlockId(2), BlockId(0))
+    most = max(ours, theirs, others)
+    blocks = (BlockId(2), BlockId(0))
     taken = set()
     for rank in range(ours):
         parts = assign_shards(rank, ours, most)

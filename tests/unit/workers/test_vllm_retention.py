@@ -12,7 +12,9 @@ from tests.unit.kvstore.test_pushes import TICKET
 
 @pytest.mark.parametrize(("queued_seconds", "expiry"), [(0, 60), (200, 255), (10_000, 600)])
 def test_a_lease_lasts_while_its_request_is_queued(queued_seconds, expiry):
-    table, renewals, expired = OfferTable(TICKET.target, TICKET.layout, 0), Renewals(60), {}
+    table = OfferTable(TICKET.target, TICKET.layout, 0)
+    renewals = Renewals(60)
+    expired = {}
     for key, name in enumerate(names := ("queued", "abandoned")):
         table.handle(Offer(key, name, (1,), keep_seconds=60), key)
         table.handle(Pages(key, 0, 1, PageState.READY, (0,)), key)

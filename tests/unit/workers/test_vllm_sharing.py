@@ -13,7 +13,8 @@ from kvferry.workers.vllm.legacy.split_scheduler import SplitPoints, SplitQuery,
 from kvferry.workers.vllm.params import Source
 
 R = RequestId("r")
-STEP, LAYERS = 2048, 32
+STEP = 2048
+LAYERS = 32
 
 
 @given(st.integers(1, 20_000), st.integers(0, 20_000), st.integers(16, 8192), st.sampled_from([16, 32, 128]))
@@ -29,7 +30,9 @@ def seconds(tokens: int, known: int, cost: Callable[[int], float]) -> float:
     the prefill engine's last one. ``cost``: of all tokens up to one."""
     end = choose_split_point(tokens, known, STEP, 128)
     steps = [*range(known, end, STEP), end]
-    before, last, rest = cost(steps[-2]) - cost(known), cost(end) - cost(steps[-2]), cost(tokens) - cost(end)
+    before = cost(steps[-2]) - cost(known)
+    last = cost(end) - cost(steps[-2])
+    rest = cost(tokens) - cost(end)
     there = 0.0
     for layer in range(1, LAYERS + 1):
         there = max(there, last * layer / LAYERS) + rest / LAYERS
@@ -46,7 +49,8 @@ def test_long_prompts_take_less_time_than_with_one_engine(power: int, tokens: in
 
 
 def test_what_another_engine_computes_is_asked_once_and_forgotten_with_the_request() -> None:
-    shares, source = SplitPoints(), Source("engine", ("h:1",), RequestId("name"), early=True, may_share=True)
+    shares = SplitPoints()
+    source = Source("engine", ("h:1",), RequestId("name"), early=True, may_share=True)
     assert shares.tokens(R, source) is None
     assert shares.tokens(R, source) is None
     assert shares.take_asked() == (SplitQuery(R, source),)

@@ -15,7 +15,9 @@ from kvferry.workers.vllm.store.messages import CHAIN, Answer, Find, Inputs, Rel
 from kvferry.workers.vllm.store.planner import StorePlanner
 from tests.fakes.vllm_store import BlockPool
 
-SIZE, NUM_RANKS, POOLS = 4, 2, ("a", "b")
+SIZE = 4
+NUM_RANKS = 2
+POOLS = ("a", "b")
 
 
 def start(num_blocks, chain=None, pool=None):
@@ -54,8 +56,14 @@ def test_blocks_are_sealed_in_order_after_all_ranks_wrote_them_and_released_afte
         assert planner.get_hit("r") is None
         answer(planner, name, total, cached[name])
     assert planner.get_hit("r") == min(cached.values())
-    tables, computed, sealed, has_failed, num_releases = [range(1, 9)], 0, min(cached.values()), False, 0
-    pending, written = [], dict.fromkeys(range(total), 0)  # one entry per rank and copy; the ranks that wrote each block
+    tables = [range(1, 9)]
+    computed = 0
+    sealed = min(cached.values())
+    has_failed = False
+    num_releases = 0
+    # one entry per rank and copy; the ranks that wrote each block
+    pending = []
+    written = dict.fromkeys(range(total), 0)
     events = data.draw(st.lists(st.sampled_from(["step", "step", "read", "report", "report", "fail", "finish", "reset"])))
     for event in [*events, "finish", *["report"] * 2 * len(events)]:
         if event == "step" and planner.lacks_chain("r"):
@@ -120,7 +128,8 @@ def test_keys_of_further_groups_and_of_media_follow_the_documented_format():
         return hashlib.blake2b(b"".join(parts), digest_size=16).digest()
 
     root = "", Fingerprint("m", "1", "bfloat16"), 8, range(16)
-    plain, units = block_keys(*root), block_keys(*root, block_extras={1: b"image"})
+    plain = block_keys(*root)
+    units = block_keys(*root, block_extras={1: b"image"})
     fields = (plain[0], struct.pack("<8I", *range(8, 16)), b"image")
     assert units == [plain[0], blake(*(struct.pack("<I", len(field)) + field for field in fields))]
     chains = Chains(Groups.of([Group(4, window=6), Group(4), Group(8)]))

@@ -110,7 +110,9 @@ class Call:
 
 
 def _service(engine: OneTokenEngine | None = None) -> tuple[WorkerService, OneTokenEngine, SlowAttachment]:
-    service, engine, attachment = WorkerService(Role.BOTH), engine or OneTokenEngine(), SlowAttachment()
+    service = WorkerService(Role.BOTH)
+    engine = engine or OneTokenEngine()
+    attachment = SlowAttachment()
     attach: Any = service.attach
     attach(engine, attachment)
     return service, engine, attachment

@@ -8,7 +8,8 @@ from vllm.v1.attention.backends.triton_attn import TritonAttentionBackend, Trito
 class TorchAttention(TritonAttentionImpl):
     def do_kv_cache_update(self, layer, key, value, kv_cache, slot_mapping):
         is_real = slot_mapping >= 0
-        slots, size = slot_mapping[is_real], kv_cache.shape[2]
+        slots = slot_mapping[is_real]
+        size = kv_cache.shape[2]
         kv_cache[slots // size, :, slots % size] = torch.cat((key, value), -1)[: len(is_real)][is_real]
 
     def forward(self, layer, query, key, value, kv_cache, attn_metadata, output, **_):
@@ -24,7 +25,8 @@ class TorchAttention(TritonAttentionImpl):
 
     def _attend(self, queries, kv_cache, table, length):
         """Attend with the last tokens of a sequence. Blocks behind the window are not read, because vLLM has freed them."""
-        size, reach = kv_cache.shape[2], self.sliding_window[0] if self.sliding_window[0] >= 0 else length
+        size = kv_cache.shape[2]
+        reach = self.sliding_window[0] if self.sliding_window[0] >= 0 else length
         positions = torch.arange(length - len(queries), length)
         visible = torch.arange(max(0, length - len(queries) - reach), length)
         keys, values = kv_cache[table[visible // size], :, visible % size].transpose(0, 1).chunk(2, -1)

@@ -8,7 +8,8 @@ from vllm.utils import extensible_tensor
 from vllm.v1.worker import extensible_kv_cache
 from vllm.v1.worker.cpu_worker import CPUWorker
 
-_PROT_NONE, _MAP_FIXED = 0, 0x10
+_PROT_NONE = 0
+_MAP_FIXED = 0x10
 _GRANULE_BYTES = 2 << 20
 
 _libc = ctypes.CDLL(None, use_errno=True)
@@ -58,7 +59,8 @@ class HostTensor(extensible_tensor.ExtensibleTensor):
 
 class ExtensibleWorker(CPUWorker):
     def init_device(self):
-        extensible_tensor.get_vmm_driver, extensible_kv_cache.ExtensibleTensor = MmapDriver, HostTensor
+        extensible_tensor.get_vmm_driver = MmapDriver
+        extensible_kv_cache.ExtensibleTensor = HostTensor
         accelerator = torch.accelerator
         accelerator.current_device_index = accelerator.memory_reserved = accelerator.memory_allocated = lambda: 0
         super().init_device()

@@ -66,7 +66,8 @@ def tune_interpreter():
     builder = interpreter.interpreter_builder
     builder.options = replace(builder.options, sanitize_overflow=False)
     # Triton patches its language before each launch and restores it for the compiler, which never runs here.
-    patch_once, store = cache(interpreter._patch_lang), builder.create_masked_store
+    patch_once = cache(interpreter._patch_lang)
+    store = builder.create_masked_store
 
     def patch_language(kernel):
         patch_once(kernel)

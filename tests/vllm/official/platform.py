@@ -45,7 +45,8 @@ class InterpretedPlatform(CpuPlatform):
         is_async = config.scheduler_config.async_scheduling
         super().check_and_update_config(config)
         config.scheduler_config.async_scheduling = is_async
-        cache, transfer = config.cache_config, config.kv_transfer_config
+        cache = config.cache_config
+        transfer = config.kv_transfer_config
         if getattr(transfer, "enable_kv_checksum", False):
             from vllm.distributed.kv_transfer.kv_checksum import checksum
 

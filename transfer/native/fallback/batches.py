@@ -31,7 +31,8 @@ Completion = tuple[int, Status, int, float]
 def overlap(offsets: Words, lengths: Words) -> bool:
     """Return whether any two of the extents overlap. All extents must be non-empty."""
     order = np.argsort(offsets, kind="stable")
-    starts, ends = offsets[order], (offsets + lengths)[order]
+    starts = offsets[order]
+    ends = (offsets + lengths)[order]
     return bool((starts[1:] < ends[:-1]).any())
 
 
@@ -127,7 +128,8 @@ class Batches:
         return min((batch.deadline for batch in self._by_number.values()), default=math.inf)
 
     def completions(self) -> list[Completion]:
-        taken, self._completions = self._completions, []
+        taken = self._completions
+        self._completions = []
         return taken
 
     def add(self, batch: Batch) -> Status:

@@ -44,7 +44,9 @@ def copy(dst: Bytes, src: Bytes, dst_offsets: Offsets, src_offsets: Offsets, len
     Raises:
         ValueError: An extent is out of bounds, or the offset and length arrays differ in size. Nothing is copied.
     """
-    dst_at, src_at, sizes = words(dst_offsets), words(src_offsets), words(lengths)
+    dst_at = words(dst_offsets)
+    src_at = words(src_offsets)
+    sizes = words(lengths)
     if not len(dst_at) == len(src_at) == len(sizes):
         raise ValueError("the offset and length arrays must have the same size")
     if threads < 1:
@@ -63,7 +65,9 @@ def checksums(memory: Bytes, offsets: Offsets, lengths: Offsets, ends: Offsets) 
     Raises:
         ValueError: An extent is out of bounds, or ``ends`` is unsorted or exceeds the number of extents.
     """
-    starts, sizes, bounds = words(offsets), words(lengths), [0, *words(ends).tolist()]
+    starts = words(offsets)
+    sizes = words(lengths)
+    bounds = [0, *words(ends).tolist()]
     _check_memory(memory)
     if len(starts) != len(sizes) or not hold(len(memory), starts, sizes):
         raise ValueError("each extent needs an offset and a length within the buffer")

@@ -24,7 +24,10 @@ _VERSION = 1
 _MAX_CAPACITY = 1 << 24
 _HEADER_BYTES = 4096
 _PREAMBLE = struct.Struct("<QII")  # magic, version, capacity
-_HEAD, _TAIL, _SLEEPING = 64, 128, 192  # Byte offsets in the header.
+# Byte offsets in the header.
+_HEAD = 64
+_TAIL = 128
+_SLEEPING = 192
 _RECORD = struct.Struct("<QIIIIII")
 _MAX_SLEEP_SECONDS = 0.1
 # As in the core, the consumer polls for a while after each announcement, which spares the producer a wake-up.

@@ -85,7 +85,8 @@ class Endpoint:
         Raises:
             ValueError: The window is already open, the region is not registered, or an extent is out of bounds.
         """
-        starts, sizes = words(offsets), words(lengths)
+        starts = words(offsets)
+        sizes = words(lengths)
         if not 0 <= window < 1 << 64 or not 0 <= epoch < 1 << 32:
             raise ValueError("window must fit in uint64 and epoch in uint32")
         with self._hub.lock:
@@ -157,7 +158,8 @@ class Endpoint:
             if not self._hub.events and not self._hub.woken:
                 self._hub.events_changed.wait(min(max(0.0, seconds), threading.TIMEOUT_MAX))
             self._hub.woken = False
-            taken, self._hub.events = self._hub.events, []
+            taken = self._hub.events
+            self._hub.events = []
             return taken
 
     def wake(self) -> None:

@@ -68,16 +68,20 @@ class Link(ABC):
         Raises:
             ValueError: An argument is invalid, or ``batch`` is already in flight.
         """
-        verb, kind = Verb(op), TrafficNumber(traffic)
+        verb = Verb(op)
+        kind = TrafficNumber(traffic)
         if not 0 < batch <= _MAX_OFFSET or not 0 <= window <= _MAX_OFFSET or not 0 <= epoch < 1 << 32 or len(tag) != TAG_BYTES:
             raise ValueError("batch must be a positive uint64, window a uint64, epoch a uint32 and tag 16 bytes long")
-        local, remote, sizes = words(local_offsets), words(remote_offsets), words(lengths)
+        local = words(local_offsets)
+        remote = words(remote_offsets)
+        sizes = words(lengths)
         if not len(local) == len(remote) == len(sizes):
             raise ValueError("the offset and length arrays must have the same size")
         if (local_steps is None) != (remote_steps is None):
             raise ValueError("local_steps and remote_steps must have the same size")
         if local_steps is not None and remote_steps is not None:
-            local_bases, remote_bases = words(local_steps), words(remote_steps)
+            local_bases = words(local_steps)
+            remote_bases = words(remote_steps)
             if len(local_bases) != len(remote_bases):
                 raise ValueError("local_steps and remote_steps must have the same size")
             local, remote = (
@@ -86,7 +90,9 @@ class Link(ABC):
             sizes = np.tile(sizes, len(local_bases))
         nonempty = sizes > 0
         if not nonempty.all():
-            local, remote, sizes = local[nonempty], remote[nonempty], sizes[nonempty]
+            local = local[nonempty]
+            remote = remote[nonempty]
+            sizes = sizes[nonempty]
         with self._hub.lock:
             if self._ended:
                 return Status.PEER_LOST

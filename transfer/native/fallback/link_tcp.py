@@ -126,7 +126,8 @@ class TcpLink(Link):
 
     def broken_streams(self) -> int:
         with self._hub.lock:
-            broken, self._broken = self._broken, 0
+            broken = self._broken
+            self._broken = 0
             return broken
 
     @property

@@ -141,7 +141,8 @@ class _File:
                 raise SourceLostError(f"the peer's file cannot be read: {error}") from error
             if not done:
                 raise SourceLostError("the peer's file ends before the requested pages")
-            view, offset = view[done:], offset + done
+            view = view[done:]
+            offset = offset + done
 
     def close(self) -> None:
         if self._fd >= 0:

@@ -134,7 +134,8 @@ class ServedShm(ServedLink):
 
     def _end_without_peer(self) -> None:
         """End the link after the initiator has left, honoring its queued notes and BYE but discarding its writes."""
-        status, why = Status.PEER_LOST, "the initiator closed its connection"
+        status = Status.PEER_LOST
+        why = "the initiator closed its connection"
         try:
             for _ in range(_MAX_DRAINED_COMMANDS):
                 entry = self._commands.take()

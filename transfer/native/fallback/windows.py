@@ -35,7 +35,8 @@ class ByteSet:
         nonempty = lengths > 0
         if not nonempty.any():
             return True
-        starts, ends = offsets[nonempty], (offsets + lengths)[nonempty]
+        starts = offsets[nonempty]
+        ends = (offsets + lengths)[nonempty]
         runs = np.searchsorted(self._starts, starts, side="right")
         return bool(runs.all() and (ends <= self._ends[runs - 1]).all())
 

@@ -144,5 +144,6 @@ def load_library() -> ctypes.CDLL:
     library = ctypes.CDLL("libibverbs.so.1", use_errno=True)
     for name, (result, *arguments) in _SIGNATURES.items():
         function = getattr(library, f"ibv_{name}")
-        function.restype, function.argtypes = result, arguments
+        function.restype = result
+        function.argtypes = arguments
     return library

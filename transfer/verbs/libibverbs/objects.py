@@ -17,7 +17,8 @@ from kvferry.transfer.verbs.libibverbs.abi import load_library
 
 __all__: list[str] = []
 
-QPAttr, QPCap = abi.IbvQpAttr, abi.IbvQpCap
+QPAttr = abi.IbvQpAttr
+QPCap = abi.IbvQpCap
 _INIT_ATTRIBUTES = 0x39  # STATE, ACCESS_FLAGS, PKEY_INDEX and PORT, which ibv_modify_qp(3) requires for the state INIT
 
 
@@ -53,7 +54,8 @@ class _Resource:
     _pointer: int | None = None
 
     def __init__(self, context: Context, create: Callable[[], int | None], destroy: Callable[[int], int]) -> None:
-        self.context, self._destroy = context, destroy
+        self.context = context
+        self._destroy = destroy
         with context.lock:
             self._pointer = create()
             if not self._pointer:
@@ -81,7 +83,8 @@ class Context(_Resource):
     def __init__(self, name: str) -> None:
         self.lock = threading.RLock()
         self.resources: weakref.WeakKeyDictionary[_Resource, None] = weakref.WeakKeyDictionary()  # oldest first
-        library, count = load_library(), c_int()
+        library = load_library()
+        count = c_int()
         if not (devices := library.ibv_get_device_list(byref(count))):
             raise PyverbsRDMAError("listing the devices", ctypes.get_errno())
         try:
@@ -126,7 +129,9 @@ class Region(_Resource):
     def __init__(self, pd: PD, register: Callable[[int], int | None]) -> None:
         super().__init__(pd.context, lambda: register(pd.pointer), load_library().ibv_dereg_mr)
         region = abi.IbvMr.from_address(self.pointer)
-        self.lkey, self.rkey, self.length = region.lkey, region.rkey, region.length
+        self.lkey = region.lkey
+        self.rkey = region.rkey
+        self.length = region.length
 
     def __del__(self) -> None:
         self.close()
@@ -146,7 +151,8 @@ class CompChannel(_Resource):
 
 class CQ(_Resource):
     def __init__(self, context: Context, depth: int, cookie: None, channel: CompChannel) -> None:
-        create, destroy = load_library().ibv_create_cq, load_library().ibv_destroy_cq
+        create = load_library().ibv_create_cq
+        destroy = load_library().ibv_destroy_cq
         super().__init__(context, lambda: create(context.pointer, depth, cookie, channel.pointer, 0), destroy)
 
     def poll(self) -> tuple[int, list[abi.IbvWc]]:
@@ -206,9 +212,12 @@ class SendWR(abi.IbvSendWr, _Scoped):
         self.sg_list = (abi.IbvSge * num_sge)(*sg)
 
     def set_wr_rdma(self, key: int, address: int) -> None:
-        self.remote_key, self.remote_addr = key, address
+        self.remote_key = key
+        self.remote_addr = address
 
     def set_bind_wr(self, window: MW, info: MWBindInfo) -> None:
         """Bind ``window`` under its next key, which is then ``rkey``. Only the low byte of a key can change."""
         key = abi.IbvMw.from_address(window.pointer).rkey
-        self.mw, self.rkey, self.bind_info = window.pointer, key & ~0xFF | (key + 1) & 0xFF, info
+        self.mw = window.pointer
+        self.rkey = key & ~0xFF | (key + 1) & 0xFF
+        self.bind_info = info

@@ -14,7 +14,8 @@ from kvferry.types import DevicePath
 
 __all__ = ["Choice", "PathChooser"]
 
-_MIN_BACKOFF_SECONDS, _MAX_BACKOFF_SECONDS = 5.0, 300.0
+_MIN_BACKOFF_SECONDS = 5.0
+_MAX_BACKOFF_SECONDS = 300.0
 _MAX_PAIRS = 4096
 _MAX_HELD_SHARE = 1 / 8
 _MAX_EXPOSED_SHARE = 1 / 2  # Any direct load in flight can become a hold.
@@ -49,7 +50,8 @@ class PathChooser:
 
     def reset(self, obstacles: Mapping[DevicePath, str]) -> None:
         """Forget all peers. ``obstacles`` has the paths by preference, each with why this rank cannot use it, if it cannot."""
-        self._obstacles, self._pairs = obstacles, {}
+        self._obstacles = obstacles
+        self._pairs = {}
 
     def choose(self, sources: Hashable, num_blocks: int, now: float) -> Choice:
         reasons = []
@@ -85,7 +87,9 @@ class PathChooser:
             return False
         longest = _MIN_BACKOFF_SECONDS if self._is_required else _MAX_BACKOFF_SECONDS  # Its loads fail meanwhile.
         pair.backoff = double_delay(pair.backoff, _MIN_BACKOFF_SECONDS, min(longest, max_seconds))
-        pair.tokens, pair.retry_at, pair.why = None, now + pair.backoff, why
+        pair.tokens = None
+        pair.retry_at = now + pair.backoff
+        pair.why = why
         return True
 
     def count(self, sources: Hashable, *, num_exposed: int = 0, num_held: int = 0) -> None:

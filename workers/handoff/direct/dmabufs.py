@@ -26,7 +26,8 @@ class Export:
     def __init__(self, device: Device, cache: CacheMap, pool_dir: Path, attachment: int, view: int = 0) -> None:
         device.flush_remote_writes()  # A device that cannot do so must not receive.
         with ExitStack() as exported:
-            fds, buffers = [], []
+            fds = []
+            buffers = []
             for allocation in cache.allocations:
                 fd, offset = device.export_dma_buf(allocation)
                 exported.callback(os.close, fd)

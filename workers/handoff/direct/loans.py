@@ -60,10 +60,13 @@ class Lenders:
 
     def plan_read(self, loan: Loan, blocks: Sequence[int], num_cached: int) -> Read:
         """Return the read that fills ``blocks``, but never the first ``num_cached``. Raises KvferryError for an invalid loan."""
-        cache, ours, lender = self._cache, self._cache.layout, self._find_lender(loan)
+        cache = self._cache
+        ours = self._cache.layout
+        lender = self._find_lender(loan)
         if not num_cached * ours.block_tokens <= loan.first < loan.end <= len(blocks) * ours.block_tokens:
             raise ProtocolError("the peer lent tokens that were not requested", where=WHERE)
-        layers, tokens = find_overlap(lender.layout, ours).shard.layers, loan.end - loan.first
+        layers = find_overlap(lender.layout, ours).shard.layers
+        tokens = loan.end - loan.first
         span = PagesReady(layers.start, len(layers), loan.first, tokens)
         source, target = map(order_by_token, (lender.layout, ours)) if loan.is_by_token else (lender.layout, ours)
         copies = plan(source, np.array(loan.blocks, np.int64), target, np.array(blocks, np.int64), span)

@@ -52,7 +52,8 @@ def split_extents(extents: Extents, max_bytes: int) -> list[tuple[Extents, int]]
     total = int(extents.sizes.sum())
     if total <= max_bytes:
         return [(extents, total)]
-    ends, parts = extents.sizes.cumsum(), []
+    ends = extents.sizes.cumsum()
+    parts = []
     for start in range(0, total, max_bytes):
         end = min(start + max_bytes, total)
         chosen = slice(np.searchsorted(ends, start, "right"), np.searchsorted(ends, end) + 1)
@@ -297,7 +298,8 @@ class _Source:
 
     def _fail(self, cause: Exception) -> None:
         """Fail all open reads, once every posted part has ended. The next read connects again."""
-        reads, started = self._reads.copy(), time.monotonic()
+        reads = self._reads.copy()
+        started = time.monotonic()
         for read in reads:
             read.error = read.error or self._explain(cause, is_posted=True)
         for handle in self._posted:
@@ -333,7 +335,8 @@ class _Source:
         if isinstance(error, KvferryError):
             return error
         if self._agent.is_disconnect(error):
-            what, hint = "NIXL lost its connection to the source", "Check that the prefill instance is running and reachable."
+            what = "NIXL lost its connection to the source"
+            hint = "Check that the prefill instance is running and reachable."
             if self._agent.registration.is_vram:
                 hint += " The two GPUs also need NVLink or GPUDirect RDMA between them; run kvferry doctor --gpu."
         elif is_posted or self._peer is None:

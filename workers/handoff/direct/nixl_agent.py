@@ -142,7 +142,8 @@ class NixlAgent:
                     hint = f"NIXL has logged the cause to stderr. {_BACKEND_VARIABLE} selects the backend."
                     raise RuntimeError(f"{problem}. {hint}") from error
                 _log.warning("%s; trying %s", problem, backends[-1])
-        name, body = bytes.fromhex(self.name), msgspec.msgpack.encode(self.registration)
+        name = bytes.fromhex(self.name)
+        body = msgspec.msgpack.encode(self.registration)
         self.metadata = name + _compute_checksum(name, body) + body
 
     def connect(self, metadata: bytes) -> Registration:
@@ -152,7 +153,9 @@ class NixlAgent:
             ProtocolError: The metadata is damaged. UCX does not check its part, and may crash on it.
             ConfigError: The peer uses another backend.
         """
-        name, checksum, body = metadata[:_NAME_BYTES], metadata[_NAME_BYTES:_HEADER_BYTES], metadata[_HEADER_BYTES:]
+        name = metadata[:_NAME_BYTES]
+        checksum = metadata[_NAME_BYTES:_HEADER_BYTES]
+        body = metadata[_HEADER_BYTES:]
         try:
             if checksum != _compute_checksum(name, body):
                 raise ValueError("its checksum is wrong")
@@ -206,11 +209,13 @@ class NixlAgent:
     def close(self) -> None:
         """Deregister the memory and destroy the agent. No READ may be unfinished."""
         self._agent.deregisterMem(self._regions)
-        self._agent, self._allocations = None, ()
+        self._agent = None
+        self._allocations = ()
 
     def _register(self, backend: str, ucx_settings: str) -> Any:
         config = self._nixl.nixlAgentConfig()
-        config.useProgThread, config.pthrDelay = True, _PROGRESS_DELAYS[backend]
+        config.useProgThread = True
+        config.pthrDelay = _PROGRESS_DELAYS[backend]
         config.useListenThread = config.captureTelemetry = False
         config.syncMode = self._nixl.NIXL_THREAD_SYNC_RW
         agent = self._nixl.nixlAgent(self.name, config)
@@ -220,7 +225,9 @@ class NixlAgent:
 
     def _describe(self, owner: Registration, addresses: Indices, sizes: Indices) -> Any:
         rows = np.empty((len(sizes), 3), np.int64)
-        rows[:, 0], rows[:, 1], rows[:, 2] = addresses, sizes, owner.device_id
+        rows[:, 0] = addresses
+        rows[:, 1] = sizes
+        rows[:, 2] = owner.device_id
         return self._nixl.nixlXferDList(self._get_segment(owner.is_vram), rows)
 
     def _get_segment(self, is_vram: bool) -> Any:

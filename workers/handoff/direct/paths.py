@@ -106,7 +106,8 @@ class DirectPaths:
         if self._is_registered:
             recalled = [export.close() for export in self.exports.values()]
             self.close()
-            self._is_registered, self.reader = False, None
+            self._is_registered = False
+            self.reader = None
             self.obstacles.update(dict.fromkeys(self.obstacles, _UNREGISTERED))
             wait(recalled, _RECALL_SECONDS)  # The sidecar's registration keeps the old memory allocated.
 
@@ -128,14 +129,16 @@ class DirectPaths:
         self._report()
 
     def detach(self) -> None:
-        exports, self.exports = self.exports, {}
+        exports = self.exports
+        self.exports = {}
         for export in exports.values():
             self.obstacles[DevicePath.RDMA] = _DETACHED
             export.close()
 
     def describe(self) -> list[Exposed]:
         """Return how peers can read each view, if they can."""
-        paths, described = tuple(path for path, obstacle in self.obstacles.items() if not obstacle), []
+        paths = tuple(path for path, obstacle in self.obstacles.items() if not obstacle)
+        described = []
         for number, cache in self.caches.items() if paths else ():
             description = describe_cache(cache, self.reader.metadata) if self.reader else b""
             layout = cache.layout.to_json() if number else ""

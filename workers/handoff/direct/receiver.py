@@ -39,7 +39,8 @@ __all__ = ["DirectReceiver"]
 
 log = logging.getLogger(__name__)
 
-_MIN_PROBE_SECONDS, _MAX_PROBE_SECONDS = 3.0, 10.0
+_MIN_PROBE_SECONDS = 3.0
+_MAX_PROBE_SECONDS = 10.0
 _STALLED_SECONDS = 0.5
 _GRACE_SECONDS = 0.1  # An ordinary abort ends within a round trip, and needs no hold.
 _MAX_ATTEMPTS = 6  # for each of two paths: a stale token, a probe and the prompt
@@ -96,8 +97,10 @@ class DirectReceiver:
 
     def start_session(self, *, has_sidecar: bool) -> list[m.Exposed]:
         """Use a new link, and return how peers can read the cache through it."""
-        paths, old = self._paths, "the rank does not hand off through a sidecar of this release"
-        self._exports, self._has_session = dict(paths.exports), True
+        paths = self._paths
+        old = "the rank does not hand off through a sidecar of this release"
+        self._exports = dict(paths.exports)
+        self._has_session = True
         for chooser in self._choosers.values():
             chooser.reset({path: obstacle if has_sidecar else old for path, obstacle in paths.obstacles.items()})
         if has_sidecar and any(attempt.is_held for attempt in self._attempts.values()):
@@ -140,7 +143,8 @@ class DirectReceiver:
 
     def abort_all(self, error: KvferryError) -> None:
         """Fail all loads, because the session has ended. Its sidecar may be frozen, with the cache still registered."""
-        exports, self._exports = self._exports, {}
+        exports = self._exports
+        self._exports = {}
         self._has_session = False
         for attempt in list(self._attempts.values()):
             self.abort(attempt.load, error)
@@ -176,7 +180,8 @@ class DirectReceiver:
             self._stage(load, choice)
             return
         make_part = partial(_Part, plan=load.plan, watched=load.watched, after=load.after, checks_size=load.checks_size)
-        on_end, on_held = partial(self._end_part, load), partial(self._hold_part, load)
+        on_end = partial(self._end_part, load)
+        on_held = partial(self._hold_part, load)
         parts = {make_part(RequestId(f"{load.name}#v{each.view}"), on_end=on_end, on_held=on_held): each for each in whole}
         self._parts[load] = set(parts)
         for part, credit in parts.items():
@@ -212,7 +217,8 @@ class DirectReceiver:
 
     def _stage(self, load: Incoming, choice: Choice) -> None:
         if choice.path is None:
-            what, hint = f"device_path is {self._paths.setting.value}, which cannot be used", "With auto, it would be staged."
+            what = f"device_path is {self._paths.setting.value}, which cannot be used"
+            hint = "With auto, it would be staged."
             load.error = ConfigError(what, where=WHERE, why=choice.why, hint=hint)
         elif isinstance(load.plan, BlockCredits | PartlyDirectCredits):
             load.plan.explain(f"staged, because {choice.why}"[: m.MAX_DETAIL])
@@ -223,18 +229,24 @@ class DirectReceiver:
 
     def _post(self, attempt: _Attempt, error: KvferryError | None) -> None:
         """Ask the sources, now that no kernel uses the blocks."""
-        load, cache, attempt.copies = attempt.load, self._paths.caches[attempt.credit.view], []
+        load = attempt.load
+        cache = self._paths.caches[attempt.credit.view]
+        attempt.copies = []
         load.error = load.error or error
         if load.error is not None:
             self._settle(attempt)
             return
-        attempt.fill, attempt.posted_at = new_key(), self._loop.time()
-        name, size = RequestId(f"{load.name}#d{attempt.number}") if attempt.number else load.name, cache.layout.block_tokens
+        attempt.fill = new_key()
+        attempt.posted_at = self._loop.time()
+        name = RequestId(f"{load.name}#d{attempt.number}") if attempt.number else load.name
+        size = cache.layout.block_tokens
         attempt.sources = _make_probes(attempt) if attempt.tokens is None else _make_requests(attempt, attempt.tokens)
-        num_tokens, seconds = len(attempt.blocks) * size, attempt.sources[0][1].seconds
+        num_tokens = len(attempt.blocks) * size
+        seconds = attempt.sources[0][1].seconds
         wanted = Receive(name, num_tokens, attempt.blocks, attempt.num_cached * size, seconds)
         self._fills[attempt.fill] = attempt
-        num_bytes, is_first = self._count_bytes(attempt) * load.checks_size, not (attempt.number or attempt.credit.view)
+        num_bytes = self._count_bytes(attempt) * load.checks_size
+        is_first = not (attempt.number or attempt.credit.view)
         self._outbox.post(m.Fill(attempt.fill, attempt.sources, wanted, num_bytes, is_first, path=attempt.path))
 
     def _count_bytes(self, attempt: _Attempt) -> int:
@@ -243,14 +255,16 @@ class DirectReceiver:
     # --- NIXL ---------------------------------------------------------------------------------------------------------
 
     def _read(self, attempt: _Attempt, loan: m.Loan) -> None:
-        reader, lenders = self._paths.reader, self._lenders[attempt.credit.view]
+        reader = self._paths.reader
+        lenders = self._lenders[attempt.credit.view]
         assert reader  # noqa: S101 - the sidecar passes on loans only for this path
         try:
             read = lenders.plan_read(loan, attempt.blocks, attempt.num_cached)
         except KvferryError as error:
             self._return(attempt, loan, m.Returned(loan.number), error)
             return
-        key, done = new_key(), m.Returned(loan.number, int(read.sizes.sum()), read.num_pages)
+        key = new_key()
+        done = m.Returned(loan.number, int(read.sizes.sum()), read.num_pages)
         on_end = partial(self._run, self._end_read, attempt, key, loan, done)
         attempt.reads[key] = reader.read(loan.token, read.metadata, read.remote, read.local, read.sizes, on_end)
 
@@ -281,7 +295,8 @@ class DirectReceiver:
 
     def _settle(self, attempt: _Attempt) -> None:
         """Take an attempt's next step, if nothing can write its blocks."""
-        load, answer = attempt.load, attempt.answer
+        load = attempt.load
+        answer = attempt.answer
         if attempt.fill or attempt.reads or attempt.copies or attempt.export or self._attempts.get(load) is not attempt:
             return
         if attempt.path is DevicePath.RDMA and attempt.sources:  # Also after a failure, or its writes could follow the next.
@@ -311,7 +326,8 @@ class DirectReceiver:
     def _check_pattern(
         self, attempt: _Attempt, tokens: tuple[int, ...], count_wrong: Callable[[], int], error: KvferryError | None
     ) -> None:
-        load, attempt.copies = attempt.load, []
+        load = attempt.load
+        attempt.copies = []
         load.error = load.error or error
         if load.error is not None:
             self._end(attempt)
@@ -350,7 +366,8 @@ class DirectReceiver:
 
     def _suspect_stall(self, attempt: _Attempt) -> None:
         """Distrust the path of an aborted attempt that was slow. Callers with short timeouts would never let it fail."""
-        seconds, is_needed = self._loop.time() - attempt.posted_at, attempt.tokens is None and self._paths.is_required
+        seconds = self._loop.time() - attempt.posted_at
+        is_needed = attempt.tokens is None and self._paths.is_required
         if seconds >= _STALLED_SECONDS and self._has_session and not is_needed:
             error = make_path_error(attempt.path, f"its transfer had not ended after {seconds:.1f} s")
             self._distrust(attempt, error, blames_path=False)
@@ -381,7 +398,8 @@ class DirectReceiver:
     def _hold_part(self, load: Incoming, part: Incoming) -> None:
         assert part.error is not None  # noqa: S101 - only a failed load is held
         self.abort(load, part.error)
-        on_held, load.on_held = load.on_held, None
+        on_held = load.on_held
+        load.on_held = None
         if on_held is not None:
             on_held(load)
 
@@ -418,7 +436,8 @@ def _make_probes(attempt: _Attempt) -> Sources:
 
 def _make_requests(attempt: _Attempt, tokens: tuple[int, ...]) -> Sources:
     """A direct request needs no watch, so it waits for the prefill itself."""
-    watched, remaining = attempt.load.watched, iter(tokens)
+    watched = attempt.load.watched
+    remaining = iter(tokens)
     seconds = max(attempt.credit.sources[0][1].seconds, watched[0][1].seconds if watched else 0.0)
     return tuple(
         [

@@ -64,7 +64,9 @@ def view_rows(buffer: Buffer) -> Rows:
 
 def find_format(buffer: Buffer) -> Format | None:
     """Subclasses rearrange pages, so a pool's class must match exactly."""
-    tensor, field, holder = buffer.origin.tensor, buffer.origin.field, buffer.origin.holders[-1]
+    tensor = buffer.origin.tensor
+    field = buffer.origin.field
+    holder = buffer.origin.holders[-1]
     kind = type(holder).__name__
     name = {"k_buffer": "keys", "v_buffer": "values"}.get(field, "latent")
     if field in _PLAIN_FIELDS:
@@ -125,7 +127,8 @@ def _view_paged(
     decode: Callable[[torch.Tensor, torch.Tensor], torch.Tensor],
 ) -> Format:
     """``addressing`` has the stride of a page's values, and the start and stride of its scales. ``sizes`` are a row's bytes."""
-    pages, (stride, scale_start, scale_stride) = buffer.items.view(-1, buffer.origin.tensor.shape[1]), addressing
+    pages = buffer.items.view(-1, buffer.origin.tensor.shape[1])
+    (stride, scale_start, scale_stride) = addressing
     values = pages.unfold(1, sizes[0], stride)
     scales = pages[:, scale_start:].unfold(1, sizes[1], scale_stride)
 

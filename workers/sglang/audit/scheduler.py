@@ -38,7 +38,9 @@ def install_audit(queue: Any, args: Any) -> None:
     """Follow the routers' orders, if the model's whole state can be sketched. ``args`` are SGLang's ``KVArgs``."""
     if not check_needs(OptionalFeature.AUDITS, (*needs.STATES, *needs.AUDIT)):
         return
-    parallel, sketcher, obstacle = get_parallel(), None, ""
+    parallel = get_parallel()
+    sketcher = None
+    obstacle = ""
     window = queue.scheduler.sliding_window_size or getattr(queue.token_to_kv_pool, "sliding_window", 0)
     try:
         check_options(queue)

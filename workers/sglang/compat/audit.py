@@ -100,7 +100,8 @@ class StageGather(Generic[T]):
 
     def start(self, value: T) -> int:
         """Contribute to the next gather, and return its number. All stages must start the same ones."""
-        number, self._num_started = self._num_started, self._num_started + 1
+        number = self._num_started
+        self._num_started = self._num_started + 1
         if self._group.rank_in_group:
             self._sends.append(self._group.send_object(value, 0, async_send=True, tag=_TAG))
         else:

@@ -19,7 +19,8 @@ class _ObservedWire:
     """SGLang's event format for one response. SGLang shows it each output of the engine."""
 
     def __init__(self, wire: Any, ids: ChatIds) -> None:
-        self._wire, self._ids = wire, ids
+        self._wire = wire
+        self._ids = ids
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._wire, name)
@@ -44,7 +45,8 @@ def add_token_ids() -> None:
         is_requested = is_plain and raw_request is not None and HEADER in raw_request.headers
         if not is_requested or (adapted_request.sampling_params.get("stop") or None) != (request.stop or None):
             return original(serving, adapted_request, request, raw_request, *args, **kwargs)
-        ids, adapted_request.return_prompt_token_ids = ChatIds(), True
+        ids = ChatIds()
+        adapted_request.return_prompt_token_ids = True
         kwargs["wire"] = _ObservedWire(kwargs["wire"], ids)
         return _rewrite(original(serving, adapted_request, request, raw_request, *args, **kwargs), ids)
 

@@ -97,7 +97,8 @@ def defer_releases(queue: Any) -> None:
     where it would keep a weight update from flushing the cache.
     """
     transfers = queue.transfer_queue
-    transfers.enable_deferred_kv_release, transfers.deferred_kv_release_timeout = True, math.inf
+    transfers.enable_deferred_kv_release = True
+    transfers.deferred_kv_release_timeout = math.inf
 
     def extended(record: Callable[[], None]) -> None:
         transfers.resolve_deferred_releases()
@@ -115,7 +116,9 @@ def agree_on_releases(queue: Any, is_quiescent: Callable[[int], bool]) -> Contai
     Returns:
         The rooms that this stage may release at the moment.
     """
-    scheduler, transfers, agreed = queue.scheduler, queue.transfer_queue, set[int]()
+    scheduler = queue.scheduler
+    transfers = queue.transfer_queue
+    agreed = set[int]()
     received: Any = None
 
     def list_holds() -> dict[str, int]:
@@ -128,7 +131,9 @@ def agree_on_releases(queue: Any, is_quiescent: Callable[[int], bool]) -> Contai
         return received
 
     def vote(list_transferred: Callable[[], dict[str, bool]]) -> dict[str, bool]:
-        transferred, holds = list_transferred(), list_holds()  # The first call receives the votes of the earlier stages.
+        # The first call receives the votes of the earlier stages.
+        transferred = list_transferred()
+        holds = list_holds()
         votes = reduce_to_min(scheduler, [int(is_quiescent(room)) for room in holds.values()])
         ours = [key for key, is_ready in zip(holds, votes, strict=True) if is_ready]
         return transferred | {key: True for key in ours if get_parallel().pp_rank == 0 or key in received}

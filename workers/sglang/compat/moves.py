@@ -81,7 +81,8 @@ def observe_orders(
     waiting: list[tuple[Any, int]] = []  # Each order, with the iterations for which it has waited.
 
     def process(original: Callable[[list[Any]], None], /, inputs: list[Any]) -> None:
-        orders, waiting[:] = [*waiting, *((each, 0) for each in inputs if _read(each) is not None)], []
+        orders = [*waiting, *((each, 0) for each in inputs if _read(each) is not None)]
+        waiting[:] = []
         for order, num_waits in orders:
             rid = _read(order)
             if not rid:
@@ -107,7 +108,8 @@ class Suspensions:
     """
 
     def __init__(self, scheduler: Any, offered: Collection[Any]) -> None:
-        self._scheduler, self._offered = scheduler, offered
+        self._scheduler = scheduler
+        self._offered = offered
         self._batch: Any = None
         intercept(scheduler, "process_input_requests", self._process)
         intercept(scheduler, "get_new_prebuilt_batch", self._admit)

@@ -113,7 +113,8 @@ def _advance_grammar(grammar: Any, tokens: list[int]) -> None:
 def _commit_tokens(processor: Any, req: Any, output: Output) -> None:
     for token, candidates in zip_longest(output.tokens, (output.logprobs or [])[: len(output.tokens)]):
         (_, logprob, *_), *top = candidates or [(token, 0.0)]
-        ids, values = [each[0] for each in top], [each[1] for each in top]
+        ids = [each[0] for each in top]
+        values = [each[1] for each in top]
         processor.commit_handoff_token(
             req, token, logprob_token_id=token, logprob=logprob, top_logprobs_val=values, top_logprobs_idx=ids
         )

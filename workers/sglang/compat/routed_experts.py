@@ -73,7 +73,8 @@ class _CachedSlots:
 
     def __init__(self, scheduler: Any) -> None:
         runner = scheduler.tp_worker.model_runner
-        self._scheduler, self._tree = scheduler, scheduler.tree_cache
+        self._scheduler = scheduler
+        self._tree = scheduler.tree_cache
         self._slots_by_request = scheduler.req_to_token_pool.req_to_token
         num_slots = runner.runner_ids.capture_token_capacity(runner.max_token_pool_size)
         # It is on the device of the slot indices, so that other requests never wait for a copy to the host.

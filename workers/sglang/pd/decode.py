@@ -48,7 +48,8 @@ class DecodeManager(Manager):
 
     def try_ensure_parallel_info(self, bootstrap_addr: str) -> bool:
         """Return whether the instance is in ``prefill_info_table``, and otherwise look it up in the background."""
-        table, args = self.prefill_info_table, self.kv_args
+        table = self.prefill_info_table
+        args = self.kv_args
         if self.has_parallel_info(bootstrap_addr):
             if len(table) >= _MAX_PREFILL_INSTANCES:
                 del table[next(iter(table))]
@@ -74,7 +75,8 @@ class DecodeManager(Manager):
         """Have the prefill instance compute a request again that ``/pause_generation`` retracted."""
         is_needed = isinstance(receiver, Receiver) and receiver.needs_recompute and receiver.conclude_state is None
         if is_needed and not any(self.position):
-            address, key = f"{receiver.bootstrap_addr.rpartition(':')[0]}:{receiver.info.http_port}", get_serving().api_key
+            address = f"{receiver.bootstrap_addr.rpartition(':')[0]}:{receiver.info.http_port}"
+            key = get_serving().api_key
             body = receiver.inputs.complete(payload)
             receiver.calls.append(self._recomputes.submit(bootstrap.call, "POST", address, "/generate", body, self.timeout, key))
 
@@ -160,7 +162,9 @@ class Receiver(Transfer, BaseKVReceiver):
     ) -> None:
         if self.conclude_state is not None or not self._ranks:
             return
-        manager, theirs, self._aux_index = self.kv_mgr, self.info.sizes, aux_index
+        manager = self.kv_mgr
+        theirs = self.info.sizes
+        self._aux_index = aux_index
         stages = {"prefill_pp_size": theirs.pp, "prefill_cp_size": theirs.cp, "decode_pp_size": manager.sizes.pp}
         note = Note(theirs.tp, manager.sizes.tp, int(decode_prefix_len or 0), compares_inputs=True, **stages).encode()
         try:
@@ -188,7 +192,8 @@ class Receiver(Transfer, BaseKVReceiver):
             self._incoming.result()
         except BlocksHeldError as held:
             raise held.error from None
-        rows, version = self.kv_mgr.view_aux(self._aux_index), self.kv_mgr.identity.weight_version
+        rows = self.kv_mgr.view_aux(self._aux_index)
+        version = self.kv_mgr.identity.weight_version
         aux = io.BytesIO(unpack_metadata(self._incoming.metadata, version, sum(map(len, rows)), self.inputs.digests))
         for row in rows:
             aux.readinto(row)

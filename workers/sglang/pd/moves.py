@@ -36,7 +36,8 @@ from kvferry.workers.sglang.pd.rank import Transfer
 __all__ = ["Moves"]
 
 # How long an offer waits for its receiver, and how long the transfer may take after that.
-_OFFER_SECONDS, _TRANSFER_SECONDS = 10.0, 30.0
+_OFFER_SECONDS = 10.0
+_TRANSFER_SECONDS = 30.0
 _POLL_SECONDS = 0.01
 
 
@@ -53,7 +54,9 @@ class Moves:
     """One rank's offers and their receivers. ``queue`` is SGLang's preallocation queue. Scheduler thread only."""
 
     def __init__(self, manager: DecodeManager, queue: Any) -> None:
-        self._manager, self._queue, self._scheduler = manager, queue, queue.scheduler
+        self._manager = manager
+        self._queue = queue
+        self._scheduler = queue.scheduler
         self._senders: dict[Any, _Sender] = {}  # By request. All attention ranks have the same ones, in the same order.
         self._suspensions: compat.Suspensions | None = None
         self._can_move = self._prepare_caches()
@@ -84,7 +87,8 @@ class Moves:
 
     def _offer(self, name: str, request: Any, may_wait: bool) -> str | None:
         """Return an :class:`Offer` as JSON, or None to wait for a step. It has no addresses if the KV cannot be sent."""
-        manager, offer = self._manager, Offer(name, is_suspended=self._suspensions is not None)
+        manager = self._manager
+        offer = Offer(name, is_suspended=self._suspensions is not None)
         if self._can_send and self._suspensions:
             self._suspensions.finish_step()
         if self._can_send and compat.is_running(self._scheduler, request):
@@ -152,7 +156,10 @@ class _Sender(Transfer):
 
     def __init__(self, manager: DecodeManager, queue: Any, name: str, request: Any) -> None:
         super().__init__(request.bootstrap_room)
-        self._manager, self._queue, self._name, self._request = manager, queue, name, request
+        self._manager = manager
+        self._queue = queue
+        self._name = name
+        self._request = request
         self._expected = manager.watch(manager.cache.expect(name, timeout=_OFFER_SECONDS))
         self._job: Job[Any] = self._expected
         self.num_tokens = 0  # whose KV the receiver has after the transfer
@@ -206,9 +213,12 @@ class _Receiver(Receiver):
 
     def __init__(self, usual: Receiver, queue: Any, request: Any, offer: Offer) -> None:
         super().__init__(usual.kv_mgr, usual.bootstrap_addr, usual.bootstrap_room)
-        self.inputs, self.needs_recompute = usual.inputs, False
+        self.inputs = usual.inputs
+        self.needs_recompute = False
         self.tracker = usual.tracker
-        self._queue, self._request, self._name = queue, request, offer.name
+        self._queue = queue
+        self._request = request
+        self._name = offer.name
         self._ranks = {Position(0, 0, rank): address for rank, address in enumerate(offer.addresses)}
 
     def refuse(self, why: str) -> None:
@@ -227,7 +237,8 @@ class _Receiver(Receiver):
     ) -> None:
         if self.conclude_state is not None:
             return
-        manager, self._aux_index = self.kv_mgr, aux_index
+        manager = self.kv_mgr
+        self._aux_index = aux_index
         tokens = int(decode_prefix_len or 0), compat.count_kv_tokens(self._request)
         note = msgspec.json.encode(_Note(manager.sizes.pp, manager.sizes.tp, *tokens))
         try:

@@ -73,10 +73,13 @@ class PrefillManager(Manager):
         return None
 
     def _start(self) -> None:
-        parallel, serving, port = get_parallel(), get_serving(), get_disagg().disaggregation_bootstrap_port
+        parallel = get_parallel()
+        serving = get_serving()
+        port = get_disagg().disaggregation_bootstrap_port
         host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(serving.host, serving.host)  # noqa: S104
         if parallel.nnodes > 1:
-            host, port = NetworkAddress.parse(parallel.dist_init_addr).host, parallel.world_group.broadcast_object(port, src=0)
+            host = NetworkAddress.parse(parallel.dist_init_addr).host
+            port = parallel.world_group.broadcast_object(port, src=0)
         self._bootstrap = NetworkAddress(host, port).to_host_port_str()
         positions = (f"{axis}_{kind}" for axis in ("attn_tp", "attn_cp", "attn_dp", "pp") for kind in ("size", "rank"))
         self._route = {name: getattr(parallel, name) for name in (*positions, "load_balance_method")} | {
@@ -99,7 +102,8 @@ class PrefillManager(Manager):
 
     def _keep_registered(self) -> None:
         """Register once the bootstrap server is up, and again whenever the sidecar restarts on another port."""
-        registered, warned_at = "", time.monotonic()
+        registered = ""
+        warned_at = time.monotonic()
         while True:
             if (address := self.cache.address) != registered:
                 try:
@@ -147,7 +151,8 @@ class Sender(Transfer, BaseKVSender):
         return self._note.prefix_tokens if self._note else 0
 
     def init(self, num_kv_indices: int, aux_index: int) -> None:
-        self._num_unsent, self._aux_index = num_kv_indices, aux_index
+        self._num_unsent = num_kv_indices
+        self._aux_index = aux_index
         if self._note is None or self.conclude_state is not None:
             return
         manager = self.kv_mgr
@@ -166,7 +171,8 @@ class Sender(Transfer, BaseKVSender):
                 outgoing.future.add_done_callback(self._report)
 
     def send(self, kv_indices: Indices, state_indices: Sequence[Any] | None = None, *_: object, **__: object) -> None:
-        event, self._next_send_wait_event = self._next_send_wait_event, None
+        event = self._next_send_wait_event
+        self._next_send_wait_event = None
         if self.load_events:  # The current stream needs no event, because SGLang has just read the page IDs on it.
             event = join_events(self.load_events if event is None else [event, *self.load_events])
         self._num_unsent -= len(kv_indices)
@@ -174,7 +180,8 @@ class Sender(Transfer, BaseKVSender):
         self._report()
         if self._outgoing is None or self.conclude_state is not None:
             return
-        metadata, others = b"", []
+        metadata = b""
+        others = []
         if self._is_written:
             others = self.kv_mgr.list_other_blocks(state_indices)
             digests = self.inputs.digests if self._note and self._note.compares_inputs else None

@@ -56,7 +56,8 @@ _MAX_HTTP_CALLS = 16
 J = TypeVar("J", bound=Job[Any])
 
 # The short sleep applies whenever work can arrive without a wake-up, such as from another rank or from HiCache.
-_SHORT_MILLISECONDS, _LONG_MILLISECONDS = 2, 50
+_SHORT_MILLISECONDS = 2
+_LONG_MILLISECONDS = 50
 
 
 def count_requests(scheduler: Any) -> int:
@@ -109,7 +110,8 @@ class Manager(BaseKVManager):
     role: ClassVar[Role]
 
     def __init__(self, queue: Any, args: Any, *_: object) -> None:
-        parallel, scheduler = get_parallel(), queue.scheduler
+        parallel = get_parallel()
+        scheduler = queue.scheduler
         check_options(queue)
         self.position = Position(parallel.pp_rank, parallel.attn_cp_rank, parallel.attn_tp_rank)
         self.sizes = Position(parallel.pp_size, parallel.attn_cp_size, parallel.attn_tp_size)
@@ -261,7 +263,8 @@ class Transfer:
 
     def _fail(self, reason: str | None) -> None:
         if self.conclude_state != KVPoll.Failed:
-            self.conclude_state, self._failure = KVPoll.Failed, reason
+            self.conclude_state = KVPoll.Failed
+            self._failure = reason
             if self._job is not None:
                 self._job.abort()
                 if not self._defers_release:

@@ -29,7 +29,8 @@ class Offers:
 
     async def request(self, state: Any) -> Offer | None:
         """Return an offer for the request with this ``ReqState``, if there is one. By then the state has all its tokens."""
-        name, offer = f"move-{secrets.token_hex(16)}", None
+        name = f"move-{secrets.token_hex(16)}"
+        offer = None
         answer = self._answers[name] = asyncio.get_running_loop().create_future()
         try:
             with suppress(TimeoutError):

@@ -12,7 +12,9 @@ from kvferry.workers.resume.stream import Stream
 
 __all__ = ["Results", "read_logprobs"]
 
-_CHOSEN, _TOP, _NUM_LOGPROBS = "output_token_logprobs", "output_top_logprobs", "output_token_logprobs_length"
+_CHOSEN = "output_token_logprobs"
+_TOP = "output_top_logprobs"
+_NUM_LOGPROBS = "output_token_logprobs_length"
 
 Result = dict[str, Any]
 
@@ -33,7 +35,8 @@ class Results:
     def __init__(self, stream: Stream, *, is_incremental: bool) -> None:
         self.is_complete = False
         self.get_computation: Callable[[int], Computation | None] = lambda _: None
-        self._stream, self._is_incremental = stream, is_incremental
+        self._stream = stream
+        self._is_incremental = is_incremental
         self._earlier = stream.earlier_outputs
         self._cached = next((each.cached for each in self._earlier), None)
         self._earlier_text = "".join(each.text for each in self._earlier)
@@ -70,7 +73,8 @@ class Results:
                 yield from self._record(self._truncate(result, *end))
         yield from self._record(result)
         if self._is_incremental:
-            self._char_offset, self._token_offset = self._char_offset + len(result["text"]), num_tokens
+            self._char_offset = self._char_offset + len(result["text"])
+            self._token_offset = num_tokens
 
     def _truncate(self, result: Result, num_tokens: int, num_chars: int) -> Result:
         """Return a result as it would be if the output so far had only this length."""
@@ -79,13 +83,17 @@ class Results:
         return _edit(result, result["text"][: num_chars - self._char_offset], lists, meta)
 
     def _replay(self, first: Result) -> Iterator[Result]:
-        meta, text, sources = first["meta_info"], "", _get_lists(first)
+        meta = first["meta_info"]
+        text = ""
+        sources = _get_lists(first)
         lists: dict[str, list[Any]] = {name: [] for name in sources}
         for output in () if self._num_tokens or self._num_chars else self._earlier:
-            start, self._num_tokens = self._num_tokens, self._num_tokens + len(output.tokens)
+            start = self._num_tokens
+            self._num_tokens = self._num_tokens + len(output.tokens)
             self._num_chars += len(output.text)
             if self._is_incremental:
-                text, lists = "", {name: [] for name in sources}
+                text = ""
+                lists = {name: [] for name in sources}
             text += output.text
             for name, source in sources.items():
                 lists[name] += source[start : self._num_tokens]
@@ -96,16 +104,21 @@ class Results:
             yield _edit(first, text, lists, counts | ({} if self.is_complete else {"finish_reason": None}))
 
     def _record(self, result: Result) -> Iterator[Result]:
-        meta, reason, sources = result["meta_info"], result["meta_info"].get("finish_reason"), _get_lists(result)
+        meta = result["meta_info"]
+        reason = result["meta_info"].get("finish_reason")
+        sources = _get_lists(result)
         end = meta["completion_tokens"] - self._token_offset  # Lists that are not incremental may have grown beyond this.
         lists = {name: each[self._num_tokens - self._token_offset : end] for name, each in sources.items()}
-        text, tokens = result["text"][self._num_chars - self._char_offset :], lists["output_ids"]
+        text = result["text"][self._num_chars - self._char_offset :]
+        tokens = lists["output_ids"]
         is_behind = self._char_offset + len(result["text"]) < self._num_chars  # The detokenizer holds back more than before.
         if self._earlier and not (text or tokens or reason):
             return
-        self._num_chars, self._num_tokens = self._num_chars + len(text), self._num_tokens + len(tokens)
+        self._num_chars = self._num_chars + len(text)
+        self._num_tokens = self._num_tokens + len(tokens)
         output = Output(tokens, text, logprobs=read_logprobs(lists.get(_CHOSEN), lists.get(_TOP)))
-        output.finish_reason, num_prompt_tokens = reason and reason["type"], 0
+        output.finish_reason = reason and reason["type"]
+        num_prompt_tokens = 0
         if self._cached is None:
             self._cached = output.cached = meta.get("cached_tokens", 0), None
             num_prompt_tokens = meta.get("prompt_tokens", 0)

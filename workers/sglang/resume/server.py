@@ -88,7 +88,9 @@ class ServerAdapter:
     """The :class:`~kvferry.workers.resume.middleware.Adapter` for the SGLang whose FastAPI application has ``state``."""
 
     def __init__(self, manager: Any, state: Any, make_offer: _MakeOffer | None, withdraw: Callable[[str], None]) -> None:
-        self._manager, self._state, self._make_offer = manager, state, make_offer
+        self._manager = manager
+        self._state = state
+        self._make_offer = make_offer
         self._withdraw = withdraw
         self.can_render = False
         self.has_feed = False

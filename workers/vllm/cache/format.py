@@ -75,7 +75,8 @@ def layout_of(groups: Sequence[Sequence[View]], dtype: DType, *, latent: bool = 
 
 
 def _matches(view: View, layer: int, layout: Layout) -> bool:
-    strides, item = layout.strides, layout.dtype.itemsize
+    strides = layout.strides
+    item = layout.dtype.itemsize
     content = view.shape[3] * item
     expected = (strides[Axis.BLOCK], strides[Axis.HEAD], content, item)
     # The stride of an axis of size 1 is arbitrary.
@@ -188,7 +189,8 @@ def merge_stages(stages: Sequence[Sequence[LayerCache]], is_block_major: bool) -
     for group in groups:
         offset = 0
         for layer in _cluster(group, lambda layer: layer.spec):
-            view, stride = replace(layer.view, offset=offset), block_bytes if is_block_major else layer.block_stride
+            view = replace(layer.view, offset=offset)
+            stride = block_bytes if is_block_major else layer.block_stride
             if is_block_major:
                 view = replace(view, strides=(block_bytes, *view.strides[1:]))
             placed[layer.name] = replace(layer, view=view, block_stride=stride)
@@ -203,7 +205,8 @@ def _cluster(layers: Sequence[LayerCache], key: Callable[[LayerCache], str]) -> 
 
 
 def _describe_uniform(stages: Sequence[Sequence[LayerCache]], topology: Topology, total_heads: int) -> CacheFormat | None:
-    layers, local = list(chain.from_iterable(stages)), stages[topology.pp_rank]
+    layers = list(chain.from_iterable(stages))
+    local = stages[topology.pp_rank]
     first = layers[0]
     if first.dtype is None or len({(layer.dtype, layer.view.shape, layer.is_replicated) for layer in layers}) > 1:
         return None
@@ -222,7 +225,8 @@ def _describe_uniform(stages: Sequence[Sequence[LayerCache]], topology: Topology
 
 
 def _describe_opaque(stages: Sequence[Sequence[LayerCache]], topology: Topology) -> CacheFormat:
-    layers, local = list(chain.from_iterable(stages)), stages[topology.pp_rank]
+    layers = list(chain.from_iterable(stages))
+    local = stages[topology.pp_rank]
     num_blocks = local[0].view.shape[0] * local[0].view.strides[0] // local[0].block_stride
     offsets, strides = zip(*_find_arrays(local, num_blocks), strict=True)
     if len(stages) > 1 and len(offsets) != len(local):

@@ -121,8 +121,11 @@ class RankCache:
 
         Call it after :meth:`build_fingerprint`, which reads the quantization scales.
         """
-        topology, stored, groups = self._topology, self._choose_stored_format(), read_groups(self._config)
-        modules, traits = [self._modules[name] for name in self._caches if name in self._modules], stored.traits
+        topology = self._topology
+        stored = self._choose_stored_format()
+        groups = read_groups(self._config)
+        modules = [self._modules[name] for name in self._caches if name in self._modules]
+        traits = stored.traits
         if not groups.has_all_tokens:
             kinds = [(each.block_tokens, each.window, each.chunk, each.is_ring, each.is_cached) for each in groups.members]
             traits += (f"windows ({hash_values(kinds)})",)
@@ -152,7 +155,8 @@ class RankCache:
 
     def build_fingerprint(self, base: Fingerprint, shards: Shards) -> Fingerprint:
         """Return the fingerprint for hand-offs, with the quantization scales of the current weights."""
-        stage, layers = self._topology.pp_rank, read_layers(self._config, self._caches, self._modules)
+        stage = self._topology.pp_rank
+        layers = read_layers(self._config, self._caches, self._modules)
         self._stages[stage] = self._stages[stage]._replace(layers=layers)
         modules = [self._modules[name] for name in self._caches if name in self._modules]
         groups = [] if self._reshard else self._list_names()
@@ -184,7 +188,8 @@ class RankCache:
         return replace(found, traits=(*found.traits, f"stage ({hash_values(*(layer.name for layer in layers))})"))
 
     def _describe_stage(self) -> _Stage:
-        groups, modules = self._groups, self._modules
+        groups = self._groups
+        modules = self._modules
         shards = self.layers if self._reshard else ()
         return _Stage(
             self.layers,
@@ -202,7 +207,8 @@ class RankCache:
         return replace(found, traits=found.traits + placement)
 
     def _choose_handoff_format(self) -> CacheFormat:
-        topology, stages = self._topology, [stage.layers for stage in self._stages]
+        topology = self._topology
+        stages = [stage.layers for stage in self._stages]
         if self._reshard:
             shards = {name: each for stage in self._stages for name, each in stage.shards.items()}
             found = choose_resharded_format([*chain.from_iterable(stages)], shards, topology, self.find_memory().nbytes)
@@ -215,19 +221,23 @@ class RankCache:
 
     def _describe_interleaving(self) -> tuple[str, ...]:
         """Return a clause for the fingerprint unless context parallelism deals out whole blocks."""
-        parallel, size = self._engine.parallel_config, self._topology.dcp_size
+        parallel = self._engine.parallel_config
+        size = self._topology.dcp_size
         blocks = {group.blocks.block_tokens for group in self._groups if group.is_dcp_sharded}
         if size == 1 or blocks <= {parallel.cp_kv_cache_interleave_size}:
             return ()
         return (f"--decode-context-parallel-size {size} --cp-kv-cache-interleave-size {parallel.cp_kv_cache_interleave_size}",)
 
     def _describe_model(self) -> Model:
-        topology, heads = self._topology, self.format.layout.total_heads
+        topology = self._topology
+        heads = self.format.layout.total_heads
         num_held = len(find_held_shards(heads, topology.tp_rank, topology.tp_size))
         found = sorted((layer.name, number, layer) for number, stage in enumerate(self._stages) for layer in stage.layers)
         layers = []
         for name, number, layer in found:
-            group, stage, num_units = self._groups[layer.group], self._stages[number], layer.num_kernel_blocks
+            group = self._groups[layer.group]
+            stage = self._stages[number]
+            num_units = layer.num_kernel_blocks
             whole = Part(0, heads, layer.page_bytes // num_units // num_held)
             layers.append(
                 Layer(
@@ -286,11 +296,14 @@ def gather_stages(layers: T, num_stages: int) -> list[T]:
 
 
 def _read_layer(name: str, number: int, group: CacheGroup, cache: torch.Tensor, offset: int, module: Any) -> LayerCache:
-    spec, item, num_kernel_blocks = group.specs[name], cache.itemsize, len(cache) // group.num_blocks
+    spec = group.specs[name]
+    item = cache.itemsize
+    num_kernel_blocks = len(cache) // group.num_blocks
     view = View(offset, tuple(cache.shape), tuple(stride * item for stride in cache.stride()))
     dtype = None
     if is_state(spec):
-        is_replicated, details = spec.tp_replicated, f"{spec.shapes} {spec.dtypes}"
+        is_replicated = spec.tp_replicated
+        details = f"{spec.shapes} {spec.dtypes}"
     else:
         is_replicated = is_latent(spec) or (group.blocks.is_ring and spec.max_tp_shards == 1)
         is_token_major = view.shape[1] > 1 and view.strides[1] < view.strides[2]
@@ -341,8 +354,10 @@ class LayerShards:
 
 def read_shards(engine: VllmConfig, group: CacheGroup, layer: LayerCache, module: Any) -> LayerShards:
     """Return the shards of a layer. ``module`` is its entry in vLLM's static forward context."""
-    spec, tp_size = group.specs[layer.name], engine.parallel_config.tensor_parallel_size
-    nbytes, num_heads = layer.page_bytes // layer.num_kernel_blocks, layer.view.shape[1]
+    spec = group.specs[layer.name]
+    tp_size = engine.parallel_config.tensor_parallel_size
+    nbytes = layer.page_bytes // layer.num_kernel_blocks
+    num_heads = layer.view.shape[1]
     if layer.is_replicated or group.blocks.is_ring:  # A ring that is sharded after all has another size at another TP size.
         return LayerShards((Part(0, 1, nbytes),), layer.encoding)
     if is_state(spec):

@@ -197,7 +197,8 @@ def is_layout_forced() -> bool:
 def _is_plain(spec: Any) -> bool:
     """Return whether a spec's pages are unpadded ``[heads, tokens, content]`` of floats or per-tensor fp8."""
     try:
-        mode, packing = spec.kv_quant_mode.name, (spec.page_size_padded, spec.state_content_bytes, spec.num_head_slots)
+        mode = spec.kv_quant_mode.name
+        packing = (spec.page_size_padded, spec.state_content_bytes, spec.num_head_slots)
         is_float = mode == "NONE" and spec.dtype.is_floating_point and spec.dtype.itemsize > 1
         is_dense = not any(packing) and spec.tokens_per_state == 1 and not isinstance(spec.block_stride_alignment, int)
     except AttributeError:  # a recurrent state, for example
@@ -207,7 +208,9 @@ def _is_plain(spec: Any) -> bool:
 
 def _read_group(config: KVCacheConfig, group: Any) -> CacheGroup:
     if hasattr(group, "manager_config"):
-        specs, traits, params = group.kv_cache_specs, group, group.manager_config.params
+        specs = group.kv_cache_specs
+        traits = group
+        params = group.manager_config.params
         names = _list_equivalent_managers(group.manager_config.manager_cls)
     else:
         by_layer = getattr(group.kv_cache_spec, "kv_cache_specs", None)
@@ -215,7 +218,8 @@ def _read_group(config: KVCacheConfig, group: Any) -> CacheGroup:
         specs = {name: by_layer[name] if by_layer and name in by_layer else params for name in group.layer_names}
         names = [base.__name__ for base in type(params).__mro__]
     policy = next((KINDS[name] for name in names if name in KINDS), None) if group.enable_kv_transfer else "rebuilt"
-    blocks, num_held_back = Group(traits.block_size, is_cached=traits.prefix_cacheable), 0
+    blocks = Group(traits.block_size, is_cached=traits.prefix_cacheable)
+    num_held_back = 0
     match policy:
         case "window":  # Multi-module MTP recomputes the extra tokens.
             blocks = replace(blocks, window=params.sliding_window + params.extra_retained_tokens)
@@ -223,9 +227,11 @@ def _read_group(config: KVCacheConfig, group: Any) -> CacheGroup:
         case "chunk":
             blocks = replace(blocks, chunk=params.attention_chunk_size)
         case "state":  # The next token needs only the state after the previous one, which cannot be rewound.
-            blocks, num_held_back = replace(blocks, window=2, is_state=True), 1
+            blocks = replace(blocks, window=2, is_state=True)
+            num_held_back = 1
         case "ring":
-            blocks, num_held_back = replace(blocks, is_ring=True), 1
+            blocks = replace(blocks, is_ring=True)
+            num_held_back = 1
         case "rebuilt":
             blocks = replace(blocks, is_transferred=False)
         case "full":

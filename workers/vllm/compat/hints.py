@@ -31,7 +31,8 @@ def _read_leases(envelope: Any) -> dict[str, float]:
     leases: dict[str, float] = {}
     try:
         for action in envelope.actions if envelope and envelope.protocol_version == "0.1" else ():
-            lease, ttl = action.payload.get("lease_id"), action.payload.get("ttl_s")
+            lease = action.payload.get("lease_id")
+            ttl = action.payload.get("ttl_s")
             if action.action_version.partition(".")[0] != "1" or not (lease and isinstance(lease, str)):
                 continue
             if action.action_type == "cpu.release":

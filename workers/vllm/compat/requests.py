@@ -130,7 +130,8 @@ def can_store(request: Request) -> bool:
     """
     if (order := read_order(request.kv_transfer_params)) and order.action.is_background:
         return False
-    extra_args, lora = request.sampling_params and request.sampling_params.extra_args, request.lora_request
+    extra_args = request.sampling_params and request.sampling_params.extra_args
+    lora = request.lora_request
     return "prefix_lm_len" not in (extra_args or ()) and (lora is None or type(lora).__name__ == "LoRARequest")
 
 

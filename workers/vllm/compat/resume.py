@@ -199,14 +199,20 @@ def replay(processor: Any, state: Any, output: Output) -> Any:
     has_stop_string = output.finish_reason == "stop" and isinstance(output.stop_reason, str)
     finish_reason = FinishReason[output.finish_reason.upper()] if output.finish_reason and not has_stop_string else None
     produced = EngineCoreOutput(state.request_id, [*output.tokens], finish_reason=finish_reason, stop_reason=output.stop_reason)
-    queue, state.queue = state.queue, None  # A queue would merge the results.
-    is_traced, processor.tracing_enabled = processor.tracing_enabled, False  # A span needs the engine's timestamps.
+    # A queue would merge the results.
+    queue = state.queue
+    state.queue = None
+    # A span needs the engine's timestamps.
+    is_traced = processor.tracing_enabled
+    processor.tracing_enabled = False
     stream_interval = state.stream_interval
     state.stream_interval = 1  # The output was one result on its instance, whose interval may differ.
     try:
         return next(iter(processor.process_outputs([produced]).request_outputs), None)
     finally:
-        state.queue, state.is_prefilling, processor.tracing_enabled = queue, True, is_traced
+        state.queue = queue
+        state.is_prefilling = True
+        processor.tracing_enabled = is_traced
         state.stream_interval = stream_interval
         state.sent_tokens_offset = state.detokenizer.num_output_tokens()
 

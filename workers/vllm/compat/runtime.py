@@ -69,7 +69,8 @@ def gather_from_ranks(value: object) -> list[Any]:
     """Return the values of all ranks of this engine, in the order of the ranks. Each of them must call this."""
     from torch.distributed import all_gather_object
 
-    values, groups = [value], get_process_groups()
+    values = [value]
+    groups = get_process_groups()
     for group in (groups.tp, groups.pcp, groups.pp):
         if group.world_size > 1:
             gathered: list[Any] = [None] * group.world_size

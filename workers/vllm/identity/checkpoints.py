@@ -128,7 +128,8 @@ class Checkpoints:
         except (ModelFilesError, OSError) as error:
             self.initial = self._check_loader() or unknown(str(error))
         else:
-            self.initial_revision, self.tensor_names = checkpoint.revision, checkpoint.tensor_names
+            self.initial_revision = checkpoint.revision
+            self.tensor_names = checkpoint.tensor_names
             self._loaded[checkpoint.revision] = checkpoint
             self.initial = self._check_loader() or WeightIdentity(Origin.CHECKPOINT, checkpoint.revision)
 
@@ -165,12 +166,14 @@ class Checkpoints:
         return str(self._engine.model_config.model_weights).lower().startswith(OBJECT_SCHEMES)
 
     def _read(self) -> _Checkpoint:
-        model, download_dir = self._engine.model_config, self._engine.load_config.download_dir
+        model = self._engine.model_config
+        download_dir = self._engine.load_config.download_dir
         if self._is_streamed():
             revision = hash_values(self.config.revision, hash_object_listing(model.model_weights))
             return _Checkpoint(self.config, revision, frozenset(), ())
         path = model_directory(model.model, model.revision)
-        config, shards = _read_config(path, download_dir), _find_shards(path, download_dir)
+        config = _read_config(path, download_dir)
+        shards = _find_shards(path, download_dir)
         revision = hash_checkpoint(config, model.dtype, shards).revision
         names: set[str] = set()
         files = []

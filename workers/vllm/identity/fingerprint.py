@@ -104,7 +104,8 @@ def _page_traits(layout: Layout, layers: Sequence[Any], parts: Shards, groups: S
 
 
 def _setting_traits(base: Fingerprint, engine: Any, backends: Sequence[str]) -> Iterator[str]:
-    model, cache = engine.model_config, engine.cache_config
+    model = engine.model_config
+    cache = engine.cache_config
     if model.hf_overrides:
         yield f"{_digest(model.hf_overrides)} overrides the model's own"
     if cache.cache_dtype not in ("auto", base.dtype):

@@ -118,7 +118,9 @@ class WeightWatcher:
 
     def _advance(self, num_checks: int) -> None:
         self._may_have_changed = self._is_reported = False
-        before, identity, num_swaps = self.report, self._identify(), self._num_adapter_swaps
+        before = self.report
+        identity = self._identify()
+        num_swaps = self._num_adapter_swaps
         has_changed = (identity, num_swaps) != (before.identity, before.num_adapter_swaps)  # Otherwise planned steps stay valid.
         self._publish(WeightReport(before.rank, identity, before.sequence + has_changed, num_checks, num_swaps))
 
@@ -135,9 +137,11 @@ class WeightWatcher:
     def _identify(self) -> WeightIdentity:
         if self._in_session:
             return unknown("a weight update has started and not finished")
-        update, self._update = self._update, Update()
+        update = self._update
+        self._update = Update()
         self._history.apply(update)
-        before, self._baseline = self._baseline, self._checksum_parameters()
+        before = self._baseline
+        self._baseline = self._checksum_parameters()
         if before not in (None, self._baseline):
             self._history.reset(unknown("the model's parameters were modified directly"))
         return self._history.identity
@@ -157,7 +161,8 @@ class WeightWatcher:
     def _replace_identity(self, identity: WeightIdentity) -> None:
         self._update = Update()
         self._history.reset(identity)
-        self._may_have_changed, self._baseline = True, None
+        self._may_have_changed = True
+        self._baseline = None
 
     def _count_swap(self) -> None:
         self._num_adapter_swaps += 1
@@ -167,7 +172,8 @@ class WeightWatcher:
 
     @contextmanager
     def _changing_weights(self) -> Iterator[None]:
-        self._may_have_changed, self._baseline = True, None
+        self._may_have_changed = True
+        self._baseline = None
         try:
             yield
         except BaseException:
@@ -241,7 +247,8 @@ class WeightWatcher:
         baseline = self._baseline  # It remains only if no tensor was seen, and then the parameters must not have changed.
         with self._changing_weights():
             finish(*args, **kwargs)
-        self._in_session, self._baseline = False, baseline
+        self._in_session = False
+        self._baseline = baseline
         self._end_update()
 
     def _load(self, load: Callable[..., Any], /, weights: Iterable[tuple[str, torch.Tensor]], *args: Any, **kwargs: Any) -> Any:

@@ -67,5 +67,6 @@ class SplitPoints:
 
     def take_asked(self) -> tuple[SplitQuery, ...]:
         """Return and clear the queries to send."""
-        asked, self._queries = self._queries, []
+        asked = self._queries
+        self._queries = []
         return tuple(asked)

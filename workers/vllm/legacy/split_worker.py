@@ -35,7 +35,8 @@ class SplitQueries:
         return dict(self.results.popitem() for _ in range(len(self.results))) if self.results else {}  # The loop may add more.
 
     async def _ask(self, query: SplitQuery) -> None:
-        tokens, source = 0, query.source
+        tokens = 0
+        source = query.source
         try:
             with suppress(KvferryError):  # The whole prompt is then requested, and that hand-off reports the cause.
                 tokens = await self._runtime.call(source.addresses[0], api.AWAIT_PROMPT, source.name, CONCURRENT_SECONDS)
@@ -64,7 +65,8 @@ class IncomingPrefix:
     def begin(self, load: Load) -> None:
         """Start tracking the prefix of the prompt whose suffix this step computes."""
         with self._progress:
-            self._load, self._layers = load, 0
+            self._load = load
+            self._layers = 0
 
     def wait(self, layers: float, seconds: float) -> RequestId | None:
         """Block until the first ``layers`` layers have arrived or the transfer ends.
@@ -87,7 +89,8 @@ class IncomingPrefix:
     def take_lost(self) -> Load | None:
         """Return and clear the last load if it failed."""
         with self._progress:
-            lost, self._lost = self._lost, None
+            lost = self._lost
+            self._lost = None
         return lost
 
     def ended(self, request: RequestId, *, failed: bool) -> None:

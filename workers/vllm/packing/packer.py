@@ -83,7 +83,9 @@ class Packer:
         calls = {
             rank: Call(rank, ranks.index(self._rank), len(ranks)) for rank, ranks in enumerate(readers) if self._rank in ranks
         }
-        totals, numbers, batches = Counter(rank for sources, _ in planned for rank in sources), Counter[int](), []
+        totals = Counter(rank for sources, _ in planned for rank in sources)
+        numbers = Counter[int]()
+        batches = []
         for sources, pieces in planned:
             batches.append(Batch(pieces, tuple(calls[n]._replace(number=numbers[n], num_segments=totals[n]) for n in sources)))
             numbers.update(sources)

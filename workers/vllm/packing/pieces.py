@@ -48,14 +48,16 @@ def split_state(
     if [len(shape) for shape in shapes] != [2, 3]:
         return ()
     conv, (num_heads, head_size, state_size) = shapes
-    num_channels, num_rows = max(conv), min(conv)
+    num_channels = max(conv)
+    num_rows = min(conv)
     num_keys, remainder = divmod(num_channels - num_heads * head_size, 2 * state_size)
     if remainder or num_keys < 1:
         return ()
     values = num_heads, num_heads * tp_size, head_size
     keys = num_keys, 1 if has_one_group else num_keys * tp_size, state_size
     num_outer, num_inner = (num_rows, 1) if conv[0] == num_rows else (1, num_rows)
-    parts, offset = [], 0
+    parts = []
+    offset = 0
     for num_held, num_shards, width in ([values, keys, keys] if values_first else [keys, keys, values]) * num_outer:
         parts.append(Part(offset, num_shards, width * num_inner * itemsizes[0]))
         offset += num_held * parts[-1].shard_bytes
@@ -123,7 +125,8 @@ def plan_pieces(model: Model, rank: int, source: Sharding, tables: Sequence[Bloc
     Raises:
         ValueError: The prefill engine has other layers, or none of its ranks holds a piece.
     """
-    place, pieces = model.sharding.locate(rank), dict[tuple[int, ...], list[Piece]]()
+    place = model.sharding.locate(rank)
+    pieces = dict[tuple[int, ...], list[Piece]]()
     for route in _list_routes(model, rank, source):
         layer = model.layers[route.layer]
         for units in _list_units(layer, tables[layer.group], place.dcp_rank, model.sharding.dcp_size, route, source.dcp_size):
@@ -150,7 +153,8 @@ def find_rows(model: Model, rank: int, piece: Piece, tables: Sequence[BlockTable
     A peer with larger blocks asks for units beyond the prompt or its window. They get the nearest block, as any finite KV will
     do.
     """
-    sharding, place = model.sharding, model.sharding.locate(rank)
+    sharding = model.sharding
+    place = model.sharding.locate(rank)
     if not (0 <= piece.layer < len(model.layers) and sharding.stages[piece.layer] == place.stage):
         raise ValueError(f"layer {piece.layer} is not on this rank")
     layer = model.layers[piece.layer]
@@ -171,7 +175,8 @@ def find_rows(model: Model, rank: int, piece: Piece, tables: Sequence[BlockTable
 def _list_routes(model: Model, rank: int, source: Sharding) -> tuple[_Route, ...]:
     if len(source.stages) != len(model.layers):
         raise ValueError(f"the prefill engine has {len(source.stages)} cached layers, and this one has {len(model.layers)}")
-    place, routes = model.sharding.locate(rank), []
+    place = model.sharding.locate(rank)
+    routes = []
     nearest = place.tp_rank * source.tp_size // model.sharding.tp_size
     for number, layer in enumerate(model.layers):
         if model.sharding.stages[number] != place.stage:
@@ -204,7 +209,8 @@ def _choose_holders(
 
 def _list_units(layer: Layer, table: BlockTable, dcp_rank: int, dcp_size: int, route: _Route, theirs: int) -> Iterator[range]:
     """Yield the units of a rank's blocks that are on the route's rank of an engine whose DCP size is ``theirs``."""
-    first, size = table.end - len(table.blocks), layer.units_per_block
+    first = table.end - len(table.blocks)
+    size = layer.units_per_block
     if not table.blocks:
         return
     if layer.is_single_block:

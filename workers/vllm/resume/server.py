@@ -101,7 +101,8 @@ class ServerAdapter:
         outputs[0].computation = prompt.computation or stream.get_earlier_computation(0) or prompt.resolved
         hits = ((state.num_cached_tokens, state.num_cache_creation_tokens) for state in states)
         outputs[0].cached = prompt.cached or min(hits, key=itemgetter(0))  # vLLM reports the sample with the fewest.
-        num_tokens, has_finished = sum(len(each.tokens) for each in outputs), any(each.finish_reason for each in outputs)
+        num_tokens = sum(len(each.tokens) for each in outputs)
+        has_finished = any(each.finish_reason for each in outputs)
         return Record(0, states[0].prompt_len, num_tokens, outputs, (), has_finished)
 
     async def make_offer(self, stream: Stream) -> None:
@@ -251,11 +252,13 @@ def _list_earlier(stream: Stream, call: Prompt, state: Any) -> list[tuple[int, O
 
 def _read_output(state: Any) -> Output:
     """Return all output so far of a sequence that does not stream."""
-    logprobs, output = state.logprobs_processor, Output([*state.detokenizer.output_token_ids], sample=state.request_index)
+    logprobs = state.logprobs_processor
+    output = Output([*state.detokenizer.output_token_ids], sample=state.request_index)
     output.logprobs = compat.read_logprobs(logprobs.logprobs)
     output.prompt_logprobs = compat.read_logprobs(logprobs.prompt_logprobs)
     if final := compat.find_final_output(state):
-        output.finish_reason, output.stop_reason = final.finish_reason, final.stop_reason
+        output.finish_reason = final.finish_reason
+        output.stop_reason = final.stop_reason
     return output
 
 

@@ -208,7 +208,8 @@ class _Index:
         self._calls = _Calls(access)
         self._tasks = Tasks(asyncio.get_running_loop())
         self._prompts: dict[RequestId, _Prompt] = {}
-        self._tracker, self._generation = RankBlockTracker(), 0
+        self._tracker = RankBlockTracker()
+        self._generation = 0
         self._following: asyncio.Task[None] | None = None
 
     @property
@@ -255,18 +256,24 @@ class _Index:
             self._post(StoreReport(answers=(replace(answer, number=prompt.find.number if prompt else 0),)))
 
     async def _find(self, prompt: _Prompt) -> Answer | None:
-        find, inputs, chains, access = prompt.find, prompt.find.inputs, self._chains, self._access
-        extra_keys, digest = [inputs.weights] if inputs.weights else [], inputs.adapter_digest
+        find = prompt.find
+        inputs = prompt.find.inputs
+        chains = self._chains
+        access = self._access
+        extra_keys = [inputs.weights] if inputs.weights else []
+        digest = inputs.adapter_digest
         if inputs.adapter is not None:
             hashed: str | None = digest or await asyncio.to_thread(self._hash_adapter, inputs.adapter.path)
             if hashed is None:
                 return None
-            extra_keys, digest = [inputs.weights, hashed], hashed
+            extra_keys = [inputs.weights, hashed]
+            digest = hashed
         root = inputs.namespace, access.fingerprint, chains.unit_tokens
         encoded = [*map(str.encode, extra_keys)]
         prompt.units = hash_prompt(*root, *shift_prompt(inputs.token_ids, encoded, chains.lookahead), inputs.media)
         chain = self._add_part(prompt, CHAIN, chains.derive_chain_keys(prompt.units))
-        hit, tail = chains.find_max_hit(len(inputs.token_ids)), tuple[BlockId, ...]()
+        hit = chains.find_max_hit(len(inputs.token_ids))
+        tail = tuple[BlockId, ...]()
         restored = tuple[int, ...]()
         if chain.keys:
             restored = (await self._acquire(prompt, chain, skip_restore=find.skip_restore)).restored
@@ -367,7 +374,8 @@ class _Index:
         return part
 
     async def _acquire(self, prompt: _Prompt, part: _Part, *, skip_restore: bool) -> control.Acquired:
-        find, inputs = prompt.find, prompt.find.inputs
+        find = prompt.find
+        inputs = prompt.find.inputs
         may_be_sharded = self._access.has_shards and not (skip_restore or inputs.adapter or inputs.media)
         tokens = inputs.token_ids[:_MAX_SHARD_TOKENS] if may_be_sharded else ()
         request = control.Acquire(
@@ -383,7 +391,8 @@ class _Index:
             pack_tokens(tokens).tobytes(),
         )
         acquired = await self._calls.call(api.ACQUIRE, request)
-        part.slots, part.num_sealed = acquired.blocks, acquired.cached_blocks
+        part.slots = acquired.blocks
+        part.num_sealed = acquired.cached_blocks
         return acquired
 
     async def _seal(self, prompt: _Prompt, order: Seal) -> None:
@@ -412,7 +421,8 @@ class _Index:
         if self._following is None:
             self._following = self._tasks.spawn(self._follow_evictions())
         if prompt.find.generation > self._generation:
-            self._tracker, self._generation = RankBlockTracker(), prompt.find.generation
+            self._tracker = RankBlockTracker()
+            self._generation = prompt.find.generation
         if prompt.find.generation == self._generation and not self._following.done():
             chain = prompt.parts[CHAIN]
             find = prompt.find

@@ -31,7 +31,8 @@ __all__ = [
     "StoreReport",
 ]
 
-CHAIN, HIT_TAIL = 0, 1
+CHAIN = 0
+HIT_TAIL = 1
 
 
 @dataclass(frozen=True, slots=True)

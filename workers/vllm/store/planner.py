@@ -140,7 +140,8 @@ class StorePlanner:
 
     def split_by_tier(self, request: RequestId, start: int, end: int) -> list[int]:
         """Return how many of the stored tokens [start, end) were in memory, on disk, on peers and in objects."""
-        prompt, chains = self._requests.get(request), self._chains
+        prompt = self._requests.get(request)
+        chains = self._chains
         answers = prompt.answers.get(CHAIN, {}).values() if prompt else ()
         answer = max(answers, key=lambda each: sum(each.restored), default=None)
         if answer is None or not any(answer.restored):
@@ -154,7 +155,8 @@ class StorePlanner:
 
         Other prompts are likely to branch there too, as they do after a system prompt.
         """
-        prompt, per_unit = self._requests.get(request), self._chains.blocks_per_unit
+        prompt = self._requests.get(request)
+        per_unit = self._chains.blocks_per_unit
         if prompt is None or prompt.hit is None or not (per_unit and self._chains.tailed):
             return 0
         boundary = min(answer.num_cached for answer in prompt.answers[CHAIN].values()) // per_unit
@@ -167,7 +169,8 @@ class StorePlanner:
 
     def read(self, request: RequestId, num_cached: int, num_tokens: int, tables: Tables) -> None:
         """Read what a request with ``num_cached`` tokens lacks of the first ``num_tokens``. The ranks fail it if that is gone."""
-        prompt, chains = self._requests.get(request), self._chains
+        prompt = self._requests.get(request)
+        chains = self._chains
         boundary, rest = divmod(num_tokens, chains.unit_tokens)
         hit = -1 if prompt is None or prompt.hit is None else prompt.hit
         if prompt is None or rest or boundary > hit or (chains.tailed and boundary < hit):
@@ -179,7 +182,8 @@ class StorePlanner:
 
     def write_chain(self, request: RequestId, num_tokens: int, tables: Tables) -> None:
         """Write the part of the chain that is complete once this step has computed the first ``num_tokens`` tokens."""
-        prompt, blocks = self._requests[request], []
+        prompt = self._requests[request]
+        blocks = []
         end = min(num_tokens // self._chains.unit_tokens * self._chains.blocks_per_unit, self._count_chain(prompt))
         for group, position in self._chains.list_chain(prompt.num_written, end):
             if (block := self._blocks.get(tables[group], position)) is None:  # It has left its window.
@@ -228,18 +232,22 @@ class StorePlanner:
                 self._settle(running.prompt)
 
     def take_orders(self) -> tuple[Order, ...]:
-        orders, self._orders = tuple(self._orders), []
+        orders = tuple(self._orders)
+        self._orders = []
         return orders
 
     def take_copies(self) -> tuple[tuple[Copy, ...], tuple[Copy, ...]]:
         """Return and clear this step's reads and writes. Call it after the step's blocks have been allocated."""
-        ready, self._ready = self._ready, []
+        ready = self._ready
+        self._ready = []
         for prompt, part in ready:
             if (noted := prompt.waiting.pop(part, None)) is not None:
                 first = min(answer.num_cached for answer in prompt.answers[part].values())
                 self._write(prompt, part, first, self._blocks.claim(noted, first))
                 self._settle(prompt)
-        copies, self._reads, self._writes = (tuple(self._reads), tuple(self._writes)), [], []
+        copies = (tuple(self._reads), tuple(self._writes))
+        self._reads = []
+        self._writes = []
         return copies
 
     def _count_chain(self, prompt: _Prompt) -> int:
@@ -294,13 +302,15 @@ class StorePlanner:
     def _write(self, prompt: _Prompt, part: int, first: int, blocks: Sequence[KVCacheBlock]) -> None:
         """Write held blocks to a part, from its index ``first`` on."""
         if blocks:
-            end, answers = first + len(blocks), prompt.answers[part].items()
+            end = first + len(blocks)
+            answers = prompt.answers[part].items()
             slots = {pool: (answer.slots or ())[max(first, answer.num_cached) : end] for pool, answer in answers}
             running = _Running(prompt, self._num_ranks, blocks, Seal(prompt.find.request, part, end))
             self._writes.append(self._start(running, self._blocks.list_ids(blocks), slots))
 
     def _start(self, running: _Running, blocks: tuple[BlockId, ...], slots: dict[str, tuple[BlockId, ...]]) -> Copy:
-        prompt, copy = running.prompt, Copy(next(self._numbers), running.prompt.find.request, blocks, slots)
+        prompt = running.prompt
+        copy = Copy(next(self._numbers), running.prompt.find.request, blocks, slots)
         self._running[copy.number] = running
         prompt.copies.append(running)
         if (adapter := prompt.find.inputs.adapter) is None:
@@ -308,7 +318,8 @@ class StorePlanner:
         return replace(copy, adapter=adapter, adapter_digest=next(iter(prompt.answers[CHAIN].values())).adapter_digest)
 
     def _fail(self, prompt: _Prompt) -> None:
-        prompt.is_usable, prompt.is_finished = False, True
+        prompt.is_usable = False
+        prompt.is_finished = True
         if self._requests.get(prompt.find.request) is prompt:
             del self._requests[prompt.find.request]
         self._forget_waiting(prompt)

@@ -167,7 +167,8 @@ class RankStore(Session):
         if not self._results:
             return NOTHING_FETCHED, ()
         with self._ended:
-            results, self._results = self._results, []
+            results = self._results
+            self._results = []
         reads = {copy.request: is_complete for copy, is_read, is_complete in results if is_read}
         fetched = Fetched(frozenset(reads), frozenset(request for request in reads if not reads[request]))
         return fetched, tuple((copy.number, is_complete) for copy, _, is_complete in results)
@@ -183,7 +184,8 @@ class RankStore(Session):
         report_off(OptionalFeature.STORE, f"its sidecar refused this engine: {error}")
 
     async def on_attached(self, attachment: Attachment) -> None:
-        attached, worker = attachment.attached, self._worker
+        attached = attachment.attached
+        worker = self._worker
         if isinstance(self._copier.device, HostDevice):
             await asyncio.to_thread(attachment.arena.touch)
         else:
@@ -191,10 +193,12 @@ class RankStore(Session):
             self._copier.start_pinning(self._pinned)
         pool = f"{attached.address}/{attached.membership or -attached.attachment}"
         has_shards = any(shard.fingerprint != worker.fingerprint for shard in worker.shards)
-        socket_id, num_ranks = identify_socket(self.directory), self.share.num_ranks
+        socket_id = identify_socket(self.directory)
+        num_ranks = self.share.num_ranks
         access = StoreAccess(pool, self.directory, worker.fingerprint, attached.membership, socket_id, has_shards, num_ranks)
         with self._copying:
-            self._session, self._pool_layout = attachment, attached.layout
+            self._session = attachment
+            self._pool_layout = attached.layout
             self._pages = self.share.view_pages(attachment.arena.array, attached.layout)
             self._engine = self.share.match_pages(self._layers, attached.layout)
             self.access = access
@@ -217,7 +221,8 @@ class RankStore(Session):
             report_off(OptionalFeature.STORE, "the engines that share it do not all have the same weights")
 
     async def _read(self, copy: Copy, after: Event) -> None:
-        is_complete, max_blocks = False, max(1, _MAX_READ_BYTES // self.share.layout.block_bytes)
+        is_complete = False
+        max_blocks = max(1, _MAX_READ_BYTES // self.share.layout.block_bytes)
         try:
             for first in range(0, len(copy.blocks) or 1, max_blocks):
                 if (started := self._start(copy, slice(first, first + max_blocks), after, to_engine=True)) is None:
@@ -232,7 +237,10 @@ class RankStore(Session):
     def _unmap(self) -> None:
         """Unmap the store. No copy accesses its memory after this returns."""
         with self._copying:
-            session, self._session, self.access, self._pages = self._session, None, None, []
+            session = self._session
+            self._session = None
+            self.access = None
+            self._pages = []
             for copy in self._copies:
                 copy.cancel()
             self.wait_for_copies()

@@ -67,7 +67,8 @@ class StoreScheduler:
         self._adapter_files = adapters
         self._adapters: Mapping[int, str | None] = {}
         self._has_events = has_events and groups.has_all_tokens
-        self._events, self._generation = EventAggregator(1), 0
+        self._events = EventAggregator(1)
+        self._generation = 0
         self._retracted: list[Change] = []
         self._accesses: dict[int, StoreAccess | None] = {}
         self._latest: dict[int, StoreAccess] = {}  # the pool that each rank is or was last attached to
@@ -95,7 +96,8 @@ class StoreScheduler:
 
     def close(self) -> None:
         if self._indexes is not None:
-            closing, self._indexes = asyncio.run_coroutine_threadsafe(self._indexes.close(), self._loop), None
+            closing = asyncio.run_coroutine_threadsafe(self._indexes.close(), self._loop)
+            self._indexes = None
             closing.add_done_callback(lambda _: self._loop.call_soon_threadsafe(self._loop.stop))
             closing.result(_STOP_SECONDS)
 
@@ -131,7 +133,8 @@ class StoreScheduler:
 
     def forget_events(self) -> None:
         """Treat no block as published, so that each is published again when a request next finds it."""
-        self._events, self._generation = EventAggregator(len(self._planner.pools)), self._generation + 1
+        self._events = EventAggregator(len(self._planner.pools))
+        self._generation = self._generation + 1
 
     def release_blocks(self) -> None:
         """Drop the writes that have not started. vLLM resets its prefix cache only if no block is held."""
@@ -153,10 +156,12 @@ class StoreScheduler:
 
         The first lookup could resume at or behind the new end, and would store blocks that are never completed.
         """
-        name, chains = RequestId(request.request_id), self.chains
+        name = RequestId(request.request_id)
+        chains = self.chains
         if (inputs := self._planner.get_inputs(name)) is None:
             return
-        before, now = len(inputs.token_ids), request.num_prompt_tokens
+        before = len(inputs.token_ids)
+        now = request.num_prompt_tokens
         if chains.count_units(now) < chains.count_units(before) or chains.find_max_hit(now) < chains.find_max_hit(before):
             self._planner.finish(name)
             self.add_request(request, inputs.weights)
@@ -189,7 +194,8 @@ class StoreScheduler:
 
     def finish_request(self, request: Request, tables: Tables, weights: str | None) -> None:
         """Release a request. With ``weights``, store its response too, so that a conversation's next turn hits on it."""
-        name, chains = RequestId(request.request_id), self.chains
+        name = RequestId(request.request_id)
+        chains = self.chains
         boundary = chains.find_last_boundary(request.num_tokens)
         is_streamed = getattr(request, "resumable", False)  # Its prompt has grown since the lookup.
         num_covered = self._planner.count_units(name) if is_streamed else chains.count_units(request.num_prompt_tokens)
@@ -222,7 +228,9 @@ class StoreScheduler:
         if self._blocks.num_held:
             disable_cascade_attention(step)
         self._wait_limit = self._max_wait_seconds
-        orders, self._relayed, self._wait_seconds = tuple(self._relayed), [], self._max_wait_seconds
+        orders = tuple(self._relayed)
+        self._relayed = []
+        self._wait_seconds = self._max_wait_seconds
         return StorePlan(reads, writes, orders, self._relays if orders else {}) if reads or writes or orders else EMPTY_STORE_PLAN
 
     def apply(self, report: StoreReport) -> None:
@@ -237,7 +245,8 @@ class StoreScheduler:
         """Return and clear the changes to publish as KV events."""
         if self._has_events:
             self._collect(may_wait=False)
-        retracted, self._retracted = self._retracted, []
+        retracted = self._retracted
+        self._retracted = []
         return (*retracted, *self._events.take())
 
     def _describe(self, name: RequestId, request: Request, num_tokens: int, weights: str, *, skips: bool | None) -> Find | None:

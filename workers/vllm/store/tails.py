@@ -66,7 +66,8 @@ class Tails:
         for name, num_tokens in step.num_scheduled_tokens.items():
             if (request := requests.get(name)) is None:
                 continue
-            start, end = request.num_computed_tokens, request.num_computed_tokens + num_tokens
+            start = request.num_computed_tokens
+            end = request.num_computed_tokens + num_tokens
             if start < request.num_prompt_tokens and self._planner.has(name):
                 self._follow_prefill(name, request, start, end, step.kv_connector_block_state.get_block_ids(name))
             if start // unit < end // unit > self._chains.count_units(request.num_prompt_tokens):
@@ -99,8 +100,11 @@ class Tails:
             self.forget(name)
 
     def _follow_prefill(self, name: RequestId, request: Request, start: int, end: int, tables: Tables) -> None:
-        unit, hit, junction = self._chains.unit_tokens, self._planner.get_hit(name) or 0, self._planner.find_junction(name)
-        last, is_last_step = self._planner.count_units(name), end >= request.num_prompt_tokens
+        unit = self._chains.unit_tokens
+        hit = self._planner.get_hit(name) or 0
+        junction = self._planner.find_junction(name)
+        last = self._planner.count_units(name)
+        is_last_step = end >= request.num_prompt_tokens
 
         def get(entry: Entry) -> KVCacheBlock | None:
             return self._get_window_block(entry, tables)
@@ -118,7 +122,9 @@ class Tails:
         self, name: RequestId, request: Request, boundaries: Iterable[int], get: Callable[[Entry], KVCacheBlock | None]
     ) -> None:
         """Write the tails of those ``boundaries`` whose blocks the request has, or vLLM's prefix cache."""
-        chains, blocks, complete = self._chains, {}, []
+        chains = self._chains
+        blocks = {}
+        complete = []
         for boundary in filter(None, boundaries):
             entries = chains.list_tail([boundary])
             for entry in entries:
@@ -144,7 +150,8 @@ class Tails:
         return held
 
     def _end_responses(self) -> None:
-        responses, self._responses = self._responses, []
+        responses = self._responses
+        self._responses = []
         for response in responses:
             self._blocks.release(list(response.blocks.values()))
             self._planner.finish(response.name)

@@ -66,9 +66,11 @@ class StoreWorker:
         return fetched
 
     def take_report(self) -> StoreReport:
-        copies, self._copies = self._copies, ()
+        copies = self._copies
+        self._copies = ()
         loaded = self._adapters.list_loaded() if self._adapters and not self._rank else self._reported
-        changed, self._reported = None if loaded == self._reported else loaded, loaded
+        changed = None if loaded == self._reported else loaded
+        self._reported = loaded
         report = self._indexes.take_report()
         return report + StoreReport(copies=copies, adapters=changed) if copies or changed is not None else report
 

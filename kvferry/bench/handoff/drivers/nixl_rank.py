@@ -45,7 +45,8 @@ class NixlRank:
     """
 
     def __init__(self, spec: NixlSpec) -> None:
-        settings, layout = TUNED[spec.path], spec.layout
+        settings = TUNED[spec.path]
+        layout = spec.layout
         set_foreign_variables(list_variables(spec.path))
         api = importlib.import_module("nixl_cu12._api")
         self._nixl: Any = api.nixl_agent(spec.name, api.nixl_agent_config(enable_prog_thread=settings.progress_thread))

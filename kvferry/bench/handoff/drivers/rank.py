@@ -92,7 +92,8 @@ class Rank:
                 vars(self._cache.direct.patterns[0])["read"] = lambda *arguments: (read_pattern(*arguments)[0], lambda: 0)
         pool = self._cache.pool_layout if self._cache else layout
         worker = WorkerInfo(spec.role, "", "bench", "", pool.blocks * pool.block_tokens, pool, _FINGERPRINT)
-        rank, size = layout.tp_rank, layout.tp_size
+        rank = layout.tp_rank
+        size = layout.tp_size
         self._agent = TransferAgent(
             settings, worker, HeadShards(rank, size), local_rank=rank, topology=Topology(rank, size), device_cache=self._cache
         )

@@ -56,13 +56,16 @@ def run(config: LiveConfig) -> int:
         ConfigError: An option is invalid.
         PeerUnavailableError: A router did not start.
     """
-    contenders, objectives, rows = list_contenders(config), build_objectives(config), []
+    contenders = list_contenders(config)
+    objectives = build_objectives(config)
+    rows = []
     base = build_cluster(config, config.prefill, config.decode, store_bytes=0)
     spec, requests = apply_scenario(config.scenario, base, load_windows(config, 1, config.requests)[0])
     _, max_files = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (max_files, max_files))  # Each request takes up to three connections.
     for contender, (measured, lag) in zip(contenders, _measure_all(contenders, spec, requests), strict=True):
-        live, routing = summarize(measured, objectives), contender.routing
+        live = summarize(measured, objectives)
+        routing = contender.routing
         simulated = summarize(Simulation(spec, routing).run(requests), objectives) if routing else None
         error = simulated.ttft_p50 / live.ttft_p50 - 1 if simulated and simulated.ttft_p50 and live.ttft_p50 else None
         rows.append(_Row(contender.name, live, simulated, error, lag))
@@ -91,14 +94,16 @@ def _measure_all(contenders: Sequence[Contender], spec: ClusterSpec, requests: S
         run_directory(None) as run_dir,
         multiprocessing.get_context("spawn").Pool(len(contenders), _set_up_worker) as pool,
     ):
-        started, pending = time.monotonic(), []
+        started = time.monotonic()
+        pending = []
         for number, contender in enumerate(contenders):
             print_progress(f"starting {contender.name}")
             (run_dir / str(number)).mkdir()
             pending.append(pool.apply_async(_measure, (contender, spec, requests, run_dir / str(number))))
             pending[-1].wait(_STAGGER_SECONDS)
         while len(runs := [each.get() for each in pending if each.ready()]) < len(pending):
-            elapsed, duration = time.monotonic() - started, requests[-1].seconds
+            elapsed = time.monotonic() - started
+            duration = requests[-1].seconds
             if elapsed > duration + _GRACE_SECONDS:
                 raise PeerUnavailableError("a live run did not finish", hint="Check whether its process was killed.")
             print_progress(f"{elapsed:.0f} s: {len(runs)} of {len(pending)} routers are done; arrivals last {duration:.0f} s")

@@ -29,7 +29,8 @@ from kvferry.types import Incarnation, NodeAddress, NodeId, Path, RequestId, Rol
 __all__ = ["MockCluster"]
 
 _MAX_BODY_BYTES = 64 << 20
-_CALL_SECONDS, _TTL_SECONDS = 30.0, 86400.0
+_CALL_SECONDS = 30.0
+_TTL_SECONDS = 86400.0
 
 
 class MockCluster:
@@ -40,7 +41,8 @@ class MockCluster:
     """
 
     def __init__(self, spec: ClusterSpec) -> None:
-        self.spec, self.clock = spec, RealTime()
+        self.spec = spec
+        self.clock = RealTime()
         self.urls: dict[str, str] = {}
         self._cluster = Cluster(self.clock.env, spec)
         self._handoffs: dict[str, Handoff] = {}
@@ -93,7 +95,8 @@ class MockCluster:
         return web.json_response({"model_path": MODEL, "served_model_name": MODEL, "is_generation": True})
 
     async def _get_metrics(self, name: str, _: web.Request) -> web.Response:
-        engine, spec = self._cluster.engines[name], self.spec.engine
+        engine = self._cluster.engines[name]
+        spec = self.spec.engine
         values = {
             "num_requests_running": engine.num_running,
             "num_requests_waiting": len(engine.waiting),
@@ -117,16 +120,20 @@ class MockCluster:
             raise StaleGrantError("the hand-off is unknown")
         names = handoff.source.engine.name, self._receivers[transfer_id]
         source, target = (NodeAddress(NodeId(name), Incarnation("0" * 16)) for name in names)
-        nbytes, seconds = handoff.num_tokens * self.spec.engine.kv_bytes_per_token, handoff.transfer_seconds
+        nbytes = handoff.num_tokens * self.spec.engine.kv_bytes_per_token
+        seconds = handoff.transfer_seconds
         length = handoff.source.request.num_prompt_tokens
         return HandoffReport(transfer_id, source, target, Path.RDMA, length, nbytes, 1, seconds, handoff.tail_seconds)
 
     async def _complete(self, name: str, http: web.Request) -> web.StreamResponse:
         body = from_json(await http.read())
-        request, params, room = self._parse_request(body), body.get("kv_transfer_params") or {}, body.get("bootstrap_room")
+        request = self._parse_request(body)
+        params = body.get("kv_transfer_params") or {}
+        room = body.get("bootstrap_room")
         if request.num_prompt_tokens + request.num_output_tokens > self.spec.engine.kv_tokens:
             raise web.HTTPBadRequest(text="the request exceeds the KV cache")
-        handoff, transfer_id = None, str(room or params.get("transfer_id") or secrets.token_hex(12))
+        handoff = None
+        transfer_id = str(room or params.get("transfer_id") or secrets.token_hex(12))
         if room or params.get("do_remote_decode") or params.get("do_remote_prefill"):
             handoff = self._handoffs.setdefault(transfer_id, self._cluster.create_handoff(is_bootstrapped=bool(room)))
             if name in self.spec.prefills:
@@ -140,7 +147,9 @@ class MockCluster:
         return web.json_response(_build_result(job, TOKEN * request.num_output_tokens))
 
     def _parse_request(self, body: dict[str, Any]) -> Request:
-        text, size, key = _get_text(body), self.spec.engine.block_tokens * TOKEN_CHARS, 0
+        text = _get_text(body)
+        size = self.spec.engine.block_tokens * TOKEN_CHARS
+        key = 0
         keys = tuple(key := hash((key, text[end - size : end])) for end in range(size, len(text) + 1, size))
         return Request(0, 0.0, max(1, len(text) // TOKEN_CHARS), body.get("max_tokens") or body["max_completion_tokens"], keys)
 
@@ -189,7 +198,8 @@ def _tokenize_body(body: bytes) -> bytes:
 
 
 def _build_result(job: Job, text: str) -> dict[str, Any]:
-    num_prompt, num_output = job.request.num_prompt_tokens, job.request.num_output_tokens
+    num_prompt = job.request.num_prompt_tokens
+    num_output = job.request.num_output_tokens
     usage = {"prompt_tokens": num_prompt, "completion_tokens": num_output, "total_tokens": num_prompt + num_output}
     choice = {"index": 0, "text": text, "finish_reason": "length"}
     return {"id": "cmpl-mock", "object": "text_completion", "model": MODEL, "choices": [choice], "usage": usage}

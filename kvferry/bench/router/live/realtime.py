@@ -20,7 +20,8 @@ class RealTime:
     """
 
     def __init__(self) -> None:
-        self.env, self._loop = Environment(), asyncio.get_running_loop()
+        self.env = Environment()
+        self._loop = asyncio.get_running_loop()
         self.lags: list[float] = []
         self._origin = self._loop.time()
         self._timer: asyncio.TimerHandle | None = None

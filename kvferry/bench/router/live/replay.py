@@ -21,7 +21,8 @@ __all__ = ["replay"]
 
 async def replay(session: aiohttp.ClientSession, requests: Sequence[Request], block_tokens: int) -> list[Outcome | None]:
     """Return each request's outcome, or None if it failed or lost tokens. Arrivals do not wait for responses."""
-    origin, tasks = time.monotonic(), []
+    origin = time.monotonic()
+    tasks = []
     async with asyncio.TaskGroup() as group:
         for request in requests:
             await asyncio.sleep(origin + request.seconds - time.monotonic())

@@ -27,7 +27,8 @@ class CopyInitiator:
 
     def __init__(self, setup: Setup, *, threads: int, streamed: bool) -> None:
         self._setup = setup
-        self._threads, self._streamed = threads, streamed
+        self._threads = threads
+        self._streamed = streamed
 
     def connect(self, address: bytes) -> None:
         """Do nothing; both regions are already mapped."""
@@ -36,9 +37,11 @@ class CopyInitiator:
         return Prepared([self._move(op, batch) for batch in batches])
 
     def _move(self, op: Op, batch: Pages) -> Move:
-        local, remote = self._setup.mine.array, self._setup.theirs.array
+        local = self._setup.mine.array
+        remote = self._setup.theirs.array
         ends = (local, remote, batch.local, batch.remote) if op is Op.READ else (remote, local, batch.remote, batch.local)
-        threads, streamed = self._threads, self._streamed
+        threads = self._threads
+        streamed = self._streamed
 
         def move() -> None:
             _core.limit_copy(*ends, batch.lengths, threads, streamed)

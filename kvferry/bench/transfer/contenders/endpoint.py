@@ -106,7 +106,8 @@ class KvferryInitiator:
                     return
 
     def _submit(self, batch: _Batch) -> int:
-        number, pages = next(self._batch_ids), batch.pages
+        number = next(self._batch_ids)
+        pages = batch.pages
         status = self._link.submit(
             number,
             batch.code,

@@ -48,11 +48,9 @@ class MooncakeInitiator:
 
     def _move(self, op: Op, batch: Pages) -> Move:
         call = self._engine.batch_transfer_sync_read if op is Op.READ else self._engine.batch_transfer_sync_write
-        local, remote, lengths = (
-            (batch.local + self._local_address).tolist(),
-            (batch.remote + self._remote_address).tolist(),
-            batch.lengths.tolist(),
-        )
+        local = (batch.local + self._local_address).tolist()
+        remote = (batch.remote + self._remote_address).tolist()
+        lengths = batch.lengths.tolist()
         calls = [
             (
                 self._name,

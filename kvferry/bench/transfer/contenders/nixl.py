@@ -129,7 +129,8 @@ class NixlInitiator:
         return self._nixl.make_prepped_xfer(lists.op, lists.local, lists.indices, lists.remote, lists.indices)
 
     def _move(self, lists: _DescriptorLists) -> None:
-        nixl, request = self._nixl, self._request(lists)
+        nixl = self._nixl
+        request = self._request(lists)
         state = nixl.transfer(request)
         while state == "PROC":
             state = nixl.check_xfer_state(request)
@@ -137,7 +138,8 @@ class NixlInitiator:
         request.release()
 
     def _run_concurrently(self, turns: int) -> list[float]:
-        nixl, start_time = self._nixl, time.perf_counter()
+        nixl = self._nixl
+        start_time = time.perf_counter()
         finished = [0.0] * len(self._prepared)
         remaining = [turns - 1] * len(self._prepared)
         requests = [self._request(lists) for lists in self._prepared]

@@ -146,7 +146,8 @@ class _Trial:
 
     def _run_round(self, sources: Sequence[str]) -> list[tuple[float, str, str]]:
         """Transfer and verify a new payload on each pair, and return the receivers' results."""
-        count, is_receiver = len(sources), bool(sources[0])
+        count = len(sources)
+        is_receiver = bool(sources[0])
         self._step("prepare", list(enumerate(sources, self._next_seed)), _ignore)
         self._next_seed += count
         seconds = max(0.01, _HANDOFF_SHARE * (self._deadline - time.monotonic()))
@@ -223,7 +224,8 @@ def _ignore(_: object) -> None:
 
 
 def _read_offer(fields: dict[str, Any]) -> tuple[int, int, float, bool]:
-    num_gpus, num_tokens = checked.number(fields["gpus"], _MAX_GPUS + 1), checked.number(fields["tokens"], 1 << 32)
+    num_gpus = checked.number(fields["gpus"], _MAX_GPUS + 1)
+    num_tokens = checked.number(fields["tokens"], 1 << 32)
     seconds = checked.seconds(fields["seconds"])
     if not (num_gpus and num_tokens and seconds):
         raise ValueError("the GPUs, tokens and time limit must be above 0")

@@ -27,7 +27,8 @@ from kvferry.workers.device.pages import Bytes
 __all__ = ["Rank", "serve"]
 
 # One rank of Llama-70B at TP8 has one KV head of 128 16-bit values.
-_NUM_LAYERS, _HEAD_BYTES = 80, 256
+_NUM_LAYERS = 80
+_HEAD_BYTES = 256
 _BLOCK_TOKENS = {Engine.VLLM: 16, Engine.SGLANG: 64}
 _CARRIERS = {DevicePath.RDMA: Path.RDMA_DIRECT, DevicePath.NIXL: Path.NIXL}
 _BACKGROUND = 0xA5
@@ -47,7 +48,8 @@ class Rank:
         self._path = path
         self._num_blocks = -(-num_tokens // block_tokens)
         self._torch: Any = None if gpu is None else _open_gpu(gpu, engine)
-        num_slots, page = 2 * self._num_blocks, (block_tokens, 1, _HEAD_BYTES)
+        num_slots = 2 * self._num_blocks
+        page = (block_tokens, 1, _HEAD_BYTES)
         if engine is Engine.VLLM:  # One block-major allocation.
             whole = self._upload(np.zeros((num_slots, _NUM_LAYERS, 2, *page), np.uint8))
             if gpu is not None and path is DevicePath.NIXL:
@@ -67,7 +69,8 @@ class Rank:
 
     def prepare(self, seed: int, source: str) -> None:
         """Choose scattered blocks. The sender, which has no ``source``, fills them with the payload of ``seed``."""
-        self._seed, self._source = seed, source
+        self._seed = seed
+        self._source = source
         self._blocks = np.random.default_rng([seed, bool(source)]).permutation(2 * self._num_blocks)[: self._num_blocks]
         for tensor, content in zip(self._tensors, self._generate(has_payload=not source), strict=True):
             tensor[...] = self._upload(content)
@@ -76,7 +79,8 @@ class Rank:
 
     def transfer(self, seconds: float) -> tuple[float, str, str] | Failure | None:
         """Run the hand-off. The receiver returns its bytes per second, the path in its reports, and their detail."""
-        name, began = f"doctor-{self._seed}", time.perf_counter()
+        name = f"doctor-{self._seed}"
+        began = time.perf_counter()
         if not self._source:
             outgoing = self._cache.send(name, self._num_blocks, timeout=seconds)
             outgoing.write(self._blocks)
@@ -84,7 +88,8 @@ class Rank:
             return None
         reports = self._cache.receive(name, self._blocks, self._source, timeout=seconds).result()
         rate = sum(tensor.nbytes for tensor in self._tensors) / 2 / (time.perf_counter() - began)
-        paths, detail = {report.path for report in reports}, max(report.detail for report in reports)
+        paths = {report.path for report in reports}
+        detail = max(report.detail for report in reports)
         carrier = " and ".join(sorted(path.value for path in paths))
         if self._path in _CARRIERS and paths != {_CARRIERS[self._path]}:
             return Failure(Fault.UNAVAILABLE, "; ".join(filter(None, [f"the bytes went over {carrier} instead", detail])))
@@ -105,7 +110,8 @@ class Rank:
 
     def _generate(self, *, has_payload: bool) -> Iterator[Bytes]:
         """Yield the content of each tensor. The raw stream of PCG64 is the same in all numpy versions."""
-        stream, shape = np.random.PCG64(self._seed), tuple(self._tensors[0].shape)
+        stream = np.random.PCG64(self._seed)
+        shape = tuple(self._tensors[0].shape)
         for _ in self._tensors:
             content = np.full(shape, _BACKGROUND, np.uint8)
             if has_payload:

@@ -75,7 +75,8 @@ class Outcome:
 
 def describe(outcome: Outcome, required: DevicePath | None) -> Row:
     """Return the row of one test. Staging and the ``required`` path must work, and no path may deliver wrong bytes."""
-    what, failure = f"{outcome.path.value} path, {outcome.engine.value} cache", outcome.failure
+    what = f"{outcome.path.value} path, {outcome.engine.value} cache"
+    failure = outcome.failure
     needed = outcome.path in (DevicePath.STAGED, required)
     data: dict[str, object] = {"path": outcome.path.value, "fault": failure and failure.fault.value}
     for direction, rate in outcome.rates.items():
@@ -91,12 +92,14 @@ def describe(outcome: Outcome, required: DevicePath | None) -> Row:
 def recommend(outcomes: Sequence[Outcome], *, on_host: bool = False) -> Row:
     """Return the setting for one engine, given its outcome on each of ``PATHS``. ``on_host`` says that no GPU took part."""
     staged, *direct = outcomes
-    what, working = f"device path for {staged.engine.value}", [each for each in direct if each.failure is None]
+    what = f"device path for {staged.engine.value}"
+    working = [each for each in direct if each.failure is None]
     if staged.failure is not None:
         return Row(what, State.MISSING, "none, because every setting also needs the staged path")
     best = max(working, key=lambda each: each.slowest, default=staged)
     if best.slowest < _MIN_SPEEDUP * staged.slowest:
-        best, setting = staged, DevicePath.STAGED
+        best = staged
+        setting = DevicePath.STAGED
         why = f"no direct path is {_MIN_SPEEDUP:g} times as fast" if working else "no direct path works"
     else:
         why = f"{best.path.value} is {best.slowest / staged.slowest:.1f} times as fast as staging"

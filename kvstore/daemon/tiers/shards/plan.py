@@ -23,7 +23,8 @@ def plan_slots(whole: ShardFormat, shards: Sequence[ShardFormat]) -> list[list[t
     if others or nbytes % piece_bytes or nbytes * len(shards) != whole.layout.block_bytes:
         raise LayoutMismatchError(f"the ranks' pieces do not add up to blocks of {whole.layout.block_bytes} bytes")
     part = Layout(1, 1, 1, piece_bytes, DType.UINT8, nbytes // piece_bytes)  # Each piece stands for one head of a token.
-    joined, size = replace(part, heads=len(shards)), len(shards)
+    joined = replace(part, heads=len(shards))
+    size = len(shards)
     return [[(each, plan_slot(replace(part, tp_rank=rank, tp_size=size), joined))] for rank, each in enumerate(shards)]
 
 
@@ -35,7 +36,8 @@ def group_replicas(whole: ShardFormat, shards: Sequence[ShardFormat]) -> list[li
     Raises:
         LayoutMismatchError: The shards do not add up to blocks of ``whole``.
     """
-    layout, groups = whole.layout, dict[Shard, list[ShardFormat]]()
+    layout = whole.layout
+    groups = dict[Shard, list[ShardFormat]]()
     for shard in dict.fromkeys(replace(each, layout=replace(each.layout, blocks=layout.blocks)) for each in shards):
         require_compatible(layout, shard.layout, "a rank's store")
         if shard.layout.block_tokens != layout.block_tokens:

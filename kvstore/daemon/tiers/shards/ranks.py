@@ -41,7 +41,8 @@ class Rank:
     """Where one rank stored its part of the blocks of ``whole``: in the objects of ``folder``, and on ``disk``."""
 
     def __init__(self, shard: ShardFormat, whole: Layout, plan: Plan | None = None) -> None:
-        self.layout, self.fingerprint = shard.layout, shard.fingerprint
+        self.layout = shard.layout
+        self.fingerprint = shard.fingerprint
         self.folder = folder_of(shard.layout, shard.fingerprint)
         self.disk: InactiveFormat | None = None
         self._plan = plan or plan_slot(shard.layout, whole)
@@ -49,7 +50,8 @@ class Rank:
 
     def place(self, slots: Bytes, slot_bytes: int, whole: Bytes, num_blocks: int) -> int:
         """Copy the first ``num_blocks`` of this rank's slots into as many whole blocks, and return that number."""
-        plan, blocks = self._plan, np.arange(num_blocks)
+        plan = self._plan
+        blocks = np.arange(num_blocks)
         sources = np.add.outer(blocks * slot_bytes, plan.src_offsets).ravel()
         targets = np.add.outer(blocks * self._whole_bytes, plan.dst_offsets).ravel()
         native.copy(whole, slots, targets, sources, np.tile(plan.lengths, num_blocks))
@@ -65,7 +67,8 @@ class Ranks:
     """The ranks that make up the blocks of ``store``. Each of ``groups`` lists replicas of the same heads. Event loop only."""
 
     def __init__(self, store: Store, shards: Sequence[ShardFormat], directories: Sequence[Path]) -> None:
-        self.store, self.shards = store, shards
+        self.store = store
+        self.shards = shards
         try:
             groups = plan_slots(ShardFormat(store.stored_layout, store.fingerprint), shards)
         except LayoutMismatchError as error:

@@ -77,8 +77,10 @@ class ShardSource:
         async with self._converting:
             if len(keys) <= stored or not node.serves(store):  # A new generation may own the arena by now.
                 return stored
-            owner, arena = OwnerId(f"shards-{next(self._numbers)}/restoring"), node.generation.regions.memory(_ARENA_REGION)
-            objects, started = node.objects if min_blocks else None, node.clock.now()
+            owner = OwnerId(f"shards-{next(self._numbers)}/restoring")
+            arena = node.generation.regions.memory(_ARENA_REGION)
+            objects = node.objects if min_blocks else None
+            started = node.clock.now()
             reader = _Reader(ranks, chains, len(keys), objects, started, has_disks=has_disks)
             try:
                 restored = await fill(store, arena, owner, keys, stored, reader.read, namespace=request.namespace)
@@ -96,7 +98,8 @@ class ShardSource:
         node = self._node
         if (worker := node.worker_or_none) is None or not worker.shards or (node.disk is None and node.objects is None):
             return None
-        store, ranks = node.generation.store, self._ranks
+        store = node.generation.store
+        ranks = self._ranks
         if ranks is None or ranks.store is not store or ranks.shards != worker.shards:
             ranks = self._ranks = Ranks(store, worker.shards, node.disk.directories if node.disk else ())
         return ranks if ranks.groups else None
@@ -133,11 +136,13 @@ class _Reader:
 
     async def read(self, first: int) -> AsyncGenerator[tuple[SlotBuffer, int]]:
         """Yield (buffer, number of blocks) from index ``first`` on, with read-ahead, until a block lacks a part."""
-        size, end = self._block_bytes, self._num_blocks
+        size = self._block_bytes
+        end = self._num_blocks
         runs = (range(max(at, first), min(at + RUN_BLOCKS, end)) for at in range(first - first % RUN_BLOCKS, end, RUN_BLOCKS))
         tasks = ((run, asyncio.create_task(self._join(run))) for run in runs if run)
         num_ahead = min(_MAX_READS_AT_ONCE // len(self._ranks.groups), _MAX_READ_AHEAD_BYTES // (size * RUN_BLOCKS))
-        reading, batch = deque(islice(tasks, max(2, num_ahead))), max(1, BATCH_BYTES // size)
+        reading = deque(islice(tasks, max(2, num_ahead)))
+        batch = max(1, BATCH_BYTES // size)
         try:
             while reading:
                 run, task = reading.popleft()
@@ -174,7 +179,8 @@ class _Reader:
         return await self._ranks.call_disk(partial(rank.read_disk, rank.disk, keys, whole))
 
     async def _read_object(self, rank: Rank, run: range, whole: Bytes) -> int:
-        skip, size = run.start % RUN_BLOCKS, rank.layout.block_bytes
+        skip = run.start % RUN_BLOCKS
+        size = rank.layout.block_bytes
         if self._objects is None or run.stop % RUN_BLOCKS:  # An incomplete run was never uploaded.
             return 0
         keys = self._chains[rank.fingerprint][run.start - skip : run.stop]

@@ -64,7 +64,8 @@ class Continuation:
 
     async def build_body(self) -> dict[str, Any]:
         """Find the seam and return the request body. A chat has the prompt only if the dialect has a field for it."""
-        transcript, original = self._transcript, self._body
+        transcript = self._transcript
+        original = self._body
         if transcript.tail:
             await self._find_seam()
         has_logprobs = is_set(original, "logprobs") if self._is_chat else original.get("logprobs") is not None
@@ -78,7 +79,8 @@ class Continuation:
             if name := self._dialect.chat_prompt_field:
                 body[name] = self.prompt
         else:
-            limit, body["prompt"] = original.get("max_tokens") or _DEFAULT_COMPLETION_TOKENS, self.prompt
+            limit = original.get("max_tokens") or _DEFAULT_COMPLETION_TOKENS
+            body["prompt"] = self.prompt
         if limit:
             body["max_tokens"] = int(float(limit)) - self._position
         if self._min_tokens:
@@ -105,7 +107,8 @@ class Continuation:
         vLLM's ``/detokenize`` includes the special tokens that streams skip, and nothing lists them. So each way of skipping
         the tokens that look special is tried, and all those that reproduce the client's text must agree.
         """
-        transcript, span = self._transcript, self._transcript.last_text_span
+        transcript = self._transcript
+        span = self._transcript.last_text_span
         await self._check_opening()
         markers = await self._find_markers(transcript.tokens[: span.stop])
         known = {token for token in markers if transcript.has_text.get(token) is False}
@@ -158,7 +161,8 @@ class Continuation:
         return None
 
     async def _rewrite(self, event: dict[str, Any]) -> bytes:
-        transcript, start = self._transcript, self._position
+        transcript = self._transcript
+        start = self._position
         choice = event["choices"][0] if event["choices"] else {}
         if not self._has_confirmed_prompt and (event.get("prompt_token_ids") or choice.get("prompt_token_ids")) != self.prompt:
             raise InvalidRequestError("the engine did not continue from the given token IDs")
@@ -179,13 +183,16 @@ class Continuation:
         """Rewrite a choice in place, and return whether it has anything new for the client."""
         if is_parsed(choice):
             raise InvalidRequestError(PARSED)
-        tokens, ids, text = self._transcript.tokens, choice.get("token_ids") or [], self._held + get_text(choice)
+        tokens = self._transcript.tokens
+        ids = choice.get("token_ids") or []
+        text = self._held + get_text(choice)
         repeated = tokens[self._position : self._position + len(ids)]
         if ids[: len(repeated)] != repeated:
             raise InvalidRequestError("the engine did not repeat the tokens that the client had received ahead of their text")
         if found := await self._find_stop(text, ids):
             stop, end, num_tokens = found
-            text, ids = text[: end if self._includes_stop else max(end - len(stop), 0)], ids[:num_tokens]
+            text = text[: end if self._includes_stop else max(end - len(stop), 0)]
+            ids = ids[:num_tokens]
             choice |= {"finish_reason": "stop", "stop_reason": stop}
             self.has_stopped = True
         text, self._held = (text, "") if choice.get("finish_reason") else self._hold_back(text)
@@ -218,8 +225,10 @@ class Continuation:
         """Return how many of an event's tokens it takes to reach the end of ``text``."""
         if len(ids) <= 1:
             return len(ids)
-        before, num_new_chars = self._transcript.tokens[: self._position], len(text) - len(self._transcript.tail + self._held)
-        low, high = 1, len(ids)
+        before = self._transcript.tokens[: self._position]
+        num_new_chars = len(text) - len(self._transcript.tail + self._held)
+        low = 1
+        high = len(ids)
         start = len((await self._read(before)).rstrip(_INCOMPLETE)) + num_new_chars - num_stop_chars
         while low < high:
             middle = (low + high) // 2

@@ -18,7 +18,8 @@ _MAX_TOKENS_PER_CHAR = 4
 
 _NUM_FIRST_EVENTS = 4
 _NUM_RECENT_EVENTS = 32
-_IDS, _PROMPT_IDS = b',"token_ids":[', b',"prompt_token_ids":['
+_IDS = b',"token_ids":['
+_PROMPT_IDS = b',"prompt_token_ids":['
 # What precedes the IDs of a token that is not the last: in vLLM's chats and completions, and in SGLang's completions.
 _UNFINISHED = (
     b'"},"logprobs":null,"finish_reason":null',
@@ -40,7 +41,8 @@ class Journal:
     """
 
     def __init__(self, body: Mapping[str, Any], dialect: Dialect) -> None:
-        self.prompt_ids, self.output_ids = bytearray(), bytearray()
+        self.prompt_ids = bytearray()
+        self.output_ids = bytearray()
         self.first: list[bytes] = []
         self._num_first_left = _NUM_FIRST_EVENTS
         max_stop_chars = max(map(len, list_stops(body)), default=0)

@@ -46,7 +46,8 @@ class Transcript:
             self._owes_usage = is_set(body.get("stream_options") or {}, "include_usage")
             self._load(journal)
         except (ValueError, LookupError, TypeError, AttributeError):
-            self.obstacle, self.is_finished = "the engine did not return token IDs", False
+            self.obstacle = "the engine did not return token IDs"
+            self.is_finished = False
 
     def add(self, event: Mapping[str, Any], span: range) -> None:
         """Note an event that the client receives, which was generated from the tokens at ``span``."""
@@ -57,13 +58,16 @@ class Transcript:
             if len(span) == 1 and span.start < len(self.tokens) and (text or self.tail):  # Before, all text may be held back.
                 self.has_text[self.tokens[span.start]] = bool(text)
             if text:
-                self.tail, self.last_text, self.last_text_span = (self.tail + text)[-_MAX_TAIL_CHARS:], text, span
+                self.tail = (self.tail + text)[-_MAX_TAIL_CHARS:]
+                self.last_text = text
+                self.last_text_span = span
             if (logprobs := choice.get("logprobs")) and logprobs.get("text_offset"):
                 self.next_offset = logprobs["text_offset"][-1] + len(logprobs["tokens"][-1])
             self.is_finished |= bool(choice.get("finish_reason"))
 
     def count_usage(self) -> dict[str, int]:
-        num_prompt, num_output = len(self.prompt), len(self.tokens)
+        num_prompt = len(self.prompt)
+        num_output = len(self.tokens)
         return {"prompt_tokens": num_prompt, "total_tokens": num_prompt + num_output, "completion_tokens": num_output}
 
     def build_ending(self) -> bytes:

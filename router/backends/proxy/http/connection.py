@@ -32,7 +32,8 @@ class Connection(asyncio.Protocol):
     recall: Callable[[], None] | None = None
 
     def __init__(self, peer: str, on_idle: Callable[[Connection], None]) -> None:
-        self._peer, self._on_idle = peer, on_idle
+        self._peer = peer
+        self._on_idle = on_idle
         self._parser = HttpResponseParser(self)
         self._response: Response | None = None
         self._num_received = 0
@@ -47,7 +48,9 @@ class Connection(asyncio.Protocol):
     async def send(self, head: bytes, body: Outgoing) -> Response:
         """Send a request, and return its response once the headers have arrived. Raises PeerUnavailableError."""
         response = self._response = Response(self._peer, self)
-        self._num_received, self._is_between_chunks, self._may_lend = 0, False, True
+        self._num_received = 0
+        self._is_between_chunks = False
+        self._may_lend = True
         try:
             if self.transport.is_closing():
                 self.abort("the server disconnected")
@@ -74,7 +77,8 @@ class Connection(asyncio.Protocol):
             asyncio.get_running_loop().call_soon(self._offer)
 
     def abort(self, why: str = "the router closed the connection") -> None:
-        response, self._response = self._response, None
+        response = self._response
+        self._response = None
         if response:
             response.end(why)
         self.transport.abort()
@@ -86,7 +90,8 @@ class Connection(asyncio.Protocol):
         if self.recall:
             self.recall()
         del self._parser  # It refers to this object.
-        response, self._response = self._response, None
+        response = self._response
+        self._response = None
         if response is None:
             return
         is_delimited = "content-length" in response.headers or "transfer-encoding" in response.headers
@@ -123,7 +128,8 @@ class Connection(asyncio.Protocol):
         if (response := self._response) is None or response.status:  # Trailers are ignored.
             return
         try:
-            field, text = name.decode("latin-1").lower(), value.rstrip().decode()
+            field = name.decode("latin-1").lower()
+            text = value.rstrip().decode()
         except UnicodeDecodeError:  # aiohttp could not send it.
             return
         if field in response.headers:

@@ -78,7 +78,8 @@ class Response:
     def __init__(self, peer: str, source: Source) -> None:
         self.status = 0
         self.headers: CIMultiDict[str] = CIMultiDict()
-        self._peer, self._failure = peer, ""
+        self._peer = peer
+        self._failure = ""
         self._source: Source | None = source  # None once the response has ended.
         self._parts: list[bytes] = []
         self._num_buffered = 0
@@ -119,7 +120,8 @@ class Response:
             self._source.set_reading(is_reading=True)
             await self.wait()
         self._check()
-        parts, self._parts = self._parts, []
+        parts = self._parts
+        self._parts = []
         # A large join releases the GIL.
         return b"".join(parts) if self._num_buffered <= MAX_INLINE_BYTES else await offload(self._num_buffered, b"".join, parts)
 
@@ -136,7 +138,9 @@ class Response:
                 self._shortcut = None
         if not self._parts:
             self._check()
-        parts, self._parts, self._num_buffered = self._parts, [], 0
+        parts = self._parts
+        self._parts = []
+        self._num_buffered = 0
         return b"".join(parts)
 
     def wait(self) -> asyncio.Future[None]:
@@ -158,7 +162,8 @@ class Response:
 
     def end(self, failure: str = "") -> None:
         """Report that nothing more will arrive. ``failure`` says why if the response is incomplete."""
-        self._source, self._failure = None, failure
+        self._source = None
+        self._failure = failure
         self.wake()
 
     def create_error(self, why: str) -> PeerUnavailableError:

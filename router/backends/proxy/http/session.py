@@ -149,7 +149,8 @@ class _Server:
             raise self._create_error("its URL is not valid") from None
         if self._url.scheme not in ("http", "https") or not self._url.raw_host:
             raise self._create_error("its URL needs http:// or https:// and a host")
-        self._host, self._port = self._url.raw_host, self._url.port or 0
+        self._host = self._url.raw_host
+        self._port = self._url.port or 0
         credentials = f"{self._url.user or ''}:{self._url.password or ''}"
         self._headers = {"host": str(self._url.host_port_subcomponent), "accept-encoding": "identity"}
         if credentials != ":":

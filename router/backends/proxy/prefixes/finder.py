@@ -73,7 +73,8 @@ class PrefixFinder:
 
     def __init__(self, cluster: Cluster, *, is_predictive: bool, engine: str = VLLM) -> None:
         self._engine = engine
-        self._cluster, self._is_predictive = cluster, is_predictive
+        self._cluster = cluster
+        self._is_predictive = is_predictive
         self._index = Index(cluster.directory, cluster.clock)
         self._tokenizer = Tokenizer(cluster.clock)
         self._adapters = AdapterDigests(cluster.clock)
@@ -99,7 +100,8 @@ class PrefixFinder:
         if not (monitor.has_prefix_cache or monitor.store):
             self._without_cache.add(name)
         if self._engine == VLLM and (store := monitor.store) and (worker := store.worker):
-            self._monitors[name], self._owners[store.address] = monitor, name
+            self._monitors[name] = monitor
+            self._owners[store.address] = name
             space = _KeySpace(monitor.instance.models[0], worker.fingerprint, worker.layout.block_tokens, store.key_salt)
             self._stores.setdefault(space, {})[name] = store.address
 
@@ -149,7 +151,9 @@ class PrefixFinder:
             return None
         hits = dict(demand.hit_ratios)
         chains, num_cached = self._apply_events(hits, root, tokens)
-        longest, stored_ratios, fetchers = None, demand.stored_ratios, demand.fetchers
+        longest = None
+        stored_ratios = demand.stored_ratios
+        fetchers = demand.fetchers
         spaces = (
             [] if self._cluster.directory_error else [each for each in self._stores if each.model in tokenizer.instance.models]
         )
@@ -166,7 +170,8 @@ class PrefixFinder:
                 if name not in self._publishers or self._publishers[name].instance.role.prefills:
                     hits[name] = max(ratio, hits.get(name, 0.0))
             if max(stored.values(), default=0) > max(stored_ratios.values(), default=0):
-                stored_ratios, fetchers = stored, self._find_fetchers(space)
+                stored_ratios = stored
+                fetchers = self._find_fetchers(space)
                 longest = StoredPrefix(space, Namespace(salt), tuple(keys))
         num_stored = round(max(stored_ratios.values(), default=0) * len(tokens))
         self._tokenizer.confirm(tokens, max(num_cached, num_stored))
@@ -275,7 +280,8 @@ class PrefixFinder:
             extra_keys = [weights.encode(), adapter_digest]
         arguments = namespace, space.fingerprint, space.block_tokens, *shift_prompt(tokens, extra_keys, lookahead)
         keys = await offload(tokens.nbytes, hash_keys, *arguments)
-        found, scale = await self._index.shares(keys), len(keys) * space.block_tokens / len(tokens)
+        found = await self._index.shares(keys)
+        scale = len(keys) * space.block_tokens / len(tokens)
         members = self._stores.get(space, {})  # A store that has moved on to other weights still lists its old blocks.
         return keys, {
             name: scale * ratio for address, ratio in found.items() if (name := self._owners.get(address, "")) in members

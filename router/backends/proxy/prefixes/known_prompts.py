@@ -48,7 +48,8 @@ class Prompt:
     """The normalized JSON ``text`` of a prompt string or of messages. ``scope`` identifies its tenant, model and template."""
 
     def __init__(self, scope: bytes, text: bytes) -> None:
-        self.scope, self.text = scope, text
+        self.scope = scope
+        self.text = text
         self.prefixes = [key for key, _ in hash_prefixes(scope, text)]
 
 

@@ -16,7 +16,8 @@ class RecentBlocks:
     """The blocks of the prompts that were looked up in the last ``_RECENT_SECONDS``, and some that are up to twice as old."""
 
     def __init__(self) -> None:
-        self._new, self._old = set[int](), set[int]()
+        self._new = set[int]()
+        self._old = set[int]()
         self._period = -math.inf
 
     def add(self, blocks: Sequence[int], now: float) -> None:

@@ -21,9 +21,11 @@ from kvferry.router.request.tokens import HAS_CORE, Tokens, parse_tokens, to_tok
 __all__ = ["NotTokenizedError", "Tokenizer"]
 
 # The time limit grows with the text. vLLM needs about half of this.
-_SECONDS_PER_BYTE, _MAX_EXTRA_SECONDS = 2e-6, 10.0
+_SECONDS_PER_BYTE = 2e-6
+_MAX_EXTRA_SECONDS = 10.0
 _MIN_KNOWN_BYTES = 16 << 10
-_MAX_BYTES, _MAX_TOKENS = 8 << 20, 1 << 21
+_MAX_BYTES = 8 << 20
+_MAX_TOKENS = 1 << 21
 
 
 class NotTokenizedError(Exception):

@@ -34,7 +34,8 @@ _MAX_MOVE_SECONDS = 40.0  # Load balancers commonly close a stream after 50 or 6
 _FIRST_TAKEOVER_POLL_SECONDS = 0.05
 _MAX_TAKEOVER_POLL_SECONDS = 0.5
 _OFFER_SECONDS = 5.0  # The engine's scheduler answers between two steps.
-_CATCH_UP_SECONDS, _POLL_SECONDS = 2.0, 0.01
+_CATCH_UP_SECONDS = 2.0
+_POLL_SECONDS = 0.01
 # How long a request runs before it tries an instance again that has not taken it. This doubles, because each try pauses it.
 _FIRST_BACKOFF_SECONDS = 4.0
 # The delay applies to all instances after this many tries, and doubles after as many more, because a whole fleet may differ.
