@@ -15,7 +15,7 @@ from kvferry.config import DaemonConfig
 from kvferry.control import Empty
 from kvferry.kvstore.daemon.main import serve
 from kvferry.proto.codec import api, rpc
-from kvferry.workers.client.jobs import Jobs
+from kvferry.workers.client.sidecar.jobs import Jobs
 from kvferry.workers.mooncake.store import MooncakeDistributedStore
 
 SPEC = kvferry.KVSpec("model-a", layers=3, heads=4, head_dim=16, dtype="float32", block_tokens=4)

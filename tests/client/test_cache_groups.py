@@ -12,7 +12,7 @@ import torch
 
 from kvferry import CacheArray, CacheGroup, errors
 from kvferry.types import Path
-from kvferry.workers.client import transfer
+from kvferry.workers.client.handoff import transfer
 from tests.client.conftest import SPEC, random_kv, wait_until
 from tests.client.test_handoff import assert_slots_returned
 from tests.fakes.device import EmulatedDevice

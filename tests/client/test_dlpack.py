@@ -9,7 +9,7 @@ import pytest
 import torch
 
 from kvferry import errors
-from kvferry.workers.client.arrays import as_array
+from kvferry.workers.client.memory.arrays import as_array
 from tests.client.conftest import SPEC, random_kv
 
 

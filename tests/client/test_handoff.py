@@ -7,7 +7,7 @@ import torch
 import kvferry
 from kvferry import errors
 from kvferry.proto.codec import api
-from kvferry.workers.client import transfer
+from kvferry.workers.client.handoff import transfer
 from tests.client.conftest import SPEC, random_kv, wait_until
 from tests.fakes.device import EmulatedDevice
 

@@ -17,7 +17,7 @@ from kvferry.control import FindBlocks
 from kvferry.kvstore.daemon.order import service
 from kvferry.proto.codec import api
 from kvferry.workers import store_adapters
-from kvferry.workers.client.value_format import hash_heads, make_value_spec
+from kvferry.workers.client.store.value_format import hash_heads, make_value_spec
 from kvferry.workers.mooncake import client
 from kvferry.workers.mooncake.store import MooncakeDistributedStore
 from tests.client.conftest import wait_until

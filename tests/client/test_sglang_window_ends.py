@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from kvferry.workers.sglang.window_ends import find_window_ends
+from kvferry.workers.sglang.store.window_ends import find_window_ends
 
 
 @given(st.lists(st.booleans(), max_size=30), st.integers(1, 5))

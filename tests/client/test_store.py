@@ -11,9 +11,10 @@ import torch
 
 import kvferry
 from kvferry import errors
-from kvferry.workers.client import arrays, store
+from kvferry.workers.client.memory import arrays
+from kvferry.workers.client.memory.tensors import KVTensors
 from kvferry.workers.client.spec import KeySpace
-from kvferry.workers.client.tensors import KVTensors
+from kvferry.workers.client.store import blocks as store
 from tests.client.conftest import SPEC, random_kv, wait_until
 from tests.unit.kvstore.redis_server import RedisServer
 

@@ -19,7 +19,7 @@ from kvferry import errors
 from kvferry.kvstore.daemon.tiers import disk, keeper, restorer
 from kvferry.kvstore.disk.files import DiskFiles
 from kvferry.kvstore.disk.index import DiskIndex
-from kvferry.workers.client import values
+from kvferry.workers.client.store import values
 from tests import released
 from tests.client.conftest import wait_until
 
@@ -33,7 +33,7 @@ FREEZING_CLIENT = """
 import signal, sys
 import numpy as np
 import kvferry
-from kvferry.workers.client import store
+from kvferry.workers.client.store import blocks as store
 
 path, num_ranks, call, when = sys.argv[1], int(sys.argv[2]), sys.argv[3], sys.argv[4]
 spec = kvferry.KVSpec("m", layers=1, heads=1, head_dim=4096, dtype="uint8", block_tokens=1, latent=True, tp_size=num_ranks)

@@ -17,8 +17,8 @@ from kvferry import errors
 from kvferry.control import FindBlocks
 from kvferry.keys import BlockKey
 from kvferry.proto.codec import api
-from kvferry.workers.client import values
-from kvferry.workers.client.value_format import hash_heads, make_value_spec
+from kvferry.workers.client.store import values
+from kvferry.workers.client.store.value_format import hash_heads, make_value_spec
 from kvferry.workers.session.holds import Hold
 from tests.client.conftest import SPEC, random_kv, run, wait_until
 

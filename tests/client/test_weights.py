@@ -10,7 +10,7 @@ from kvferry.control import ReadBlocks
 from kvferry.kvstore.daemon.rpc.services import with_low_priority
 from kvferry.proto.codec import api
 from kvferry.workers.client import manifest
-from kvferry.workers.client.stream import BlockStream
+from kvferry.workers.client.memory.stream import BlockStream
 from kvferry.workers.session.holds import Hold
 from tests.client.conftest import random_kv, run, wait_until
 

@@ -3,11 +3,11 @@
 from dataclasses import replace
 from types import SimpleNamespace
 
+from kvferry._released.vllm.shards import HeadShards
 from kvferry.layout import DType
 from kvferry.workers.models import fingerprint
 from kvferry.workers.vllm.cache.format import View, layout_of
 from kvferry.workers.vllm.identity.fingerprint import build_fingerprint
-from kvferry.workers.vllm.legacy.shards import HeadShards
 from tests.compat.snapshots import RELEASED
 from tests.fakes.vllm_config import attention_layer, engine_config
 

@@ -55,8 +55,10 @@ class SlowPeer:
 
 
 def test_core_serves_a_healthy_link_while_other_peers_stop_within_frames(run_seed):
+    def words(*values):
+        return np.array(values, np.uint64)
+
     chance = random.Random(run_seed)
-    words = lambda *values: np.array(values, np.uint64)
     ours = np.zeros(SHARE_BYTES, np.uint8)
     theirs = np.zeros((NUM_PEERS + 1) * SHARE_BYTES, np.uint8)
     with ExitStack() as stack:

@@ -20,7 +20,7 @@ IS_ON = False
 
 def turn_on_everywhere():
     """Also make stock HTTP clients and child processes trust the certificate."""
-    global IS_ON
+    global IS_ON  # noqa: PLW0603
     IS_ON = True
     trusted = str(_issue() / "ca.crt")
     os.environ["SSL_CERT_FILE"] = trusted

@@ -6,13 +6,13 @@ from dataclasses import replace
 
 import numpy as np
 
+from kvferry._released.vllm.shards import assign_shards
 from kvferry.layout import Axis
 from kvferry.types import Role
-from kvferry.workers.vllm.agent import TransferAgent
-from kvferry.workers.vllm.device_cache import DeviceCache
-from kvferry.workers.vllm.legacy.shards import assign_shards
+from kvferry.workers.vllm.handoff.agent import TransferAgent
+from kvferry.workers.vllm.handoff.device_cache import DeviceCache
+from kvferry.workers.vllm.handoff.params import Source
 from kvferry.workers.vllm.metadata import Chunk, Load, Prompt, StepPlan
-from kvferry.workers.vllm.params import Source
 from kvferry.workers.vllm.settings import Settings
 from tests.fakes.device import EmulatedDevice
 from tests.integration.daemons import LAYOUT, eventually, worker_info

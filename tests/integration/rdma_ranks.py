@@ -8,7 +8,7 @@ import numpy as np
 import pytest
 
 from kvferry import CacheArray, CacheGroup, Client, KVSpec
-from kvferry.workers.client import direct_cache
+from kvferry.workers.client.handoff import direct_cache
 from tests.fakes.dmabufs import MemfdDevice
 
 NUM_LAYERS = 3

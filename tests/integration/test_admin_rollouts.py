@@ -1,7 +1,7 @@
 """What an operator sees while the engines' names, keys and caches change."""
 
+from kvferry._released.vllm.cache_log import CacheLog
 from kvferry.router.backends.vllm.monitor import Monitor
-from kvferry.workers.vllm.cache_log import CacheLog
 from tests.fakes.cluster import eventually
 from tests.fakes.verify import ADMIN_KEY
 from tests.fakes.vllm import vllm_cluster

@@ -32,8 +32,8 @@ from kvferry.transfer.protocol.sockets import parse_host_port
 from kvferry.transfer.protocol.wire import StartTls, encode
 from kvferry.types import Role
 from kvferry.workers.session.attachment import Attachment
+from kvferry.workers.vllm.handoff.params import Source
 from kvferry.workers.vllm.metadata import Load, Prompt, StepPlan
-from kvferry.workers.vllm.params import Source
 from tests.integration.daemons import Control, Worker, all_free, eventually, processes, worker_info
 from tests.integration.device_ranks import CACHE, DeviceRank
 from tests.integration.test_sidecar import BLOCKS, call, cluster_in, hand_off

@@ -22,7 +22,7 @@ from kvferry.kvstore.numa import NumaNode
 from kvferry.proto.codec import api
 from kvferry.workers.session import attachment
 from kvferry.workers.session.attachment import keep_attached, request_pool
-from kvferry.workers.vllm.agent import TransferAgent
+from kvferry.workers.vllm.handoff.agent import TransferAgent
 from kvferry.workers.vllm.settings import Settings
 from tests.fakes.vllm import free_port
 from tests.integration.daemons import LAYOUT, Worker, eventually, worker_info

@@ -21,7 +21,7 @@ from kvferry.workers.reference.loader import load_model
 from kvferry.workers.reference.paged_attention import ATTENTION
 from kvferry.workers.reference.service import WorkerService
 from kvferry.workers.session.attachment import Attachment, keep_attached
-from kvferry.workers.vllm.agent import TransferAgent
+from kvferry.workers.vllm.handoff.agent import TransferAgent
 from kvferry.workers.vllm.settings import Settings
 from tests.integration.daemons import LAYOUT, Daemon, directory_server, eventually, worker_info
 from tests.tiny_models import tiny_llama

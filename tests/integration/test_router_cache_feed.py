@@ -7,10 +7,10 @@ from types import SimpleNamespace
 import msgspec
 import pytest
 
+from kvferry._released.vllm.cache_log import CacheLog
 from kvferry.common.protocol.cache_changes import CacheChanges
 from kvferry.router.backends.proxy.prefixes.finder import PrefixFinder
 from kvferry.transfer.prefix_hashes import hash_blocks
-from kvferry.workers.vllm.cache_log import CacheLog
 from tests.fakes.cluster import eventually
 from tests.fakes.vllm import vllm_cluster
 

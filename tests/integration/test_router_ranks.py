@@ -9,8 +9,8 @@ import msgspec
 import pytest
 import zmq.asyncio
 
+from kvferry._released.vllm.cache_log import CacheLog
 from kvferry.config import Placement
-from kvferry.workers.vllm.cache_log import CacheLog
 from tests.fakes.cluster import eventually, serving
 from tests.fakes.data_parallel import DataParallelVllm
 from tests.fakes.vllm import VllmCluster, listening

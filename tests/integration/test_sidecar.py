@@ -13,6 +13,7 @@ from unittest import mock
 import numpy as np
 import pytest
 
+from kvferry._released.vllm.shards import assign_shards
 from kvferry.cli import blocks
 from kvferry.common.options import parse
 from kvferry.config import Common, DaemonConfig, PathPolicy
@@ -27,10 +28,9 @@ from kvferry.kvstore.directory.node_json import node_from_json, node_to_json
 from kvferry.proto.codec import api, rpc
 from kvferry.transfer.regions import Regions
 from kvferry.types import Role
-from kvferry.workers.vllm.agent import TransferAgent
-from kvferry.workers.vllm.legacy.shards import assign_shards
+from kvferry.workers.vllm.handoff.agent import TransferAgent
+from kvferry.workers.vllm.handoff.params import Source
 from kvferry.workers.vllm.metadata import Load, Prompt, StepPlan
-from kvferry.workers.vllm.params import Source
 from kvferry.workers.vllm.settings import Settings, settings_of
 from tests import released
 from tests.integration.daemons import (

@@ -12,6 +12,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from kvferry._released.vllm.shards import assign_shards
+from kvferry._released.vllm.split_scheduler import SplitQuery
 from kvferry.config import PathPolicy
 from kvferry.control import HandOver
 from kvferry.errors import DeadlineExceededError, PeerUnavailableError, StaleGrantError
@@ -19,11 +21,9 @@ from kvferry.handoff import HandoffReport
 from kvferry.layout import Axis
 from kvferry.proto.codec import api, rpc
 from kvferry.types import BlockId, RequestId, Role
-from kvferry.workers.vllm.agent import TransferAgent
-from kvferry.workers.vllm.legacy.shards import assign_shards
-from kvferry.workers.vllm.legacy.split_scheduler import SplitQuery
+from kvferry.workers.vllm.handoff.agent import TransferAgent
+from kvferry.workers.vllm.handoff.params import Source
 from kvferry.workers.vllm.metadata import Load, Prompt, StepPlan
-from kvferry.workers.vllm.params import Source
 from kvferry.workers.vllm.settings import Settings
 from tests.integration.daemons import LAYOUT, LocalDaemon, all_free, directory_server, eventually, processes, worker_info
 from tests.unit.kvstore.test_pushes import TICKET
@@ -143,7 +143,7 @@ async def test_prompt_that_is_unwanted_before_its_prefill_is_not_kept(tmp_path: 
 
 
 async def test_an_idle_step_lasts_until_there_is_news_of_a_prompt(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("kvferry.workers.vllm.agent._IDLE_STEP_SECONDS", 60.0)
+    monkeypatch.setattr("kvferry.workers.vllm.handoff.agent._IDLE_STEP_SECONDS", 60.0)
     told = asyncio.Event()
 
     async def await_prompt(_: RequestId, __: rpc.Call) -> int:

@@ -12,8 +12,8 @@ import pytest
 from kvferry.config import PathPolicy
 from kvferry.types import DevicePath, Path
 from kvferry.workers.device.base import HostDevice
+from kvferry.workers.vllm.handoff.params import Source
 from kvferry.workers.vllm.metadata import Chunk, Load, LoadHold, Prefix, Prompt, StepPlan, Writer
-from kvferry.workers.vllm.params import Source
 from tests.integration.daemons import FINGERPRINT, LocalDaemon, directory_server
 from tests.integration.device_ranks import CACHE, DeviceRank
 

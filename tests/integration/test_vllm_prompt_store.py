@@ -15,9 +15,9 @@ from kvferry.layout import Axis, Kind
 from kvferry.proto.codec import api
 from kvferry.workers.device.copier import Copier
 from kvferry.workers.session.sharing import Share
+from kvferry.workers.vllm.cache.groups import Group, Groups
 from kvferry.workers.vllm.cache.memory import CacheMemory
-from kvferry.workers.vllm.events import EvictedBlock, list_stored_blocks
-from kvferry.workers.vllm.groups import Group, Groups
+from kvferry.workers.vllm.store.events import EvictedBlock, list_stored_blocks
 from tests.fakes.device import EmulatedDevice
 from tests.fakes.vllm_store import StoreEngine, describe_rank, make_request
 from tests.integration.daemons import FINGERPRINT, LAYOUT, Daemon, eventually

@@ -13,12 +13,12 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from kvferry._released.vllm.split_scheduler import SplitQuery
 from kvferry.types import BlockId, RequestId, Role
-from kvferry.workers.vllm import agent as agent_module
-from kvferry.workers.vllm.agent import TransferAgent
-from kvferry.workers.vllm.legacy.split_scheduler import SplitQuery
+from kvferry.workers.vllm.handoff import agent as agent_module
+from kvferry.workers.vllm.handoff.agent import TransferAgent
+from kvferry.workers.vllm.handoff.params import Source
 from kvferry.workers.vllm.metadata import Load, Prompt, StepPlan
-from kvferry.workers.vllm.params import Source
 from kvferry.workers.vllm.settings import Settings
 from tests.integration.daemons import LAYOUT, Daemon, Pair, all_free, eventually, processes, worker_info
 

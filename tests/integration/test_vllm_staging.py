@@ -12,7 +12,7 @@ import pytest
 
 from kvferry.config import PathPolicy
 from kvferry.errors import ConfigError
-from kvferry.workers.vllm.device_cache import DeviceCache
+from kvferry.workers.vllm.handoff.device_cache import DeviceCache
 from kvferry.workers.vllm.metadata import StepPlan
 from kvferry.workers.vllm.settings import settings_of
 from tests.fakes.device import EmulatedDevice

@@ -4,18 +4,19 @@ import json
 import sys
 import time
 import traceback
+from contextlib import suppress
 from dataclasses import replace
 from importlib import import_module
 from pathlib import Path
 
 import numpy as np
+from kvferry.workers.vllm.params import Source
 
 import kvferry
 from kvferry.keys import Fingerprint
 from kvferry.layout import Axis, DType, Layout
 from kvferry.node import WorkerInfo
 from kvferry.types import Role
-from kvferry.workers.vllm.params import Source
 from kvferry.workers.vllm.settings import Settings
 
 ORDER = (Axis.LAYER, Axis.BLOCK, Axis.HEAD, Axis.TENSOR, Axis.TOKEN)
@@ -29,7 +30,7 @@ SECONDS = 60
 def find(*names):
     """Return the first of the ``module:name`` in ``kvferry.workers`` that this version has."""
     for module, _, name in (each.partition(":") for each in names):
-        if (Path(kvferry.__file__).parent / "workers" / f"{module.replace('.', '/')}.py").exists():
+        with suppress(ModuleNotFoundError):
             return getattr(import_module(f"kvferry.workers.{module}"), name)
     return None
 

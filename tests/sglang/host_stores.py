@@ -63,10 +63,9 @@ def serve(model, layout, tp_size, *socket_dirs):
                 "count_model_heads": lambda is_window: HEADS["swa" if is_window else "kv"],
                 "read_conv_sections": lambda rank=rank: rank.pools["mamba"].sections,
             }
-            for module in filter(
-                None, (sys.modules.get(f"kvferry.workers.sglang.{name}") for name in ("hicache", "formats", "extra_pools"))
-            ):
-                vars(module).update(replaced)
+            for name in ("hicache", "formats", "extra_pools", "store.formats", "store.extra_pools"):  # as named by any release
+                if module := sys.modules.get(f"kvferry.workers.sglang.{name}"):
+                    vars(module).update(replaced)
             rank.backend = hicache.KvferryStorage(rank.config)
             stack.callback(rank.backend.close)
             rank.backend.register_mem_pool_host(rank.pools["kv"])
@@ -155,7 +154,7 @@ def check_drafts(folder, socket_dir):
         draft |= {"draft_model_revision": None, "draft_model_quantization": None}
         with (
             mock.patch.multiple(
-                "kvferry.workers.sglang.identity", get_model=lambda: SimpleNamespace(**_TARGET, model_path=target)
+                "kvferry.workers.sglang.identity.weights", get_model=lambda: SimpleNamespace(**_TARGET, model_path=target)
             ),
             mock.patch("kvferry.workers.sglang.compat.runtime.read_model_dtype", return_value="bfloat16"),
             get_spec().override(**{f"speculative_{name}": value for name, value in draft.items()}),
@@ -272,14 +271,16 @@ def main(folder, python):
         for commit, sidecar in current.items():
             for case in RELEASED[commit]:
                 run(f"{case} of {commit}", check_upgrade, *case, sidecar.wait().socket_dir)
-        import_module("kvferry.workers.sglang.extra_pools")._MAX_CALL_BYTES = 64 << 10  # Some pools then need several calls.
+        import_module("kvferry.workers.sglang.store.extra_pools")._MAX_CALL_BYTES = (
+            64 << 10
+        )  # Some pools then need several calls.
         socket_dirs = [plain.wait().socket_dir, current["fed1a3c"].socket_dir]
         run("two hosts", check_hosts, socket_dirs)
         run("drafts", check_drafts, folder, socket_dirs[0])
         run("dtypes", check_dtypes, socket_dirs[0])
         for (model, layout), sizes in zip(CASES, cycle(SIZES)):
             run(f"{model}, {layout}, {sizes}", check_model, model, layout, sizes, socket_dirs[0])
-    print(json.dumps(results | {"known": sorted(import_module("kvferry.workers.sglang.formats").POOLS)}))
+    print(json.dumps(results | {"known": sorted(import_module("kvferry.workers.sglang.store.formats").POOLS)}))
 
 
 if __name__ == "__main__":

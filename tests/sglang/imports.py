@@ -11,7 +11,7 @@ for name in (
     "sglang.srt.entrypoints.http_server",
     "sglang.srt.model_executor.model_runner",
     "sglang.srt.models.registry",
-    "kvferry.workers.client.sharing",
+    "kvferry.workers.client.store.sharing",
 ):
     import_module(name)
 

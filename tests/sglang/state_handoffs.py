@@ -24,8 +24,8 @@ import kvferry
 from kvferry.errors import ConfigError
 from kvferry.types import Path
 from kvferry.workers.handoff.routes import Routes
-from kvferry.workers.sglang import buffers as registered
-from kvferry.workers.sglang import groups, pools
+from kvferry.workers.sglang.cache import buffers as registered
+from kvferry.workers.sglang.cache import groups, pools
 from tests.sglang.state_pools import (
     FP8_DTYPES,
     MODELS,

@@ -16,7 +16,7 @@ from kvferry.kvstore.daemon.pools import memory
 from kvferry.kvstore.objects.runs import folder_of
 from kvferry.proto.codec import api
 from kvferry.types import Pin
-from kvferry.workers.client.value_format import make_value_spec
+from kvferry.workers.client.store.value_format import make_value_spec
 from tests.client.conftest import SPEC, open_mooncake, wait_until  # noqa: F401
 from tests.compat import snapshots
 from tests.fakes import s3

@@ -25,11 +25,11 @@ from vllm.v1.kv_cache_layout import KVCacheLayout
 from vllm.v1.request import Request
 from vllm.v1.worker.utils import allocate_kv_cache
 
+from kvferry._released.vllm.shards import HeadShards
 from kvferry.keys import Fingerprint
 from kvferry.workers.session.sharing import Share
 from kvferry.workers.vllm.cache.rank import RankCache, read_groups
 from kvferry.workers.vllm.connector import KvferryConnector
-from kvferry.workers.vllm.legacy.shards import HeadShards
 from kvferry.workers.vllm.topology import Topology
 from tests.vllm.gpu_configs import CONFIGS, NUM_BLOCKS, PROMPT_LENGTHS, Config
 from tests.vllm.gpu_layers import HAS_MANAGERS, make_layers, make_module

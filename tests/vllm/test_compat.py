@@ -88,7 +88,7 @@ with patch.object(check, "version", return_value="0.99.0"):
     except ConfigError as error:
         found["error"] = str(error)
 connector = kvferry.workers.vllm.connector.KvferryConnector
-found["extras"] = [name for name in sys.modules if name.startswith("kvferry.workers.vllm.legacy")]
+found["extras"] = [name for name in sys.modules if name.startswith("kvferry._released.vllm.") and "cache_log" not in name]
 hooks = {name for base in connector.__bases__ for name in dir(base) if not name.startswith("_")}
 found["inherited"], found["implemented"] = sorted(hooks - vars(connector).keys()), sorted(hooks & vars(connector).keys())
 if hasattr(kv_transfer, "KVCacheAccess"):

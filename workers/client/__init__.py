@@ -9,9 +9,9 @@ are imported only if the caller asks for their tensors. ``groups`` and ``group_l
 """
 
 from kvferry.workers.client.api import AsyncClient, Client, Engine
-from kvferry.workers.client.direct_cache import BlocksHeldError
-from kvferry.workers.client.groups import CacheArray, CacheGroup
-from kvferry.workers.client.paged_cache import IncomingHandoff, OutgoingHandoff, PagedCache
+from kvferry.workers.client.handoff.direct_cache import BlocksHeldError
+from kvferry.workers.client.handoff.groups import CacheArray, CacheGroup
+from kvferry.workers.client.handoff.paged_cache import IncomingHandoff, OutgoingHandoff, PagedCache
 from kvferry.workers.client.spec import KVSpec
 from kvferry.workers.client.weights import Weights
 

@@ -8,10 +8,10 @@ from contextlib import asynccontextmanager, contextmanager
 from typing import Self
 
 from kvferry.types import DevicePath
-from kvferry.workers.client.arrays import Array
+from kvferry.workers.client.handoff.paged_cache import PagedCache
+from kvferry.workers.client.memory.arrays import Array
+from kvferry.workers.client.memory.tensors import KV, Integers
 from kvferry.workers.client.operations import BaseClient, Engine, Keys
-from kvferry.workers.client.paged_cache import PagedCache
-from kvferry.workers.client.tensors import KV, Integers
 from kvferry.workers.client.weights import Weights
 
 __all__ = ["AsyncClient", "Client", "Engine"]

@@ -13,7 +13,7 @@ import numpy as np
 
 from kvferry.errors import InvalidRequestError, LayoutMismatchError, ProtocolError
 from kvferry.keys import KEY_BYTES, BlockKey
-from kvferry.workers.client.arrays import Array, as_array, is_array
+from kvferry.workers.client.memory.arrays import Array, as_array, is_array
 from kvferry.workers.client.spec import get_dtype_name, is_foreign
 
 __all__ = ["BLOCK_BYTES", "Entry", "Handle", "build_manifest", "check_state_dict", "parse_manifest", "require_same_tensors"]

@@ -25,21 +25,21 @@ from kvferry.keys import BlockKey, Namespace
 from kvferry.layout import Layout
 from kvferry.node import WorkerInfo
 from kvferry.types import DevicePath, Role
-from kvferry.workers.client.arrays import Array, as_buffer, record_events, require_writable
-from kvferry.workers.client.direct_cache import expose_groups, open_paths
-from kvferry.workers.client.forks import FORK_GUARD
-from kvferry.workers.client.groups import CacheGroup, GroupedCache
-from kvferry.workers.client.jobs import Job, Jobs
+from kvferry.workers.client.handoff.direct_cache import expose_groups, open_paths
+from kvferry.workers.client.handoff.groups import CacheGroup, GroupedCache
+from kvferry.workers.client.handoff.paged_cache import PagedCache
+from kvferry.workers.client.handoff.transfer import TransferSession
 from kvferry.workers.client.manifest import Handle, check_state_dict
-from kvferry.workers.client.paged_cache import PagedCache
-from kvferry.workers.client.session import Context
-from kvferry.workers.client.sharing import Sharing, plan_sharing
+from kvferry.workers.client.memory.arrays import Array, as_buffer, record_events, require_writable
+from kvferry.workers.client.memory.tensors import KV, Integers, KVTensors
+from kvferry.workers.client.sidecar.forks import FORK_GUARD
+from kvferry.workers.client.sidecar.jobs import Job, Jobs
+from kvferry.workers.client.sidecar.session import Context
 from kvferry.workers.client.spec import KeySpace, KVSpec
-from kvferry.workers.client.store import StoreSession
-from kvferry.workers.client.tensors import KV, Integers, KVTensors
-from kvferry.workers.client.transfer import TransferSession
-from kvferry.workers.client.value_format import HEADER_BYTES, hash_heads, make_value_spec
-from kvferry.workers.client.values import Values
+from kvferry.workers.client.store.blocks import StoreSession
+from kvferry.workers.client.store.sharing import Sharing, plan_sharing
+from kvferry.workers.client.store.value_format import HEADER_BYTES, hash_heads, make_value_spec
+from kvferry.workers.client.store.values import Values
 from kvferry.workers.client.weights import Weights, WeightsSession
 from kvferry.workers.device.adapters import find_pci_address
 from kvferry.workers.device.pages import Bytes, choose_pool_layout

@@ -26,8 +26,9 @@ from kvferry.layout import CROSS_LAYER, DType, Layout
 from kvferry.node import WorkerInfo
 from kvferry.proto.codec import api
 from kvferry.types import Role
-from kvferry.workers.client.aliasing import require_no_conflicts, require_tied_head
-from kvferry.workers.client.arrays import (
+from kvferry.workers.client.manifest import BLOCK_BYTES, Entry, Handle, build_manifest, parse_manifest, require_same_tensors
+from kvferry.workers.client.memory.aliasing import require_no_conflicts, require_tied_head
+from kvferry.workers.client.memory.arrays import (
     Array,
     bind_thread,
     count_threads,
@@ -37,9 +38,8 @@ from kvferry.workers.client.arrays import (
     view_as,
     wait_for,
 )
-from kvferry.workers.client.manifest import BLOCK_BYTES, Entry, Handle, build_manifest, parse_manifest, require_same_tensors
-from kvferry.workers.client.session import Context, PoolSession
-from kvferry.workers.client.stream import BlockStream
+from kvferry.workers.client.memory.stream import BlockStream
+from kvferry.workers.client.sidecar.session import Context, PoolSession
 from kvferry.workers.device.base import Event
 from kvferry.workers.device.pages import Bytes
 from kvferry.workers.session.attachment import Attachment, request_pool

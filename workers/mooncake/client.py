@@ -15,10 +15,10 @@ from kvferry.keys import BlockKey
 from kvferry.kvstore.order.messages import MAX_KEPT
 from kvferry.kvstore.value_heads import MARKER_BYTES, mark_head
 from kvferry.workers.client import Client
-from kvferry.workers.client.jobs import Job
 from kvferry.workers.client.operations import Keys
+from kvferry.workers.client.sidecar.jobs import Job
 from kvferry.workers.client.spec import KVSpec
-from kvferry.workers.client.values import Parts
+from kvferry.workers.client.store.values import Parts
 
 __all__ = ["MooncakeClient"]
 

@@ -9,8 +9,8 @@ from types import SimpleNamespace
 from typing import TypeVar
 
 from kvferry.errors import ContextLengthError, DeadlineExceededError, InvalidRequestError, KvferryError
-from kvferry.workers.client.arrays import as_buffer
-from kvferry.workers.client.values import Parts, count_bytes
+from kvferry.workers.client.memory.arrays import as_buffer
+from kvferry.workers.client.store.values import Parts, count_bytes
 from kvferry.workers.mooncake.client import MooncakeClient
 from kvferry.workers.mooncake.memory import HostBuffers
 from kvferry.workers.mooncake.settings import read_client_options

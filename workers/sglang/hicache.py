@@ -15,18 +15,18 @@ from typing import Any, NoReturn
 from kvferry.common.protocol.features import OptionalFeature
 from kvferry.errors import ConfigError, DeadlineExceededError, KvferryError, PeerUnavailableError
 from kvferry.workers.client import KVSpec
-from kvferry.workers.client.parts import PartClient
-from kvferry.workers.client.sharing import Sharing
+from kvferry.workers.client.store.parts import PartClient
+from kvferry.workers.client.store.sharing import Sharing
 from kvferry.workers.engine_check import intercept
 from kvferry.workers.features import report_off, report_on
 from kvferry.workers.sglang.compat import needs
 from kvferry.workers.sglang.compat.storage import HiCacheStorage, get_parallel, make_lookup_result, protect_routed_experts
-from kvferry.workers.sglang.extra_pools import ExtraPool
-from kvferry.workers.sglang.formats import KVFormat, count_host_ranks, share_by_rank, share_host_pool
-from kvferry.workers.sglang.host_pool import KVPages, list_pages, view_host_pool
-from kvferry.workers.sglang.identity import describe_draft, get_identity
-from kvferry.workers.sglang.managed import ensure_sidecar
-from kvferry.workers.sglang.window_ends import find_window_ends
+from kvferry.workers.sglang.identity.weights import describe_draft, get_identity
+from kvferry.workers.sglang.sidecar.managed import ensure_sidecar
+from kvferry.workers.sglang.store.extra_pools import ExtraPool
+from kvferry.workers.sglang.store.formats import KVFormat, count_host_ranks, share_by_rank, share_host_pool
+from kvferry.workers.sglang.store.host_pool import KVPages, list_pages, view_host_pool
+from kvferry.workers.sglang.store.window_ends import find_window_ends
 
 __all__ = ["KvferryStorage"]
 

@@ -18,7 +18,7 @@ from kvferry.workers.features import check_needs, report_off
 from kvferry.workers.features.journal import open_journal
 from kvferry.workers.sglang.compat import needs
 from kvferry.workers.sglang.constants import BACKEND
-from kvferry.workers.sglang.weight_status import WeightStatus
+from kvferry.workers.sglang.identity.weight_status import WeightStatus
 
 __all__ = ["BACKEND", "register", "require_supported_sglang"]
 
@@ -56,7 +56,7 @@ def _get_backend_class(kind: str) -> Any:
 
     if stock := {"kvargs": disaggregation.KVArgs, "bootstrap_server": disaggregation.CommonKVBootstrapServer}.get(kind):
         return stock
-    from kvferry.workers.sglang.pd import decode, prefill
+    from kvferry.workers.sglang.handoff import decode, prefill
 
     if kind != "manager":
         return {"sender": prefill.Sender, "receiver": decode.Receiver}[kind]
@@ -91,7 +91,7 @@ def _create_manager(create: Any, queue: Any, *args: Any) -> Any:
     if not check_needs(OptionalFeature.FAILOVER, needs.RESUME):
         return create(queue, *args)
     from kvferry.workers.sglang.compat import admission, reports, resume
-    from kvferry.workers.sglang.identity import get_weights_name
+    from kvferry.workers.sglang.identity.weights import get_weights_name
 
     resume.install(get_weights_name)  # It patches classes, whose methods the manager then wraps on their instances.
     reports.install(queue.scheduler, get_weights_name)
@@ -99,7 +99,7 @@ def _create_manager(create: Any, queue: Any, *args: Any) -> Any:
     if manager.role.decodes:
         admission.install(queue)
     if manager.role.decodes and check_needs(OptionalFeature.MOVES_WITH_KV, needs.MOVES):
-        from kvferry.workers.sglang.pd.moves import Moves
+        from kvferry.workers.sglang.handoff.moves import Moves
 
         Moves(manager, queue)
     return manager
@@ -122,7 +122,7 @@ def _audit_other_backend(queue: Any, args: Any) -> None:
 
 def _fetch_weights(context: Any, payload: Mapping[str, Any]) -> Any:
     needs.require(needs.WEIGHT_FETCHES)
-    from kvferry.workers.sglang.weight_fetcher import fetch_weights
+    from kvferry.workers.sglang.identity.weight_fetcher import fetch_weights
 
     return fetch_weights(context, payload)
 

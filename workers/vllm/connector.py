@@ -23,8 +23,8 @@ from kvferry.workers.session.managed import ManagedSidecar
 from kvferry.workers.vllm.audit.messages import SketchTask
 from kvferry.workers.vllm.audit.rank import RankSketcher
 from kvferry.workers.vllm.audit.scheduler import AuditScheduler
+from kvferry.workers.vllm.cache.groups import Groups
 from kvferry.workers.vllm.cache.rank import read_groups
-from kvferry.workers.vllm.chunks import StagingPlanner
 from kvferry.workers.vllm.compat import api
 from kvferry.workers.vllm.compat.api import can_load_replayed_windows
 from kvferry.workers.vllm.compat.cache_feed import follow_pool, has_feed
@@ -54,24 +54,24 @@ from kvferry.workers.vllm.compat.server import use_vllm_log_handlers
 from kvferry.workers.vllm.compat.shutdown import guard_engine_core, guard_worker
 from kvferry.workers.vllm.compat.speculation import count_lookahead
 from kvferry.workers.vllm.compat.types import BlockPool, ConnectorOutput, KVCacheBlocks, KVCacheConfig, Request, Step, VllmConfig
-from kvferry.workers.vllm.device_path import find_direct_obstacle, resolve_device_path
-from kvferry.workers.vllm.events import Change, EvictedBlock
 from kvferry.workers.vllm.extras import choose_shards
 from kvferry.workers.vllm.first_token.messages import StepTokens
 from kvferry.workers.vllm.first_token.scheduler import FirstTokens
-from kvferry.workers.vllm.groups import Groups
+from kvferry.workers.vllm.handoff.chunks import StagingPlanner
+from kvferry.workers.vllm.handoff.device_path import find_direct_obstacle, resolve_device_path
+from kvferry.workers.vllm.handoff.idle import IdleSteps
+from kvferry.workers.vllm.handoff.overlap import OverlapPlanner
+from kvferry.workers.vllm.handoff.step_writes import StepWrites
 from kvferry.workers.vllm.identity.inputs import AdapterFiles, MediaHasher
 from kvferry.workers.vllm.identity.watcher import WeightWatcher
 from kvferry.workers.vllm.identity.weights import WeightReport, WeightView
-from kvferry.workers.vllm.idle import IdleSteps
-from kvferry.workers.vllm.managed import find_role, start_sidecar
 from kvferry.workers.vllm.metadata import EMPTY_PLAN, SidecarStatus, StepPlan
-from kvferry.workers.vllm.overlap import OverlapPlanner
+from kvferry.workers.vllm.metrics.stats import Metrics, Stats, add_feature_changes, lost, stats_of, unidentified
 from kvferry.workers.vllm.resume.core import ResumedRequests
 from kvferry.workers.vllm.scheduler_side import SchedulerSide
 from kvferry.workers.vllm.settings import Settings, settings_of
-from kvferry.workers.vllm.stats import Metrics, Stats, add_feature_changes, lost, stats_of, unidentified
-from kvferry.workers.vllm.step_writes import StepWrites
+from kvferry.workers.vllm.sidecar.managed import find_role, start_sidecar
+from kvferry.workers.vllm.store.events import Change, EvictedBlock
 from kvferry.workers.vllm.topology import Topology, read_topology
 from kvferry.workers.vllm.worker_side import RankReport, WorkerSide, find_device_cache, watch_rank_weights
 

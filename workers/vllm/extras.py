@@ -10,9 +10,9 @@ from kvferry.workers.vllm.settings import Settings
 from kvferry.workers.vllm.topology import Shards
 
 if TYPE_CHECKING:
-    from kvferry.workers.vllm.legacy.split_scheduler import SplitPoints
-    from kvferry.workers.vllm.legacy.split_worker import SplitWorker
-    from kvferry.workers.vllm.runtime import Runtime
+    from kvferry._released.vllm.split_scheduler import SplitPoints
+    from kvferry._released.vllm.split_worker import SplitWorker
+    from kvferry.workers.vllm.sidecar.runtime import Runtime
 
 __all__ = ["choose_shards", "localize_listener", "start_split_points", "start_split_worker"]
 
@@ -21,7 +21,7 @@ def choose_shards(rank: int, num_ranks: int, settings: Settings) -> Shards:
     """Return the parts in which a tensor-parallel rank hands off its KV. Raises ConfigError if ``max_tp_size`` does not fit."""
     if not settings.most_ranks:
         return Shards(rank, num_ranks)
-    from kvferry.workers.vllm.legacy.shards import assign_shards
+    from kvferry._released.vllm.shards import assign_shards
 
     return assign_shards(rank, num_ranks, settings.most_ranks)
 
@@ -30,18 +30,18 @@ def localize_listener(settings: Settings, *, is_first: bool) -> Settings:
     """Return the settings with a ``listen`` address that this host can bind."""
     if not settings.has_listener:
         return settings
-    from kvferry.workers.vllm.legacy.endpoint import localize_listen
+    from kvferry._released.vllm.endpoint import localize_listen
 
     return replace(settings, listen=localize_listen(settings.listen, is_first=is_first))
 
 
 def start_split_points() -> SplitPoints:
-    from kvferry.workers.vllm.legacy.split_scheduler import SplitPoints
+    from kvferry._released.vllm.split_scheduler import SplitPoints
 
     return SplitPoints()
 
 
 def start_split_worker(runtime: Runtime, on_result: Callable[[], None]) -> SplitWorker:
-    from kvferry.workers.vllm.legacy.split_worker import SplitWorker
+    from kvferry._released.vllm.split_worker import SplitWorker
 
     return SplitWorker(runtime, on_result)

@@ -17,6 +17,7 @@ from kvferry.errors import InvalidRequestError
 from kvferry.keys import Namespace
 from kvferry.types import BlockId, RequestId
 from kvferry.workers.features import report_off, report_on
+from kvferry.workers.vllm.cache.groups import Groups, order_blocks
 from kvferry.workers.vllm.compat.checksums import drop_checksums, get_checksums, lacks_checksums, skip_checksums
 from kvferry.workers.vllm.compat.requests import (
     can_hold_back,
@@ -37,19 +38,18 @@ from kvferry.workers.vllm.compat.runtime import reserve_for_loads, watch_prefix_
 from kvferry.workers.vllm.compat.speculation import force_token, rewind
 from kvferry.workers.vllm.compat.types import BlockPool, KVCacheBlocks, Request, Step
 from kvferry.workers.vllm.extras import start_split_points
-from kvferry.workers.vllm.groups import Groups, order_blocks
+from kvferry.workers.vllm.handoff.params import Renewals, Source, build_response_params, get_transfer_id, source_of
 from kvferry.workers.vllm.identity.inputs import AdapterFiles, MediaHasher
 from kvferry.workers.vllm.identity.weights import EngineWeights, WeightIdentity, WeightReport
 from kvferry.workers.vllm.metadata import EMPTY_PLAN, Load, Prompt, SidecarStatus, StepPlan
-from kvferry.workers.vllm.params import Renewals, Source, build_response_params, get_transfer_id, source_of
-from kvferry.workers.vllm.prompt_meter import PromptMeter
+from kvferry.workers.vllm.metrics.prompt_meter import PromptMeter
 from kvferry.workers.vllm.records import Prefill, Record, RequestView
 from kvferry.workers.vllm.store.messages import EMPTY_STORE_PLAN
 from kvferry.workers.vllm.store.scheduler import StoreScheduler
 from kvferry.workers.vllm.topology import Shards, Topology
 
 if TYPE_CHECKING:
-    from kvferry.workers.vllm.legacy.split_scheduler import SplitPoints
+    from kvferry._released.vllm.split_scheduler import SplitPoints
 
 __all__ = ["SchedulerSide"]
 

@@ -25,7 +25,6 @@ from kvferry.workers.device.base import Device
 from kvferry.workers.features import report_off
 from kvferry.workers.session.attachment import Attachment
 from kvferry.workers.session.sharing import Share
-from kvferry.workers.vllm.agent import FinishedTransfers, StoreRequest, TransferAgent
 from kvferry.workers.vllm.audit.messages import RankSketch
 from kvferry.workers.vllm.cache.rank import RankCache, read_groups
 from kvferry.workers.vllm.compat.api import KVConnectorWorkerMetadata
@@ -35,12 +34,14 @@ from kvferry.workers.vllm.compat.polling import IdleAffinity, is_worker_process
 from kvferry.workers.vllm.compat.runtime import find_caller, watch_unmapping
 from kvferry.workers.vllm.compat.server import find_served_name
 from kvferry.workers.vllm.compat.types import KVCacheConfig, VllmConfig
-from kvferry.workers.vllm.device_cache import DeviceCache
 from kvferry.workers.vllm.extras import choose_shards, localize_listener
 from kvferry.workers.vllm.first_token.messages import Outcome, Sampled
 from kvferry.workers.vllm.first_token.rank import RankTokens
+from kvferry.workers.vllm.handoff.agent import FinishedTransfers, StoreRequest, TransferAgent
+from kvferry.workers.vllm.handoff.device_cache import DeviceCache
 from kvferry.workers.vllm.identity.timeline import ModelChange
 from kvferry.workers.vllm.identity.watcher import WeightWatcher
+from kvferry.workers.vllm.identity.weight_fetcher import install_weight_fetcher
 from kvferry.workers.vllm.identity.weights import WeightReport, WeightView
 from kvferry.workers.vllm.metadata import Load, LoadHold, Prompt, SidecarStatus, StepPlan
 from kvferry.workers.vllm.packing.packer import Packer
@@ -50,7 +51,6 @@ from kvferry.workers.vllm.store.messages import StoreReport
 from kvferry.workers.vllm.store.rank import NOTHING_FETCHED, RankStore
 from kvferry.workers.vllm.store.worker import StoreWorker, refuse_copies
 from kvferry.workers.vllm.topology import Topology
-from kvferry.workers.vllm.weight_fetcher import install_weight_fetcher
 
 __all__ = ["RankReport", "WorkerSide", "find_device_cache"]
 

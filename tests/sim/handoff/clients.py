@@ -10,8 +10,8 @@ import numpy as np
 
 from kvferry.errors import KvferryError
 from kvferry.workers.client import BlocksHeldError
-from kvferry.workers.client import jobs as jobs_module
-from kvferry.workers.client.paged_cache import PagedCache
+from kvferry.workers.client.handoff.paged_cache import PagedCache
+from kvferry.workers.client.sidecar import jobs as jobs_module
 from kvferry.workers.handoff.routes import Routes
 from tests.sim.handoff.plan import NUM_LAYERS
 from tests.sim.handoff.ranks import Rank

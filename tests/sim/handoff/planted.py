@@ -28,8 +28,8 @@ from kvferry.workers.handoff.direct.receiver import DirectReceiver
 from kvferry.workers.handoff.memory import StagedMemory
 from kvferry.workers.handoff.receiver import Receiver
 from kvferry.workers.handoff.sender import Sender
-from kvferry.workers.vllm.chunks import StagingPlanner
-from kvferry.workers.vllm.device_cache import DeviceCache
+from kvferry.workers.vllm.handoff.chunks import StagingPlanner
+from kvferry.workers.vllm.handoff.device_cache import DeviceCache
 from tests.sim.handoff.device import Copier
 from tests.sim.handoff.rdma import Export
 

@@ -23,7 +23,7 @@ from kvferry.workers.handoff.direct.paths import DirectPaths
 from kvferry.workers.handoff.engine import HandoffEngine
 from kvferry.workers.handoff.memory import ArenaMemory, StagedMemory
 from kvferry.workers.session.tasks import Tasks
-from kvferry.workers.vllm.runtime import SidecarConnection
+from kvferry.workers.vllm.sidecar.runtime import SidecarConnection
 from tests.sim.data_net import Violation
 from tests.sim.handoff.device import POISON, Copier, compute_kv, view_cells
 from tests.sim.handoff.direct import DirectMemory

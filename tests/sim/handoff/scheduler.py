@@ -11,16 +11,16 @@ from itertools import chain
 from types import SimpleNamespace
 from unittest import mock
 
+from kvferry._released.vllm.shards import HeadShards
 from kvferry.common.protocol.digest import Field, with_field
-from kvferry.workers.vllm import agent as agent_module
-from kvferry.workers.vllm.agent import TransferAgent
-from kvferry.workers.vllm.chunks import StagingPlanner
-from kvferry.workers.vllm.device_cache import DeviceCache
-from kvferry.workers.vllm.groups import Groups, order_blocks
-from kvferry.workers.vllm.legacy.shards import HeadShards
+from kvferry.workers.vllm.cache.groups import Groups, order_blocks
+from kvferry.workers.vllm.handoff import agent as agent_module
+from kvferry.workers.vllm.handoff.agent import TransferAgent
+from kvferry.workers.vllm.handoff.chunks import StagingPlanner
+from kvferry.workers.vllm.handoff.device_cache import DeviceCache
+from kvferry.workers.vllm.handoff.step_writes import Written
 from kvferry.workers.vllm.metadata import Load, Prompt, StepPlan, digest_of
 from kvferry.workers.vllm.settings import Settings
-from kvferry.workers.vllm.step_writes import Written
 from kvferry.workers.vllm.topology import Topology
 from tests.sim.data_net import Violation
 from tests.sim.handoff.plan import NUM_LAYERS

@@ -30,8 +30,8 @@ from kvferry.types import DevicePath
 from kvferry.workers.handoff import link
 from kvferry.workers.handoff.direct import paths
 from kvferry.workers.handoff.direct.receiver import DirectReceiver
-from kvferry.workers.vllm import loads
-from kvferry.workers.vllm.params import Source
+from kvferry.workers.vllm.handoff import loads
+from kvferry.workers.vllm.handoff.params import Source
 from tests.sim.checked_store import WatchedGrants, WatchedPool
 from tests.sim.control_net import ControlNet
 from tests.sim.data_net import MOST_BYTES_OF_LINK, MOST_BYTES_ON_WAY, DataNet, Violation

@@ -104,7 +104,7 @@ def _take_control(connection, violations, frozen_from):
     from tests.sim.sglang.prefixes import EarlyPrefixes
     from tests.sim.sglang.stalls import StalledReads
 
-    import_module("kvferry.workers.sglang.pd.moves")._OFFER_SECONDS = 40  # A plan can pause an instance for many slow ticks.
+    import_module("kvferry.workers.sglang.handoff.moves")._OFFER_SECONDS = 40  # A plan can pause an instance for many slow ticks.
     outputs = []
     run_event_loop = Scheduler.run_event_loop
 

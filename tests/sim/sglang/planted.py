@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from tests.sim.sglang.plan import CROWDING_TOKENS
 
-_PD = "kvferry.workers.sglang.pd"
+_PD = "kvferry.workers.sglang.handoff"
 _active = multiprocessing.RawValue("i", -1)
 
 

@@ -6,7 +6,7 @@ import time
 import torch
 
 from kvferry.workers.engine_check import intercept
-from kvferry.workers.sglang.pd.prefill import Sender
+from kvferry.workers.sglang.handoff.prefill import Sender
 
 _COPY_SECONDS = 0.02  # A sender that does not wait for a load gets this long to read its pages.
 

@@ -19,7 +19,7 @@ from kvferry.errors import (
 )
 from kvferry.proto.codec import api, rpc
 from kvferry.types import Pin
-from kvferry.workers.client.jobs import Job
+from kvferry.workers.client.sidecar.jobs import Job
 from tests.sim.store.oracle import VALUE_HEADER_BYTES, Chain, Value, Version, fill_blocks
 from tests.sim.store.plan import BLOCK_BYTES
 

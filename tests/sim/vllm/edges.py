@@ -22,9 +22,11 @@ from kvferry.transfer.exchange.marks import Marks
 from kvferry.transfer.exchange.messages import Hello
 from kvferry.workers.handoff import link
 from kvferry.workers.session import attachment, endpoint
-from kvferry.workers.vllm import connector, device_cache, loads, metadata, runtime
+from kvferry.workers.vllm import connector, metadata
 from kvferry.workers.vllm.cache import rank
 from kvferry.workers.vllm.compat import check
+from kvferry.workers.vllm.handoff import device_cache, loads
+from kvferry.workers.vllm.sidecar import runtime
 from kvferry.workers.vllm.store import chains, index
 from kvferry.workers.vllm.store import rank as store_rank
 from kvferry.workers.vllm.store import scheduler as store_scheduler

@@ -11,16 +11,16 @@ import msgspec
 from kvferry.transfer import prompt_keys
 from kvferry.transfer.exchange.offers import OfferTable
 from kvferry.workers.vllm import scheduler_side
-from kvferry.workers.vllm.chunks import StagingPlanner
+from kvferry.workers.vllm.cache.groups import Group, Groups
 from kvferry.workers.vllm.compat import first_token
 from kvferry.workers.vllm.first_token import scheduler as token_scheduler
-from kvferry.workers.vllm.groups import Group, Groups
+from kvferry.workers.vllm.handoff.chunks import StagingPlanner
+from kvferry.workers.vllm.handoff.offers import Offers
+from kvferry.workers.vllm.handoff.step_writes import StepWrites, Written
 from kvferry.workers.vllm.identity.timeline import ModelTimeline
 from kvferry.workers.vllm.identity.watcher import WeightWatcher
-from kvferry.workers.vllm.offers import Offers
 from kvferry.workers.vllm.resume.model_check import ModelCheck
 from kvferry.workers.vllm.scheduler_side import SchedulerSide
-from kvferry.workers.vllm.step_writes import StepWrites, Written
 from kvferry.workers.vllm.store import index
 from kvferry.workers.vllm.store.blocks import EngineBlocks
 from kvferry.workers.vllm.store.chains import Chains

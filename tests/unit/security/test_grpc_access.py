@@ -11,11 +11,11 @@ import grpc
 import pytest
 
 from kvferry import security
+from kvferry._released.vllm.endpoint import ConnectorEndpoint
 from kvferry.control import Empty, OpenRank
 from kvferry.errors import PeerUnavailableError, PermissionDeniedError
 from kvferry.proto.codec import access, api, rpc
 from kvferry.security import Credentials
-from kvferry.workers.vllm.legacy.endpoint import ConnectorEndpoint
 from kvferry.workers.vllm.settings import settings_of
 from tests.certificates import Pki, mount_secret
 

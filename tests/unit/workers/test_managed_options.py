@@ -11,9 +11,9 @@ from kvferry.errors import ConfigError
 from kvferry.types import Role
 from kvferry.workers.session.managed_options import ApiServer, EngineFacts, complete_options
 from kvferry.workers.session.sidecar_options import format_flags
-from kvferry.workers.vllm import managed
 from kvferry.workers.vllm.compat.server import find_api_server, find_served_name
 from kvferry.workers.vllm.settings import settings_of
+from kvferry.workers.vllm.sidecar import managed
 from kvferry.workers.vllm.topology import Topology
 
 ENGINE = EngineFacts("10.0.0.7", Role.PREFILL, ApiServer("", 8100))

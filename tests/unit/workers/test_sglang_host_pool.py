@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from kvferry.errors import LayoutMismatchError
-from kvferry.workers.sglang.host_pool import view_host_pool
+from kvferry.workers.sglang.store.host_pool import view_host_pool
 
 
 def make_pool(buffer, list_spans):

@@ -7,8 +7,8 @@ from kvferry.transfer.ranks import source_ranks
 from kvferry.workers.client.spec import KVSpec
 from kvferry.workers.handoff.routes import Routes
 from kvferry.workers.sglang import plugin
-from kvferry.workers.sglang.pd.pairing import Pairing, Position
-from kvferry.workers.sglang.pd.protocol import Note, pack_metadata, unpack_metadata
+from kvferry.workers.sglang.handoff.pairing import Pairing, Position
+from kvferry.workers.sglang.handoff.protocol import Note, pack_metadata, unpack_metadata
 
 
 def test_routes_match_the_layouts_and_reach_every_prefill_rank():

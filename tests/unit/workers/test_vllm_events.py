@@ -6,7 +6,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvferry.keys import BlockKey, Namespace
-from kvferry.workers.vllm.events import Change, EventAggregator, EvictedBlock, RankBlockTracker, StoredBlock, list_stored_blocks
+from kvferry.workers.vllm.store.events import (
+    Change,
+    EventAggregator,
+    EvictedBlock,
+    RankBlockTracker,
+    StoredBlock,
+    list_stored_blocks,
+)
 
 TENANT = Namespace("a")
 NAMES = tuple(bytes([65 + place]) for place in range(4))

@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from kvferry.workers.vllm.compat.polling import StepReaders, pause_between_steps
-from kvferry.workers.vllm.idle import IdleSteps
+from kvferry.workers.vllm.handoff.idle import IdleSteps
 
 
 def poll(steps, *times):

@@ -14,9 +14,9 @@ from kvferry.proto.codec import api
 from kvferry.router.backends.vllm.overlap import Overlap
 from kvferry.workers.device.base import HostDevice
 from kvferry.workers.vllm.cache.memory import CacheMemory
+from kvferry.workers.vllm.handoff.params import Source, build_response_params, source_of
 from kvferry.workers.vllm.packing.packer import Packer
 from kvferry.workers.vllm.packing.pieces import BlockTable, Layer, Model, Part
-from kvferry.workers.vllm.params import Source, build_response_params, source_of
 from kvferry.workers.vllm.topology import Sharding
 from tests.unit.wire.messages import kinds
 

@@ -9,10 +9,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kvferry._released.vllm.shards import HeadShards, assign_shards
 from kvferry.errors import ConfigError, LayoutMismatchError
 from kvferry.layout import Axis, DType, Kind, Layout
 from kvferry.types import BlockId, RequestId
-from kvferry.workers.vllm.legacy.shards import HeadShards, assign_shards
 
 ORDER = (Axis.LAYER, Axis.BLOCK, Axis.HEAD, Axis.TENSOR, Axis.TOKEN)
 HEADS = 8

@@ -8,9 +8,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from kvferry._released.vllm.split_scheduler import SplitPoints, SplitQuery, choose_split_point
 from kvferry.types import RequestId
-from kvferry.workers.vllm.legacy.split_scheduler import SplitPoints, SplitQuery, choose_split_point
-from kvferry.workers.vllm.params import Source
+from kvferry.workers.vllm.handoff.params import Source
 
 R = RequestId("r")
 STEP = 2048

@@ -4,11 +4,11 @@ from types import SimpleNamespace
 
 import pytest
 
-from kvferry.workers.vllm.chunks import StagingPlanner
+from kvferry.workers.vllm.cache.groups import Groups
 from kvferry.workers.vllm.compat.runtime import watch_unmapping
-from kvferry.workers.vllm.groups import Groups
+from kvferry.workers.vllm.handoff.chunks import StagingPlanner
+from kvferry.workers.vllm.handoff.step_writes import StepWrites
 from kvferry.workers.vllm.metadata import StepPlan
-from kvferry.workers.vllm.step_writes import StepWrites
 
 PROMPT = "abcdefghijklmnopqr"
 

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from kvferry.keys import Fingerprint, block_keys
-from kvferry.workers.vllm.groups import Group, Groups
+from kvferry.workers.vllm.cache.groups import Group, Groups
 from kvferry.workers.vllm.store.blocks import EngineBlocks
 from kvferry.workers.vllm.store.chains import Chains, Entry
 from kvferry.workers.vllm.store.messages import CHAIN, Answer, Find, Inputs, Release, Seal, StoreReport

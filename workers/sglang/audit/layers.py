@@ -18,8 +18,8 @@ from kvferry.errors import ConfigError
 from kvferry.workers.audit.device import upload
 from kvferry.workers.client import CacheArray
 from kvferry.workers.sglang.audit.rows import Format, find_format
-from kvferry.workers.sglang.buffers import Buffer, Entry
-from kvferry.workers.sglang.groups import Geometry, describe_arrays
+from kvferry.workers.sglang.cache.buffers import Buffer, Entry
+from kvferry.workers.sglang.cache.groups import Geometry, describe_arrays
 
 _WINDOWS = ("swa", "block_scale_swa")
 _PAGED = ("kv", "dsa", "block_scale", "minimax_dense_kv", "minimax_index_k", "qsa_compressed", *_WINDOWS)

@@ -13,7 +13,7 @@ import torch
 
 from kvferry.errors import ConfigError
 from kvferry.workers.audit.projection import SCALED_LATENT_BYTES, decode_scaled_latent
-from kvferry.workers.sglang.buffers import Buffer
+from kvferry.workers.sglang.cache.buffers import Buffer
 
 __all__ = ["Rows", "view_rows"]
 

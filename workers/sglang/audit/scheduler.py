@@ -24,10 +24,10 @@ from kvferry.workers.audit.replies import Reply
 from kvferry.workers.features import check_needs, report_off
 from kvferry.workers.sglang.audit.reading import Reading, Share, join_shares
 from kvferry.workers.sglang.audit.sketcher import Capture, Prompt, Sketcher
+from kvferry.workers.sglang.cache.pools import check_options, view_entries
 from kvferry.workers.sglang.compat import needs
 from kvferry.workers.sglang.compat.runtime import gather_stages, get_parallel
-from kvferry.workers.sglang.identity import get_identity
-from kvferry.workers.sglang.pools import check_options, view_entries
+from kvferry.workers.sglang.identity.weights import get_identity
 
 # A hit in the store ends at one of a prompt's last states, each of which takes megabytes of device memory.
 _MAX_CACHED_STATES = 2

@@ -20,8 +20,8 @@ from kvferry.workers.audit.digests import Rows
 from kvferry.workers.audit.jobs import Pages
 from kvferry.workers.audit.projection import choose_blocks, derive_seed, project
 from kvferry.workers.sglang.audit.layers import Address, Layers, Prompt, StateLayer, TokenLayer
-from kvferry.workers.sglang.buffers import Entry
-from kvferry.workers.sglang.groups import Geometry
+from kvferry.workers.sglang.cache.buffers import Entry
+from kvferry.workers.sglang.cache.groups import Geometry
 
 __all__ = ["Prompt", "Sketcher"]
 

@@ -18,6 +18,7 @@ from kvferry.workers.audit.replies import Reply, take_records
 from kvferry.workers.vllm.audit.messages import RankSketch, SketchTask, Span
 from kvferry.workers.vllm.audit.spans import RequestBlocks, count_unit_tokens
 from kvferry.workers.vllm.audit.tasks import Results, Tasks
+from kvferry.workers.vllm.cache.groups import Groups
 from kvferry.workers.vllm.compat import audit as compat
 from kvferry.workers.vllm.compat.requests import (
     copy_tokens,
@@ -28,7 +29,6 @@ from kvferry.workers.vllm.compat.requests import (
 )
 from kvferry.workers.vllm.compat.runtime import watch_prefix_cache_resets
 from kvferry.workers.vllm.compat.types import BlockPool, Request, Step, VllmConfig
-from kvferry.workers.vllm.groups import Groups
 from kvferry.workers.vllm.identity.weights import EngineWeights
 from kvferry.workers.vllm.store.blocks import EngineBlocks
 

@@ -9,7 +9,7 @@ from math import gcd, lcm
 
 from kvferry.common.protocol.page_digests import MIN_SPAN_TOKENS
 from kvferry.workers.vllm.audit.messages import Purpose, Span
-from kvferry.workers.vllm.groups import Group, Groups
+from kvferry.workers.vllm.cache.groups import Group, Groups
 
 _NUM_TAIL_UNITS = 2  # The store keeps windows and states at the last two boundaries, which a lookahead may move back by one.
 

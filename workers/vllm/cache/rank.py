@@ -23,6 +23,7 @@ from kvferry.workers.vllm.cache.format import (
     describe_scales,
     merge_stages,
 )
+from kvferry.workers.vllm.cache.groups import Groups
 from kvferry.workers.vllm.cache.memory import CacheMemory
 from kvferry.workers.vllm.compat.caches import (
     CacheGroup,
@@ -38,7 +39,6 @@ from kvferry.workers.vllm.compat.caches import (
 )
 from kvferry.workers.vllm.compat.runtime import get_process_groups
 from kvferry.workers.vllm.compat.types import KVCacheConfig, VllmConfig
-from kvferry.workers.vllm.groups import Groups
 from kvferry.workers.vllm.identity.fingerprint import build_fingerprint, has_plain_pages, list_backends
 from kvferry.workers.vllm.packing.pieces import Layer, Model, Part, find_held_shards, split_state
 from kvferry.workers.vllm.topology import Sharding, Shards, Topology

@@ -1,6 +1,6 @@
 """Connects a :class:`FeedLog` to vLLM's block pool, and to a route of its API servers.
 
-Routers of earlier releases poll a :class:`~kvferry.workers.vllm.cache_log.CacheLog` instead, if the engine :func:`has_feed`.
+Routers of earlier releases poll a :class:`~kvferry._released.vllm.cache_log.CacheLog` instead, if the engine :func:`has_feed`.
 """
 
 from __future__ import annotations
@@ -11,13 +11,13 @@ from concurrent.futures import Future
 from functools import partial
 from typing import Any
 
+from kvferry._released.vllm.cache_log import CacheLog
 from kvferry.common.protocol.cache_changes import PATH
 from kvferry.common.protocol.features import OptionalFeature
 from kvferry.workers.engine_check import intercept
 from kvferry.workers.features import report_off
 from kvferry.workers.feed.log import FeedLog
 from kvferry.workers.feed.route import add_feed_route, pull_updates
-from kvferry.workers.vllm.cache_log import CacheLog
 from kvferry.workers.vllm.compat.runtime import find_on_stack
 from kvferry.workers.vllm.compat.types import BlockPool, VllmConfig
 

@@ -14,8 +14,8 @@ from dataclasses import dataclass, replace
 from typing import Any
 
 from kvferry.errors import ConfigError
+from kvferry.workers.vllm.cache.groups import Group
 from kvferry.workers.vllm.compat.types import KVCacheConfig, VllmConfig
-from kvferry.workers.vllm.groups import Group
 
 __all__ = [
     "KINDS",

@@ -9,10 +9,10 @@ from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from typing import Any
 
+from kvferry.workers.vllm.cache.groups import Groups
 from kvferry.workers.vllm.compat import first_token as compat
 from kvferry.workers.vllm.compat.types import VllmConfig
 from kvferry.workers.vllm.first_token.messages import NO_TOKEN, Outcome, Sampled, StepTokens, decode, encode
-from kvferry.workers.vllm.groups import Groups
 from kvferry.workers.vllm.identity.inputs import Adapters
 from kvferry.workers.vllm.metadata import Load
 from kvferry.workers.vllm.topology import Topology

@@ -14,12 +14,12 @@ from typing import Any
 from kvferry.common.protocol.features import OptionalFeature
 from kvferry.workers.engine_check import intercept
 from kvferry.workers.features import check_needs, report_off
+from kvferry.workers.vllm.cache.groups import Groups
 from kvferry.workers.vllm.compat import first_token as compat
 from kvferry.workers.vllm.compat.runtime import find_on_stack
 from kvferry.workers.vllm.compat.types import ConnectorOutput, Request, Step, VllmConfig
 from kvferry.workers.vllm.first_token.messages import Outcome, Sampled, StepTokens
 from kvferry.workers.vllm.first_token.settings import digest_settings, find_obstacle
-from kvferry.workers.vllm.groups import Groups
 from kvferry.workers.vllm.identity.weights import EngineWeights, WeightView
 from kvferry.workers.vllm.metadata import Load, StepPlan
 from kvferry.workers.vllm.resume.core import ResumedRequests

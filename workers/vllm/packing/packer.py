@@ -19,9 +19,9 @@ from kvferry.workers.device.pages import DevicePages
 from kvferry.workers.handoff.credits import Credit
 from kvferry.workers.handoff.packing import Cells, Move, Packed, SizedPiece
 from kvferry.workers.vllm.cache.memory import CacheMemory
+from kvferry.workers.vllm.handoff.params import Source
 from kvferry.workers.vllm.metadata import Load
 from kvferry.workers.vllm.packing.pieces import BlockTable, Model, find_rows, list_readers, plan_pieces
-from kvferry.workers.vllm.params import Source
 from kvferry.workers.vllm.topology import Sharding
 
 __all__ = ["Batch", "Call", "Packed", "PackedCredits", "Packer"]

@@ -9,11 +9,11 @@ from kvferry.common.protocol.features import OptionalFeature
 from kvferry.common.protocol.trails import Difference
 from kvferry.workers.engine_check import intercept
 from kvferry.workers.features import check_needs, report_off
+from kvferry.workers.vllm.cache.groups import Groups
 from kvferry.workers.vllm.compat import scheduling
 from kvferry.workers.vllm.compat.resume import can_restore_outputs
 from kvferry.workers.vllm.compat.runtime import find_on_stack
 from kvferry.workers.vllm.compat.types import Request, Step, VllmConfig
-from kvferry.workers.vllm.groups import Groups
 from kvferry.workers.vllm.identity.timeline import ModelChange
 from kvferry.workers.vllm.identity.weights import EngineWeights
 from kvferry.workers.vllm.resume.admission import MoveAdmission

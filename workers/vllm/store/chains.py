@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 from kvferry.common.protocol.tail_keys import mark_tail
 from kvferry.keys import KEY_BYTES, BlockKey
-from kvferry.workers.vllm.groups import Groups
+from kvferry.workers.vllm.cache.groups import Groups
 
 __all__ = ["Chains", "Entry"]
 

@@ -31,8 +31,8 @@ from kvferry.transfer.prompt_keys import hash_prompt, pack_tokens
 from kvferry.types import PROBE_PREFIX, BlockId, OwnerId, RequestId, member_owner
 from kvferry.workers.features import report_off, report_on
 from kvferry.workers.session.tasks import Tasks
-from kvferry.workers.vllm.events import RankBlockTracker, describe_block
 from kvferry.workers.vllm.store.chains import Chains
+from kvferry.workers.vllm.store.events import RankBlockTracker, describe_block
 from kvferry.workers.vllm.store.messages import CHAIN, HIT_TAIL, Answer, Find, Order, Reserve, Seal, StoreAccess, StoreReport
 
 __all__ = ["Indexes"]

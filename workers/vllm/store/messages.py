@@ -11,7 +11,7 @@ from pathlib import Path
 
 from kvferry.keys import Fingerprint, Namespace
 from kvferry.types import BlockId, RequestId
-from kvferry.workers.vllm.events import Change
+from kvferry.workers.vllm.store.events import Change
 
 __all__ = [
     "CHAIN",

@@ -20,15 +20,15 @@ from kvferry.layout import Layout
 from kvferry.node import WorkerInfo
 from kvferry.types import BlockId, RequestId, Role
 from kvferry.workers.device.base import Event, HostDevice
-from kvferry.workers.vllm.agent import TransferAgent
+from kvferry.workers.vllm.handoff.agent import TransferAgent
+from kvferry.workers.vllm.handoff.params import Source
 from kvferry.workers.vllm.metadata import Chunk, Load, Prompt, StepPlan
-from kvferry.workers.vllm.params import Source
 from kvferry.workers.vllm.settings import Settings
 from kvferry.workers.vllm.topology import Topology
 
 try:
-    from kvferry.workers.vllm.device_cache import DeviceCache
-    from kvferry.workers.vllm.legacy.shards import HeadShards
+    from kvferry._released.vllm.shards import HeadShards
+    from kvferry.workers.vllm.handoff.device_cache import DeviceCache
 except ModuleNotFoundError:  # The baseline is a release.
     from kvferry.workers.vllm.shards import HeadShards  # type: ignore[import-not-found,no-redef]
     from kvferry.workers.vllm.staging.cache import DeviceCache  # type: ignore[import-not-found,no-redef]

@@ -19,8 +19,8 @@ from kvferry.common.lifeline import die_with_parent
 from kvferry.errors import DeadlineExceededError, KvferryError
 from kvferry.types import DevicePath, Path
 from kvferry.workers.client.api import Client
-from kvferry.workers.client.arrays import Array
-from kvferry.workers.client.direct_cache import BlocksHeldError
+from kvferry.workers.client.handoff.direct_cache import BlocksHeldError
+from kvferry.workers.client.memory.arrays import Array
 from kvferry.workers.client.spec import KVSpec
 from kvferry.workers.device.pages import Bytes
 

@@ -1,0 +1,1 @@
+"""Hands KV from one paged cache to another."""

@@ -1,0 +1,78 @@
+"""Opens and closes the direct device paths of a client's cache, without blocking the event loop."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Mapping, Sequence
+
+from kvferry.errors import ConfigError, KvferryError
+from kvferry.layout import Layout
+from kvferry.types import DevicePath
+from kvferry.workers.client.handoff.groups import GroupedCache
+from kvferry.workers.device.adapters import open_device
+from kvferry.workers.device.copier import Copier
+from kvferry.workers.device.pages import DevicePages
+from kvferry.workers.handoff.direct.paths import DirectPaths, View
+from kvferry.workers.session.tasks import await_or_stop, run_blocking
+
+__all__ = ["BlocksHeldError", "close_paths", "expose_groups", "open_paths"]
+
+log = logging.getLogger(__name__)
+
+
+class BlocksHeldError(RuntimeError):
+    """A direct receive has failed with ``error``, but its blocks can still be written until it is done.
+
+    This is no KvferryError, because a handler of those may assume that the blocks are free.
+    """
+
+    def __init__(self, error: KvferryError) -> None:
+        super().__init__(error)
+        self.error = self.__cause__ = error
+
+    def __str__(self) -> str:
+        return f"the hand-off has failed, but its blocks can be written until it is done: {self.error}"
+
+
+def expose_groups(setting: DevicePath, cache: GroupedCache) -> dict[int, View] | None:
+    """Return the views of cache groups, or None if they must be staged. Raises ConfigError if a direct path is required then."""
+    try:
+        return cache.describe_views()
+    except ConfigError as error:
+        if setting is not DevicePath.AUTO:
+            hint = "Set device_path to auto or staged."
+            raise ConfigError(f"device_path is {setting.value}, which cannot be used", why=error.what, hint=hint) from None
+        log.warning("hand-offs are staged, because %s", error.what)
+        return None
+
+
+async def open_paths(
+    setting: DevicePath, pages: Sequence[DevicePages], layout: Layout, views: Mapping[int, View] | None = None
+) -> DirectPaths:
+    """Return the paths of a cache, with a copier of their own. Raises ConfigError if a required path cannot serve it."""
+    copier = Copier(open_device(pages[0]))
+    opened = list[DirectPaths]()
+
+    def register() -> None:
+        copier.device.bind_thread()
+        opened.append(DirectPaths(setting, copier, pages, layout, views))
+
+    try:
+        await run_blocking(register)
+    except BaseException:
+        for paths in opened:
+            await close_paths(paths)
+        copier.close()
+        raise
+    return opened[0]
+
+
+async def close_paths(paths: DirectPaths) -> None:
+    """Close the paths without waiting for a peer. The thread that awaits an unfinished transfer keeps the cache allocated."""
+    try:
+        closing = asyncio.get_running_loop().run_in_executor(None, paths.close)
+    except RuntimeError:  # No thread can start while the interpreter exits.
+        paths.close()
+    else:
+        await await_or_stop(closing)

@@ -1,0 +1,145 @@
+"""The credits of a load into cache groups, and the block counts that its senders add to their metadata. Pure.
+
+A load proceeds in rounds. Each early round takes the first group's blocks that have been written since, and the last takes all
+that is left. An offer ends when the shares of its requests, ``1 / num_segments`` each, add up to 1. The number of rounds is not
+known in advance, so early round ``n`` gets ``1 / (n (n + 1))`` from ``n = 1`` on, which leaves ``1 / n`` for a last round ``n``.
+
+Direct transfers come first and have no share. A source that is left without a packed request then gets a FINISH.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections import deque
+from collections.abc import Sequence
+from functools import partial
+from itertools import groupby
+
+import numpy as np
+from msgspec.structs import replace
+
+from kvferry.errors import InvalidRequestError, ProtocolError
+from kvferry.transfer.exchange.messages import MAX_BLOCKS, Action
+from kvferry.transfer.exchange.reading import WHERE
+from kvferry.workers.client.handoff.groups import GroupedCache, GroupRank, Share
+from kvferry.workers.device.pages import Indices
+from kvferry.workers.handoff.credits import Credit, PartlyDirectCredits, Sources
+
+__all__ = ["GroupCredits", "add_lengths"]
+
+_MAX_ROUNDS = 256
+
+
+def add_lengths(tables: Sequence[Indices], metadata: bytes) -> bytes:
+    """Return a sender's metadata behind its block counts. An offer has only that of the first group."""
+    return struct.pack(f"<{len(tables)}I", *map(len, tables)) + metadata
+
+
+class GroupCredits(PartlyDirectCredits):
+    """Fills the blocks in ``tables`` from ``sources``, which are the ranks ``ranks``, with a credit for each batch.
+
+    Raises:
+        LayoutMismatchError: The sources lack some of this rank's shards.
+        InvalidRequestError: There is nothing to receive.
+    """
+
+    def __init__(
+        self, cache: GroupedCache, tables: Sequence[Indices], sources: Sources, ranks: Sequence[GroupRank], max_slots: int
+    ) -> None:
+        self._cache = cache
+        self._tables = tables
+        self._sources = sources
+        self._ranks = ranks
+        self._shares = cache.assign(ranks)
+        self._has_direct = False
+        self._max_slots = max_slots
+        self._round = 1  # the next one, or 0 after the last
+        self._num_planned = 0  # the leading blocks of the first group that earlier rounds cover
+        self._turns: deque[tuple[int, Sources]] = deque()  # the index of a source, its request, and those that are released
+        self._metadata: dict[int, bytes] = {}
+        if not self._has_blocks():
+            raise InvalidRequestError("this rank has no array in any group that has blocks", field="other_blocks")
+
+    @property
+    def is_spent(self) -> bool:
+        return not (self._round or self._turns)
+
+    def list_whole(self) -> list[Credit]:
+        """Return a credit for each view that a direct path can fill. Their requests announce that more follow."""
+        whole = []
+        sources = self._sources
+        for view, shares in groupby(sorted(self._shares, key=self._get_view), self._get_view):
+            own = list(shares)
+            table = self._tables[own[0].group]
+            if not all(map(self._cache.is_direct, own)):
+                self.explain("staged, because the ranks divide the sections of an array differently")
+            elif len(np.unique(table)) < len(table):
+                self.explain("staged, because a block occurs twice in its group")
+            elif len(table):
+                chosen = [sources[index] for index in sorted({share.source for share in own})]
+                requests = tuple((address, replace(request, num_segments=2, view=view)) for address, request in chosen)
+                whole.append(Credit(table, len(table), requests))
+        return whole
+
+    def skip_whole(self, credit: Credit) -> None:
+        self._shares = [share for share in self._shares if self._get_view(share) != credit.view]
+        self._has_direct = True
+
+    def explain(self, detail: str) -> None:
+        self._sources = tuple((address, replace(request, detail=detail)) for address, request in self._sources)
+
+    def take(self, promised: Sequence[int] | None, num_receivable: int = 0) -> Credit | None:
+        count = len(self._tables[0])
+        if self._round and not self._turns:
+            if promised is None or not self._has_blocks():
+                self._plan_round(count, is_last=True)
+            elif promised and self._num_planned < promised[0] < count and self._round < _MAX_ROUNDS:
+                self._plan_round(promised[0], is_last=False)
+        if not self._turns:
+            return None
+        source, requests = self._turns.popleft()
+        on_metadata = partial(self._metadata.__setitem__, source)
+        if requests[0][1].action is Action.FINISH:
+            return Credit((), 0, requests, on_metadata=on_metadata)
+        packed = self._cache.pack(requests[0][1].pieces, self._tables)
+        return Credit(packed.build_copies, packed.num_slots, requests, on_metadata=on_metadata)
+
+    def read_metadata(self) -> bytes:
+        """Undo :func:`add_lengths` for the first source that wrote any. Raises LayoutMismatchError if its blocks do not fit."""
+        header = struct.Struct(f"<{len(self._tables)}I")
+        if min(map(len, self._metadata.values()), default=0) < header.size:
+            raise ProtocolError("the sender did not report its cache groups", where=WHERE)
+        for source, metadata in self._metadata.items():
+            self._cache.require_equal_lengths(self._tables, header.unpack_from(metadata), self._ranks[source])
+        return next(filter(None, (metadata[header.size :] for _, metadata in sorted(self._metadata.items()))), b"")
+
+    def _get_view(self, share: Share) -> int:
+        return self._cache.views[share.array]
+
+    def _has_blocks(self) -> bool:
+        return any(len(self._tables[share.group]) for share in self._shares)
+
+    def _plan_round(self, end: int, *, is_last: bool) -> None:
+        count = len(self._tables[0])
+        divisor = self._round * (1 if is_last else self._round + 1)
+        batches = self._cache.plan(self._shares, self._tables, range(self._num_planned, end), self._max_slots, has_others=is_last)
+        if not is_last and divisor * max(map(len, batches.values()), default=0) > MAX_BLOCKS:
+            return
+        self._round = 0 if is_last else self._round + 1
+        self._num_planned = end
+        # As no block counts as missing, a request's share is the one that it states, and it gets the metadata.
+        sources = [(address, replace(request, num_cached=count, first_block=count)) for address, request in self._sources]
+        idle = {index: source for index, source in enumerate(sources) if is_last and index not in batches}
+        if self._has_direct:
+            self._turns += [(index, ((at, replace(request, action=Action.FINISH)),)) for index, (at, request) in idle.items()]
+        releases = [(at, replace(request, is_redundant=True)) for at, request in idle.values() if not self._has_direct]
+        page_sources = {share.source for share in self._shares if not share.group}  # Only they have early rounds.
+        # The sources take turns, so that their transfers overlap.
+        for index, source in sorted((index, source) for source, own in batches.items() for index in range(len(own))):
+            (address, request) = sources[source]
+            own = batches[source]
+            num_segments = len(own) * (divisor if source in page_sources else 1)
+            number = index + (num_segments - len(own)) * is_last  # Only the very last request has the last number.
+            request = replace(request, number=number, num_segments=num_segments, end_block=end * (not is_last), pieces=own[index])
+            self._turns.append((source, ((address, request), *releases)))
+            releases = []

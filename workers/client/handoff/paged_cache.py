@@ -1,0 +1,426 @@
+"""Adapts a client's paged cache to the hand-off engine, through a bounded staging pool on each side or a direct device path.
+
+Only local copies touch a staged cache, so its hand-offs end without waiting for the peer. A direct receive can fail long before
+it is done. No method of the public classes blocks, except ``result``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Callable, Iterable, Sequence
+from concurrent.futures import Future
+from functools import partial
+from operator import attrgetter, index
+from typing import NamedTuple, cast
+
+import numpy as np
+from msgspec.structs import replace
+
+from kvferry.control import Piece
+from kvferry.errors import CancelledByCallerError, InvalidRequestError, KvferryError, LayoutMismatchError, PeerUnavailableError
+from kvferry.handoff import HandoffReport
+from kvferry.transfer.exchange.messages import MAX_BLOCKS, Action, Offer, Request
+from kvferry.transfer.exchange.reading import WHERE
+from kvferry.types import RequestId
+from kvferry.workers.client.handoff.direct_cache import BlocksHeldError
+from kvferry.workers.client.handoff.group_loads import GroupCredits, add_lengths
+from kvferry.workers.client.handoff.groups import GroupedCache, GroupRank
+from kvferry.workers.client.handoff.transfer import CacheJob, TransferSession
+from kvferry.workers.client.memory.tensors import Integers, KVTensors
+from kvferry.workers.client.sidecar.jobs import Job
+from kvferry.workers.device.base import Event
+from kvferry.workers.device.pages import Indices
+from kvferry.workers.handoff.credits import BlockCredits, Credits, Sources, choose_segment
+from kvferry.workers.handoff.memory import Cargo
+from kvferry.workers.handoff.receiver import Incoming, to_watches
+from kvferry.workers.handoff.sender import Outgoing, join_events, new_key
+from kvferry.workers.session.tasks import await_or_stop
+
+__all__ = ["IncomingHandoff", "OutgoingHandoff", "PagedCache", "TransferSession"]
+
+_MAX_NAME = 200
+_MAX_NOTE_BYTES = 4096
+_MAX_METADATA_BYTES = 1 << 20
+# Requests and grants outlast the hand-off's own deadline, so that it is the one that the caller sees.
+_GRACE_SECONDS = 5.0
+_MAX_SECONDS = 1e9
+
+
+class _Source(NamedTuple):
+    """A sending rank: its sidecar's HOST:PORT, its index there, and the largest segment that it can stage.
+
+    Only a rank with cache groups states its ``group_rank``.
+    """
+
+    sidecar: str
+    local_rank: int
+    max_blocks: int
+    group_rank: GroupRank | None
+
+
+class _Receiver(NamedTuple):
+    """Describes a load, or without a ``plan`` only calls to senders."""
+
+    what: str
+    watched: Sources
+    plan: Credits | None = None
+    after: Event | None = None
+    timeout: float | None = None
+    is_staged: bool = False
+
+
+class PagedCache:
+    """A cache that ``Client.register`` has prepared for hand-offs. Thread-safe."""
+
+    def __init__(
+        self, session: TransferSession, tensors: KVTensors | GroupedCache, get_weight_version: Callable[[], str]
+    ) -> None:
+        self._session = session
+        self._tensors = tensors
+        self._get_weight_version = get_weight_version
+
+    @property
+    def address(self) -> str:
+        """The string that receivers pass as ``source``. It changes if the sidecar restarts on another port."""
+        return self._session.address
+
+    @property
+    def is_attached(self) -> bool:
+        """Whether the sidecar is there. While it is not, hand-offs fail with PeerUnavailableError."""
+        return self._session.attachment is not None
+
+    def send(
+        self, name: str, num_blocks: int, *, num_receivers: int = 1, reusable: bool = False, timeout: float | None = None
+    ) -> OutgoingHandoff:
+        """Offer ``num_blocks`` blocks under a unique ``name``. Supply them with :meth:`OutgoingHandoff.write`.
+
+        ``num_receivers`` is the number of ranks that list this one as a source. A ``reusable`` name can be sent again after
+        success, so a surplus receiver waits instead of failing.
+        """
+        if not (1 <= index(num_blocks) <= MAX_BLOCKS and 1 <= index(num_receivers) <= MAX_BLOCKS):
+            raise InvalidRequestError(
+                f"num_blocks and num_receivers must be at least 1 and at most {MAX_BLOCKS}", field="num_blocks"
+            )
+        offer = Offer(
+            new_key(), _check_name(name), (), weight_version=self._get_weight_version(), num_readers=index(num_receivers)
+        )
+        return OutgoingHandoff(self._session, self._tensors, offer, index(num_blocks), timeout, reusable=reusable)
+
+    def receive(
+        self,
+        name: str,
+        blocks: Integers,
+        source: str | Sequence[str],
+        *,
+        other_blocks: Sequence[Integers] = (),
+        note: bytes = b"",
+        after: Event | None = None,
+        staged: bool = False,
+        timeout: float | None = None,
+    ) -> IncomingHandoff:
+        """Receive the hand-off ``name`` into ``blocks``, before or after its sender has started. On failure they are undefined.
+
+        Args:
+            source: The sender's :attr:`address`, or those of the ranks that together hold this rank's layers and heads once.
+            other_blocks: With cache groups, the blocks of each group after the first.
+            note: Up to 4 KiB for the senders' :meth:`expect`.
+            after: A device event behind the last use of the blocks. By default, the work queued on the current stream.
+            staged: Use no direct path, whatever the cache's ``device_path``.
+        """
+        session = self._session
+        jobs = self._session.context.jobs
+        sources = _parse_sources(source)
+        ids = self._tensors.check_blocks(blocks, distinct=True)
+        if not sources or not len(ids):
+            raise InvalidRequestError(
+                "a hand-off needs at least one block and one source", field="blocks" if sources else "source"
+            )
+        ask = partial(
+            Request,
+            _check_name(name),
+            early=True,
+            weight_version=self._get_weight_version(),
+            note=_check_note(note),
+            block_tokens=session.worker.layout.block_tokens,
+            num_blocks=len(ids),
+            seconds=min(jobs.get_timeout(timeout), _MAX_SECONDS) + _GRACE_SECONDS,
+        )
+        requests = tuple((source.sidecar, ask(local_rank=source.local_rank)) for source in sources)
+        plan = self._plan_load([ids, *_check_others(self._tensors, other_blocks)], sources, requests)
+        watches = to_watches(requests, first_block=len(ids) - 1, end_block=len(ids))
+        event = session.copier.device.record_event() if after is None else after
+        return IncomingHandoff(session, _Receiver(f"receiving {name}", watches, plan, event, timeout, bool(staged)))
+
+    def expect(self, name: str, *, timeout: float | None = None) -> Job[bytes]:
+        """Wait for a receiver of ``name`` before :meth:`send`, so as not to compute KV that has no room. Returns its note."""
+        work = partial(self._session.expect, _check_name(name))
+        return Job(self._session.context.jobs, f"waiting for the receiver of {name}", work, timeout)
+
+    def notify(self, name: str, sources: Sequence[str], note: bytes = b"") -> Job[None]:
+        """Complete :meth:`expect` on ranks that need not send, because others hold the same KV."""
+        return self._call_each(sources, _check_name(name), Action.NOTIFY, _check_note(note))
+
+    def decline(self, name: str, sources: Sequence[str]) -> Job[None]:
+        """Fail the hand-off ``name`` on its senders instead of receiving it."""
+        return self._call_each(sources, _check_name(name), Action.DECLINE, b"")
+
+    def withdraw(self, name: str) -> None:
+        """Fail the present and future receivers of ``name`` instead of sending it."""
+        self._session.withdraw(_check_name(name))
+
+    def unregister_memory(self, *, timeout: float | None = None) -> Job[None]:
+        """Close the direct paths before the cache's memory is unmapped. It fails unless all sends and receives are done."""
+        return Job(self._session.context.jobs, "unregister_memory", self._session.unregister_memory, timeout)
+
+    def register_memory(self, *, timeout: float | None = None) -> Job[None]:
+        """Open the direct paths to the memory that is now mapped at the cache's addresses, before it is used again."""
+        return Job(self._session.context.jobs, "register_memory", self._session.register_memory, timeout)
+
+    def _plan_load(self, tables: Sequence[Indices], sources: Sequence[_Source], requests: Sources) -> Credits:
+        cache = self._tensors
+        memory = self._session.memory
+        ranks = [each.group_rank for each in sources if each.group_rank]
+        max_credit = min(each.max_blocks for each in sources)
+        if len(ranks) != len(sources) * isinstance(cache, GroupedCache):
+            raise LayoutMismatchError("the caches do not match", where=WHERE, why="only one side has cache groups")
+        if isinstance(cache, GroupedCache):
+            return GroupCredits(cache, tables, requests, ranks, min(memory.max_blocks, max_credit))
+        return BlockCredits(tables[0], requests, choose_segment(memory, len(tables[0])), max_credit)
+
+    def _call_each(self, addresses: Sequence[str], name: RequestId, action: Action, note: bytes) -> Job[None]:
+        jobs = self._session.context.jobs
+        ask = partial(Request, name, action, note=note, seconds=min(jobs.get_timeout(None), _MAX_SECONDS))
+        requests = tuple((source.sidecar, ask(local_rank=source.local_rank)) for source in _parse_sources(addresses))
+
+        async def call() -> None:
+            if requests:
+                await IncomingHandoff(self._session, _Receiver(f"contacting the senders of {name}", requests))
+
+        return Job(jobs, f"contacting the senders of {name}", call, None)
+
+
+class _Handoff(CacheJob):
+    """A hand-off that the engine runs. It is done only when the engine has stopped accessing the cache.
+
+    Its task ends with the engine's verdict, so that closing the client never waits for a peer.
+    """
+
+    def __init__(self, session: TransferSession, what: str, timeout: float | None) -> None:
+        self._session = session
+        self._verdict: Future[tuple[Sequence[HandoffReport], KvferryError | None]] = Future()
+        super().__init__(session.context.jobs, what, self._await_verdict, timeout)
+        session.handoffs.add(self)
+        self.future.add_done_callback(lambda _: session.handoffs.discard(self))
+
+    async def _await_verdict(self) -> list[HandoffReport]:
+        reports, error = await await_or_stop(asyncio.wrap_future(self._verdict), partial(self._session.engine.run, self._stop))
+        if error is not None:
+            raise error
+        return sorted(reports, key=attrgetter("request"))
+
+    def _finish(self, task: asyncio.Task[list[HandoffReport]]) -> None:
+        if self._verdict.done():
+            self._conclude(task)
+        else:  # The client was closed before the task could start.
+            self._verdict.add_done_callback(lambda _: self._jobs.loop.call_soon_threadsafe(self._conclude, task))
+            self._session.engine.run(self._stop)
+
+    def _conclude(self, task: asyncio.Task[list[HandoffReport]]) -> None:
+        super()._finish(task)
+
+    def _stop(self) -> None:
+        raise NotImplementedError
+
+
+class OutgoingHandoff(_Handoff):
+    """The sending side of a hand-off. Keep the written blocks unchanged until it is done."""
+
+    def __init__(
+        self,
+        session: TransferSession,
+        tensors: KVTensors | GroupedCache,
+        offer: Offer,
+        num_blocks: int,
+        timeout: float | None,
+        *,
+        reusable: bool,
+    ) -> None:
+        terms = replace(offer, lengths=(num_blocks,), is_reusable=bool(reusable), needs_pieces=isinstance(tensors, GroupedCache))
+        self._tensors = tensors
+        self._num_blocks = num_blocks
+        self._num_written = [0] * session.worker.layout.layers
+        self._table = np.empty((len(self._num_written), self._num_blocks), np.int64)
+        self._events: list[tuple[int, Event]] = []  # of the writes that are not fully posted, with their ends
+        self._metadata = b""
+        self._out = Outgoing(terms, lambda reports, error: self._verdict.set_result((reports, error)))
+        super().__init__(session, f"sending {terms.name}", timeout)
+        session.engine.run(self._start_offer)
+
+    def write(
+        self,
+        blocks: Integers,
+        layer: int | None = None,
+        *,
+        other_blocks: Sequence[Integers] = (),
+        metadata: bytes = b"",
+        after: Event | None = None,
+    ) -> None:
+        """Send the next ``blocks`` of one layer, or of all layers. Call it from one thread. After a failure it has no effect.
+
+        Args:
+            other_blocks: With cache groups, ``blocks`` are of the first group, and the last write adds all those of the others.
+            metadata: Up to 1 MiB for the receivers, such as the first token. The last non-empty value is delivered.
+            after: A device event behind the kernels that compute the pages. By default, the work queued on the current stream.
+        """
+        ids = self._tensors.check_blocks(blocks)
+        layers = range(len(self._num_written))
+        if layer is not None:
+            if layer not in layers:
+                raise InvalidRequestError(f"layer {layer} is outside the cache of {len(layers)} layers", field="layer")
+            layers = range(layer, layer + 1)
+        first, *others = {self._num_written[each] for each in layers}
+        if others:
+            raise InvalidRequestError("the layers have different numbers of written blocks", hint="Name a layer.", field="layer")
+        if first + max(1, len(ids)) > self._num_blocks:
+            why = f"{first} of {self._num_blocks} are already written"
+            raise InvalidRequestError(f"cannot write {len(ids)} more blocks", why=why, field="blocks")
+        engine = self._session.engine
+        start = min(self._num_written)
+        end = first + len(ids)
+        if end < self._num_blocks and len(other_blocks):
+            raise InvalidRequestError("only the last write takes other_blocks", field="other_blocks")
+        tables = [self._table[0], *(_check_others(self._tensors, other_blocks) if end == self._num_blocks else ())]
+        self._metadata = _copy_metadata(metadata) or self._metadata
+        self._table[layers.start : layers.stop, first:end] = ids
+        if isinstance(self._tensors, GroupedCache):
+            self._out.pack = partial(_pack, self._tensors, tables, end)
+            self._metadata = add_lengths(tables, self._metadata) if end == self._num_blocks else self._metadata
+        self._num_written[layers.start : layers.stop] = [end] * len(layers)
+        self._events.append((end, self._session.copier.device.record_event() if after is None else after))
+        if (stop := min(self._num_written)) > start:  # Blocks move once all their layers are written.
+            event = join_events([event for _, event in self._events])
+            table = self._table[:, start:stop]
+            self._events = [each for each in self._events if each[0] > stop]
+            with engine.batch:
+                engine.run(engine.sender.prefetch, self._out, start, table, event, [])
+                metadata = self._metadata if stop == self._num_blocks else b""
+                engine.run(engine.sender.hold, self._out, start, table, event, metadata, tables[1:])
+
+    def _start_offer(self) -> None:
+        sender = self._session.engine.sender
+        name = self._out.terms.name
+        if any(other.terms.name == name and not other.is_closed for other in sender.offers):
+            sender.withdraw(self._out, InvalidRequestError(f"a hand-off named {name} is in flight", field="name"))
+        else:
+            sender.offer(self._out)
+
+    def _stop(self) -> None:
+        error = PeerUnavailableError(f"the sender of {self._out.terms.name} aborted or timed out", where=WHERE)
+        self._session.engine.sender.withdraw(self._out, error)
+
+
+class IncomingHandoff(_Handoff):
+    """The receiving side of a hand-off. Do not use or free its blocks until it is done.
+
+    If a direct write may still land after a failure, ``outcome`` and :meth:`result` raise BlocksHeldError until it is done.
+    """
+
+    _may_be_held = True
+
+    def __init__(self, session: TransferSession, receiver: _Receiver) -> None:
+        what, watched, plan, after, timeout, is_staged = receiver
+        self.uses_blocks = plan is not None
+        name = RequestId(f"{watched[0][1].name}#{new_key()}")
+        self._load = Incoming(name, plan, watched, after, self._end, checks_size=True, on_held=self._report, is_staged=is_staged)
+        self._ended: Future[None] = Future()
+        super().__init__(session, what, timeout)
+        session.engine.run(session.engine.receiver.load, self._load)
+
+    @property
+    def metadata(self) -> bytes:
+        """The metadata of the first source that wrote any. Valid once the hand-off has succeeded."""
+        return self._load.metadata
+
+    def _stop(self) -> None:
+        what = self._error.what if self._error else f"{self._what} was aborted"  # Operators see it as the cause of a hold.
+        self._session.engine.receiver.abort(self._load, CancelledByCallerError(what))
+
+    def _conclude(self, task: asyncio.Task[list[HandoffReport]]) -> None:
+        finish = super()._conclude
+        if self._ended.done():
+            finish(task)
+            return
+        self._timer.cancel()
+        self.outcome.set_exception(BlocksHeldError(cast(KvferryError, self._get_error(task))))
+        self._ended.add_done_callback(lambda _: self._jobs.loop.call_soon_threadsafe(finish, task))
+
+    def _end(self, load: Incoming) -> None:
+        self._ended.set_result(None)
+        if not self._verdict.done():
+            self._report(load)
+
+    def _report(self, load: Incoming) -> None:
+        if load.error is not None and load.plan is not None:  # Some senders may have no request in flight.
+            engine = self._session.engine
+            declines = tuple((address, Request(each.name, Action.DECLINE, each.local_rank)) for address, each in load.watched)
+            engine.run(engine.receiver.load, Incoming(load.name, None, declines, None, lambda _: None))
+        error = load.error
+        if error is None and isinstance(load.plan, GroupCredits):
+            try:
+                load.metadata = load.plan.read_metadata()
+            except KvferryError as mismatch:
+                error = mismatch
+        self._verdict.set_result((load.reports, error))
+
+
+def _check_others(cache: KVTensors | GroupedCache, other_blocks: Sequence[Integers]) -> list[Indices]:
+    if isinstance(cache, GroupedCache):
+        return cache.check_others(other_blocks)
+    if len(other_blocks):
+        raise InvalidRequestError("other_blocks needs a cache with groups", field="other_blocks")
+    return []
+
+
+def _pack(cache: GroupedCache, tables: Sequence[Indices], num_written: int, pieces: Sequence[Piece], first_slot: int) -> Cargo:
+    return partial(cache.pack(pieces, tables, num_written).build_copies, first=first_slot)
+
+
+def _parse_sources(addresses: str | Sequence[str]) -> list[_Source]:
+    sources = []
+    for address in [addresses] if isinstance(addresses, str | bytes) or not isinstance(addresses, Iterable) else addresses:
+        match = re.fullmatch(
+            r"([^/#\s]+:\d+)/(\d{1,9})/([1-9]\d{0,8})(?:/(\d{1,4})/([1-9]\d{0,3})(?:/([0-9a-f]+))?)?", str(address).strip()
+        )
+        if not (match and int(match[2]) <= MAX_BLOCKS and _is_unicode(match[1])):
+            hint = "Pass the address of the sender's PagedCache."
+            raise InvalidRequestError(f"invalid source {address!r}", hint=hint, field="source")
+        group_rank = GroupRank(int(match[4]), int(match[5]), int(match[6] or "0", 16)) if match[4] else None
+        sources.append(_Source(match[1], int(match[2]), int(match[3]), group_rank))
+    return sources
+
+
+def _is_unicode(text: str) -> bool:
+    return text.encode(errors="replace").decode() == text
+
+
+def _copy_metadata(metadata: bytes) -> bytes:
+    try:
+        view = memoryview(metadata)
+    except TypeError:
+        raise InvalidRequestError(f"metadata must be bytes, got {type(metadata).__name__}", field="metadata") from None
+    if view.nbytes > _MAX_METADATA_BYTES:
+        raise InvalidRequestError(f"metadata can have at most {_MAX_METADATA_BYTES} bytes", field="metadata")
+    return view.tobytes()
+
+
+def _check_name(name: str) -> RequestId:
+    if not isinstance(name, str) or not 0 < len(name) <= _MAX_NAME or not _is_unicode(name):
+        raise InvalidRequestError(f"name must be a string of 1 to {_MAX_NAME} characters", field="name")
+    return RequestId(name)
+
+
+def _check_note(note: bytes) -> bytes:
+    if not isinstance(note, bytes) or len(note) > _MAX_NOTE_BYTES:
+        raise InvalidRequestError(f"note must be at most {_MAX_NOTE_BYTES} bytes", field="note")
+    return note

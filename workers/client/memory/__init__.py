@@ -1,0 +1,1 @@
+"""Views the caller's tensors and the sidecar's pools."""

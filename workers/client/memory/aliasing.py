@@ -1,0 +1,140 @@
+"""Finds destination tensors that share memory, and checks that they can hold all the values meant for them. Pure.
+
+Sharing is not an error in itself: a model with tied embeddings can load a checkpoint in which the two are equal.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from typing import Any, NamedTuple, TypeVar
+
+import numpy as np
+import numpy.typing as npt
+
+from kvferry.errors import LayoutMismatchError
+from kvferry.workers.client.manifest import Entry
+from kvferry.workers.client.memory.arrays import Array
+from kvferry.workers.device.pages import Bytes
+
+__all__ = ["find_duplicates", "require_equal_pages", "require_no_conflicts", "require_tied_head"]
+
+K = TypeVar("K")
+
+_HEAD = "lm_head"
+_TYING_HINT = "Tie the same weights in both models, for example with tie_word_embeddings."
+
+
+class _View(NamedTuple):
+    """The place of a non-empty tensor in memory. Strides are in bytes."""
+
+    device: str
+    address: int
+    shape: tuple[int, ...]
+    strides: tuple[int, ...]
+    itemsize: int
+
+    @staticmethod
+    def of(tensor: Array) -> _View:
+        if isinstance(tensor, np.ndarray):
+            return _View("cpu", tensor.ctypes.data, tensor.shape, tensor.strides, tensor.itemsize)
+        strides = tuple(stride * tensor.itemsize for stride in tensor.stride())
+        return _View(str(tensor.device), tensor.data_ptr(), tuple(tensor.shape), strides, tensor.itemsize)
+
+    @property
+    def span(self) -> range:
+        """The addresses from the lowest byte to the highest, including gaps."""
+        reaches = [(size - 1) * stride for size, stride in zip(self.shape, self.strides, strict=True)]
+        below = sum(min(0, reach) for reach in reaches)
+        above = sum(max(0, reach) for reach in reaches)
+        return range(self.address + below, self.address + above + self.itemsize)
+
+    @property
+    def may_overlap_itself(self) -> bool:
+        covered = self.itemsize
+        for stride, size in sorted(zip(map(abs, self.strides), self.shape, strict=True)):
+            if size > 1 and stride < covered:
+                return True
+            covered += (size - 1) * stride
+        return False
+
+    def place(self, memory: Bytes, start: int) -> npt.NDArray[Any]:
+        """Return the same view, as integers, of ``memory``, which stands for the addresses from ``start`` on."""
+        unit = math.gcd(self.itemsize, 8)
+        return np.ndarray((*self.shape, self.itemsize // unit), f"u{unit}", memory, self.address - start, (*self.strides, unit))
+
+
+def require_no_conflicts(state_dict: Mapping[str, Array], entries: Mapping[str, Entry], read: Callable[[Entry], Bytes]) -> None:
+    """Raise LayoutMismatchError if writing one published tensor to ``state_dict`` would spoil another.
+
+    The writes to each group of overlapping tensors are rehearsed in scratch memory and read back.
+    """
+    # Tensors that are tied on both sides are one write.
+    writes = {(_View.of(tensor), entries[name].offset): name for name, tensor in state_dict.items() if tensor.nbytes}
+    for group in _group_by_span({name: view for (view, _), name in writes.items()}):
+        if len(group) == 1 and not any(view.may_overlap_itself for view in group.values()):
+            continue
+        start = min(view.span.start for view in group.values())
+        stop = max(view.span.stop for view in group.values())
+        scratch = np.empty(stop - start, np.uint8)
+        targets = {name: view.place(scratch, start) for name, view in group.items()}
+        values = {name: read(entries[name]).view(target.dtype).reshape(target.shape) for name, target in targets.items()}
+        for name, target in targets.items():
+            target[...] = values[name]
+        for name, target in targets.items():
+            if not np.array_equal(target, values[name]):
+                others = [other for other in targets if other != name and np.may_share_memory(target, targets[other])]
+                why = f"{name} shares memory with {', '.join(others[:5]) or 'itself'} here, but their published values differ"
+                raise LayoutMismatchError("state_dict cannot hold the published weights", why=why, hint=_TYING_HINT, field=name)
+
+
+def _group_by_span(views: Mapping[str, _View]) -> Iterator[dict[str, _View]]:
+    """Split views into groups whose spans do not meet."""
+    group: dict[str, _View] = {}
+    end = ("", 0)
+    for name, view in sorted(views.items(), key=lambda item: (item[1].device, item[1].span.start)):
+        if group and (view.device, view.span.start) >= end:
+            yield group
+            group = {}
+        group[name] = view
+        end = max(end, (view.device, view.span.stop))
+    if group:
+        yield group
+
+
+def require_tied_head(model: Any, entries: Mapping[str, Entry], read: Callable[[Entry], Bytes]) -> None:
+    """Raise LayoutMismatchError if a torch module uses its input embeddings as ``lm_head``, but the published ones differ.
+
+    An engine renames and shards what it loads, so the published embeddings are recognized by having the head's shape.
+    """
+    if not _has_tied_head(model):
+        return
+    for name, head in entries.items():
+        if not f".{name}".endswith(f".{_HEAD}.weight"):
+            continue
+        others = [entry for other, entry in entries.items() if other != name and entry.shape == head.shape]
+        if others and not any(entry == head or np.array_equal(read(entry), read(head)) for entry in others):
+            why = f"it uses its input embeddings as {name}, but their published values differ"
+            raise LayoutMismatchError("the model cannot hold the published weights", why=why, hint=_TYING_HINT, field=name)
+
+
+def _has_tied_head(model: Any) -> bool:
+    # The parameters decide where they can, because vLLM may tie or untie them contrary to the configuration.
+    if any(_HEAD in name.split(".") for name, _ in model.named_modules(remove_duplicate=False)):
+        pairs = find_duplicates(model.named_parameters(remove_duplicate=False))
+        return any((_HEAD in first.split(".")) != (_HEAD in second.split(".")) for first, second in pairs)
+    return bool(getattr(getattr(model, "config", None), "tie_word_embeddings", False))
+
+
+def find_duplicates(tensors: Iterable[tuple[K, Array]]) -> list[tuple[K, K]]:
+    """Return the keys of each tensor that is the same view as an earlier one, and of that earlier one."""
+    first: dict[_View, K] = {}
+    pairs = ((key, first.setdefault(_View.of(tensor), key)) for key, tensor in tensors if tensor.nbytes)
+    return [(key, earlier) for key, earlier in pairs if key != earlier]
+
+
+def require_equal_pages(duplicates: Iterable[tuple[K, K]], read: Callable[[K], npt.NDArray[Any]]) -> None:
+    """Raise LayoutMismatchError unless the parts of a cache that are one tensor are to receive the same KV."""
+    if not all(np.array_equal(read(first), read(second)) for first, second in duplicates):
+        why = "one tensor stands for several layers, or for both K and V, and their KV differs"
+        raise LayoutMismatchError("the cache cannot hold this KV", why=why, hint="Allocate a tensor for each.", field="cache")

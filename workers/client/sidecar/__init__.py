@@ -1,0 +1,1 @@
+"""Keeps a client attached to its sidecar."""

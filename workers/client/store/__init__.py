@@ -1,0 +1,1 @@
+"""Puts blocks and values into the store, and reads them."""

@@ -1,0 +1,286 @@
+"""Copies blocks between a caller's tensors and the sidecar's store pool."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from dataclasses import fields, replace
+from functools import partial
+from pathlib import Path
+from typing import Any, NamedTuple, Protocol, TypeVar
+
+import numpy as np
+
+from kvferry.control import OpenedPool, OpenPool, PoolPurpose, ReservePart
+from kvferry.errors import (
+    ContextLengthError,
+    FingerprintMismatchError,
+    KvferryError,
+    LayoutMismatchError,
+    OverloadedError,
+    PeerUnavailableError,
+    ProtocolError,
+    Stage,
+    Where,
+)
+from kvferry.keys import BlockKey, Namespace, fingerprint_differences
+from kvferry.kvstore.socket_paths import resolve_socket_dir
+from kvferry.layout import CROSS_LAYER, FieldDifference, Layout, render_differences
+from kvferry.node import WorkerInfo
+from kvferry.proto.codec import api
+from kvferry.types import BlockId, OwnerId, Role
+from kvferry.workers.client.memory.arrays import Array, view_as
+from kvferry.workers.client.memory.tensors import KVTensors
+from kvferry.workers.client.sidecar.session import Context, PoolSession
+from kvferry.workers.client.spec import KVSpec, is_foreign
+from kvferry.workers.client.store.sharing import Sharing
+from kvferry.workers.client.store.value_format import VALUES_MODEL
+from kvferry.workers.device.pages import Indices
+from kvferry.workers.session.attachment import Attachment, request_pool
+from kvferry.workers.session.holds import Hold
+from kvferry.workers.session.tasks import run_blocking
+
+__all__ = ["MAX_KEYS", "Blocks", "Named", "StoreSession", "confirm_read", "count_max_keys", "run_copy"]
+
+T = TypeVar("T")
+
+MAX_KEYS = 1 << 17  # keeps a call within the size limit of a control message
+# A copy of this size takes about a millisecond, so it is not worth two thread switches.
+_MAX_INLINE_BYTES = 8 << 20
+# The sidecar drops a client that stalls for several seconds, so a longer read confirms that it still held its blocks.
+_MAX_UNCONFIRMED_SECONDS = 1.0
+_RETRY_SECONDS = 0.2
+
+
+class Blocks(Protocol):
+    """A caller's memory, addressed by block. :class:`KVTensors` documents the members."""
+
+    @property
+    def events(self) -> Sequence[Any]: ...
+
+    def copy(self, blocks: Indices, pool: Array, slots: Indices, *, to_pool: bool) -> None: ...
+
+
+class Named(NamedTuple):
+    """The ``names`` of the leading keys of a read, and the salt with which each shard of a shared pool hashed them."""
+
+    names: Sequence[str]
+    shard_salts: Sequence[str]
+
+
+class _RejoinError(Exception):
+    """Ends the attachment loop of a shared pool, so that the next attachment has a new engine ID and none of the old holds."""
+
+
+class StoreSession(PoolSession):
+    """The store of one rank. With ``replaces``, attaching discards the blocks of another model instead of failing.
+
+    With ``sharing``, it attaches to that pool, unless the sidecar predates shared pools. Reads tell the sidecar
+    ``token_salt``, by which operators also find the prompts of its earlier runs.
+    """
+
+    _wants_framed = True
+
+    def __init__(
+        self, context: Context, spec: KVSpec, namespace: Namespace, *, replaces: bool, sharing: Sharing | None = None
+    ) -> None:
+        layout = replace(spec.layout, order=CROSS_LAYER)
+        fingerprint = spec.fingerprint
+        # A non-empty target makes the sidecar allocate the blocks.
+        self._alone = WorkerInfo(Role.STORE, f"unix:{context.socket_dir}", fingerprint.model, "", 0, layout, fingerprint)
+        super().__init__(context, self._alone)
+        self.spec = spec
+        self.token_salt = ""
+        self._namespace = namespace
+        self._replaces = replaces
+        self._sharing = sharing
+
+    async def is_shared(self) -> bool:
+        """Wait for the sidecar, and return whether this rank shares its pool. This does not attach."""
+        if self._sharing is None:
+            return False
+        self.context.jobs.follow_progress(self.context.socket_dir)
+        await self.context.wait_for_sidecar()
+        while True:
+            socket_dir = resolve_socket_dir(self.context.socket_dir)
+            try:
+                await request_pool(socket_dir, api.OPEN_POOL, self._sharing.build_request())
+            except OverloadedError:  # Only a sidecar that ignores num_ranks requires a vacant pool.
+                return False
+            except PeerUnavailableError:
+                self._is_unreachable = True
+                await asyncio.sleep(_RETRY_SECONDS)
+            else:
+                self._is_unreachable = False
+                return await _supports_sharing(socket_dir)
+
+    async def can_write_parts(self) -> bool:
+        """Wait for the sidecar, and return whether it has ReservePart."""
+        self.context.jobs.follow_progress(self.context.socket_dir)
+        await self.context.wait_for_sidecar()
+        while True:
+            try:
+                await request_pool(
+                    resolve_socket_dir(self.context.socket_dir), api.RESERVE_PART, ReservePart(OwnerId("probe"), (), 0, 1)
+                )
+            except ProtocolError:
+                return False
+            except PeerUnavailableError:
+                await asyncio.sleep(_RETRY_SECONDS)
+            else:
+                return True
+
+    async def stay_attached(
+        self, socket_dir: Path, worker: WorkerInfo, locate: Callable[[Path], Awaitable[Path]] | None = None
+    ) -> None:
+        while True:
+            self.worker = self._alone
+            if self._sharing is not None and await self.is_shared():
+                self.worker = self._sharing.describe(self._alone, f"client-{secrets.token_hex(8)}")
+            with suppress(_RejoinError):
+                return await super().stay_attached(socket_dir, self.worker, locate)
+
+    async def open_pool(self, socket_dir: Path) -> Path:
+        request = OpenPool(PoolPurpose.STORE, self.context.local_rank, self.spec.tp_rank)
+        if self._sharing is not None and self.worker.engine_id:
+            request = self._sharing.build_request()
+        pool = await request_pool(socket_dir, api.OPEN_POOL, request)
+        if not self._replaces:
+            _require_same_format(self.worker, pool)
+        return socket_dir / pool.name
+
+    async def on_lost(self, error: PeerUnavailableError) -> None:  # The parameter's name is released.
+        await super().on_lost(error)
+        if self._sharing is not None:
+            raise _RejoinError
+
+    def hold(self, attachment: Attachment, keys: tuple[BlockKey, ...], retention: float = 0.0) -> Hold:
+        return Hold(self.context.jobs, attachment, keys, self._namespace, retention_seconds=retention)
+
+    async def put(
+        self,
+        keys: tuple[BlockKey, ...],
+        tensors: Blocks,
+        blocks: Indices,
+        key_salt: str = "",
+        retention: float = 0.0,
+        *,
+        part: int = 0,
+        num_parts: int = 1,
+    ) -> int:
+        """Store all blocks or none, and return their number. ``key_salt`` lets operators find them by their prompt.
+
+        With ``num_parts``, ``tensors`` copy only one ``part``. The blocks are stored once other clients have put the others.
+        """
+        attachment = await self.use()
+        if len(keys) > (limit := count_max_keys(attachment)):
+            hint = "Store fewer blocks per call, or raise the sidecar's --store-bytes."
+            raise ContextLengthError(f"cannot store {len(keys)} blocks at once", why=f"the limit is {limit}", hint=hint)
+        if not keys:
+            return 0
+        with self.hold(attachment, keys, retention) as hold:
+            first = await (hold.reserve(key_salt) if num_parts == 1 else hold.reserve_part(part, num_parts, key_salt))
+            if first < len(keys):
+                await _copy(attachment, hold.blocks[first:], tensors, blocks[first:], to_pool=True)
+                await hold.commit(first)
+        return len(keys)
+
+    async def get_into(self, keys: tuple[BlockKey, ...], tensors: KVTensors, blocks: Indices, retention: float = 0.0) -> int:
+        """Copy the longest available prefix of ``keys`` to ``blocks``, and return its length."""
+        return await self.read(keys, lambda count: (tensors, blocks[:count]), retention)
+
+    async def get(self, keys: tuple[BlockKey, ...], retention: float = 0.0) -> Array:
+        """Return the longest available prefix as a new array ``[layers, tensors, tokens, heads, head_dim]``."""
+        kv = self._allocate(0)
+
+        def allocate(count: int) -> tuple[KVTensors, Indices]:
+            nonlocal kv
+            kv = self._allocate(count)
+            return KVTensors(self.spec, kv, "kv", kv.shape[2]), np.arange(count)
+
+        await self.read(keys, allocate, retention)
+        return kv
+
+    async def lookup(self, keys: tuple[BlockKey, ...]) -> int:
+        """Restore the longest available prefix into the pool, and return its length."""
+        return await self.read(keys, None, 0.0)
+
+    async def read(
+        self,
+        keys: tuple[BlockKey, ...],
+        get_target: Callable[[int], tuple[Blocks, Indices]] | None,
+        retention: float,
+        named: Named | None = None,
+    ) -> int:
+        """Return the length of the longest available prefix, after copying it to what ``get_target`` returns for that length."""
+        attachment = await self.use()
+        started = time.monotonic()
+        with self.hold(attachment, keys[: count_max_keys(attachment)], retention) as hold:
+            names, shard_salts = named or Named((), ())
+            slots = await hold.lease(names=names, shard_salts=shard_salts, key_salt=self.token_salt)
+            if slots and get_target is not None:
+                await _copy(attachment, slots, *get_target(len(slots)), to_pool=False)
+                await confirm_read(hold, started)
+        return len(slots)
+
+    def _allocate(self, num_blocks: int) -> Array:
+        spec = self.spec
+        layout = self.spec.layout
+        shape = (layout.layers, layout.tensors, num_blocks * layout.block_tokens, layout.heads, layout.head_dim)
+        if (framework := str(spec.dtype).partition(".")[0]) not in ("torch", "paddle"):
+            framework = "torch" if is_foreign(spec.dtype_name) else "numpy"
+        return view_as(framework, np.empty(num_blocks * layout.block_bytes, np.uint8), spec.dtype_name, shape)
+
+
+def count_max_keys(attachment: Attachment) -> int:
+    """Return the number of blocks that one hold can have."""
+    return min(attachment.attached.layout.blocks, MAX_KEYS)
+
+
+async def run_copy(copy: Callable[[], T], nbytes: int) -> T:
+    """Run a copy in host memory, on a thread unless it is short."""
+    return await run_blocking(copy) if nbytes > _MAX_INLINE_BYTES else copy()
+
+
+async def confirm_read(hold: Hold, started: float) -> None:
+    """Raise KvferryError if the sidecar has dropped the hold of a read that began at the monotonic time ``started``."""
+    if time.monotonic() - started > _MAX_UNCONFIRMED_SECONDS:
+        await hold.release()
+
+
+async def _copy(attachment: Attachment, slots: Sequence[BlockId], tensors: Blocks, blocks: Indices, *, to_pool: bool) -> None:
+    layout = attachment.attached.layout
+    pool = attachment.arena.array[: layout.pool_bytes].view(f"i{layout.dtype.itemsize}").reshape(layout.pool_shape)
+    copy = partial(tensors.copy, blocks, pool, np.array(slots, np.int64), to_pool=to_pool)
+    await (run_blocking(copy) if tensors.events else run_copy(copy, len(slots) * layout.block_bytes))
+
+
+async def _supports_sharing(socket_dir: Path) -> bool:
+    """Recognize a sidecar with shared pools by ProbeBlocks, which was added with them."""
+    try:
+        await request_pool(socket_dir, api.PROBE_BLOCKS, ())
+    except KvferryError as error:  # Its primary pool has the method, but usually no worker.
+        return not isinstance(error, ProtocolError)
+    return True
+
+
+def _require_same_format(worker: WorkerInfo, pool: OpenedPool) -> None:
+    """Refuse to attach if that would empty the pool."""
+    if pool.layout is None or pool.fingerprint is None:
+        return
+    where = Where(stage=Stage.ATTACH, peer=pool.control)
+    hint = "Correct the spec, or pass replace=True to discard those blocks."
+    if worker.fingerprint.model.startswith(VALUES_MODEL):
+        hint = "Set value_block_bytes as the store's other clients do, or pass replace=True to discard those blocks."
+    if found := fingerprint_differences(worker.fingerprint, pool.fingerprint):
+        raise FingerprintMismatchError(
+            "the store holds another model's KV", where=where, why=render_differences(found), hint=hint
+        )
+    values = ((each.name, getattr(worker.layout, each.name), getattr(pool.layout, each.name)) for each in fields(Layout))
+    if found := [
+        FieldDifference(name, str(ours), str(theirs)) for name, ours, theirs in values if ours != theirs and name != "blocks"
+    ]:
+        raise LayoutMismatchError("the store holds KV of another shape", where=where, why=render_differences(found), hint=hint)

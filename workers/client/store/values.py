@@ -1,0 +1,305 @@
+"""Puts, reads and deletes values of any size in a store pool. ``value_format`` describes their blocks."""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import time
+from collections.abc import Awaitable, Callable, Collection, Container, Sequence
+from contextlib import nullcontext, suppress
+from functools import partial
+from typing import Any, TypeVar
+
+import numpy as np
+
+from kvferry.common.backoff import double_delay
+from kvferry.control import Attached
+from kvferry.errors import ContextLengthError, InvalidRequestError, OverloadedError, PeerUnavailableError, ProtocolError
+from kvferry.keys import KEY_BYTES, BlockKey
+from kvferry.kvstore.order.messages import RemovedValues, RemoveValues
+from kvferry.kvstore.value_heads import ALIAS_START, ListedValues, ListValues, read_version
+from kvferry.proto.codec import api, rpc
+from kvferry.workers.client.memory.stream import BlockStream
+from kvferry.workers.client.store.blocks import MAX_KEYS, StoreSession, confirm_read, count_max_keys, run_copy
+from kvferry.workers.client.store.value_format import HEADER_BYTES, NONCE_BYTES, Header
+from kvferry.workers.device.pages import Bytes
+from kvferry.workers.session.attachment import Attachment
+from kvferry.workers.session.holds import Hold
+from kvferry.workers.session.tasks import run_windowed
+
+__all__ = ["Parts", "Values", "count_bytes"]
+
+T = TypeVar("T")
+
+Parts = Sequence[Bytes]
+"""The buffers that hold one value, in order."""
+
+_MAX_IN_FLIGHT = 8  # per call. A sidecar restores 16 chains at once.
+_MAX_DELETES = 256  # per request, each of which may wait for the disk
+_MAX_BULK_DELETES = 4096  # Each request also costs a pass over the disk's index.
+_MIN_RETRY_SECONDS = 0.002
+_MAX_RETRY_SECONDS = 0.25
+
+
+class Values:
+    """The values in the pool of ``store``, named by the keys of their heads. Event loop only.
+
+    Set ``are_immutable`` if no put makes an earlier value of its key stale.
+    """
+
+    def __init__(self, store: StoreSession) -> None:
+        self.are_immutable = False
+        self._store = store
+        self._block_bytes = store.worker.layout.block_bytes
+        self._with_open_disk: Attached | None = None
+
+    async def put(
+        self,
+        heads: Sequence[BlockKey],
+        values: Sequence[Bytes],
+        key_salt: str,
+        retention: float,
+        aliases: Sequence[BlockKey] = (),
+    ) -> None:
+        """Replace the values one by one. If one is too large, nothing changes. The pool goes on announcing ``key_salt``.
+
+        ``aliases`` are the keys that the heads would have with the default block size, if the pool has another.
+        """
+        await self.put_parts(heads, [(value,) for value in values], key_salt, retention, keeps_old=False, aliases=aliases)
+
+    async def put_parts(
+        self,
+        heads: Sequence[BlockKey],
+        values: Sequence[Parts],
+        key_salt: str,
+        retention: float,
+        *,
+        keeps_old: bool,
+        aliases: Sequence[BlockKey] = (),
+    ) -> None:
+        """Do the same as :meth:`put`. With ``keeps_old``, skip the keys of which the sidecar has a whole value."""
+        attachment = await self._store.use()
+        max_bytes = count_max_keys(attachment) * self._block_bytes - HEADER_BYTES
+        if (nbytes := max(map(count_bytes, values), default=0)) > max_bytes:
+            hint = f"Split the value, or raise the sidecar's --store-bytes. A value can also have at most {MAX_KEYS} blocks."
+            raise ContextLengthError(f"cannot store a value of {nbytes} bytes", why=f"the limit is {max_bytes}", hint=hint)
+        found = await self._find(attachment, heads)
+        if replaces := any(found) and not keeps_old:
+            await _remove(attachment, heads, is_strict=False)
+
+        async def put_one(index: int) -> None:
+            alias = aliases[index] if aliases else b""
+            write = partial(self._try_write, attachment, heads[index], alias, values[index], key_salt, retention)
+            verifies = replaces
+            has_old = keeps_old and found[index]
+            while has_old or not await write(verifies=verifies):
+                if keeps_old and await self.lookup(heads[index : index + 1]) != [None]:
+                    return
+                await _remove(attachment, heads[index : index + 1], is_strict=False)
+                verifies = True
+                has_old = False
+
+        await _run_each(attachment, put_one, len(heads))
+
+    async def get(self, heads: Sequence[BlockKey], retention: float) -> list[bytes | None]:
+        def join(_: int, stream: BlockStream, nbytes: int) -> bytes:
+            return b"".join(view.data for view in stream.list_views(HEADER_BYTES, nbytes))
+
+        return await self._read_each(heads, join, retention)
+
+    async def get_into(self, heads: Sequence[BlockKey], outs: Sequence[Bytes], retention: float) -> list[int | None]:
+        """Copy each value to the start of its buffer, and return its size."""
+
+        def copy(index: int, stream: BlockStream, nbytes: int) -> int:
+            if nbytes > (room := len(outs[index])):
+                raise InvalidRequestError(f"value {index} has {nbytes} bytes, but its buffer has only {room}", field="out")
+            stream.copy(HEADER_BYTES, outs[index][:nbytes], to_stream=False)
+            return nbytes
+
+        return await self._read_each(heads, copy, retention)
+
+    async def get_parts(
+        self, heads: Sequence[BlockKey], outs: Sequence[Parts], fits: Callable[[int, int], bool]
+    ) -> list[int | None]:
+        """Return the size of each value, after copying it to its buffers if ``fits(its size, their size)``."""
+
+        def copy(index: int, stream: BlockStream, nbytes: int) -> int:
+            if fits(nbytes, count_bytes(outs[index])):
+                _copy_parts(stream, outs[index], nbytes, to_stream=False)
+            return nbytes
+
+        return await self._read_each(heads, copy, 0.0)
+
+    async def lookup(self, heads: Sequence[BlockKey], retention: float = 0.0) -> list[int | None]:
+        """Restore each value into the pool, and return its size."""
+        return await self._read_each(heads, lambda _, __, nbytes: nbytes, retention, copies=False)
+
+    async def delete(self, heads: Sequence[BlockKey], aliases: Sequence[BlockKey] = ()) -> list[bool]:
+        """Remove the values, and return whether this sidecar had any part of each."""
+        attachment = await self._store.use()
+        found = await self._find(attachment, heads)
+        await _remove(attachment, [*heads, *aliases], is_strict=True)
+        return found
+
+    async def remove_all(self, marker: bytes, kept: Collection[BlockKey]) -> int:
+        """Remove the values with ``marker`` from the fleet, except ``kept``, and return how many of them this sidecar had.
+
+        Raises PeerUnavailableError, which says what is left, after it has done the rest.
+        """
+        request = RemoveValues(secrets.token_hex(8), marker, tuple(kept))
+        try:
+            removed: RemovedValues = await _ask_patiently(await self._store.use(), api.REMOVE_VALUES, request)
+        except ProtocolError:
+            num_removed, may_have_peers = await self.delete_marked(marker, set(kept))
+            problem = "the sidecar runs an earlier release, and its peers may have more"
+            removed = RemovedValues(num_removed, (problem,) if may_have_peers else ())
+        if removed.problems:
+            what = f"{removed.num_removed} values were removed, but the removal is incomplete"
+            raise PeerUnavailableError(what, why="; ".join(removed.problems), hint="Repeat the call once that is resolved.")
+        return removed.num_removed
+
+    async def delete_marked(self, marker: bytes, kept: Container[BlockKey]) -> tuple[int, bool]:
+        """Remove the values with ``marker`` from this sidecar, except ``kept``. Return their number and ``may_have_peers``."""
+        attachment = await self._store.use()
+        num_removed = 0
+        after = b""
+        while True:
+            page: ListedValues = await _ask_patiently(attachment, api.LIST_VALUES, ListValues(marker, after))
+            if not page.heads:
+                return num_removed, page.may_have_peers
+            heads = [head for head in page.heads if head not in kept]
+            await _remove(attachment, heads, is_strict=True, max_deletes=_MAX_BULK_DELETES)
+            num_removed = num_removed + len(heads)
+            after = page.heads[-1]
+
+    async def _find(self, attachment: Attachment, heads: Sequence[BlockKey]) -> list[bool]:
+        """Return whether the sidecar has each head. A probe would miss a disk that is still opening, but a delete waits."""
+        if self._with_open_disk != attachment.attached:
+            with suppress(PeerUnavailableError):
+                await _ask_patiently(attachment, api.DELETE_BLOCKS, ())
+            self._with_open_disk = attachment.attached
+        return await _probe(attachment, heads)
+
+    async def _try_write(
+        self,
+        attachment: Attachment,
+        head: BlockKey,
+        alias: bytes,
+        value: Parts,
+        key_salt: str,
+        retention: float,
+        *,
+        verifies: bool,
+    ) -> bool:
+        """Return False if the pool has another head. ``verifies`` also notices one that a reader restores during the copy."""
+        header = Header(count_bytes(value), secrets.token_bytes(NONCE_BYTES))
+        keys = header.list_keys(head, self._block_bytes)
+        with self._store.hold(attachment, keys, retention) as hold:
+            if await hold.reserve(key_salt):
+                return False
+            await run_copy(partial(self._fill, self._view(attachment, hold), header, alias, value), header.nbytes)
+            if not verifies:
+                await hold.commit(0)
+                return True
+            await hold.seal()
+            version = read_version(attachment.arena.array, attachment.attached.layout, hold.blocks[0])
+            if version is not None and version.stamp:  # It has taken effect, even if another pool has replaced it since.
+                return True
+            with self._store.hold(attachment, keys) as visible:
+                return await visible.lease() == hold.blocks
+
+    def _fill(self, stream: BlockStream, header: Header, alias: bytes, value: Parts) -> None:
+        version = alias.ljust(KEY_BYTES, b"\0") + bytes([self.are_immutable])
+        packed = (header.pack()[:ALIAS_START] + version).ljust(HEADER_BYTES, b"\0")
+        stream.copy(0, np.frombuffer(packed, np.uint8), to_stream=True)
+        _copy_parts(stream, value, header.nbytes, to_stream=True)
+        end = HEADER_BYTES + header.nbytes
+        for padding in stream.list_views(end, -end % self._block_bytes):
+            padding.fill(0)  # The block's earlier content must not reach disks and peers under this namespace.
+
+    async def _read_each(
+        self, heads: Sequence[BlockKey], take: Callable[[int, BlockStream, int], T], retention: float, *, copies: bool = True
+    ) -> list[T | None]:
+        """Return ``take(index, stream, nbytes)`` for each value that is whole, and None for the others."""
+        attachment = await self._store.use()
+        results: list[T | None] = [None] * len(heads)
+
+        async def read(index: int) -> None:
+            started = time.monotonic()
+            keys: tuple[BlockKey, ...] = (heads[index],)
+            # The head names the other blocks. If the sidecar did not add them, the head is released before they are leased, or
+            # readers could wait for each other's room.
+            while True:
+                with self._store.hold(attachment, keys, retention) as hold:
+                    if not await hold.lease(whole_value=len(keys) == 1):
+                        return
+                    stream = self._view(attachment, hold)
+                    header = Header.parse(stream.read(0, HEADER_BYTES).tobytes())
+                    if (num_blocks := header.count_blocks(self._block_bytes)) > count_max_keys(attachment):
+                        return
+                    is_whole = len(hold.blocks) == num_blocks
+                    was_extended = is_whole and len(keys) == 1
+                    if not was_extended and (keys := header.list_keys(heads[index], self._block_bytes)) != hold.keys:
+                        continue
+                    if is_whole:
+                        results[index] = await run_copy(
+                            partial(take, index, stream, header.nbytes), header.nbytes if copies else 0
+                        )
+                        await confirm_read(hold, started)
+                    return
+
+        await _run_each(attachment, read, len(heads))
+        return results
+
+    def _view(self, attachment: Attachment, hold: Hold) -> BlockStream:
+        return BlockStream(attachment.arena.array, hold.blocks, self._block_bytes)
+
+
+def count_bytes(parts: Parts) -> int:
+    return sum(map(len, parts))
+
+
+def _copy_parts(stream: BlockStream, parts: Parts, nbytes: int, *, to_stream: bool) -> None:
+    """Copy a value of ``nbytes`` to or from the start of ``parts``."""
+    offset = 0
+    for part in parts:
+        stream.copy(HEADER_BYTES + offset, part[: max(0, nbytes - offset)], to_stream=to_stream)
+        offset += len(part)
+
+
+async def _run_each(attachment: Attachment, work: Callable[[int], Awaitable[None]], num_values: int) -> None:
+    with attachment.framed.batch() if attachment.framed and num_values > 1 else nullcontext():
+        await run_windowed(work, range(num_values), _MAX_IN_FLIGHT)
+
+
+async def _probe(attachment: Attachment, heads: Sequence[BlockKey]) -> list[bool]:
+    batches = (tuple(heads[first : first + MAX_KEYS]) for first in range(0, len(heads), MAX_KEYS))
+    return [bool(flag) for batch in batches for flag in await attachment.ask(api.PROBE_BLOCKS, batch)]
+
+
+async def _ask_patiently(attachment: Attachment, method: rpc.Rpc[Any, T], request: object) -> T:
+    """Make a call, and repeat it while the sidecar waits for its disk."""
+    while True:
+        try:
+            return await attachment.ask(method, request)
+        except OverloadedError:
+            await asyncio.sleep(_MIN_RETRY_SECONDS)
+
+
+async def _remove(attachment: Attachment, heads: Sequence[BlockKey], *, is_strict: bool, max_deletes: int = _MAX_DELETES) -> None:
+    """Delete chains from memory and disk, and wait for those that are held.
+
+    Unless ``is_strict``, a failed disk is skipped. The sidecar deals with that when it gets the new head.
+    """
+    for first in range(0, len(heads), max_deletes):
+        batch = left = tuple(heads[first : first + max_deletes])
+        pause = _MIN_RETRY_SECONDS
+        while True:
+            with suppress(*(() if is_strict else (PeerUnavailableError,))):  # A lost sidecar fails the probe too.
+                await _ask_patiently(attachment, api.DELETE_BLOCKS, left)
+            if not (left := tuple(key for key, found in zip(left, await _probe(attachment, left), strict=True) if found)):
+                break
+            await asyncio.sleep(pause)
+            pause = double_delay(pause, _MIN_RETRY_SECONDS, _MAX_RETRY_SECONDS)
+        if is_strict:  # A head that was held may have been evicted before the probe, which does not erase it durably.
+            await _ask_patiently(attachment, api.DELETE_BLOCKS, batch)

@@ -1,0 +1,1 @@
+"""Describes the KV pools that SGLang has allocated."""

@@ -1,0 +1,212 @@
+"""The decode side: finds a request's prefill ranks, and receives its pages and first token."""
+
+from __future__ import annotations
+
+import io
+from collections.abc import Container, Mapping, Sequence
+from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
+from typing import Any
+
+from kvferry.errors import InvalidRequestError, KvferryError
+from kvferry.types import DevicePath, Role
+from kvferry.workers.client import BlocksHeldError, IncomingHandoff
+from kvferry.workers.device.pages import Indices
+from kvferry.workers.sglang.compat import needs
+from kvferry.workers.sglang.compat.disaggregation import (
+    BaseKVReceiver,
+    KVPoll,
+    agree_on_releases,
+    count_deferred_releases,
+    defer_releases,
+)
+from kvferry.workers.sglang.compat.runtime import get_serving
+from kvferry.workers.sglang.compat.steps import protect_retractions
+from kvferry.workers.sglang.handoff import bootstrap
+from kvferry.workers.sglang.handoff.bootstrap import PrefillInfo
+from kvferry.workers.sglang.handoff.pairing import Position
+from kvferry.workers.sglang.handoff.protocol import Note, unpack_metadata
+from kvferry.workers.sglang.handoff.rank import PADDING_PAGE, Manager, Transfer
+
+__all__ = ["DecodeManager", "Receiver"]
+
+_MAX_PREFILL_INSTANCES = 4096
+_MAX_RECOMPUTES = 16
+
+
+class DecodeManager(Manager):
+    """Caches the ranks of each prefill instance by bootstrap address, until a hand-off from it fails.
+
+    Attributes:
+        failed: The receives that have failed and may not be done, with their rooms. A room can occur more than once.
+    """
+
+    role = Role.DECODE
+    failed: dict[IncomingHandoff, int]
+    enable_deferred_decode_kv_release = False
+    _agreed_rooms: Container[int] | None = None  # only with pipeline parallelism
+
+    def try_ensure_parallel_info(self, bootstrap_addr: str) -> bool:
+        """Return whether the instance is in ``prefill_info_table``, and otherwise look it up in the background."""
+        table = self.prefill_info_table
+        args = self.kv_args
+        if self.has_parallel_info(bootstrap_addr):
+            if len(table) >= _MAX_PREFILL_INSTANCES:
+                del table[next(iter(table))]
+            table[bootstrap_addr] = self._lookups.pop(bootstrap_addr).result()
+        elif bootstrap_addr not in table and bootstrap_addr not in self._lookups:
+            settings = {
+                "page_size": args.page_size,
+                "kv_cache_dtype": args.kv_cache_dtype_str,
+                "aux_item_lens": args.aux_item_lens,
+            }
+            self._lookups[bootstrap_addr] = self.executor.submit(bootstrap.fetch_prefill_info, bootstrap_addr, settings)
+        return bootstrap_addr in table
+
+    def has_parallel_info(self, bootstrap_addr: str) -> bool:
+        return bootstrap_addr in self._lookups and self._lookups[bootstrap_addr].done()
+
+    def should_verify_kv_checksum(self, bootstrap_addr: str) -> bool:
+        """SGLang compares only the shapes of two ranks' buffers, which can be equal for different layers."""
+        info = self.prefill_info_table.get(bootstrap_addr)
+        return self.sizes.pp == 1 or (info is not None and info.sizes.pp == self.sizes.pp)
+
+    def submit_prefill_recompute(self, receiver: Receiver, payload: dict[str, Any]) -> None:
+        """Have the prefill instance compute a request again that ``/pause_generation`` retracted."""
+        is_needed = isinstance(receiver, Receiver) and receiver.needs_recompute and receiver.conclude_state is None
+        if is_needed and not any(self.position):
+            address = f"{receiver.bootstrap_addr.rpartition(':')[0]}:{receiver.info.http_port}"
+            key = get_serving().api_key
+            body = receiver.inputs.complete(payload)
+            receiver.calls.append(self._recomputes.submit(bootstrap.call, "POST", address, "/generate", body, self.timeout, key))
+
+    def is_abort_release_safe(self, bootstrap_room: int, _: int) -> bool:
+        """Return whether nothing can write this rank's pages of a failed request any more, and all stages release them now."""
+        return self._is_quiescent(bootstrap_room) and (self._agreed_rooms is None or bootstrap_room in self._agreed_rooms)
+
+    def clear_deferred_abort_state(self, _: int) -> None:
+        self.failed = {incoming: room for incoming, room in self.failed.items() if not incoming.done()}
+
+    def _is_quiescent(self, bootstrap_room: int) -> bool:
+        return all(incoming.done() for incoming, room in self.failed.items() if room == bootstrap_room)
+
+    def _ensure_prefill_recompute_executor(self) -> ThreadPoolExecutor:
+        """Return the threads on which SGLang looks up DP ranks."""
+        return self.executor
+
+    def _count_unfinished(self) -> int:
+        num_failed = count_deferred_releases(self._queue) if self.enable_deferred_decode_kv_release else 0
+        return max(0, super()._count_unfinished() - num_failed)
+
+    def _start(self) -> None:
+        self.failed = {}
+        if not self.has_only_attention:
+            needs.require(needs.STEPS)
+            protect_retractions(self._queue.scheduler)
+        if self.device_path is not DevicePath.STAGED:
+            defer_releases(self._queue)
+            self.enable_deferred_decode_kv_release = True
+            if self.sizes.pp > 1:
+                needs.require(needs.DIRECT_STAGES)
+                self._agreed_rooms = agree_on_releases(self._queue, self._is_quiescent)
+        self.prefill_info_table: dict[str, PrefillInfo] = {}
+        self._lookups: dict[str, Future[PrefillInfo]] = {}
+        self._recomputes = ThreadPoolExecutor(_MAX_RECOMPUTES, "kvferry-recompute")
+
+
+class Receiver(Transfer, BaseKVReceiver):
+    """Receives one request. ``calls`` are further calls to the prefill side, without which the pages will not arrive."""
+
+    require_staging = False  # This refers to SGLang's own staging buffer.
+    bootstrap_infos = ()  # SGLang counts the prefill ranks that must acknowledge an abort. Here the job's end is the proof.
+
+    def __init__(self, mgr: DecodeManager, bootstrap_addr: str, bootstrap_room: int) -> None:
+        super().__init__(bootstrap_room)
+        self.kv_mgr = mgr
+        self.bootstrap_addr = bootstrap_addr
+        self.info = PrefillInfo()
+        self.calls: list[Future[Any]] = []
+        self.needs_recompute = True  # It is cleared for a resumed stream, whose router sends the prefill.
+        self._ranks: Mapping[Position, str] = {}
+        self._incoming: IncomingHandoff | None = None
+        self._aux_index = 0
+        self._defers_release = mgr.enable_deferred_decode_kv_release
+
+    @property
+    def abort_notified(self) -> bool:
+        """Whether SGLang must defer the release of this failed request's pages. It does so on all ranks if one says so.
+
+        That does not extend to other pipeline stages, so those always defer.
+        """
+        return self._incoming in self.kv_mgr.failed or (self._defers_release and self.kv_mgr.sizes.pp > 1)
+
+    def ensure_abort_notified(self, **_: object) -> None:
+        self._fail(None)
+
+    def init(self, prefill_dp_rank: int) -> None:
+        self.info = self.kv_mgr.prefill_info_table.get(self.bootstrap_addr, self.info)
+        if 0 <= prefill_dp_rank < self.info.dp_size:
+            self._ranks = self.info.addresses[prefill_dp_rank]
+        # poll() reports the error, so that the table keeps it for the other requests that waited for the same lookup.
+        if not self._ranks:
+            self.calls.append(Future())
+            self.calls[-1].set_exception(self.info.error or InvalidRequestError(f"there is no prefill DP rank {prefill_dp_rank}"))
+
+    def send_metadata(
+        self,
+        kv_indices: Indices,
+        aux_index: int,
+        state_indices: Sequence[Any] | None = None,
+        *_: object,
+        decode_prefix_len: int | None = None,
+    ) -> None:
+        if self.conclude_state is not None or not self._ranks:
+            return
+        manager = self.kv_mgr
+        theirs = self.info.sizes
+        self._aux_index = aux_index
+        stages = {"prefill_pp_size": theirs.pp, "prefill_cp_size": theirs.cp, "decode_pp_size": manager.sizes.pp}
+        note = Note(theirs.tp, manager.sizes.tp, int(decode_prefix_len or 0), compares_inputs=True, **stages).encode()
+        try:
+            pairing = manager.pair(self._name, theirs, manager.sizes)
+            sources = [self._ranks[rank] for rank in pairing.list_sources(manager.position)]
+            is_padding = not len(kv_indices)  # Kernels write that page at any time, so it cannot verify a direct path.
+            pages, others = PADDING_PAGE if is_padding else kv_indices, manager.list_other_blocks(state_indices)
+            # Other requests read a cached prefix, and a direct path writes test patterns and KV that is not confirmed yet.
+            is_staged = is_padding or bool(decode_prefix_len and manager.rewrites_prefix)
+            incoming = manager.cache.receive(
+                self._name, pages, sources, other_blocks=others, note=note, staged=is_staged, timeout=manager.timeout
+            )
+            self._job = self._incoming = manager.watch(incoming)
+            if bystanders := [self._ranks[rank] for rank in pairing.list_bystanders(manager.position)]:
+                self.calls.append(manager.cache.notify(self._name, bystanders, note).future)
+        except KvferryError as error:
+            self._fail(str(error))
+
+    def _advance(self) -> int:
+        if self._incoming is None or not self._incoming.outcome.done():
+            for call in filter(Future.done, self.calls):
+                call.result()
+            return int(KVPoll.WaitingForInput if self._ranks else KVPoll.Bootstrapping)
+        try:
+            self._incoming.result()
+        except BlocksHeldError as held:
+            raise held.error from None
+        rows = self.kv_mgr.view_aux(self._aux_index)
+        version = self.kv_mgr.identity.weight_version
+        aux = io.BytesIO(unpack_metadata(self._incoming.metadata, version, sum(map(len, rows)), self.inputs.digests))
+        for row in rows:
+            aux.readinto(row)
+        if self.tracker:
+            self.tracker.note_kv(self.kv_mgr.identity.weights_name, is_moved=False)
+        return int(KVPoll.Success)
+
+    def _release_peers(self) -> None:
+        # An abort also invalidates the addresses, because a router aborts a request that hangs on outdated ones.
+        if self.kv_mgr.prefill_info_table.get(self.bootstrap_addr) is self.info:
+            del self.kv_mgr.prefill_info_table[self.bootstrap_addr]
+        if self._incoming is None:
+            with suppress(InvalidRequestError):  # One prefill rank's failure ends the request on all of them.
+                _ = self.kv_mgr.cache.decline(self._name, list(self._ranks.values())[:1])
+        elif not self._incoming.done():
+            self.kv_mgr.failed[self._incoming] = self.bootstrap_room

@@ -1,0 +1,268 @@
+"""Hands the KV of a running request from one decode instance to another, for a move.
+
+With plain attention, the request goes on while it is offered, so it is ahead of the router's trail. The receiver names the tokens
+that it needs, whose KV later steps do not change, and the request keeps the pages that slide out of its windows. Recurrent states
+and rings cannot be wound back like that. So with other cache groups, the request is suspended, and the trail catches up with it.
+Speculative decoding makes no offers, because it also needs the last hidden states.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from typing import Any
+
+import msgspec
+
+from kvferry.common.protocol.features import OptionalFeature
+from kvferry.common.protocol.trails import Offer
+from kvferry.errors import KvferryError, ProtocolError, StaleGrantError
+from kvferry.workers.client.sidecar.jobs import Job
+from kvferry.workers.device.pages import Indices
+from kvferry.workers.features import check_needs, report_off
+from kvferry.workers.sglang.audit.scheduler import audit_move
+from kvferry.workers.sglang.compat import moves as compat
+from kvferry.workers.sglang.compat import needs
+from kvferry.workers.sglang.compat.audit import gather
+from kvferry.workers.sglang.compat.disaggregation import KVPoll
+from kvferry.workers.sglang.compat.runtime import read_draft_settings
+from kvferry.workers.sglang.compat.steps import lacks_memory, run_before_step
+from kvferry.workers.sglang.handoff.decode import DecodeManager, Receiver
+from kvferry.workers.sglang.handoff.pairing import Position
+from kvferry.workers.sglang.handoff.protocol import pack_metadata, unpack_metadata
+from kvferry.workers.sglang.handoff.rank import Transfer
+from kvferry.workers.sglang.inputs import describe_inputs
+
+__all__ = ["Moves"]
+
+# How long an offer waits for its receiver, and how long the transfer may take after that.
+_OFFER_SECONDS = 10.0
+_TRANSFER_SECONDS = 30.0
+_POLL_SECONDS = 0.01
+
+
+class _Note(msgspec.Struct):
+    """The request of a receiver with these parallel sizes for the KV of the tokens from ``start`` to ``end``."""
+
+    pp_size: int
+    tp_size: int
+    start: int
+    end: int
+
+
+class Moves:
+    """One rank's offers and their receivers. ``queue`` is SGLang's preallocation queue. Scheduler thread only."""
+
+    def __init__(self, manager: DecodeManager, queue: Any) -> None:
+        self._manager = manager
+        self._queue = queue
+        self._scheduler = queue.scheduler
+        self._senders: dict[Any, _Sender] = {}  # By request. All attention ranks have the same ones, in the same order.
+        self._suspensions: compat.Suspensions | None = None
+        self._can_move = self._prepare_caches()
+        self._can_send = manager.sizes.pp == manager.sizes.cp == 1
+        if self._can_move and not self._can_send:
+            _report_limit("an instance with pipeline or context parallelism cannot send a running request's KV")
+        self._releases = compat.Releases(queue, self._senders.__contains__, self._end)
+        compat.observe_orders(self._scheduler, self._offer, self._poll, self._withdraw)
+        compat.receive_offers(queue, self._create_receiver)
+        run_before_step(self._scheduler, self._free_memory)
+
+    def _prepare_caches(self) -> bool:
+        """Apply the patches that this model's caches need for a move. Return False, and report why, if it cannot have any."""
+        if read_draft_settings() is not None:
+            _report_limit("speculative decoding also needs a request's last hidden states")
+            return False
+        if not self._manager.has_groups:
+            return True
+        has_only_attention = self._manager.has_only_attention
+        if not check_needs(OptionalFeature.MOVES_WITH_KV, needs.WINDOW_MOVES if has_only_attention else needs.STATE_MOVES):
+            return False
+        if not has_only_attention:
+            self._suspensions = compat.Suspensions(self._scheduler, self._senders)
+        elif not compat.keep_windows(self._senders.__contains__):
+            _report_limit("SGLANG_OPT_RELEASE_PREFILL_SWA lets the prefix cache evict a request's window")
+            return False
+        return True
+
+    def _offer(self, name: str, request: Any, may_wait: bool) -> str | None:
+        """Return an :class:`Offer` as JSON, or None to wait for a step. It has no addresses if the KV cannot be sent."""
+        manager = self._manager
+        offer = Offer(name, is_suspended=self._suspensions is not None)
+        if self._can_send and self._suspensions:
+            self._suspensions.finish_step()
+        if self._can_send and compat.is_running(self._scheduler, request):
+            offer.num_output_tokens = compat.flush_output(self._scheduler, request)
+            # SGLang holds tokens back within a stream interval, and while they could be the start of a stop string.
+            is_ahead = offer.is_suspended and gather(self._scheduler, offer.num_output_tokens)[0] < len(request.output_ids)
+            if is_ahead and may_wait:
+                return None
+            if self._can_move and not is_ahead:
+                self._end(request)
+                self._senders[request] = _Sender(manager, self._queue, name, request)
+                offer.addresses = gather(self._scheduler, manager.cache.address)
+        return msgspec.json.encode(offer).decode()
+
+    def _poll(self, is_last: bool) -> None:
+        """End the offers that have succeeded on all ranks or failed on one. Before a shutdown, wait for all."""
+        while self._senders:
+            states = compat.agree(self._scheduler, [sender.poll() for sender in self._senders.values()])
+            for request, state in zip([*self._senders], states, strict=True):
+                if state == KVPoll.Success:
+                    audit_move(request, self._senders[request].num_tokens)
+                if state in (KVPoll.Success, KVPoll.Failed):
+                    self._end(request)
+            if not is_last:
+                return
+            time.sleep(_POLL_SECONDS)
+
+    def _withdraw(self, name: str) -> None:
+        for request, sender in list(self._senders.items()):
+            if sender.name == name:
+                self._end(request)
+
+    def _free_memory(self, batch: Any) -> None:
+        """If memory is short, end the offers of requests outside the batch.
+
+        SGLang cannot retract those, and would abort the last running request instead.
+        """
+        outside = [request for request in self._senders if self._suspensions or request.finished()]
+        if outside and lacks_memory(batch):
+            for request in outside:
+                self._end(request)
+            if self._suspensions:
+                self._suspensions.return_to(batch)
+
+    def _end(self, request: Any) -> None:
+        if sender := self._senders.pop(request, None):
+            sender.clear()
+            self._releases.resume(request)
+
+    def _create_receiver(self, request: Any, offer: str, usual: Any) -> Any:
+        if not isinstance(usual, Receiver):
+            return usual
+        receiver = _Receiver(usual, self._queue, request, msgspec.json.decode(offer, type=Offer))
+        if not self._can_move:
+            receiver.refuse("this instance needs more than a request's pages")
+        return receiver
+
+
+def _report_limit(reason: str) -> None:
+    report_off(OptionalFeature.MOVES_WITH_KV, reason, is_expected=True)
+
+
+class _Sender(Transfer):
+    """Waits for the receiver's note, and sends the pages that it names."""
+
+    def __init__(self, manager: DecodeManager, queue: Any, name: str, request: Any) -> None:
+        super().__init__(request.bootstrap_room)
+        self._manager = manager
+        self._queue = queue
+        self._name = name
+        self._request = request
+        self._expected = manager.watch(manager.cache.expect(name, timeout=_OFFER_SECONDS))
+        self._job: Job[Any] = self._expected
+        self.num_tokens = 0  # whose KV the receiver has after the transfer
+
+    @property
+    def name(self) -> str:
+        return self._name
+
+    def _advance(self) -> int:
+        if self._job is self._expected and self._expected.done() and not self._send(self._read_note()):
+            return int(KVPoll.Success)
+        if self._job is self._expected or not self._job.done():
+            return int(KVPoll.Transferring)
+        self._job.result()
+        return int(KVPoll.Success)
+
+    def _read_note(self) -> _Note:
+        try:
+            note = msgspec.json.decode(self._expected.result(), type=_Note)
+        except msgspec.DecodeError:
+            raise ProtocolError("the receiver is not a compatible SGLang decode instance") from None
+        has_tokens = 0 <= note.start < note.end <= compat.count_kv_tokens(self._request)
+        if not has_tokens or note.start % self._manager.spec.block_tokens or min(note.pp_size, note.tp_size) < 1:
+            raise ProtocolError("the receiver has an invalid rank count, or requests KV that the request does not have")
+        if not self._manager.has_only_attention and note.end != compat.count_kv_tokens(self._request):
+            raise StaleGrantError("the request's state has moved on", why="the client is behind the instance")
+        return note
+
+    def _send(self, note: _Note) -> bool:
+        """Start the transfer, or return False if other ranks hold the same KV and send it."""
+        manager = self._manager
+        self.num_tokens = note.end
+        pairing = manager.pair(self._name, manager.sizes, Position(note.pp_size, 1, note.tp_size))
+        if not (num_receivers := pairing.count_receivers(manager.position)):
+            return False
+        tokens = self._request, note.start, note.end, manager.spec.block_tokens
+        pages = compat.list_pages(self._queue.scheduler, *tokens)
+        states = manager.list_other_blocks(compat.list_states(self._queue, *tokens)) if manager.has_groups else []
+        outgoing = manager.cache.send(self._name, len(pages), num_receivers=num_receivers, timeout=_TRANSFER_SECONDS)
+        self._job = manager.watch(outgoing)
+        digests = describe_inputs(self._request, note.end).digests
+        outgoing.write(pages, other_blocks=states, metadata=pack_metadata(manager.identity.weight_version, b"", digests))
+        return True
+
+    def _release_peers(self) -> None:
+        self._manager.cache.withdraw(self._name)
+
+
+class _Receiver(Receiver):
+    """Replaces the ``usual`` receiver of a request that has its earlier output."""
+
+    def __init__(self, usual: Receiver, queue: Any, request: Any, offer: Offer) -> None:
+        super().__init__(usual.kv_mgr, usual.bootstrap_addr, usual.bootstrap_room)
+        self.inputs = usual.inputs
+        self.needs_recompute = False
+        self.tracker = usual.tracker
+        self._queue = queue
+        self._request = request
+        self._name = offer.name
+        self._ranks = {Position(0, 0, rank): address for rank, address in enumerate(offer.addresses)}
+
+    def refuse(self, why: str) -> None:
+        self._fail(why)
+
+    def init(self, prefill_dp_rank: int) -> None:
+        """Do nothing, because the offer names the ranks."""
+
+    def send_metadata(
+        self,
+        kv_indices: Indices,
+        aux_index: int,
+        state_indices: Sequence[Any] | None = None,
+        *_: object,
+        decode_prefix_len: int | None = None,
+    ) -> None:
+        if self.conclude_state is not None:
+            return
+        manager = self.kv_mgr
+        self._aux_index = aux_index
+        tokens = int(decode_prefix_len or 0), compat.count_kv_tokens(self._request)
+        note = msgspec.json.encode(_Note(manager.sizes.pp, manager.sizes.tp, *tokens))
+        try:
+            pairing = manager.pair(self._name, Position(1, 1, len(self._ranks)), manager.sizes)
+            sources = [self._ranks[rank] for rank in pairing.list_sources(manager.position)]
+            states = manager.list_other_blocks(state_indices)
+            # A leaving sender may vanish at any time, and a failed direct transfer would keep these pages.
+            incoming = manager.cache.receive(
+                self._name, kv_indices, sources, other_blocks=states, note=note, staged=True, timeout=_TRANSFER_SECONDS
+            )
+            self._job = self._incoming = manager.watch(incoming)
+            if bystanders := [self._ranks[rank] for rank in pairing.list_bystanders(manager.position)]:
+                self.calls.append(manager.cache.notify(self._name, bystanders, note).future)
+        except KvferryError as error:
+            self._fail(str(error))
+
+    def _advance(self) -> int:
+        if self._incoming is None or not self._incoming.done():
+            return int(KVPoll.WaitingForInput)
+        self._incoming.result()
+        unpack_metadata(self._incoming.metadata, self.kv_mgr.identity.weight_version, 0, self.inputs.digests)
+        for row in self.kv_mgr.view_aux(self._aux_index):
+            row[:] = bytes(len(row))
+        compat.fill_metadata(self._queue, self._request, self._aux_index)
+        if self.tracker:
+            self.tracker.note_kv(self.kv_mgr.identity.weights_name, is_moved=True)
+        return int(KVPoll.Success)

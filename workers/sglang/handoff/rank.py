@@ -1,0 +1,300 @@
+"""What prefill and decode ranks share: the KV pools that they register, their idle wait, and the end of a transfer."""
+
+from __future__ import annotations
+
+import ctypes
+import logging
+import math
+import os
+import zlib
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor, wait
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any, ClassVar, NoReturn, TypeVar
+
+import zmq
+
+from kvferry.common.values import parse_enum
+from kvferry.errors import ConfigError, KvferryError, LayoutMismatchError
+from kvferry.types import DevicePath, Role
+from kvferry.workers.client import Client, Engine, KVSpec
+from kvferry.workers.client.sidecar.jobs import Job
+from kvferry.workers.device.pages import Indices
+from kvferry.workers.handoff.routes import Routes
+from kvferry.workers.sglang.audit import install_audit
+from kvferry.workers.sglang.cache.groups import Groups
+from kvferry.workers.sglang.cache.pools import check_options, check_stages, view_entries, view_layers
+from kvferry.workers.sglang.compat import needs
+from kvferry.workers.sglang.compat.disaggregation import (
+    ABORT_REASON_REQUEST,
+    BaseKVManager,
+    KVPoll,
+    KVTransferError,
+    envs,
+    get_disagg,
+    observe_transfers,
+    run_when_idle,
+)
+from kvferry.workers.sglang.compat.runtime import gather_stages, get_local_rank, get_parallel, get_serving, protect_routed_experts
+from kvferry.workers.sglang.handoff.pairing import Pairing, Position
+from kvferry.workers.sglang.identity.weights import get_identity
+from kvferry.workers.sglang.inputs import Inputs, describe_inputs
+from kvferry.workers.sglang.sidecar.managed import ensure_sidecar
+from kvferry.workers.sglang.tracker import Tracker, get_tracker
+
+__all__ = ["PADDING_PAGE", "IdleWaiter", "Manager", "Transfer", "count_requests"]
+
+log = logging.getLogger(__name__)
+
+PADDING_PAGE = (0,)
+"""Carries the first token if the decode side has cached the whole prompt. SGLang never allocates this page."""
+
+_ATTACH_SECONDS = 120.0
+_MAX_HTTP_CALLS = 16
+
+J = TypeVar("J", bound=Job[Any])
+
+# The short sleep applies whenever work can arrive without a wake-up, such as from another rank or from HiCache.
+_SHORT_MILLISECONDS = 2
+_LONG_MILLISECONDS = 50
+
+
+def count_requests(scheduler: Any) -> int:
+    return sum(map(len, scheduler.request_lists().values()))
+
+
+class IdleWaiter:
+    """Lets a scheduler sleep in ``on_idle`` while it only waits for hand-offs, or with ``--sleep-on-idle`` for new requests.
+
+    SGLang busy-polls pending transfers, which would take a core and the GIL from the threads that move them.
+    """
+
+    def __init__(self, scheduler: Any) -> None:
+        self._scheduler = scheduler
+        self._pending: set[Job[Any]] = set()
+        self._wakeup = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+        self._poller = zmq.Poller()
+        inputs = scheduler.idle_sleeper.poller.sockets if hasattr(scheduler.idle_sleeper, "poller") else []
+        for source, events in [(self._wakeup, zmq.POLLIN), *inputs]:
+            self._poller.register(source, events)
+        is_alone = get_parallel().tp_size == get_parallel().pp_size == 1
+        self._sees_all_work = bool(inputs) and is_alone and not scheduler.enable_hierarchical_cache
+        if get_disagg().disaggregation_decode_polling_interval <= 1:  # Otherwise each skipped poll would add a sleep.
+            run_when_idle(scheduler, self._wait)
+
+    def watch(self, job: J) -> J:
+        """Allow sleeping until ``job`` has an outcome, and then until it is done."""
+
+        def wake(_: object) -> None:
+            if job.done():
+                self._pending.discard(job)
+            os.eventfd_write(self._wakeup, 1)
+
+        self._pending.add(job)
+        for future in {job.outcome, job.future}:
+            future.add_done_callback(wake)
+        return job
+
+    def _wait(self) -> None:
+        if self._pending:
+            only_waits = self._sees_all_work and len(self._pending) >= count_requests(self._scheduler)
+            self._poller.poll(_LONG_MILLISECONDS if only_waits else _SHORT_MILLISECONDS)
+            with suppress(BlockingIOError):
+                os.eventfd_read(self._wakeup)
+
+
+class Manager(BaseKVManager):
+    """One rank's registered KV cache. ``queue`` is SGLang's prefill bootstrap queue or decode preallocation queue."""
+
+    role: ClassVar[Role]
+
+    def __init__(self, queue: Any, args: Any, *_: object) -> None:
+        parallel = get_parallel()
+        scheduler = queue.scheduler
+        check_options(queue)
+        self.position = Position(parallel.pp_rank, parallel.attn_cp_rank, parallel.attn_tp_rank)
+        self.sizes = Position(parallel.pp_size, parallel.attn_cp_size, parallel.attn_tp_size)
+        layers = view_layers(queue, args)
+        form = [(each.shape[1:], each.dtype) for layer in layers[:1] for each in layer]
+        counts, forms = zip(*gather_stages((len(layers), form)), strict=True)
+        self._groups = None if form and all(each == form for each in forms) else _describe_groups(queue, args)
+        self.rewrites_prefix = self._groups is not None and self._groups.rewrites_prefix
+        self.kv_args = args
+        self.device_path = _read_device_path()
+        self._queue = queue
+        if self.device_path is not DevicePath.STAGED:
+            needs.require(needs.DIRECT_PATHS)
+        protect_routed_experts()
+        self.identity = get_identity()
+        self.timeout = envs.SGLANG_DISAGGREGATION_WAITING_TIMEOUT.get()
+        self.executor = ThreadPoolExecutor(_MAX_HTTP_CALLS, "kvferry-http")
+        ranks = {"block_tokens": args.page_size, "tp_rank": parallel.attn_tp_rank, "tp_size": parallel.attn_tp_size}
+        if self._groups:  # They describe their own shapes, but not the meaning of their bytes.
+            formats = ", ".join(
+                map(str, (args.kv_cache_dtype_str, args.kv_layout, args.swa_kv_cache_layout, self._groups.dtypes))
+            )
+            fingerprint = replace(self.identity.fingerprint, dtype=f"{self.identity.fingerprint.dtype}, {formats}")
+            self.spec = KVSpec(fingerprint, layers=1, heads=1, head_dim=1, dtype="uint8", **ranks)
+        else:
+            self.spec = KVSpec(
+                self.identity.fingerprint,
+                layers=len(layers),
+                heads=1 if queue.is_mla_backend else scheduler.model_config.get_total_num_kv_heads(),
+                head_dim=layers[0][0].shape[-1],
+                dtype=layers[0][0].dtype,
+                latent=queue.is_mla_backend,
+                first_layer=sum(counts[: parallel.pp_rank]),
+                layers_after=sum(counts[parallel.pp_rank + 1 :]),
+                **ranks,
+            )
+        self._num_shards = self._groups.num_shards if self._groups else self.spec.heads
+        engine = Engine(
+            "sglang",
+            self.role,
+            get_serving().served_model_name,
+            str(self.identity.model_dir),
+            scheduler.model_config.context_len,
+            self._count_unfinished,
+        )
+        socket_dir = ensure_sidecar()
+        staging_bytes = os.environ.get("KVFERRY_STAGING_BYTES") or "1GiB"
+        log.info("attaching to the kvferry sidecar at %s", socket_dir)
+        client = Client(self.spec, socket_dir, local_rank=get_local_rank())
+        self.cache = client.register(
+            self._groups.groups if self._groups else layers,
+            staging_bytes=staging_bytes,
+            device_path=self.device_path,
+            engine=engine,
+            timeout=_ATTACH_SECONDS,
+        )
+        self.watch = IdleWaiter(scheduler).watch
+        observe_transfers(queue, self.role, _bind_request)
+        install_audit(queue, args)
+        self._start()
+
+    @property
+    def has_groups(self) -> bool:
+        return self._groups is not None
+
+    @property
+    def has_only_attention(self) -> bool:
+        return self._groups is None or self._groups.has_only_attention
+
+    def register_to_bootstrap(self) -> None:
+        """Do nothing, because only prefill ranks register."""
+
+    def deregister_buffer_to_engine(self) -> None:
+        """Close the direct paths before SGLang releases the KV memory, which a registration would keep and go on using."""
+        self.cache.unregister_memory(timeout=_ATTACH_SECONDS).result()
+
+    def register_buffer_to_engine(self) -> None:
+        self.cache.register_memory(timeout=_ATTACH_SECONDS).result()
+
+    def pair(self, name: str, prefill: Position, decode: Position) -> Pairing:
+        """Pair instances of these sizes for one hand-off. Raises LayoutMismatchError if the model's state cannot cross them."""
+        if not self._num_shards and prefill.tp != decode.tp:
+            why = f"the prefill instance has {prefill.tp} attention ranks and the decode instance has {decode.tp}"
+            raise LayoutMismatchError("this model's state cannot be resharded", why=why, hint="Use the same --tp-size on both.")
+        routes = Routes(math.gcd(self._num_shards, math.lcm(prefill.tp, decode.tp)), prefill.tp, decode.tp)
+        return Pairing(routes, prefill, decode.pp, zlib.crc32(name.encode()))
+
+    def list_other_blocks(self, state_indices: Sequence[Any] | None) -> list[Indices]:
+        """Return a request's blocks in the cache groups behind its KV pages."""
+        return self._groups.list_state_blocks(state_indices) if self._groups else []
+
+    def view_aux(self, index: int) -> list[memoryview]:
+        """Return a request's row in each of SGLang's metadata buffers, which hold the first token and its logprobs."""
+        rows = zip(self.kv_args.aux_data_ptrs, self.kv_args.aux_item_lens, strict=True)
+        return [memoryview((ctypes.c_ubyte * size).from_address(start + index * size)).cast("B") for start, size in rows if size]
+
+    def _count_unfinished(self) -> int:
+        return count_requests(self._queue.scheduler)
+
+    def _start(self) -> None:
+        raise NotImplementedError
+
+
+class Transfer:
+    """One rank's side of a request's hand-off. Scheduler thread only.
+
+    The request's pages are free to reuse once the local job is done. Failing waits for that, which takes at most one device
+    copy. A direct receive can take as long as its source is frozen, so SGLang defers the release of its pages instead.
+    """
+
+    inputs: Inputs  # The manager sets it as soon as SGLang has created the transfer.
+    tracker: Tracker | None = None  # Likewise, if the request has a trail.
+
+    _defers_release = False
+
+    def __init__(self, bootstrap_room: int) -> None:
+        self.bootstrap_room = bootstrap_room
+        self.conclude_state: int | None = None
+        self._name = str(bootstrap_room)
+        self._job: Job[Any] | None = None
+        self._failure: str | None = None
+
+    def poll(self) -> int:
+        if self.conclude_state is None:
+            try:
+                state = self._advance()
+            except KvferryError as error:
+                self._fail(str(error))
+            else:
+                self.conclude_state = state if state == KVPoll.Success else None
+                return state
+        return self.conclude_state or int(KVPoll.Failed)
+
+    def abort(self) -> None:
+        self._fail(ABORT_REASON_REQUEST)
+
+    def clear(self) -> None:
+        if self.conclude_state is None:
+            self._fail(None)
+        if self._job is not None:  # SGLang is freeing the pages. If it has deferred that as asked, this does not block.
+            wait([self._job.future])
+
+    def failed_by_requested_abort(self) -> bool:
+        return bool(self._failure == ABORT_REASON_REQUEST)
+
+    def failure_exception(self) -> NoReturn:
+        self._fail(None)
+        raise KVTransferError(self.bootstrap_room, self._failure or "another rank failed", self._failure is None)
+
+    def _fail(self, reason: str | None) -> None:
+        if self.conclude_state != KVPoll.Failed:
+            self.conclude_state = KVPoll.Failed
+            self._failure = reason
+            if self._job is not None:
+                self._job.abort()
+                if not self._defers_release:
+                    wait([self._job.future])
+            self._release_peers()
+
+    def _advance(self) -> int:
+        """Return the current ``KVPoll`` state, or raise the KvferryError that ended the hand-off."""
+        raise NotImplementedError
+
+    def _release_peers(self) -> None:
+        raise NotImplementedError
+
+
+def _describe_groups(queue: Any, args: Any) -> Groups:
+    needs.require(needs.STATES)
+    check_stages(gather_stages(type(queue.scheduler.token_to_kv_pool_allocator).__name__))
+    log.info("handing off cache groups: %s", ", ".join(["kv", *(each.value for each in args.state_types)]))
+    return Groups(*view_entries(queue, args), gather_stages)
+
+
+def _read_device_path() -> DevicePath:
+    text = os.environ.get("KVFERRY_DEVICE_PATH") or DevicePath.STAGED.value
+    try:
+        return parse_enum(text, DevicePath)
+    except ValueError as error:
+        raise ConfigError(f"invalid KVFERRY_DEVICE_PATH {text!r}", why=str(error)) from None
+
+
+def _bind_request(transfer: object, request: Any) -> None:
+    if isinstance(transfer, Transfer):  # Health checks and warm-up requests get SGLang's fake transfer.
+        transfer.inputs = describe_inputs(request)
+        transfer.tracker = get_tracker(request)

@@ -1,0 +1,1 @@
+"""Identifies and updates the weights of an SGLang instance."""

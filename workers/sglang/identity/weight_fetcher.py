@@ -1,0 +1,64 @@
+"""The handler ``kvferry`` of SGLang's ``/plugin_weight_update``, which receives weights that the Python client has published."""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack
+from typing import Any
+
+import torch
+
+from kvferry.errors import PeerUnavailableError
+from kvferry.workers.client import Client, Weights
+from kvferry.workers.sglang.compat.runtime import get_local_rank, get_parallel
+from kvferry.workers.sglang.constants import BACKEND
+from kvferry.workers.sglang.sidecar.managed import ensure_sidecar
+
+__all__ = ["fetch_weights"]
+
+_DEFAULT_SECONDS = 600.0
+
+
+class _NamedTensors:
+    """Stands in for a list of (name, tensor), without a second copy of the whole checkpoint."""
+
+    def __init__(self, weights: Weights) -> None:
+        self._weights = weights
+
+    def __len__(self) -> int:
+        return len(self._weights)
+
+    def __iter__(self) -> Iterator[tuple[str, torch.Tensor]]:
+        for name, tensor in self._weights.items():
+            yield name, torch.as_tensor(tensor).clone()  # A loader may modify or keep it.
+
+
+def fetch_weights(context: Any, payload: Mapping[str, Any]) -> _NamedTensors:
+    """Return the tensors of ``payload["handle"]`` for SGLang to load. If any tensor-parallel rank fails, all of them raise."""
+    share_failure = get_parallel().tp_group.all_gather_object
+    try:
+        tensors = _open(context, payload)
+    except Exception as error:
+        share_failure(str(error) or repr(error))
+        raise
+    if cause := next(filter(None, share_failure("")), None):
+        raise PeerUnavailableError("no rank has loaded the weights", why=cause)
+    return tensors
+
+
+def _open(context: Any, payload: Mapping[str, Any]) -> _NamedTensors:
+    """Hold the weights until SGLang drops the result, or at most until the next update."""
+    state = context.state
+    if BACKEND not in state:  # The client stays attached between updates, because mapping the pool is slow.
+        state[BACKEND] = Client(address=ensure_sidecar(), local_rank=get_local_rank(), timeout=_DEFAULT_SECONDS), ExitStack()
+    client, previous = state[BACKEND]
+    previous.close()
+    state[BACKEND] = client, (stack := ExitStack())
+    weights = stack.enter_context(client.open_weights(payload.get("handle"), timeout=payload.get("timeout")))
+    tensors = _NamedTensors(weights)
+    weakref.finalize(tensors, stack.close)
+    for role, runner in context.runners:
+        if role == "target":  # A draft model borrows the target's head.
+            weights.check_tying(runner.model)
+    return tensors

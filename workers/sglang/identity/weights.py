@@ -1,0 +1,137 @@
+"""Identifies the model and the current weights of an SGLang scheduler process.
+
+The fingerprint covers the checkpoint that the server started from. Later weights are known only by SGLang's ``weight_version``,
+so an update that leaves it unchanged makes them unidentified.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import json
+from contextlib import suppress
+from dataclasses import replace
+from functools import cache
+from pathlib import Path
+
+from kvferry.common.protocol.digest import hash_values
+from kvferry.errors import ModelFilesError
+from kvferry.workers import hub
+from kvferry.workers.models import hash_checkpoint, read_json, weight_files
+from kvferry.workers.sglang.compat import runtime
+from kvferry.workers.sglang.compat.runtime import get_model, get_serving
+from kvferry.workers.sglang.identity.weight_status import WeightStatus
+from kvferry.workers.sglang.inputs import label_request
+
+__all__ = ["Identity", "describe_draft", "get_identity"]
+
+_DEFAULT_VERSION = "default"
+_FILE_FORMATS = ("auto", "fastsafetensors", "runai_streamer", "safetensors")
+_WEIGHT_SUFFIXES = (".bin", ".gguf", ".pt", ".pth", ".safetensors")
+
+
+class Identity:
+    """The identity of this process. Creating it starts to label requests. Its attributes may be read from any thread.
+
+    Attributes:
+        fingerprint: The same on every rank, and independent of the page size.
+        num_updates: Number of weight updates that have started.
+
+    Raises:
+        ModelFilesError: The model's config.json is not on this host.
+    """
+
+    def __init__(self) -> None:
+        model = get_model()
+        dtype = runtime.read_model_dtype()
+        self.model_dir = _find_directory(model.model_path, model.revision)
+        settings = read_json(self.model_dir, "config.json") | json.loads(model.json_model_override_args)
+        base = hash_checkpoint(settings, dtype, [])
+        self._stale_version: str | None = _DEFAULT_VERSION  # a version that does not describe the current weights
+        if model.load_format in _FILE_FORMATS:
+            with suppress(ModelFilesError):
+                base = hash_checkpoint(settings, dtype, weight_files(self.model_dir))
+                self._stale_version = None
+        scales = hashlib.sha256(Path(path).read_bytes()).hexdigest()[:16] if (path := model.quantization_param_path) else None
+        quantization = ", ".join(filter(None, (base.quantization, model.quantization, scales)))
+        self.fingerprint = replace(
+            base, dtype=f"{base.dtype}, SGLang, KV cache {model.kv_cache_dtype}", quantization=quantization
+        )
+        found = self.fingerprint
+        self._checkpoint = hash_values(found.revision, found.dtype, found.quantization, runtime.describe_precision())
+        self.num_updates = 0
+        self._in_session = False
+        self._status = WeightStatus(get_serving().host, get_serving().port)
+        self._publish()
+        runtime.observe_weight_updates(self._begin_update, self._end_session)
+        runtime.observe_requests(label_request)
+
+    @property
+    def weight_version(self) -> str | None:
+        """The name of the current weights, or None if they are unidentified and their KV must not be shared."""
+        version = str(get_serving().weight_version)
+        return None if self._in_session or version == self._stale_version else version
+
+    @property
+    def weights_name(self) -> str:
+        """The value of ``Computation.weights`` for the current weights. It is empty if they are unidentified."""
+        version = self.weight_version
+        return "" if version is None else f"{self._checkpoint} {version}"
+
+    def _begin_update(self, *, opens_session: bool) -> None:
+        self._in_session, self._stale_version = opens_session, str(get_serving().weight_version)
+        self.num_updates += 1
+        self._publish()
+
+    def _end_session(self) -> None:
+        self._in_session = False
+        self._publish()
+
+    def _publish(self) -> None:
+        self._status.publish(self._stale_version, in_session=self._in_session)
+
+
+@cache
+def get_identity() -> Identity:
+    """Return the process's identity. Call it while the server starts, because earlier weight updates go unnoticed."""
+    return Identity()
+
+
+def get_weights_name() -> str:
+    return get_identity().weights_name
+
+
+def describe_draft() -> str:
+    """Return what determines a draft model's KV besides the target's fingerprint. It is stored data.
+
+    It is empty without a draft model, and for MTP layers that are in the target's checkpoint and have its settings.
+    """
+    if (spec := runtime.read_draft_settings()) is None:
+        return ""
+    model = get_model()
+    path = spec.speculative_draft_model_path
+    revision = spec.speculative_draft_model_revision
+    is_separate = path and (path != model.model_path or (revision or "main") != (model.revision or "main"))
+    parts = [_hash_draft(path, revision)] if is_separate else []
+    if (quantization := spec.speculative_draft_model_quantization) != model.quantization and quantization:
+        parts.append(f"quantization {quantization}")
+    if (dtype := spec.speculative_draft_kv_cache_dtype) != model.kv_cache_dtype and dtype:
+        parts.append(f"KV cache {dtype}")
+    return " ".join(parts)
+
+
+def _find_directory(path: str, revision: str | None) -> Path:
+    return Path(path) if Path(path).is_dir() else hub.cached(path, revision, ("config.json",)) or Path(path)
+
+
+def _hash_draft(path: str, revision: str | None) -> str:
+    """Hash a draft checkpoint. Many have only pickled weights. One whose weights are not on this host is known by its name."""
+    directory = _find_directory(path, revision)
+    state = hashlib.sha256()
+    with suppress(ModelFilesError):
+        return hash_checkpoint(read_json(directory, "config.json"), runtime.read_model_dtype(), weight_files(directory)).revision
+    if not (files := sorted(each for each in directory.glob("*") if each.suffix in _WEIGHT_SUFFIXES)):
+        return f"{path}@{revision}"
+    for each in (*directory.glob("config.json"), *files):
+        with each.open("rb") as file:
+            state.update(hashlib.file_digest(file, "sha256").digest())
+    return state.hexdigest()[:32]

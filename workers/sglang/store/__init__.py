@@ -1,0 +1,1 @@
+"""Maps HiCache's host pools to blocks of the store."""

@@ -1,0 +1,148 @@
+"""Decides what the ranks of a host have in common in each of HiCache's host pools, and in which format they store it.
+
+Ranks share a store pool whose blocks are the pages of one rank with all of their heads. If that is every head, they are the
+pages of a server without tensor parallelism, under the same keys, so servers of different sizes share them.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from enum import Enum, auto
+from typing import Any
+
+from kvferry.keys import Fingerprint
+from kvferry.layout import DType, Layout
+from kvferry.workers.client import KVSpec
+from kvferry.workers.device.pages import Bytes
+from kvferry.workers.session.sharing import Share
+from kvferry.workers.sglang.compat.storage import MHATokenToKVPoolHost, count_model_heads, get_parallel, read_conv_sections
+from kvferry.workers.sglang.store.host_pool import count_rows, view_states
+
+__all__ = ["POOLS", "KVFormat", "Sharding", "count_host_ranks", "locate_shard", "share_by_rank", "share_host_pool"]
+
+
+class Sharding(Enum):
+    """How tensor parallelism divides a host pool."""
+
+    ATTENTION = auto()
+    """By heads if it has any, and otherwise like the main pool."""
+    REPLICATED = auto()
+    RECURRENT = auto()
+    """By heads, if SGLang describes them."""
+    PER_RANK = auto()
+    """Its pages hit only at the same size. That is right for any pool, and so it is assumed for an unknown one."""
+
+
+_DEEPSEEK_V4 = (
+    *(f"c{ratio}{kind}" for ratio in (1, 2, 4) for kind in ("", "_indexer", "_indexer_scale")),
+    *("c128", "c4_rope", "c128_rope", "c4_state", "c4_indexer_state", "c128_state"),
+)
+POOLS = {
+    **dict.fromkeys(("kv", "swa", "draft", "draft_indexer", "draft_swa"), Sharding.ATTENTION),
+    **dict.fromkeys(
+        ("ernie55_mla", "ernie55_mla_indexer", *(f"deepseek_v4_{name}" for name in _DEEPSEEK_V4)), Sharding.ATTENTION
+    ),
+    **dict.fromkeys(("indexer", "indexer_scale"), Sharding.REPLICATED),
+    "mamba": Sharding.RECURRENT,
+}
+"""By the value of SGLang's ``PoolName``."""
+
+
+def count_host_ranks(config: Any) -> int:
+    """Return the number of consecutive ranks on this host that cache the same tokens and layers."""
+    parallel = get_parallel()
+    if config.attn_cp_size > 1:
+        return 1
+    return math.gcd(config.tp_size, max(1, parallel.tp_size * parallel.pp_size // parallel.nnodes))
+
+
+def share_host_pool(config: Any, name: str, pool: Any, num_ranks: int) -> Share | None:
+    """Return the rank's share of a pool among ``num_ranks`` ranks, or None if its pages belong to this rank alone.
+
+    Only the heads of the share's layout have a meaning. A replicated pool has one.
+    """
+    sharding = POOLS.get(name, Sharding.PER_RANK)
+    size = config.tp_size
+    if sharding is Sharding.PER_RANK or config.attn_cp_size > 1:
+        return None
+    if sharding is Sharding.RECURRENT:
+        if not (states := view_states(pool, size, *read_conv_sections())):
+            return None
+        heads = states[0].shape[1]
+        copies = 1
+    elif isinstance(pool, MHATokenToKVPoolHost):
+        if sharding is not Sharding.ATTENTION or not count_rows(pool):
+            return None
+        heads = pool.head_num
+        copies = _count_copies(name, pool, size)
+    elif sharding is Sharding.REPLICATED or getattr(config, "rank_replicated", False):
+        heads = 1
+        copies = size
+    else:
+        return None
+    share = Share.fit(Layout(1, 1, heads, 1, DType.UINT8, 1, tp_rank=config.tp_rank, tp_size=size, head_copies=copies), num_ranks)
+    return share if share.num_ranks == num_ranks else None
+
+
+def share_by_rank(config: Any, num_ranks: int = 1) -> Share:
+    """Return a share in which every rank has a part of its own."""
+    return Share(Layout(1, 1, 1, 1, DType.UINT8, 1, tp_rank=config.tp_rank, tp_size=config.tp_size), num_ranks)
+
+
+def locate_shard(share: Share) -> tuple[int, int]:
+    """Return the rank and the size at which a server without replicas has the heads of all ranks in ``share``."""
+    whole = share.pool_layout
+    return whole.tp_rank // whole.head_copies, whole.tp_size // whole.head_copies
+
+
+@dataclass(frozen=True, slots=True)
+class KVFormat:
+    """Builds the specs of a rank's main host ``pool``, which has ``spans``. They are stored data."""
+
+    config: Any
+    pool: Any
+    spans: Sequence[Bytes]
+    model: Fingerprint
+
+    def build_whole_spec(self, share: Share) -> KVSpec:
+        return self.build_spec(*locate_shard(share), share.num_parts)
+
+    def list_shards(self, share: Share) -> list[KVSpec]:
+        """Return the specs under which the first rank with each part stored it in earlier releases."""
+        if len({span[0].size for span in self.spans}) > 1:  # Those did not support such pools.
+            return []
+        first = self.config.tp_rank - share.index
+        return [self.build_spec(first + part * share.num_copies, self.config.tp_size) for part in range(share.num_parts)]
+
+    def build_spec(self, rank: int, size: int, num_parts: int = 1) -> KVSpec:
+        """Return the spec of a ``rank`` whose pages are ``num_parts`` times as large as this one's."""
+        config = self.config
+        pool = self.pool
+        sizes = [span[0].size for span in self.spans]
+        page_format = (  # Block keys hash this text.
+            f"{self.model.dtype}, HiCache {pool.layout} {pool.dtype} {pool.storage_format_tag or 'plain'}, "
+            f"tp {rank}/{size}, pp {config.pp_rank}/{config.pp_size}, "
+            f"cp {config.attn_cp_rank}/{config.attn_cp_size}, layers {pool.start_layer}+{pool.layer_num}"
+        )
+        num_layers = len(sizes) if len(set(sizes)) == 1 and sizes[0] % pool.page_size == 0 else 1
+        return KVSpec(
+            replace(self.model, dtype=page_format),
+            layers=num_layers,
+            heads=1,
+            head_dim=sum(sizes) * num_parts // num_layers // pool.page_size,
+            dtype="uint8",
+            block_tokens=pool.page_size,
+            latent=True,
+            tp_rank=rank,
+            tp_size=size,
+        )
+
+
+def _count_copies(name: str, pool: Any, tp_size: int) -> int:
+    """Return the number of ranks that hold the same heads. If that is unknown, 1 only costs memory and hits at other sizes."""
+    if pool.head_num > 1 or name not in ("kv", "swa") or pool.layer_num != pool.target_layer_num:  # It may have draft layers.
+        return 1
+    num_heads = count_model_heads(is_window=name == "swa")
+    return tp_size // num_heads if num_heads and tp_size % num_heads == 0 else 1

@@ -1,0 +1,127 @@
+"""Views the host pools of SGLang's HiCache as opaque bytes, whatever their ``--hicache-mem-layout``, and copies KV pages."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+import torch
+
+from kvferry.errors import LayoutMismatchError, Stage, Where
+from kvferry.workers.client.memory.arrays import Array, copy_rows
+from kvferry.workers.device.pages import Bytes, Indices
+from kvferry.workers.session.sharing import Share
+
+__all__ = ["KVPages", "count_rows", "list_pages", "view_heads", "view_host_pool", "view_states"]
+
+# The size of a block if the main pool has no bytes, as in DeepSeek V4. It is stored data.
+_MARKER_BYTES = 64 << 10
+
+
+def count_rows(pool: Any) -> int:
+    """Return how many times each span of a page runs through the rank's heads, or 0 if the heads cannot be told apart."""
+    # Subclasses add scales or rearrange pages, so the types must match exactly.
+    if type(pool).__name__ not in ("MHATokenToKVPoolHost", "AsymmetricMHATokenToKVPoolHost") or pool.storage_format_tag:
+        return 0
+    if pool.layout in ("page_first", "page_first_direct"):
+        return int(pool.page_size * pool.layer_num)
+    return {"layer_first": int(pool.page_size), "page_head": 1}.get(pool.layout, 0)
+
+
+def view_host_pool(pool: Any) -> list[Bytes]:
+    """Return one array ``[pages, rows, bytes]`` for each of the contiguous spans that make up a page.
+
+    A pool that only numbers the pages of others gets a span of zeros, whose block marks a page as stored.
+
+    Raises:
+        LayoutMismatchError: The spans are not evenly spaced, or are not all in the pool's buffers.
+    """
+    size = pool.page_size
+    num_pages = pool.size // pool.page_size
+    if not pool.layer_num:
+        nbytes = -(-_MARKER_BYTES // size) * size
+        return [np.ndarray((num_pages, 1, nbytes), np.uint8, np.zeros(nbytes, np.uint8), 0, (0, 0, 1))]
+    if pool.kv_buffer is not None and num_pages > 1:
+        metas = [pool.get_page_buffer_meta(torch.arange(size) + page * size) for page in (0, 1, num_pages - 1)]
+        (first, second, last) = (np.ravel(addresses) for addresses, _ in metas)
+        sizes = np.ravel(metas[0][1])
+        if np.array_equal(first + (num_pages - 1) * (second - first), last) and sizes.sum() % size == 0:
+            buffers = _list_buffers(pool)
+            num_rows = count_rows(pool) or 1
+            spans = [
+                np.ndarray((num_pages, num_rows, nbytes // num_rows), np.uint8, memory, offset, (stride, nbytes // num_rows, 1))
+                for address, stride, nbytes in zip(first.tolist(), (second - first).tolist(), sizes.tolist(), strict=True)
+                for memory in buffers
+                if 0 <= (offset := address - memory.ctypes.data) <= len(memory) - (num_pages - 1) * stride - nbytes
+            ]
+            if len(spans) == len(sizes):
+                return spans
+    raise LayoutMismatchError(
+        f"the kvferry HiCache backend does not support {type(pool).__name__} with the layout {pool.layout}",
+        where=Where(stage=Stage.ATTACH),
+        why="its pages are not evenly spaced spans of its buffers",
+    )
+
+
+def view_heads(pool: Any) -> list[Bytes]:
+    """Return the spans of a pool of K and V as ``[pages, heads, rows, bytes]``, with one head if they cannot be told apart."""
+    return [_move_heads(span, pool.head_num if count_rows(pool) else 1) for span in view_host_pool(pool)]
+
+
+def view_states(pool: Any, tp_size: int, sections: list[int], axis: int) -> list[Bytes]:
+    """Return a pool of recurrent states as :func:`view_heads` does, or nothing if their sharding is unknown.
+
+    A head is here the smallest share of all states that any tensor-parallel size could give to a rank. ``sections`` has the
+    sizes of the separately sharded sections of the convolution's channels, and ``axis`` is the axis of those in its state.
+    """
+    device = pool.buffer_info
+    is_dense = all(each[0, 0].is_contiguous() for each in (*device.conv, device.temporal))  # The host has the same bytes.
+    if not (sections and is_dense and pool.temporal_buffer.numel()) or len(pool.conv_buffer) > 1 or pool.slot_state_buffers:
+        return []
+    # Both are [slots, layers, 1, ...]. The temporal state continues with its heads.
+    conv, temporal = (each.view(torch.uint8).numpy() for each in (pool.conv_buffer[0], pool.temporal_buffer))
+    num_heads = math.gcd(*sections, temporal.shape[3] * tp_size)
+    num_channels = pool.conv_buffer[0].shape[3 + axis]
+    if num_heads % tp_size or num_channels * tp_size != sum(sections):
+        return []
+    conv = conv.reshape(len(conv), math.prod(conv.shape[1 : 3 + axis]), num_channels, -1)
+    states = [*np.split(conv, np.cumsum(sections[:-1], dtype=int) // tp_size, axis=2), temporal]
+    return [_move_heads(each, num_heads // tp_size) for each in states]
+
+
+def list_pages(pool: Any, host_indices: Any, num_pages: int) -> Indices:
+    """Return the pages of ``host_indices``, which has the same number of slots for each."""
+    pages: Indices = host_indices.reshape(num_pages, -1)[:, 0].numpy() // pool.page_size
+    return pages
+
+
+@dataclass(frozen=True, slots=True)
+class KVPages:
+    """Some ``pages`` of the main pool. A block is the page of a rank that has the heads of all ranks in ``share``."""
+
+    spans: Sequence[Bytes]
+    pages: Indices
+    share: Share
+    events = ()
+
+    def copy(self, blocks: Indices, pool: Array, slots: Indices, *, to_pool: bool) -> None:
+        pool = pool.view(np.uint8).reshape(len(pool), -1)
+        pages = self.pages[blocks]
+        start = 0
+        for span in self.spans:
+            end = start + span[0].size * self.share.num_parts
+            ours = pool[:, start:end].reshape(len(pool), span.shape[1], self.share.num_parts, -1)[:, :, self.share.part]
+            copy_rows(*((ours, slots, span, pages) if to_pool else (span, pages, ours, slots)))
+            start = end
+
+
+def _move_heads(span: Bytes, num_heads: int) -> Bytes:
+    return span.reshape(*span.shape[:2], num_heads, -1).swapaxes(1, 2)
+
+
+def _list_buffers(pool: Any) -> list[Bytes]:
+    buffers = pool.get_hybrid_pool_buffer() if hasattr(pool, "get_hybrid_pool_buffer") else [pool.kv_buffer]
+    return [each.view(-1).view(torch.uint8).numpy() for each in buffers if each.is_contiguous()]

@@ -1,0 +1,1 @@
+"""Hands KV from a prefill instance to a decode instance."""

@@ -1,0 +1,188 @@
+"""Plans which blocks each prefill step makes readable, and keeps vLLM from reusing blocks that a transfer may still access.
+
+vLLM frees the blocks of an aborted or preempted request at once, and may zero them before a rank learns of it. The scheduler
+therefore takes its own references, called a hold, until every rank has released them.
+
+Readers can request a prompt's finished blocks from its first step on, but these are all held only from its last step on.
+Otherwise a preemption would free no memory, and a paused engine would never become idle. That is safe because each group's last
+block waits for the last step: if the prefill is abandoned earlier, no load can complete, whatever it has read.
+
+vLLM also frees all blocks of a failed load, before it recomputes the prompt. A rank whose direct load may still be written asks
+for a hold in the step in which it reports the failure. Those blocks have no hash yet, so the prefix cache never finds them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from itertools import chain, count
+from typing import NamedTuple
+
+from kvferry.types import BlockId, RequestId
+from kvferry.workers.vllm.cache.groups import Groups
+from kvferry.workers.vllm.compat.requests import disable_cascade_attention
+from kvferry.workers.vllm.compat.types import BlockPool, KVCacheBlock, Request, Step
+from kvferry.workers.vllm.handoff.step_writes import Written
+from kvferry.workers.vllm.metadata import Chunk, LoadHold, Prefix, StepPlan, Writer
+
+__all__ = ["StagingPlanner"]
+
+
+@dataclass(slots=True)
+class _Hold:
+    blocks: list[KVCacheBlock]
+    num_ranks: int  # that have not released it
+
+
+class _Attempt(NamedTuple):
+    """A prefill since its last preemption. ``is_offered`` is set from its last step on."""
+
+    request: Request
+    num_preemptions: int
+    is_offered: bool
+    lengths: tuple[int, ...]  # the number of offered blocks in each group
+    num_scheduled: int  # the tokens up to the end of its latest step
+
+
+class StagingPlanner:
+    """The scheduler's part, for an engine with ``num_ranks`` ranks. A cache in the arena needs chunks but no holds.
+
+    ``count_written`` returns how much of a starting request's prefix is final. By default, all of it waits for the step.
+    """
+
+    def __init__(
+        self,
+        pool: BlockPool,
+        groups: Groups,
+        num_ranks: int,
+        *,
+        is_staged: bool = True,
+        count_written: Callable[[Request], Written] = lambda _: Written(),
+    ) -> None:
+        self._count_written = count_written
+        self._is_staged = is_staged
+        self._pool = pool
+        self._groups = groups
+        self._num_ranks = num_ranks
+        self._ids = count(1)
+        self._holds: dict[int | LoadHold, _Hold] = {}
+        self._failed: set[RequestId] = set()  # loads that were held since the last step
+        self._started: dict[RequestId, _Attempt] = {}
+
+    @property
+    def has_holds(self) -> bool:
+        return bool(self._holds)
+
+    def extend(self, plan: StepPlan, step: Step, prefills: Mapping[RequestId, tuple[RequestId, Request]]) -> StepPlan:
+        """Add chunks and holds to a step's plan. ``prefills`` has the unfinished requests that will be handed off."""
+        if self._holds:
+            disable_cascade_attention(step)
+        if self._failed:
+            plan = replace(plan, failed=tuple(sorted(self._failed)))
+            self._failed = set()
+        if not (prefills or self._started):
+            return plan
+        abandoned = self._take_abandoned(prefills)
+        chunks = []
+        prefixes = []
+        announced = {prompt.request: prompt.lengths for prompt in (*plan.started, *plan.prompts)}
+        completed = {prompt.request: prompt.blocks for prompt in plan.prompts}
+        for req_id, num_tokens in step.num_scheduled_tokens.items():
+            if req_id not in prefills:
+                continue
+            request = prefills[req_id][1]
+            start = request.num_computed_tokens
+            end = request.num_computed_tokens + num_tokens
+            lengths = announced.get(req_id) or self._get_lengths(req_id, request)
+            if req_id in completed:
+                tables = completed[req_id]
+                offered = tuple(chain.from_iterable(tables))
+                computed = offered[start // self._groups.block_tokens :] if self._groups.has_all_tokens else offered
+                chunks += [Chunk(req_id, computed, self._hold(offered))] if self._is_staged else []
+            elif end < request.num_prompt_tokens:
+                tables = step.kv_connector_block_state.get_block_ids(req_id)
+                chunks += self._cut(req_id, lengths, tables, start, end)
+            else:
+                continue
+            if start and req_id not in self._started:
+                prefixes += self._cut_prefix(req_id, request, lengths, tables)
+            self._started[req_id] = _Attempt(request, request.num_preemptions, req_id in completed, lengths, end)
+        copied = [chunk.blocks for chunk in chunks if not chunk.offer_hold]
+        hold = self._hold(chain.from_iterable(copied)) if copied and self._is_staged else 0
+        return replace(plan, chunks=tuple(chunks), prefixes=tuple(prefixes), abandoned=abandoned, hold=hold)
+
+    def hold_loads(self, holds: Iterable[LoadHold]) -> None:
+        """Keep the blocks of failed loads out of the allocator, each until the rank that asks releases them."""
+        for hold in holds:
+            self._holds[hold] = _Hold(self._touch(hold.blocks), 1)
+            self._failed.add(hold.request)
+
+    def release(self, holds: Iterable[int | LoadHold]) -> None:
+        """Count one rank's release for each occurrence of a hold."""
+        for key in holds:
+            hold = self._holds[key]
+            hold.num_ranks -= 1
+            if not hold.num_ranks:
+                self._pool.free_blocks(reversed(self._holds.pop(key).blocks))  # A suffix is evicted before its prefix.
+
+    def _get_lengths(self, req_id: RequestId, request: Request) -> tuple[int, ...]:
+        if (attempt := self._started.get(req_id)) is not None:
+            return attempt.lengths
+        return self._groups.count_blocks(request.num_prompt_tokens + self._groups.num_held_back)
+
+    def _cut_prefix(
+        self, req_id: RequestId, request: Request, lengths: Sequence[int], tables: Sequence[Sequence[BlockId]]
+    ) -> list[Prefix]:
+        """Return the blocks with which a request starts, divided by the last step that may write them."""
+        written = self._count_written(request)
+        spans = (
+            (Writer.EARLIER, 0, written.before_previous),
+            (Writer.PREVIOUS, written.before_previous, written.before_current),
+            (Writer.CURRENT, written.before_current, request.num_computed_tokens),
+        )
+        prefixes = []
+        for writer, start, end in spans:
+            prefixes += [Prefix(chunk, writer) for chunk in self._cut(req_id, lengths, tables, start, end)]
+        return prefixes
+
+    def _cut(
+        self, req_id: RequestId, lengths: Sequence[int], tables: Sequence[Sequence[BlockId]], start: int, end: int
+    ) -> list[Chunk]:
+        """Return the blocks that tokens [start, end) complete. Windows and states are final only after the last step."""
+        chunks = []
+        first = 0
+        end_token = end
+        for group, table, length in zip(self._groups.members, tables, lengths, strict=True):
+            low = start // group.block_tokens
+            high = min(end // group.block_tokens, length - 1)
+            if group.has_all_tokens:
+                end_token = min(end_token, high * group.block_tokens)
+                if low < high:
+                    chunks.append(Chunk(req_id, tuple(table[low:high]), first=first + low))
+            first += length
+        if chunks:
+            chunks[-1] = replace(chunks[-1], end_token=end_token)
+        return chunks
+
+    def _take_abandoned(self, prefills: Mapping[RequestId, tuple[RequestId, Request]]) -> tuple[RequestId, ...]:
+        """Return the attempts that have ended without a finished request whose blocks vLLM keeps."""
+        abandoned = []
+        for req_id, attempt in list(self._started.items()):
+            is_preempted = attempt.request.num_preemptions != attempt.num_preemptions
+            # vLLM computes tokens again if another connector has failed to load them within a step.
+            is_rewound = not attempt.is_offered and attempt.request.num_computed_tokens < attempt.num_scheduled
+            if is_preempted or is_rewound or req_id not in prefills:
+                del self._started[req_id]
+                if is_preempted or not attempt.is_offered:
+                    abandoned.append(req_id)
+        return tuple(abandoned)
+
+    def _hold(self, block_ids: Iterable[BlockId]) -> int:
+        number = next(self._ids)
+        self._holds[number] = _Hold(self._touch(block_ids), self._num_ranks)
+        return number
+
+    def _touch(self, block_ids: Iterable[BlockId]) -> list[KVCacheBlock]:
+        blocks = list(map(self._pool.blocks.__getitem__, block_ids))
+        self._pool.touch(blocks)
+        return blocks

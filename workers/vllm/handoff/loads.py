@@ -1,0 +1,305 @@
+"""Turns vLLM's loads into loads of the hand-off engine, and reports them to the engine thread when they have ended."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from functools import partial
+from queue import Empty, SimpleQueue
+from typing import TYPE_CHECKING
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from kvferry.common import logs, tracing
+from kvferry.errors import CancelledByCallerError, KvferryError, LayoutMismatchError, PeerUnavailableError
+from kvferry.handoff import HandoffReport
+from kvferry.layout import Layout
+from kvferry.proto.codec import api
+from kvferry.transfer.exchange.messages import Request
+from kvferry.transfer.exchange.reading import WHERE
+from kvferry.types import RequestId
+from kvferry.workers.device.base import Event
+from kvferry.workers.handoff.credits import BlockCredits, Credits, Sources, choose_segment
+from kvferry.workers.handoff.receiver import Incoming, to_watches
+from kvferry.workers.handoff.routes import Routes, plan_routes
+from kvferry.workers.vllm.handoff.checksums import explain_missing_checksums, request_checksums
+from kvferry.workers.vllm.handoff.device_cache import DeviceCache
+from kvferry.workers.vllm.metadata import Load, LoadHold
+from kvferry.workers.vllm.packing.packer import PackedCredits
+from kvferry.workers.vllm.sidecar.runtime import CONCURRENT_SECONDS, Runtime
+from kvferry.workers.vllm.topology import Shards, Topology
+
+if TYPE_CHECKING:
+    from kvferry._released.vllm.split_worker import IncomingPrefix
+
+__all__ = ["FinishedTransfers", "Loads"]
+
+log = logging.getLogger(__name__)
+
+# If a prefill engine dies under concurrent dispatch, the prompt may have crashed it. The router gets this long to abort the
+# request before this engine recomputes the same prompt.
+_CRASH_GRACE_SECONDS = 2.0
+_MAX_REQUEST_ID = 200  # A client may choose a longer one, but vLLM makes its end unique.
+
+
+@dataclass(slots=True)
+class FinishedTransfers:
+    """Finished transfers, whose blocks no peer accesses any more unless they are ``held``.
+
+    Attributes:
+        failed: The requests in ``received`` whose KV is incomplete.
+        num_loaded: Number of successful loads.
+        reports: One report per credit and source.
+        held: The holds that the scheduler must take before it learns of ``received``. The device cache reports their release.
+        checksums: The source's checksums, for the loads in ``received`` that needed and got them.
+        first_tokens: The successful loads that came with metadata, and that metadata.
+    """
+
+    sent: set[RequestId] = field(default_factory=set)
+    received: set[RequestId] = field(default_factory=set)
+    failed: set[RequestId] = field(default_factory=set)
+    num_loaded: int = 0
+    reports: list[HandoffReport] = field(default_factory=list)
+    held: list[LoadHold] = field(default_factory=list)
+    checksums: dict[RequestId, bytes] = field(default_factory=dict)
+    first_tokens: list[tuple[Load, bytes]] = field(default_factory=list)
+
+
+class _Loading(Struct, eq=False):
+    """A load, with one part per head shard. It has a ``prefix`` under split prefill."""
+
+    load: Load
+    span: tracing.OpenSpan | None
+    prefix: IncomingPrefix | None = None
+    parts: Sequence[Incoming] = ()
+    checksums: bytes = b""
+    first_token: bytes = b""
+    error: Exception | None = None
+    is_aborted: bool = False
+    is_held: bool = False  # reported before its end
+    has_ended: bool = False
+
+    def done(self) -> bool:
+        """Return whether nothing writes its blocks any more."""
+        return self.has_ended
+
+
+class Loads:
+    """The loads of one rank. The engine thread calls the public methods. ``cache`` is None if the KV cache is in the arena."""
+
+    def __init__(
+        self,
+        runtime: Runtime,
+        cache: DeviceCache | None,
+        layout: Layout,
+        shards: Shards,
+        topology: Topology,
+    ) -> None:
+        self._runtime = runtime
+        self._engine = runtime.engine
+        self._cache = cache
+        self._layout = layout
+        self._shards = shards
+        self._topology = topology
+        self._loading: dict[RequestId, _Loading] = {}
+        # Each load that has ended, whether it succeeded, and whether vLLM must recompute it. None only ends a wait.
+        self._ended = SimpleQueue[tuple[_Loading, bool, bool] | None]()
+
+    @property
+    def is_pending(self) -> bool:
+        return bool(self._loading)
+
+    def wait(self, seconds: float) -> None:
+        """Block until :meth:`take_finished` has a result, or :meth:`wake` is called."""
+        with suppress(Empty):
+            self._ended.put(self._ended.get(timeout=seconds))
+
+    def wake(self) -> None:
+        """End a :meth:`wait`, from any thread."""
+        self._ended.put(None)
+
+    @property
+    def has_ended(self) -> bool:
+        return not self._ended.empty()
+
+    def note_step(self) -> None:
+        """Record the start of a step that computes, for the transfers that will overlap with it."""
+        if self._cache is not None:
+            self._cache.step_start = self._cache.copier.device.record_event()
+
+    def start(self, loads: Collection[Load], prefix: IncomingPrefix | None) -> None:
+        """Start receiving KV from prefill instances. ``prefix`` follows a load that this step waits for."""
+        queued = self._cache.copier.device.record_event() if self._cache is not None else None
+        step_start = self._cache.step_start if self._cache is not None else None
+        with self._engine.batch:
+            for load in loads:
+                loading = self._loading[load.request] = _Loading(load, tracing.open_span("kv.load", load.request))
+                after = step_start if load.overlaps_step and step_start is not None else queued
+                if load.in_step and prefix is not None:
+                    loading.prefix = prefix
+                    prefix.begin(load)
+                if load.source.sharding or (self._cache is not None and self._cache.is_packed):  # Planning these takes long.
+                    self._runtime.loop.call_soon_threadsafe(self._prepare, loading, after, self._plan_packed)
+                else:
+                    self._prepare(loading, after, self._plan_blocks)
+
+    def abort(self, request: RequestId, error: KvferryError) -> None:
+        if (loading := self._loading.get(request)) is not None:
+            self._engine.run(self._fail, loading, error)
+
+    def take_finished(self, finished: Collection[str], sent: set[RequestId]) -> FinishedTransfers:
+        """Abort the loads of ``finished`` requests. Return and clear the loads that have ended, together with ``sent``."""
+        for request in map(RequestId, finished):
+            if (loading := self._loading.get(request)) is not None:
+                loading.is_aborted = True
+                self.abort(request, CancelledByCallerError("the load was aborted", where=WHERE))
+        ended = FinishedTransfers(sent, set(), set(), 0, [], [], {})
+        while not self._ended.empty():
+            if (outcome := self._ended.get()) is None:
+                continue
+            loading, is_loaded, has_failed = outcome
+            ended.num_loaded += is_loaded
+            if loading.checksums:
+                ended.checksums[loading.load.request] = loading.checksums
+            if is_loaded and loading.first_token:
+                ended.first_tokens.append((loading.load, loading.first_token))
+            for part in loading.parts:
+                ended.reports += part.reports
+            if loading.is_held and self._cache is not None:
+                load = loading.load
+                hold = LoadHold(load.request, self._topology.rank, load.blocks[load.cached_tokens // self._layout.block_tokens :])
+                self._cache.hold_until(hold, [loading])
+                ended.held.append(hold)
+            if not loading.load.in_step:
+                ended.received.add(loading.load.request)
+                ended.failed.update([loading.load.request] * has_failed)
+        return ended
+
+    def _prepare(
+        self, loading: _Loading, after: Event | None, make_plan: Callable[[Load, Request], list[tuple[Credits, Sources]]]
+    ) -> None:
+        load = loading.load
+        source = loading.load.source
+        is_watched = source.early and self._cache is not None
+        request = Request(
+            source.name,
+            dp_rank=source.dp_rank or 0,
+            early=source.early,
+            digest=load.digest,
+            seconds=CONCURRENT_SECONDS if source.early and not is_watched else self._runtime.load_seconds,
+            trace=loading.span.headers if loading.span else None,
+        )
+        parts = []
+        try:
+            names = self._shards.names(RequestId(load.request[-_MAX_REQUEST_ID:]))
+            for name, (plan, sources) in zip(names, make_plan(load, request), strict=True):
+                watched = to_watches(sources, seconds=CONCURRENT_SECONDS, lead=source.addresses[0]) if is_watched else ()
+                on_opened = None if loading.prefix is None else partial(loading.prefix.follow, self._runtime, load.request)
+                on_end, on_held = partial(self._end_part, loading), partial(self._hold, loading)
+                parts.append(Incoming(name, plan, watched, after, on_end, on_opened, on_held=on_held))
+        except Exception as error:  # noqa: BLE001 - vLLM waits for a result, whatever the failure
+            loading.error = error
+        self._engine.run(self._begin, loading, parts)
+
+    def _plan_blocks(self, load: Load, request: Request) -> list[tuple[Credits, Sources]]:
+        layout = self._layout
+        shards = self._shards
+        source = load.source
+        topology = self._topology
+        size = layout.block_tokens
+        num_blocks = len(load.blocks)
+        num_cached = load.cached_tokens // size
+        max_blocks = choose_segment(self._cache.memory, num_blocks - num_cached) if self._cache else 0
+        ask = partial(
+            replace, request, block_tokens=size, num_blocks=num_blocks, num_cached=num_cached, num_missing=load.num_missing
+        )
+        if shards.is_cut:
+            by_shard = [((address, ask(part=part)),) for address, part in shards.sources(source.addresses)]
+            return [(BlockCredits(shards.blocks(load.blocks, n), each, max_blocks), each) for n, each in enumerate(by_shard)]
+        mapping = Routes(layout.total_heads, source.tp_size, layout.tp_size)
+        routes = plan_routes(mapping, layout.tp_rank, topology.pp_rank, topology.pp_size, source.pp_size)
+        sources = tuple([(source.addresses[route.rank], ask(**route._asdict())) for route in routes])
+        return [(BlockCredits(load.blocks, sources, max_blocks), sources)]
+
+    def _plan_packed(self, load: Load, request: Request) -> list[tuple[Credits, Sources]]:
+        if self._cache is None:
+            why = 'this instance needs "reshard": true, because its cache is not staged'
+            raise LayoutMismatchError("the KV cache cannot be resharded", where=WHERE, why=why)
+        plan = PackedCredits(self._cache.get_packer(), load, request, self._cache.memory.max_blocks)
+        return [(plan, plan.sources)]
+
+    # --- steps of the hand-off engine ---------------------------------------------------------------------------------
+
+    def _begin(self, loading: _Loading, parts: list[Incoming]) -> None:
+        if loading.error is not None:
+            self._end(loading)
+            return
+        loading.parts = parts
+        for part in parts:
+            self._engine.receiver.load(part)
+
+    def _fail(self, loading: _Loading, error: KvferryError) -> None:
+        loading.error = loading.error or error
+        for part in loading.parts:
+            self._engine.receiver.abort(part, error)
+
+    def _end_part(self, loading: _Loading, part: Incoming) -> None:
+        loading.first_token = loading.first_token or part.metadata
+        if part.error is not None and loading.error is None:
+            loading.error = part.error
+            self._engine.run(self._fail, loading, part.error)
+        if all(each.has_ended for each in loading.parts):
+            loading.has_ended = True
+            if loading.error is None and loading.load.needs_checksums and self._topology.rank == 0:
+                self._fetch_checksums(loading)
+            elif not loading.is_held:
+                self._end(loading)
+
+    def _fetch_checksums(self, loading: _Loading) -> None:
+        part = request_checksums(loading.load, self._runtime.load_seconds, partial(self._end_checksums, loading))
+        loading.parts = [*loading.parts, part]
+        self._engine.run(self._engine.receiver.load, part)
+
+    def _end_checksums(self, loading: _Loading, part: Incoming) -> None:
+        """End a load whose KV has arrived. Without checksums it fails here, with the cause, because vLLM would discard it."""
+        loading.checksums = part.metadata
+        if loading.error is None and not part.metadata:
+            loading.error = explain_missing_checksums(part.error)
+        self._end(loading)
+
+    def _hold(self, loading: _Loading, part: Incoming) -> None:
+        """Report a failed direct load without waiting for its writes. Such a load has only one part."""
+        loading.error = loading.error or part.error
+        loading.is_held = True
+        self._end(loading)
+
+    def _end(self, loading: _Loading) -> None:
+        load = loading.load
+        error = loading.error
+        runtime = self._runtime
+        if error is None:
+            self._report(loading, None)
+            return
+        runtime.notify(api.DECLINE, load.source.name, set(load.source.addresses))
+        is_peer_gone = isinstance(error, PeerUnavailableError | CancelledByCallerError) and runtime.has_sidecar()
+        if is_peer_gone and load.source.early and not (load.in_step or loading.is_aborted):
+            runtime.loop.call_soon_threadsafe(runtime.loop.call_later, _CRASH_GRACE_SECONDS, self._report, loading, error)
+        else:
+            self._report(loading, error)
+
+    def _report(self, loading: _Loading, error: Exception | None) -> None:
+        load = loading.load
+        has_failed = error is not None and not loading.is_aborted
+        if has_failed:
+            fields = logs.shown(request=load.request, source=", ".join(sorted(set(load.source.addresses))), why=error)
+            exc_info = None if isinstance(error, KvferryError) else error
+            log.warning("hand-off failed; recomputing the prompt: %s", fields, exc_info=exc_info)
+        del self._loading[load.request]
+        self._ended.put((loading, error is None, has_failed))
+        if loading.prefix is not None:
+            loading.prefix.ended(load.request, failed=error is not None)
+        if loading.span is not None:
+            loading.span.end(error, request=load.request)

@@ -1,0 +1,321 @@
+"""Turns vLLM's prefill steps into offers of the hand-off engine, and reports when their blocks can be freed."""
+
+from __future__ import annotations
+
+import logging
+import re
+from collections import deque
+from collections.abc import Callable, Collection, Sequence
+from concurrent.futures import wait
+from functools import partial
+from itertools import accumulate, chain, pairwise
+
+from msgspec import Struct, field
+
+from kvferry.common import logs
+from kvferry.control import Piece
+from kvferry.errors import DeadlineExceededError, KvferryError
+from kvferry.keys import Namespace
+from kvferry.transfer.exchange.driver import name_shard
+from kvferry.transfer.exchange.messages import MAX_NAME, Offer, Pages, PageState
+from kvferry.transfer.exchange.reading import make_refusal
+from kvferry.types import BlockId, RequestId
+from kvferry.workers.device.base import Event
+from kvferry.workers.handoff.engine import HandoffEngine
+from kvferry.workers.handoff.memory import Cargo, Copies
+from kvferry.workers.handoff.sender import Outgoing, new_key
+from kvferry.workers.vllm.handoff.checksums import ChecksumOffer
+from kvferry.workers.vllm.handoff.device_cache import DeviceCache
+from kvferry.workers.vllm.metadata import Chunk, Prefix, Prompt, StepPlan, Writer
+from kvferry.workers.vllm.packing.pieces import BlockTable
+from kvferry.workers.vllm.topology import Shards
+
+__all__ = ["Offers"]
+
+log = logging.getLogger(__name__)
+
+_NOT_STAGED = 'the prefill instance needs "reshard": true, because its cache is not staged'
+_MAX_UNREAD = 256
+_ZEROS = re.compile(b"\0+")
+
+
+class _Prefill(Struct, eq=False):
+    """One attempt to compute a prompt, with an offer per head shard."""
+
+    prompt: Prompt
+    promised: bytearray  # 1 at each position that has been promised before the last step's blocks
+    offers: list[Outgoing] = field(default_factory=list)
+    chunks: dict[int, Sequence[BlockId]] = field(default_factory=dict)  # those blocks, by their first position
+    is_abandoned: bool = False
+    num_open: int = 0
+    checksums: ChecksumOffer | None = None
+
+    def done(self) -> bool:
+        """Return whether nothing reads its blocks any more."""
+        return not self.num_open
+
+    def list_unpromised(self, first: int = 0) -> list[tuple[int, int]]:
+        """Return the [first, end) runs of positions from ``first`` on that have not been promised."""
+        return [run.span() for run in _ZEROS.finditer(self.promised, first)]
+
+    def list_tables(self) -> Sequence[Sequence[BlockId]]:
+        """Return the offered blocks of each group. Before the last step, those that have not been promised are the null block."""
+        if self.prompt.blocks:
+            return self.prompt.blocks
+        offered = [BlockId(0)] * len(self.promised)
+        for first, blocks in self.chunks.items():
+            offered[first : first + len(blocks)] = blocks
+        return [offered[first:end] for first, end in pairwise(accumulate(self.prompt.lengths, initial=0))]
+
+
+class Offers:
+    """The prompts that one rank offers. Engine thread only. ``cache`` is None if the KV cache is in the arena."""
+
+    def __init__(self, engine: HandoffEngine, cache: DeviceCache | None, shards: Shards, keep_seconds: float, rank: int) -> None:
+        self._defers_offers = cache is not None and rank > 0  # The router waits only for the offer of rank 0.
+        self._offers_checksums = rank == 0
+        self.sends_tokens = False  # whether the hand-offs of whole prompts wait for :meth:`list_token_senders`
+        self._engine = engine
+        self._sender = engine.sender
+        self._cache = cache
+        self._shards = shards
+        self._keep_seconds = keep_seconds
+        self._prefills: dict[RequestId, _Prefill] = {}
+        self._completed: set[RequestId] = set()  # requests whose last step has started, so that vLLM will keep their blocks
+        self._finished: set[RequestId] = set()  # those that vLLM has finished
+        self._ending: list[_Prefill] = []  # the prefills that this step completes
+        self._chunks: Sequence[Chunk] = ()
+        self._prefixes: Sequence[Prefix] = ()  # those that this step may write
+        self._open: dict[_Prefill, None] = {}  # the prefills whose blocks may still be read
+        self._unread: deque[RequestId] = deque(maxlen=_MAX_UNREAD)  # the names of the latest offers that have failed
+
+    @property
+    def num_kept(self) -> int:
+        """The number of finished requests that still offer their KV."""
+        return len(self._finished)
+
+    def list_unread(self) -> set[RequestId]:
+        """Return the names of the offers for which a reader may still ask. Any thread may call this."""
+        return {*self._unread, *(prefill.prompt.name for prefill in list(self._prefills.values()))}
+
+    def begin(self, plan: StepPlan) -> None:
+        """Offer the prompts that this step starts, with their cached prefixes, and withdraw those that are no longer needed."""
+        self._chunks = plan.chunks
+        self._ending = []
+        self._prefixes = [prefix for prefix in plan.prefixes if prefix.writer is Writer.CURRENT]
+        if plan.prompts or plan.started or plan.unwanted or plan.abandoned or plan.checksums:
+            self._engine.run(self._begin, plan, self._record_event() if plan.prefixes else None)
+        for chunk in plan.chunks:
+            if chunk.offer_hold and self._cache is not None:
+                self._cache.hold_until(chunk.offer_hold, [self._prefills[chunk.request]])
+
+    def list_token_senders(self) -> dict[str, Callable[[bytes], None]]:
+        """Return a thread-safe function for each prompt that this step completes, which sets the metadata of its hand-off."""
+        senders: dict[str, Callable[[bytes], None]] = {}
+        for prefill in self._ending:
+            if prefill.offers[0].terms.awaits_metadata:
+                senders[prefill.prompt.request] = partial(self._engine.run, self._send_metadata, prefill.offers[0])
+        return senders
+
+    def layer_written(self) -> None:
+        for prefill in self._ending:
+            for out in prefill.offers:
+                self._engine.run(self._sender.report_layer, out)
+
+    def end(self) -> Copies:
+        """Report that the step's kernels are queued. Return the copies that go on reading the blocks of its chunks."""
+        chunks = self._chunks
+        ending = self._ending
+        self._chunks = ()
+        self._ending = []
+        copies: Copies = []
+        if chunks or ending or self._prefixes:
+            self._engine.run(self._end, self._prefixes, chunks, ending, self._record_event(), copies)
+            self._prefixes = ()
+        return copies
+
+    def abandon_unfinished(self) -> None:
+        """Stop reading the prefills whose blocks the scheduler does not hold, because the cache is about to lose its memory.
+
+        vLLM has preempted them by then, but a paused engine runs no step that would report it.
+        """
+        copies: Copies = []
+        self._engine.run(self._abandon_unfinished, copies)
+        wait([copy for copy in copies if not copy.done()])
+
+    def withdraw_all(self) -> None:
+        for prefill in self._prefills.values():
+            self._unread.append(prefill.prompt.name)
+            self._engine.run(self._withdraw, prefill)
+
+    def take_sent(self, finished: Collection[str]) -> set[RequestId]:
+        """Return and clear the finished requests whose blocks no peer reads. ``finished`` lists the newly finished ones."""
+        for request in map(RequestId, finished):
+            if request in self._completed:
+                self._finished.add(request)
+            elif request in self._prefills:
+                self._engine.run(self._withdraw, self._prefills.pop(request))
+        if not self._finished:
+            return set()
+        sent = {request for request in self._finished if not self._prefills[request].num_open}
+        for request in sent:
+            del self._prefills[request]
+        self._finished -= sent
+        self._completed -= sent
+        return sent
+
+    def _record_event(self) -> Event | None:
+        return self._cache.copier.device.record_event() if self._cache is not None else None
+
+    # --- steps of the hand-off engine ---------------------------------------------------------------------------------
+
+    def _begin(self, plan: StepPlan, queued: Event | None) -> None:
+        # A decode instance that kept its blocks for a preempted prefill could block the hand-offs that let it resume.
+        for request in plan.abandoned:
+            self._withdraw(self._prefills.get(request), may_return=True)
+            self._completed.discard(request)  # vLLM has freed its blocks, and would fail on a report of them.
+        for request in plan.unwanted:
+            self._withdraw(self._prefills.get(request))
+        for request, checksums in plan.checksums:
+            if (finished := self._prefills.get(request)) is not None and finished.checksums is not None:
+                finished.checksums.publish(checksums)
+        for prompt in plan.started:
+            self._offer(prompt)
+        for prompt in plan.prompts:
+            self._ending.append(self._offer(prompt))
+            self._completed.add(prompt.request)
+        step_start = self._cache.step_start if self._cache is not None else None
+        for prefix in plan.prefixes:
+            if prefix.writer is Writer.EARLIER and step_start is not None:
+                self._promise(prefix.chunk, step_start)
+            elif prefix.writer is not Writer.CURRENT:
+                self._promise(prefix.chunk, queued)
+        for prefill in self._ending if self._cache is None else ():
+            for shard, out in enumerate(prefill.offers):
+                self._sender.compute(out, self._shards.blocks(tuple(chain(*prefill.prompt.blocks)), shard))
+        if self._defers_offers:
+            self._engine.defer_offers()
+
+    def _end(
+        self, prefixes: Sequence[Prefix], chunks: Sequence[Chunk], ending: Sequence[_Prefill], after: Event | None, copies: Copies
+    ) -> None:
+        for prefix in prefixes:
+            self._promise(prefix.chunk, after)
+        for chunk in chunks:
+            if (prefill := self._prefills.get(chunk.request)) is not None:
+                self._prefetch(prefill, chunk, after, copies)
+                if prefill not in ending:
+                    self._promise(chunk, after)
+        for prefill in ending:
+            self._promise_rest(prefill, after)
+
+    def _prefetch(self, prefill: _Prefill, chunk: Chunk, after: Event | None, copies: Copies) -> None:
+        """Download a chunk's new blocks without waiting for a request."""
+        offset = len(prefill.promised) - len(chunk.blocks) if chunk.first is None else chunk.first
+        for first, end in prefill.list_unpromised(offset):
+            blocks = chunk.blocks[first - offset : end - offset]
+            for shard, out in enumerate(prefill.offers if blocks else ()):
+                self._sender.prefetch(out, first, self._shards.blocks(blocks, shard), after, copies)
+
+    def _promise(self, chunk: Chunk, after: Event | None) -> None:
+        """Let readers request some blocks of an unfinished prompt once ``after`` has completed."""
+        prefill = self._prefills.get(chunk.request)
+        if prefill is None or chunk.first is None:
+            return
+        prefill.promised[chunk.first : chunk.first + len(chunk.blocks)] = b"\1" * len(chunk.blocks)
+        prefill.chunks[chunk.first] = chunk.blocks
+        for shard, out in enumerate(prefill.offers):
+            blocks = self._shards.blocks(chunk.blocks, shard)
+            if self._cache is None:  # In the arena, that copies nothing.
+                self._sender.prefetch(out, chunk.first, blocks, after, [])
+            else:
+                self._sender.hold(out, chunk.first, blocks, after, is_deferred=True, end_token=chunk.end_token)
+
+    def _promise_rest(self, prefill: _Prefill, after: Event | None) -> None:
+        """Let readers request the blocks that the last step completes."""
+        offered: tuple[BlockId, ...] = tuple(chain(*prefill.prompt.blocks))
+        has_earlier = 1 in prefill.promised
+        runs = prefill.list_unpromised() or [(0, 0)]
+        if self._cache is None:  # Sender.compute has covered all of these.
+            runs = [(runs[0][0], len(offered))]
+        for first, end in runs:
+            for shard, out in enumerate(prefill.offers):
+                # A packed reader keeps the earlier blocks apart by itself, and needs time to plan the rest.
+                is_deferred = has_earlier and not out.terms.needs_pieces
+                self._sender.hold(out, first, self._shards.blocks(offered[first:end], shard), after, is_deferred=is_deferred)
+
+    def _abandon_unfinished(self, copies: Copies) -> None:
+        for prefill in [prefill for prefill in self._open if not prefill.prompt.blocks]:
+            self._withdraw(prefill, may_return=True)
+            for out in prefill.offers:
+                copies += out.list_downloads()
+
+    def _offer(self, prompt: Prompt) -> _Prefill:
+        """Return the prefill that continues with ``prompt``, after offering it if it is new."""
+        prefill = self._prefills.get(prompt.request)
+        if prefill is not None and not (prefill.prompt.blocks or prefill.is_abandoned):
+            if (prefill.prompt.digest, prefill.prompt.lengths) != (prompt.digest, prompt.lengths):
+                error = make_refusal(prompt.name, "the prefill instance's weights changed during the prefill")
+                for out in prefill.offers:
+                    self._sender.withdraw(out, error)
+            prefill.prompt = prompt
+            return prefill
+        self._withdraw(prefill, may_return=True)  # It was preempted after its last step had started.
+        is_repeat = prefill is not None
+        cache = self._cache
+        shards = self._shards
+        prefill = self._prefills[prompt.request] = _Prefill(prompt, bytearray(sum(prompt.lengths)), num_open=shards.own)
+        self._open[prefill] = None
+        if prompt.has_checksums and self._offers_checksums:
+            prefill.checksums = ChecksumOffer(self._engine, prompt, shards.own)
+        for shard in range(shards.own):
+            terms = Offer(
+                new_key(),
+                name_shard(prompt.name, shard, shards.own),
+                prompt.lengths,
+                prompt.digest,
+                part=shards.first + shard,
+                has_all_tokens=prompt.has_all_tokens,
+                namespace=Namespace(prompt.namespace[:MAX_NAME]),
+                num_tokens=prompt.num_tokens,
+                split_tokens=prompt.tokens,
+                keep_seconds=self._keep_seconds,
+                is_repeat=is_repeat,
+                needs_pieces=cache is not None and cache.is_packed,
+                packing_obstacle=_NOT_STAGED if cache is None else cache.packing_obstacle,
+                detail="" if cache is None else cache.detail,
+                awaits_metadata=self.sends_tokens and not shard and not prompt.tokens,
+            )
+            prefill.offers.append(Outgoing(terms, partial(self._end_offer, prefill), partial(self._pack, prefill)))
+        for out in prefill.offers:
+            self._sender.offer(out)
+        return prefill
+
+    def _send_metadata(self, out: Outgoing, metadata: bytes) -> None:
+        if not out.is_closed:
+            self._engine.post(Pages(out.terms.key, 0, 0, PageState.ON_DEMAND, metadata=metadata))
+
+    def _withdraw(self, prefill: _Prefill | None, *, may_return: bool = False) -> None:
+        if prefill is not None:
+            prefill.is_abandoned |= may_return
+            for out in prefill.offers:
+                self._sender.withdraw(out, may_return=may_return)
+            if prefill.checksums is not None:
+                prefill.checksums.withdraw()
+
+    def _pack(self, prefill: _Prefill, pieces: Sequence[Piece], first_slot: int) -> Cargo:
+        assert self._cache is not None  # noqa: S101 - other offers have a packing obstacle
+        tables = [*map(BlockTable, prefill.list_tables(), prefill.prompt.ends)]
+        return partial(self._cache.get_packer().pack(pieces, tables).build_copies, first=first_slot)
+
+    def _end_offer(self, prefill: _Prefill, _: object, error: KvferryError | None) -> None:
+        prefill.num_open -= 1
+        if not prefill.num_open:
+            del self._open[prefill]
+        if prefill.checksums is not None and not prefill.num_open:
+            prefill.checksums.withdraw_after(0 if error else self._keep_seconds)
+        if error is not None:
+            self._unread.append(prefill.prompt.name)
+        if not prefill.num_open and isinstance(error, DeadlineExceededError):
+            fields = logs.shown(request=prefill.prompt.request, seconds=self._keep_seconds, why=error)
+            log.warning("releasing KV that no decode instance requested in time: %s", fields)

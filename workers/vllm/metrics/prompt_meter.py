@@ -1,0 +1,62 @@
+"""Counts where the KV of each prompt came from, and times prefill steps, so that a router can tell what caches save. Pure."""
+
+from __future__ import annotations
+
+from collections import defaultdict, deque
+from collections.abc import Iterable, Sequence
+
+from kvferry.stored import STORE_SOURCES
+
+__all__ = ["PromptMeter"]
+
+# A request that computes fewer tokens in a step is taken to decode, perhaps with draft tokens.
+_MIN_PREFILL_TOKENS = 16
+_MAX_STEPS_IN_FLIGHT = 64
+
+
+class PromptMeter:
+    """The scheduler's counters. Their names are those of :mod:`kvferry.workers.vllm.metrics.stats`."""
+
+    def __init__(self) -> None:
+        self._counts: dict[str, float] = defaultdict(float)
+        self._steps: deque[tuple[float, int, int]] = deque(maxlen=_MAX_STEPS_IN_FLIGHT)  # The start, prefill and all tokens.
+        self._last_end = 0.0
+        self._max_prefill_tokens = 0
+        self._is_warm = False
+
+    def count_prompt(self, num_tokens: int, num_cached: int, num_stored: Sequence[int]) -> None:
+        """Count a prompt of which vLLM had ``num_cached`` tokens, and which reads ``num_stored`` from each tier of the store."""
+        counts = {"engine": min(num_cached, num_tokens), **dict(zip(STORE_SOURCES, num_stored, strict=False))}
+        counts["computed"] = max(0, num_tokens - sum(counts.values()))
+        for source, count in counts.items():
+            if count:
+                self._counts[f"prompt_tokens:{source}"] += count
+
+    def start_step(self, num_scheduled: Iterable[int], num_tokens: int, now: float) -> None:
+        """Note a step of ``num_tokens`` tokens, of which each request has ``num_scheduled``."""
+        self._steps.append((now, sum(filter(_MIN_PREFILL_TOKENS.__le__, num_scheduled)), num_tokens))
+
+    def end_step(self, now: float) -> None:
+        """End the oldest step. With several in flight, it has run since the one before it ended.
+
+        Only large prefills are timed. In a small one the fixed cost of a step dominates, which a cache hit does not save.
+        The engine's first step is not timed either, because it may compile kernels.
+        """
+        if not self._steps:
+            return
+        started, num_prefilled, num_tokens = self._steps.popleft()
+        seconds = now - max(started, self._last_end)
+        self._last_end = now
+        if not self._is_warm:
+            self._is_warm = True
+            return
+        self._max_prefill_tokens = max(self._max_prefill_tokens, num_prefilled)
+        if num_prefilled and 2 * num_prefilled >= self._max_prefill_tokens:
+            self._counts["timed_prefill_tokens"] += num_prefilled
+            self._counts["timed_prefill_seconds"] += seconds * num_prefilled / num_tokens
+
+    def take_counts(self) -> dict[str, float]:
+        """Return and clear the increments."""
+        counts = dict(self._counts) if self._counts else {}
+        self._counts.clear()
+        return counts

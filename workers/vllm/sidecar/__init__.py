@@ -1,0 +1,1 @@
+"""Starts a rank's sidecar and keeps the rank attached to it."""

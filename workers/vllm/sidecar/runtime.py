@@ -1,0 +1,207 @@
+"""A rank's event loop thread, with its sidecar connection and its hand-off engine.
+
+The sidecar can appear or disappear at any time, but the KV cache moves only between steps. A lost sidecar may still write to its
+arena, so its hand-offs end only once the cache has left it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import threading
+from collections.abc import Callable, Iterable
+from dataclasses import replace
+from typing import TypeVar
+
+from kvferry.common.priority import go_first
+from kvferry.common.protocol.features import OptionalFeature
+from kvferry.control import Empty, OpenRank
+from kvferry.errors import KvferryError, PeerUnavailableError, Stage, Where
+from kvferry.keys import Fingerprint
+from kvferry.node import WorkerInfo
+from kvferry.proto.codec import api, rpc
+from kvferry.types import RequestId
+from kvferry.workers.features import report_off, report_on
+from kvferry.workers.handoff.direct.paths import DirectPaths
+from kvferry.workers.handoff.engine import HandoffEngine
+from kvferry.workers.handoff.link import Link
+from kvferry.workers.handoff.memory import Memory
+from kvferry.workers.session.attachment import Attachment, Session
+from kvferry.workers.session.tasks import Tasks
+from kvferry.workers.vllm.settings import Settings
+from kvferry.workers.vllm.sidecar.endpoint import ConnectorEndpoint
+
+__all__ = ["CONCURRENT_SECONDS", "Runtime", "SidecarConnection"]
+
+log = logging.getLogger(__name__)
+
+Q = TypeVar("Q")
+A = TypeVar("A")
+
+# Timeout under concurrent dispatch, which includes the prefill. The router normally ends the request sooner.
+CONCURRENT_SECONDS = 300.0
+_STOP_SECONDS = 2.0
+
+
+class SidecarConnection(Session):
+    """A rank's connection to its sidecar, shared by the engine thread and the event loop.
+
+    ``attachment`` is the session whose arena holds the KV cache, or None while the cache is in private memory.
+
+    Args:
+        connect: Returns the link of ``engine`` to a new session.
+        lost: Called when a session ends.
+    """
+
+    def __init__(self, engine: HandoffEngine, connect: Callable[[Attachment], Link], lost: Callable[[], None]) -> None:
+        super().__init__()
+        self.attachment: Attachment | None = None
+        self._engine = engine
+        self._connect = connect
+        self._lost = lost
+        self._lock = threading.Lock()
+        self._live: tuple[Attachment, Link] | None = None
+        self._offered: tuple[Attachment, Link] | None = None  # the session that the engine may be moving to
+
+    # --- the engine's thread ------------------------------------------------------------------------------------------
+
+    def select_session(self) -> Attachment | None:
+        """Return the session whose arena the next step should use, or None for private memory."""
+        with self._lock:
+            self._offered = self._live
+            return self._offered[0] if self._offered else None
+
+    def use(self, attachment: Attachment | None) -> None:
+        """Record that the KV cache has moved to the selected session's arena, and unmap the previous one."""
+        with self._lock:
+            before = self.attachment
+            self.attachment = attachment
+        self._engine.use(self._offered[1] if attachment and self._offered else None)
+        if before is not None:
+            before.arena.close()
+
+    @property
+    def is_lost(self) -> bool:
+        """Whether the KV cache must move before the next step."""
+        with self._lock:
+            return (self._live[0] if self._live else None) is not self.attachment
+
+    # --- the event loop -----------------------------------------------------------------------------------------------
+
+    async def detach(self) -> None:
+        await super().detach()
+        await self.on_lost(None)
+
+    def current(self) -> Attachment:
+        """Return the session that holds the KV cache. Raises PeerUnavailableError if there is none."""
+        if self.attachment is None:
+            raise PeerUnavailableError("the engine has no sidecar attached", where=Where(stage=Stage.HANDOFF))
+        return self.attachment
+
+    def on_refused(self, error: KvferryError) -> None:
+        log.error("hand-offs are disabled because the sidecar refused this engine: %s", error)
+        report_off(OptionalFeature.HANDOFFS, f"the sidecar refused this engine: {error}")
+
+    async def on_attached(self, attachment: Attachment) -> None:
+        link = self._connect(attachment)
+        with self._lock:
+            self._live = attachment, link
+        report_on(OptionalFeature.HANDOFFS)
+
+    async def on_lost(self, _: PeerUnavailableError | None) -> None:
+        """Drop the session. The engine continues in private memory with local prefill."""
+        if _ is not None:  # The parameter's name is released.
+            report_off(OptionalFeature.HANDOFFS, "the engine has lost its sidecar")
+        if (lost := self._live) is not None:
+            with self._engine.batch:
+                lost[1].close()
+        with self._lock:
+            self._live = None
+            is_unused = lost is not None and lost[0] is not self.attachment and lost is not self._offered
+        self._lost()
+        if lost is not None and is_unused:
+            lost[0].arena.close()
+
+
+class Runtime:
+    """Runs tasks between :meth:`start` and :meth:`close`. ``get_load`` serves GetLoad; ``lost`` is called when a session ends."""
+
+    def __init__(
+        self,
+        settings: Settings,
+        worker: WorkerInfo,
+        rank: OpenRank,
+        memory: Memory,
+        get_load: rpc.Handler,
+        lost: Callable[[], None],
+        direct: DirectPaths | None = None,
+    ) -> None:
+        self.loop = asyncio.new_event_loop()
+        self.tasks = Tasks(self.loop)
+        self.engine = HandoffEngine(rank, memory, worker.layout, self.tasks, direct=direct)
+        self.endpoint = ConnectorEndpoint(settings, rank, [self.engine.list_handlers(), [(api.GET_LOAD, get_load)]])
+        self.connection = SidecarConnection(self.engine, self._connect, lost)
+        self.load_seconds = settings.load_seconds
+        self._settings = settings
+        self._worker = worker
+        self._thread = threading.Thread(target=self._run, name="kvferry", daemon=True)
+
+    def start(self) -> None:
+        """Start the thread and wait up to ``attach_seconds`` for the sidecar."""
+        self._thread.start()
+        asyncio.run_coroutine_threadsafe(self._start(), self.loop).result()
+
+    def close(self) -> None:
+        """Detach from the sidecar, which aborts all hand-offs, and stop the thread."""
+        if self._thread.is_alive():
+            asyncio.run_coroutine_threadsafe(self._stop(), self.loop).result()
+            self.loop.call_soon_threadsafe(self.loop.stop)
+            self._thread.join(_STOP_SECONDS)
+        if not self.loop.is_running():
+            self.loop.close()
+
+    def change_fingerprint(self, fingerprint: Fingerprint) -> None:
+        """Attach to the sidecar again under a new fingerprint."""
+        self._worker = replace(self._worker, fingerprint=fingerprint)
+        seconds = self._settings.attach_seconds if self.connection.attachment else 0
+        asyncio.run_coroutine_threadsafe(self._attach(seconds), self.loop).result()
+
+    def has_sidecar(self) -> bool:
+        return self.connection.attachment is not None and not self.connection.is_lost
+
+    async def call(self, address: str, method: rpc.Rpc[Q, A], request: Q, seconds: float) -> A:
+        """Call a prefill instance. Without a sidecar the call is direct, so that the peer can still be told to release its KV."""
+        is_relayed = self.has_sidecar() and not self.endpoint.is_direct
+        return await self.endpoint.call(address, method, request, seconds, is_relayed=is_relayed)
+
+    def notify(self, method: rpc.Rpc[RequestId, Empty], name: RequestId, addresses: Iterable[str]) -> None:
+        """Call Decline or Renew from any thread. After a failure, the prefill instance releases the KV in ``keep_seconds``."""
+        for address in addresses:
+            call = self.call(address, method, name, self.load_seconds)
+            self.tasks.submit(call)
+
+    def _connect(self, attachment: Attachment) -> Link:
+        return self.engine.connect(attachment, None if self.endpoint.is_direct else self.endpoint.pool_dir, self.call)
+
+    def _run(self) -> None:
+        go_first()
+        self.loop.run_forever()
+
+    async def _start(self) -> None:
+        await self.endpoint.start()
+        await self._attach(self._settings.attach_seconds)
+
+    async def _attach(self, seconds: float) -> None:
+        """Replace any attachment to the sidecar, and wait up to ``seconds`` for the new one."""
+        if self._settings.socket_dir is None:
+            return
+        await self.connection.detach()
+        _ = self.connection.attach(self._settings.socket_dir, self._worker, self.endpoint.open_pools)
+        if not await self.connection.wait(seconds):
+            log.error("hand-offs are disabled until a sidecar serves %s; check its --socket-dir", self._settings.socket_dir)
+            report_off(OptionalFeature.HANDOFFS, "no sidecar serves the connector's socket_dir")
+
+    async def _stop(self) -> None:
+        await self.tasks.close()
+        await self.connection.detach()
+        await self.endpoint.close()
