@@ -103,7 +103,7 @@ test-ci: setup ## run both suites at once, without the extended tests and with f
 
 test-fallback: setup ## run the data-plane tests on the pure-Python fallback
 	KVFERRY_NATIVE=off KVFERRY_REQUIRE_CORE= $(PYTEST) $(PARALLEL) \
-		$(addprefix tests/conformance/test_,transports.py transfer_paths.py verified_transfers.py) $(ARGS)
+		$(addprefix tests/transfer/,transports/test_transports.py test_transfer_paths.py test_verified_transfers.py) $(ARGS)
 
 test-rdma: setup ## run the tests that need an RDMA device; fails if there is none
 	$(PYTEST) tests/rdma $(ARGS)
@@ -115,15 +115,15 @@ sim-handoff: setup ## simulate the hand-off engine with SEEDS (200) new seeds; S
 	$(BIN)/python -m tests.sim.handoff $(if $(SEED),--seed $(SEED),--seeds $(SEEDS)) $(ARGS)
 
 chaos: $(if $(USES_VLLM),setup-vllm,setup) ## inject faults into a real cluster under load for MINUTES (10); SEED=n replays a run; ENGINE=vllm uses real vLLM
-	$(BIN)/python -m tests.e2e.chaos --minutes=$(MINUTES) $(if $(SEED),--seed=$(SEED)) \
+	$(BIN)/python -m tests.system.e2e.chaos --minutes=$(MINUTES) $(if $(SEED),--seed=$(SEED)) \
 		$(if $(USES_VLLM),--vllm-python='$(abspath $(VLLM_VENV))/bin/python') $(ARGS)
 
 pressure: setup ## check an oversubscribed block pool for MINUTES (10); SEED=n replays a run
-	$(BIN)/python -m tests.pressure --minutes=$(MINUTES) $(if $(SEED),--seed=$(SEED)) $(ARGS)
+	$(BIN)/python -m tests.system.pressure --minutes=$(MINUTES) $(if $(SEED),--seed=$(SEED)) $(ARGS)
 
 sanitize: setup ## test the native core under ASan, UBSan and TSan
-	PYTHON=$(BIN)/python tests/sanitizers/run address,undefined
-	PYTHON=$(BIN)/python tests/sanitizers/run thread
+	PYTHON=$(BIN)/python tests/native/sanitizers/run address,undefined
+	PYTHON=$(BIN)/python tests/native/sanitizers/run thread
 
 lint: setup proto-check docs-check imports ## check style, types, import contracts, generated files and Markdown links
 	$(BIN)/ruff check

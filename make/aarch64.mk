@@ -16,7 +16,7 @@ ARM_PYTHON_FLAGS = $(addprefix -isystem ,$(NANOBIND)/include $(NANOBIND)/ext/rob
 compile-aarch64: $(patsubst %.cpp,$(ARM)/quick/%.o,$(filter-out transfer/native/bindings/%,$(ARM_SOURCES))) ## cross-compile the native core for AArch64, without its Python bindings
 
 test-aarch64: $(ARM)/_core.so ## test the native core for AArch64 under qemu-user
-	tests/aarch64/run $(ARGS)
+	tests/native/aarch64/run $(ARGS)
 
 # Only code that depends on the architecture needs the assembler.
 $(ARM)/quick/%.o: %.cpp $(ARM_HEADERS) $(ARM)/quick/std.hpp.gch
@@ -40,5 +40,5 @@ $(ARM)/%.o: %.cpp $(ARM_HEADERS) $(ARM)/python
 $(ARM)/nanobind.o: $(ARM)/python
 	@$(ARM_CXX) -O2 $(ARM_PYTHON_FLAGS) -c $(NANOBIND)/src/nb_combined.cpp -o $@
 
-$(ARM)/python: tests/aarch64/prepare constraints.txt | $(READY)
-	tests/aarch64/prepare $(BIN)/python
+$(ARM)/python: tests/native/aarch64/prepare constraints.txt | $(READY)
+	tests/native/aarch64/prepare $(BIN)/python

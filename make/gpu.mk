@@ -6,16 +6,16 @@ CUDA_STANDIN := $(CUDA_VENV)/standin/libcuda.so.1
 .PHONY: test-cuda bench-gpu bench-steps bench-drain bench-audit bench-audit-steps bench-descriptors
 
 test-cuda: setup $(CUDA_STANDIN) ## run the GPU code on CUDA builds of torch and vLLM, over a stand-in driver; needs no GPU
-	LD_PRELOAD='$(abspath $(CUDA_STANDIN))' VLLM_NO_USAGE_STATS=1 $(CUDA_VENV)/bin/python -m pytest -q --require-passed tests/cuda $(ARGS)
+	LD_PRELOAD='$(abspath $(CUDA_STANDIN))' VLLM_NO_USAGE_STATS=1 $(CUDA_VENV)/bin/python -m pytest -q --require-passed tests/system/cuda $(ARGS)
 
 bench-gpu: setup-vllm ## measure the connector's time on vLLM's engine thread, on an emulated GPU
 	KVFERRY_VLLM_PYTHON='$(abspath $(VLLM_VENV))/bin/python' $(BIN)/python -m tests.vllm.bench_device $(ARGS)
 
 bench-descriptors: setup ## count the DMA descriptors of a store copy and of a staging copy; needs no GPU
-	$(BIN)/python -m tests.store.bench_descriptors $(ARGS)
+	$(BIN)/python -m tests.workers.vllm.store.bench_descriptors $(ARGS)
 
 # The .pth file lends kvferry, its dependencies and pytest. It is written last, or pip would find .venv's torch.
-$(CUDA_VENV)/.ready: tests/cuda/requirements.txt $(VENV)/pyvenv.cfg | $(READY)
+$(CUDA_VENV)/.ready: tests/system/cuda/requirements.txt $(VENV)/pyvenv.cfg | $(READY)
 	@echo 'Creating $(CUDA_VENV) (a few minutes, 6 GB)'
 	$(BIN)/python -m venv --clear $(CUDA_VENV)
 	$(call pip-install,$(CUDA_VENV)) --no-compile --requirement $<
@@ -23,7 +23,7 @@ $(CUDA_VENV)/.ready: tests/cuda/requirements.txt $(VENV)/pyvenv.cfg | $(READY)
 	@printf '%s\n' '$(CURDIR)' "$(call site-packages,$(VENV))" >"$(call site-packages,$(CUDA_VENV))/kvferry.pth"
 	@touch $@
 
-$(CUDA_STANDIN): $(wildcard tests/cuda/standin/*) $(CUDA_VENV)/.ready
+$(CUDA_STANDIN): $(wildcard tests/system/cuda/standin/*) $(CUDA_VENV)/.ready
 	@mkdir -p $(@D)
 	$(CXX) -std=c++17 -Wall -Wextra -shared -fPIC -Wl,-soname,$(@F) -isystem "$(call site-packages,$(CUDA_VENV))/nvidia/cu13/include" \
 		$(filter %.cpp,$^) -o $@
@@ -36,7 +36,7 @@ bench-drain: setup-vllm ## measure how long a real vLLM with long streams takes 
 	KVFERRY_VLLM_PYTHON='$(abspath $(VLLM_VENV))/bin/python' $(BIN)/python -m tests.vllm.bench_drain $(ARGS)
 
 bench-audit-steps: setup $(CUDA_STANDIN) ## measure how long an audit of 100k tokens at TP8 delays an engine step; needs no GPU
-	LD_PRELOAD='$(abspath $(CUDA_STANDIN))' $(CUDA_VENV)/bin/python -m tests.cuda.bench_audit $(ARGS)
+	LD_PRELOAD='$(abspath $(CUDA_STANDIN))' $(CUDA_VENV)/bin/python -m tests.system.cuda.bench_audit $(ARGS)
 
 bench-audit: setup-vllm ## measure what the continuous audit costs on real vLLM
 	KVFERRY_VLLM_PYTHON='$(abspath $(VLLM_VENV))/bin/python' $(BIN)/python -m tests.vllm.bench_audit $(ARGS)

@@ -6,10 +6,10 @@ PACKAGES.test-interop := curl iproute2 libnuma1
 .PHONY: test-interop
 
 test-interop: setup $(INTEROP_VENV)/.ready ## run the client against real LMCache, Mooncake, Paddle and verl, on the CPU, in a private network namespace
-	tests/sglang/run $(INTEROP_VENV)/bin/python -m pytest -q --require-passed tests/interop $(ARGS)
+	tests/sglang/run $(INTEROP_VENV)/bin/python -m pytest -q --require-passed tests/system/interop $(ARGS)
 
 # The .pth file lends kvferry, torch, pytest and the other dependencies. verl installs a package `tests`, which would hide ours.
-$(INTEROP_VENV)/.ready: tests/interop/requirements.txt $(VENV)/pyvenv.cfg | $(READY)
+$(INTEROP_VENV)/.ready: tests/system/interop/requirements.txt $(VENV)/pyvenv.cfg | $(READY)
 	@echo 'Creating $(INTEROP_VENV) (1 GB)'
 	$(BIN)/python -m venv --clear --without-pip $(INTEROP_VENV)
 	@printf '%s\n' '$(CURDIR)' "$(call site-packages,$(VENV))" >"$(call site-packages,$(INTEROP_VENV))/kvferry.pth"

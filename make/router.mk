@@ -1,4 +1,4 @@
-ROUTER_TESTS ?= tests/unit/router $(wildcard tests/integration/test_router_*.py)
+ROUTER_TESTS ?= tests/router
 ROUTER_RUNS := $(addprefix test-router-,native native-tls python python-tls)
 $(foreach run,test-router sim-streams sanitize-router $(ROUTER_RUNS),$(eval PACKAGES.$(run) := $(PACKAGES.test)))
 
@@ -12,8 +12,8 @@ $(ROUTER_RUNS): setup
 
 sim-streams: setup ## relay SEEDS (200) new random streams per route and relay, and check them with a standard parser; SEED=n starts at n
 	KVFERRY_TEST_STREAM_SEEDS=$(SEEDS) $(PYTEST) $(PARALLEL) --timeout=0 $(if $(SEED),,--randomly-seed=$(shell date +%s)) \
-		tests/integration/test_router_stream_generator.py $(ARGS)
+		tests/router/backends/proxy/test_stream_generator.py $(ARGS)
 
 sanitize-router: setup ## run a router under ASan whose HTTP and HTTPS clients leave at every stage; DISCONNECTS (300) of each
-	$(if $(DISCONNECTS),KVFERRY_TEST_DISCONNECTS=$(DISCONNECTS)) PYTHON=$(BIN)/python tests/sanitizers/run address \
-		$(if $(DISCONNECTS),--timeout=0) tests/integration/test_router_disconnects.py $(ARGS)
+	$(if $(DISCONNECTS),KVFERRY_TEST_DISCONNECTS=$(DISCONNECTS)) PYTHON=$(BIN)/python tests/native/sanitizers/run address \
+		$(if $(DISCONNECTS),--timeout=0) tests/router/api/test_disconnects.py $(ARGS)

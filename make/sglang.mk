@@ -20,7 +20,7 @@ test-sglang: setup-sglang ## run the tests against real SGLang, in a private net
 
 test-deploy-sglang: setup-sglang ## serve requests with the chart's SGLang pods; needs root
 	scripts/install-tool $(DEPLOY_TOOLS)
-	$(SGLANG_RUN) $(PYTEST) tests/deploy/test_sglang_pods.py $(ARGS)
+	$(SGLANG_RUN) $(PYTEST) tests/system/deploy/test_sglang_pods.py $(ARGS)
 
 sim-sglang: setup-sglang ## simulate hand-offs under SGLang's schedulers with SEEDS (200) new seeds; SEED=n replays one with its trace
 	$(SGLANG_RUN) $(BIN)/python -m tests.sglang sim $(if $(SEED),--seed $(SEED),--seeds $(SEEDS)) $(ARGS)

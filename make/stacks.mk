@@ -2,7 +2,7 @@
 DYNAMO_VLLM_VENV := .venv-vllm-0.31.0
 RAY_VLLM_VENV := .venv-vllm-0.34.0
 STACKS_RUN := KVFERRY_DYNAMO_PYTHON='$(abspath .venv-stack-dynamo)/bin/python' \
-	KVFERRY_RAY_PYTHON='$(abspath .venv-stack-ray)/bin/python' tests/stacks/run
+	KVFERRY_RAY_PYTHON='$(abspath .venv-stack-ray)/bin/python' tests/system/stacks/run
 
 PACKAGES.setup-stacks := $(PACKAGES.setup-vllm) iproute2
 PACKAGES.test-stacks := $(PACKAGES.setup-stacks)
@@ -12,7 +12,7 @@ PACKAGES.test-stacks := $(PACKAGES.setup-stacks)
 setup-stacks: setup .venv-stack-dynamo/.ready .venv-stack-ray/.ready ## install Dynamo and Ray Serve into their own environments
 
 test-stacks: setup-stacks ## run the tests against real Dynamo and Ray Serve, in a private network namespace
-	$(STACKS_RUN) $(PYTEST) --timeout=1200 tests/stacks $(ARGS)
+	$(STACKS_RUN) $(PYTEST) --timeout=1200 tests/system/stacks $(ARGS)
 
 # Creates $(@D) with the requirements in $< over the environment $(1), whose own .pth files apply too.
 define install-stack
@@ -24,8 +24,8 @@ $(BIN)/python -m pip --disable-pip-version-check --python $(@D)/bin/python insta
 @touch $@
 endef
 
-.venv-stack-dynamo/.ready: tests/stacks/dynamo-requirements.txt $(VENV)/pyvenv.cfg | $(DYNAMO_VLLM_VENV)/bin/kvferry
+.venv-stack-dynamo/.ready: tests/system/stacks/dynamo-requirements.txt $(VENV)/pyvenv.cfg | $(DYNAMO_VLLM_VENV)/bin/kvferry
 	$(call install-stack,$(DYNAMO_VLLM_VENV))
 
-.venv-stack-ray/.ready: tests/stacks/ray-requirements.txt $(VENV)/pyvenv.cfg | $(RAY_VLLM_VENV)/bin/kvferry
+.venv-stack-ray/.ready: tests/system/stacks/ray-requirements.txt $(VENV)/pyvenv.cfg | $(RAY_VLLM_VENV)/bin/kvferry
 	$(call install-stack,$(RAY_VLLM_VENV))

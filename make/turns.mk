@@ -8,7 +8,7 @@ TURNS_COMMAND := $(SGLANG_RUN) $(BIN)/python -m tests.sglang bench turns --engin
 PACKAGES.bench-turns := $(PACKAGES.setup-sglang)
 else
 TURNS_ENGINE := .venv-vllm-$(CPU_VLLM)/bin/kvferry
-TURNS_COMMAND := .venv-vllm-$(CPU_VLLM)/bin/python -m tests.bench.forked_turns --vllm-args=--enforce-eager
+TURNS_COMMAND := .venv-vllm-$(CPU_VLLM)/bin/python -m tests.kvferry.bench.forked_turns --vllm-args=--enforce-eager
 PACKAGES.bench-turns := $(PACKAGES.setup-vllm)
 endif
 
@@ -17,5 +17,5 @@ endif
 bench-turns: setup $(TURNS_ENGINE) $(TURNS_MODEL)/config.json ## time an agent's turns on real vLLM, or with ENGINE=sglang; ARGS goes to `kvferry bench turns`
 	$(TURNS_COMMAND) $(TURNS_FLAGS) $(ARGS)
 
-$(TURNS_MODEL)/config.json: tests/bench/turns_model.py | $(READY)
-	$(BIN)/python -m tests.bench.turns_model $(@D)
+$(TURNS_MODEL)/config.json: tests/kvferry/bench/turns_model.py | $(READY)
+	$(BIN)/python -m tests.kvferry.bench.turns_model $(@D)

@@ -17,7 +17,7 @@ lint-ui: $(UI_READY) ## check the dashboard's types and style, and that its bund
 	cd $(UI) && npm run --silent lint
 
 test-ui: setup $(UI_READY) ## test the dashboard in Chromium against a real cluster
-	$(PYTEST) tests/ui $(ARGS)
+	$(PYTEST) tests/system/ui $(ARGS)
 
 clean: clean-ui
 clean-ui:

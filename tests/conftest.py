@@ -8,12 +8,16 @@ import re
 import pytest
 from hypothesis import HealthCheck, settings
 
-from tests.conformance import devices
+from tests.transfer import devices
 
-pytest_plugins = ["tests.healthy_fleets_plugin", "tests.skip_guards", "tests.suites", "tests.timeouts"]
+pytest_plugins = [
+    "tests.support.healthy_fleets_plugin",
+    "tests.support.skip_guards",
+    "tests.support.suites",
+    "tests.support.timeouts",
+]
 
 _DEFAULT_SEED = 1
-_UVLOOP_PATHS = ("tests/integration/test_router_", "tests/unit/router/")
 
 
 def pytest_addoption(parser):
@@ -59,7 +63,7 @@ def pytest_collection():
 def pytest_runtest_setup(item):
     """Run the router's tests on uvloop, as its command does. pytest-asyncio's own hook would apply to every test."""
     with pytest.MonkeyPatch.context() as patch:
-        if item.nodeid.startswith(_UVLOOP_PATHS):
+        if item.nodeid.startswith("tests/router/"):
             import uvloop
 
             patch.setattr(asyncio.events, "new_event_loop", uvloop.new_event_loop)

@@ -13,7 +13,7 @@ from kvferry.layout import Axis, Layout
 from kvferry.node import NodeInfo
 from kvferry.types import NodeAddress
 from tests.compat import snapshots
-from tests.integration.daemons import Daemon, Worker, directory_server, worker_info
+from tests.support.daemons import Daemon, Worker, directory_server, worker_info
 
 ENGINES = ("reference", "vllm")
 NUM_BLOCKS = 8

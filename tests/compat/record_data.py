@@ -19,8 +19,8 @@ from kvferry.layout import DType, Layout
 from kvferry.proto.codec import api
 from kvferry.workers.models import fingerprint
 from tests.compat import engines, golden, snapshots
-from tests.conformance.redis_rig import SingleRig
-from tests.integration.daemons import eventually
+from tests.kvstore.directory.redis_rig import SingleRig
+from tests.support.daemons import eventually
 
 CENTURY_SECONDS = 100 * 365 * 86400
 

@@ -12,7 +12,7 @@ from pathlib import Path
 from kvferry.control import Acquire
 from kvferry.proto.codec import api
 from tests.compat import sharded, snapshots
-from tests.integration.daemons import Daemon, Worker, directory_server, eventually, worker_info
+from tests.support.daemons import Daemon, Worker, directory_server, eventually, worker_info
 
 
 async def record_rank(sockets, folder, case, layout, fingerprint):

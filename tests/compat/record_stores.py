@@ -5,15 +5,16 @@ import shutil
 import tempfile
 from pathlib import Path
 
+from kvferry.workers.vllm.groups import Group, Groups
+
 from kvferry.control import PinPrompt
 from kvferry.keys import block_keys
 from kvferry.proto.codec import api
 from kvferry.types import Pin
-from kvferry.workers.vllm.groups import Group, Groups
 from kvferry.workers.vllm.store.chains import Chains
-from tests.client.conftest import wait_until
 from tests.compat import snapshots, stores
-from tests.store.conftest import POOL, WORKER
+from tests.kvstore.daemon.conftest import POOL, WORKER
+from tests.workers.conftest import wait_until
 
 
 def wait_for_tiers(sidecar, pool, num_on_disk, num_in_objects=0):

@@ -1,7 +1,7 @@
 """Reads, writes and compares the JSON snapshots in ``released/COMMIT/``.
 
 The checks need ``redis-server``, but neither an engine nor git history. The HTTP check has no real workers, so it leaves the
-fields of completions and of per-node admin data to the router's tests. ``tests/unit/wire`` covers recorded messages.
+fields of completions and of per-node admin data to the router's tests. ``tests/compat/wire`` covers recorded messages.
 
 Fix a failure in the code, never in the snapshots. To record a new release, add its commit to ``RELEASES`` and a table to
 ``dissolved.toml``. Then run the recorders in an export of that commit, as also after extending them::
@@ -16,8 +16,8 @@ Fix a failure in the code, never in the snapshots. To record a new release, add 
     "$checkout/.venv/bin/python" -m tests.compat.trails record
     "$checkout/.venv/bin/python" -m tests.compat.vllm_caches "$checkout/.venv-vllm-0.35.0/bin/python"
 
-Also copy each ``unreleased.json`` under ``tests/unit/wire`` to the release's name. Only the first two releases stored each rank's
-heads separately: ``record_shards COMMIT`` runs in their exports, with that release's ``router`` extra installed.
+Also copy each ``unreleased.json`` under ``tests/compat/wire`` to the release's name. Only the first two releases stored each
+rank's heads separately: ``record_shards COMMIT`` runs in their exports, with that release's ``router`` extra installed.
 """
 
 import json

@@ -14,8 +14,8 @@ from kvferry.kvstore.disk.records import DESCRIPTION_BYTES, read_records
 from kvferry.proto.codec import api
 from kvferry.workers.mooncake.store import MooncakeDistributedStore
 from kvferry.workers.session.attachment import attach_memory
-from tests.client.conftest import Sidecar
-from tests.store.conftest import POOL, Worker
+from tests.kvstore.daemon.conftest import POOL, Worker
+from tests.workers.conftest import Sidecar
 
 NAMESPACE = "acme"
 SLOTS_PER_DRIVE = 12

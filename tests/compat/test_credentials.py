@@ -10,8 +10,8 @@ import time
 import pytest
 
 from tests.compat import routes
-from tests.conformance.redis_rig import SingleRig
-from tests.integration.daemons import Daemon
+from tests.kvstore.directory.redis_rig import SingleRig
+from tests.support.daemons import Daemon
 
 PASSWORD = "s3cr/s3cr#s3cr@s3cr?s3cr"  # noqa: S105
 DAEMON = "daemon --node=n --socket-dir={tmp}/n --pool-bytes=1MiB"

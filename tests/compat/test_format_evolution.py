@@ -18,7 +18,7 @@ from kvferry.layout import Layout
 from kvferry.proto import types_pb2
 from kvferry.proto.codec import shared
 from tests.compat import golden, snapshots
-from tests.conformance.redis_rig import SingleRig
+from tests.kvstore.directory.redis_rig import SingleRig
 
 WORKER = golden.load_worker("reference")
 LAYOUT = WORKER.layout

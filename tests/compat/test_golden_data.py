@@ -12,8 +12,8 @@ from kvferry.keys import namespace_label
 from kvferry.kvstore.disk.records import DESCRIPTION_BYTES, read_records, tenant_of
 from kvferry.kvstore.redis_directory import RedisDirectory
 from tests.compat import golden, snapshots
-from tests.conformance.redis_rig import SingleRig
-from tests.integration.daemons import eventually
+from tests.kvstore.directory.redis_rig import SingleRig
+from tests.support.daemons import eventually
 
 
 @pytest.fixture(params=snapshots.RELEASES)

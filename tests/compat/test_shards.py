@@ -25,7 +25,7 @@ from kvferry.node import ShardFormat
 from kvferry.proto.codec import api, rpc
 from kvferry.types import Role
 from tests.compat import sharded, snapshots
-from tests.integration.daemons import Worker, directory_server, eventually, worker_info
+from tests.support.daemons import Worker, directory_server, eventually, worker_info
 
 GQA, MLA, REPLICATED = sharded.CASES
 RELEASES = snapshots.list_releases("shards")

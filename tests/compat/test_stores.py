@@ -9,9 +9,9 @@ import pytest
 from kvferry.errors import ConfigError
 from kvferry.kvstore.disk.records import DESCRIPTION_BYTES, read_records
 from kvferry.proto.codec import api
-from tests.client.conftest import wait_until
 from tests.compat import snapshots, stores
-from tests.store.conftest import POOL
+from tests.kvstore.daemon.conftest import POOL
+from tests.workers.conftest import wait_until
 
 
 @pytest.fixture(params=snapshots.list_releases("stores"))

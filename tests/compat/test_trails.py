@@ -7,8 +7,8 @@ import sys
 import pytest
 
 from kvferry.common.protocol.trails import SILENT_HEAD, Computation
-from tests import released
 from tests.compat import snapshots, trails
+from tests.support import released
 
 pytestmark = pytest.mark.parametrize("release", snapshots.list_releases("trails.json"))
 

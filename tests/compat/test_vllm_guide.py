@@ -17,7 +17,7 @@ from kvferry.types import Role
 from kvferry.workers.vllm.settings import settings_of
 from tests.compat import routes
 from tests.fakes.vllm import free_port
-from tests.integration.daemons import LAYOUT, worker_info
+from tests.support.daemons import LAYOUT, worker_info
 
 GIB = 1 << 30
 UP = "up --engine vllm --model ~/models/my-llama --pool-bytes 2GiB"

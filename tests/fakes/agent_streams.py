@@ -16,7 +16,7 @@ import pytest
 
 from tests.fakes import cluster
 from tests.fakes.failover import Cutter
-from tests.tiny_models import EOS, VOCAB_SIZE
+from tests.support.tiny_models import EOS, VOCAB_SIZE
 
 TEXT = "/v1/completions"
 CHAT = "/v1/chat/completions"

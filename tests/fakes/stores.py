@@ -12,7 +12,7 @@ from kvferry.router.main import DirectoryService
 from kvferry.types import Role
 from tests.fakes.cluster import eventually, serving
 from tests.fakes.vllm import FakeVllm, VllmCluster, listening
-from tests.integration.daemons import FINGERPRINT, LAYOUT, Worker, worker_info
+from tests.support.daemons import FINGERPRINT, LAYOUT, Worker, worker_info
 
 ADMIN_KEY = "an-admin-key-for-tests"
 STORE_BLOCKS = 32  # Per rank.

@@ -6,7 +6,6 @@ from pathlib import Path
 from typing import Any
 
 from tokenizers import AddedToken, Tokenizer, decoders, models, pre_tokenizers, trainers
-from transformers import PreTrainedTokenizerFast
 
 __all__ = ["EOS_TEXT", "tiny_tokenizer"]
 
@@ -33,6 +32,8 @@ def tiny_tokenizer(directory: Path) -> Path:
         show_progress=False,
     )
     tokenizer.train_from_iterator(_CORPUS, trainer)
+    from transformers import PreTrainedTokenizerFast  # slow to import
+
     wrap: Any = PreTrainedTokenizerFast  # untyped
     wrapped = wrap(tokenizer_object=tokenizer, eos_token=EOS_TEXT, chat_template=_TEMPLATE)
     wrapped.save_pretrained(directory)

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import httpx
 
-from tests import healthy_fleets
+from tests.support import healthy_fleets
 
 ADMIN_KEY = "an-admin-key-for-audits"
 AUDIT_KEY = hashlib.sha256(ADMIN_KEY.encode()).hexdigest()  # A router with only that admin key uses it too.

@@ -23,7 +23,7 @@ from kvferry.launch import cluster
 from kvferry.proto.codec import api, rpc
 from tests.fakes import https
 from tests.fakes.cluster import FakeCluster, eventually, serving
-from tests.integration.daemons import ROOT
+from tests.support.daemons import ROOT
 
 REQUEST: dict[str, Any] = {"model": "m", "prompt": "the fox", "max_tokens": 9, "min_tokens": 2}
 INVALID = "file:///photos/cat.png"

@@ -16,7 +16,7 @@ from kvferry.workers.vllm.store.messages import StoreReport
 from kvferry.workers.vllm.store.rank import RankStore
 from kvferry.workers.vllm.store.scheduler import StoreScheduler
 from kvferry.workers.vllm.store.worker import StoreWorker
-from tests.integration.daemons import FINGERPRINT, worker_info
+from tests.support.daemons import FINGERPRINT, worker_info
 
 
 class BlockPool:

@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.conformance.devices import PORTS
 from tests.rdma.hosts import two_hosts
+from tests.transfer.devices import PORTS
 
 ROOT = Path(__file__).parents[2]
 LAUNCHER = os.environ.get("KVFERRY_RDMA_VM", "")

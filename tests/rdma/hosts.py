@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from tests.preloading import preload_sidecar
+from tests.support.preloading import preload_sidecar
 
 __all__ = ["Host", "railed_hosts", "resources", "two_hosts"]
 

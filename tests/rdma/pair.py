@@ -13,8 +13,8 @@ import numpy as np
 from kvferry.handoff import HandoffReport
 from kvferry.layout import DType, Layout
 from kvferry.types import RequestId, Role, decode_owner, prefill_owner
-from tests.integration.daemons import Daemon, Worker, directory_server, worker_info
 from tests.rdma.hosts import Host
+from tests.support.daemons import Daemon, Worker, directory_server, worker_info
 
 __all__ = ["LAYOUT", "LIMITED", "POOL_BYTES", "SECONDS", "TOKENS", "Pair", "daemons"]
 

@@ -19,10 +19,10 @@ from kvferry.transfer.verbs.device import Port
 from kvferry.transfer.verbs.faults import WorkStatus
 from kvferry.transfer.verbs.gid import choose_gid
 from kvferry.types import Path
-from tests.conformance.devices import ADDRESS
-from tests.conformance.target_rig import PATIENCE, Target
 from tests.rdma.posting import end_of, move
-from tests.unit.transfer.hand_made import COMMAND, MAGIC, Writer
+from tests.transfer.devices import ADDRESS
+from tests.transfer.hand_made import COMMAND, MAGIC, Writer
+from tests.transfer.transports.target_rig import PATIENCE, Target
 
 __all__ = ["ANSWER", "RANGE", "SCOPE", "WRITE", "RawPeer"]
 

@@ -9,9 +9,9 @@ import numpy as np
 
 from kvferry.transfer.native.status import Status
 from kvferry.transfer.transport import Batch, Op, Scope
-from tests.conformance import devices
-from tests.conformance.target_rig import PATIENCE, address
-from tests.conformance.transport_rig import RealEnds, offsets, statuses, wait_until
+from tests.transfer import devices
+from tests.transfer.transports.target_rig import PATIENCE, address
+from tests.transfer.transports.transport_rig import RealEnds, offsets, statuses, wait_until
 
 PAGE = 16384
 NUM_PAGES = 4

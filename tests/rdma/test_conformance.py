@@ -10,8 +10,8 @@ import pytest
 from tests.rdma.hosts import Host
 
 SUITE = ["-m", "pytest", "-q", "-p", "no:cacheprovider", "--color=no", "-k", "rdma", "--timeout=600"]
-TRANSPORTS = "tests/conformance/test_transports.py"
-HANDOFFS = "tests/conformance/test_transfer_paths.py"
+TRANSPORTS = "tests/transfer/transports/test_transports.py"
+HANDOFFS = "tests/transfer/test_transfer_paths.py"
 
 
 def passes(process: subprocess.Popen[str]) -> None:
@@ -37,5 +37,5 @@ def test_transports_over_ipv6(hosts: tuple[Host, Host]) -> None:
 @pytest.mark.timeout(900)
 def test_a_cluster_s_tokens_equal_the_undivided_model_s() -> None:
     """Router, daemons and workers with a real model. Its device is that of this network namespace, by loopback."""
-    suite = [sys.executable, *SUITE, "tests/e2e/test_split_equals_undivided.py"]
+    suite = [sys.executable, *SUITE, "tests/system/e2e/test_split_equals_undivided.py"]
     passes(subprocess.Popen(suite, stdout=subprocess.PIPE, text=True))

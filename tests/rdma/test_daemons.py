@@ -14,9 +14,9 @@ import pytest
 from kvferry.errors import KvferryError, PeerUnavailableError
 from kvferry.types import OwnerId, RequestId, decode_owner
 from kvferry.types import Path as DataPath
-from tests.integration.daemons import all_free, eventually
 from tests.rdma.hosts import Host, resources
 from tests.rdma.pair import LAYOUT, LIMITED, POOL_BYTES, SECONDS, TOKENS, daemons
+from tests.support.daemons import all_free, eventually
 
 
 @pytest.mark.parametrize(

@@ -16,9 +16,9 @@ import pytest
 from kvferry import BlocksHeldError
 from kvferry.errors import KvferryError
 from kvferry.types import Path
-from tests.integration.daemons import Daemon
-from tests.integration.rdma_ranks import NUM_LAYERS, POOL_BYTES, SECONDS, SOURCE, TARGET, Rank, start, wait_until
 from tests.rdma.hosts import resources
+from tests.support.daemons import Daemon
+from tests.workers.handoff.direct.rdma_ranks import NUM_LAYERS, POOL_BYTES, SECONDS, SOURCE, TARGET, Rank, start, wait_until
 
 ACK_TIMEOUT = 18  # A NIC repeats a lost write every 1.07 s, seven times.
 RETRANSMIT_SECONDS = 1.5

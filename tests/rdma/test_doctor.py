@@ -12,8 +12,8 @@ import pytest
 
 from kvferry.cli import main
 from kvferry.transfer.verbs.device import Port
-from tests.preloading import preload_sidecar
 from tests.rdma.hosts import Host, resources
+from tests.support.preloading import preload_sidecar
 
 REGISTER = """
 import numpy

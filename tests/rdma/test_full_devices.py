@@ -17,11 +17,11 @@ from kvferry.transfer.verbs import connection
 from kvferry.transfer.verbs.device import Limits, Port
 from kvferry.transfer.verbs.gid import choose_gid
 from kvferry.types import Path
-from tests.conformance.devices import ADDRESS
-from tests.conformance.ferry_rig import LAYOUT, PATIENCE, POLICIES, Rig, send, spans_by_layer
-from tests.conformance.target_rig import Target
 from tests.rdma.raw_peer import RawPeer
-from tests.unit.transfer.hand_made import Writer, refused
+from tests.transfer.devices import ADDRESS
+from tests.transfer.ferry_rig import LAYOUT, PATIENCE, POLICIES, Rig, send, spans_by_layer
+from tests.transfer.hand_made import Writer, refused
+from tests.transfer.transports.target_rig import Target
 
 
 @contextlib.contextmanager

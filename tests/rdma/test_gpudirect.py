@@ -12,8 +12,8 @@ import numpy as np
 import pytest
 
 from tests.fakes.dmabufs import OFFSET
-from tests.integration.daemons import Daemon, directory_server
-from tests.integration.device_ranks import BLOCK_MAJOR, CACHE, DeviceRank
+from tests.support.daemons import Daemon, directory_server
+from tests.workers.vllm.handoff.device_ranks import BLOCK_MAJOR, CACHE, DeviceRank
 
 SOURCE = [70, 3, 4, 41, 9]
 TARGET = [5, 6, 60, 2, 1]

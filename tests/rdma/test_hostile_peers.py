@@ -19,9 +19,9 @@ from kvferry.transfer.native.verbs import VerbsLink
 from kvferry.transfer.regions import Bytes
 from kvferry.transfer.verbs.device import Port
 from kvferry.transfer.verbs.faults import WorkStatus
-from tests.conformance.target_rig import LAYOUT, PATIENCE, Target
 from tests.rdma.raw_peer import WRITE, RawPeer
-from tests.unit.transfer.hand_made import COMMAND, MAGIC, WHOLE, eventually, open_descriptors, tag_of
+from tests.transfer.hand_made import COMMAND, MAGIC, WHOLE, eventually, open_descriptors, tag_of
+from tests.transfer.transports.target_rig import LAYOUT, PATIENCE, Target
 
 GIVEN_UP = CancelledByCallerError("given up")
 

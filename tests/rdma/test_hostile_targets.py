@@ -18,10 +18,10 @@ from kvferry.transfer.native.verbs import connect_verbs
 from kvferry.transfer.verbs.connection import SEND_DEPTH, Adapter, Queue
 from kvferry.transfer.verbs.device import Port
 from kvferry.transfer.verbs.gid import choose_gid
-from tests.conformance.devices import ADDRESS
-from tests.conformance.target_rig import PATIENCE
 from tests.rdma.raw_peer import ANSWER, RANGE
-from tests.unit.transfer.hand_made import COMMAND, MAGIC
+from tests.transfer.devices import ADDRESS
+from tests.transfer.hand_made import COMMAND, MAGIC
+from tests.transfer.transports.target_rig import PATIENCE
 
 ACK = 1
 SCOPE = 3

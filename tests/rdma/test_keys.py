@@ -12,10 +12,10 @@ from kvferry.config.rdma_settings import Protection, RdmaSettings
 from kvferry.errors import CancelledByCallerError
 from kvferry.transfer.verbs.faults import WorkStatus
 from kvferry.types import Path
-from tests.conformance.far_end import wait_until
-from tests.conformance.ferry_rig import LAYOUT, PATIENCE, POLICIES, Rig, send, spans_by_layer
 from tests.rdma.raw_peer import ANSWER, SCOPE, WRITE, RawPeer
-from tests.unit.transfer.hand_made import COMMAND, MAGIC
+from tests.transfer.ferry_rig import LAYOUT, PATIENCE, POLICIES, Rig, send, spans_by_layer
+from tests.transfer.hand_made import COMMAND, MAGIC
+from tests.transfer.transports.far_end import wait_until
 
 RELEASE = 7
 ABORTED = CancelledByCallerError("aborted")
@@ -30,7 +30,7 @@ def rig(tmp_path):
 @pytest.fixture
 def region_target(rig, port, monkeypatch):
     ports = [replace(port, settings=RdmaSettings(protection=Protection.REGION))]
-    monkeypatch.setattr("tests.conformance.target_rig.PORTS", ports)
+    monkeypatch.setattr("tests.transfer.transports.target_rig.PORTS", ports)
     return rig.target()
 
 

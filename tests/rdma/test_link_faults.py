@@ -10,9 +10,9 @@ import pytest_asyncio
 from kvferry.common.protocol.links import ProbeOrder, ReportLinks
 from kvferry.proto.codec import links
 from kvferry.router.links.tracker import LinkTracker
-from tests.links.roce.bench import FAULTS, LINE_RATE
-from tests.links.roce.fleet import start_fleet
-from tests.links.roce.network import Port
+from tests.system.links.roce.bench import FAULTS, LINE_RATE
+from tests.system.links.roce.fleet import start_fleet
+from tests.system.links.roce.network import Port
 
 pytestmark = [pytest.mark.extended, pytest.mark.asyncio(loop_scope="module")]
 

@@ -4,9 +4,9 @@ import asyncio
 
 from kvferry.common.protocol.links import AvoidedRail, ProbeOrder, ReportLinks
 from kvferry.proto.codec import links
-from tests.integration.daemons import Daemon, eventually
-from tests.integration.test_sidecar import cluster_in, hand_off
+from tests.kvstore.daemon.test_sidecar import cluster_in, hand_off
 from tests.rdma.hosts import railed_hosts, resources
+from tests.support.daemons import Daemon, eventually
 
 
 async def test_each_rail_is_probed_and_can_be_avoided(tmp_path):

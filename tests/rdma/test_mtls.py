@@ -4,9 +4,9 @@ import pytest
 
 from kvferry.errors import KvferryError
 from kvferry.types import Path
-from tests.certificates import Pki
 from tests.rdma.hosts import resources
 from tests.rdma.pair import daemons
+from tests.support.certificates import Pki
 
 
 async def test_secured_sidecars_hand_off_over_rdma(tmp_path, hosts):

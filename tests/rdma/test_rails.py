@@ -14,9 +14,9 @@ from kvferry.errors import PeerUnavailableError
 from kvferry.node import RailUse
 from kvferry.types import Path as DataPath
 from kvferry.types import RequestId, decode_owner
-from tests.integration.daemons import Control, all_free, eventually
 from tests.rdma.hosts import railed_hosts, two_hosts
 from tests.rdma.pair import LAYOUT, SECONDS, daemons
+from tests.support.daemons import Control, all_free, eventually
 
 TOKENS = 4096
 BYTES = LAYOUT.layers * 2 * TOKENS * LAYOUT.token_bytes

@@ -19,9 +19,9 @@ from kvferry.transfer.regions import Bytes
 from kvferry.transfer.verbs.device import Port
 from kvferry.transfer.verbs.faults import WorkStatus
 from kvferry.types import Epoch
-from tests.conformance.target_rig import LAYOUT, Target
 from tests.rdma.raw_peer import SCOPE, WRITE, RawPeer
-from tests.unit.transfer.hand_made import COMMAND, MAGIC, WHOLE, landed, tag_of
+from tests.transfer.hand_made import COMMAND, MAGIC, WHOLE, landed, tag_of
+from tests.transfer.transports.target_rig import LAYOUT, Target
 
 SEEDS = 36
 STEPS = 40

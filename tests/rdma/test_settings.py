@@ -4,8 +4,8 @@ import json
 import sys
 
 from kvferry.types import Path
-from tests.integration.daemons import all_free
 from tests.rdma.pair import LAYOUT, SECONDS, TOKENS, daemons
+from tests.support.daemons import all_free
 
 # Prints the TOS byte and the IP length of the first RoCE v2 packets that arrive on an interface.
 CAPTURE = """

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.daemons import Daemon, directory_server, eventually
+from tests.support.daemons import Daemon, directory_server, eventually
 from tests.vllm.engines import ENVIRONMENT, Engine, Pair
 
 PYTHON = os.environ.get("KVFERRY_VLLM_PYTHON", "")
@@ -26,7 +26,7 @@ pytestmark = [
 
 
 async def test_tokens_equal_those_of_a_single_engine_in_both_directions(tmp_path, hosts, monkeypatch):
-    from tests.tiny_models import VOCAB_SIZE, tiny_llama
+    from tests.support.tiny_models import VOCAB_SIZE, tiny_llama
 
     monkeypatch.setattr("tests.vllm.engines.START_SECONDS", 1200)
     if os.environ.get("RDMA_VM") == "uml":

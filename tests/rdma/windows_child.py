@@ -5,9 +5,9 @@ from pathlib import Path
 
 import numpy as np
 
-from tests.conformance.devices import PORTS
-from tests.conformance.ferry_rig import Rig
 from tests.rdma.raw_peer import RawPeer
+from tests.transfer.devices import PORTS
+from tests.transfer.ferry_rig import Rig
 
 target = Rig(Path(sys.argv[1])).target()
 peers = []

@@ -17,7 +17,7 @@ if module := MODULES.get("".join(sys.argv[1:2])):
 arguments = [*CPU_ARGUMENTS, *HICACHE_ARGUMENTS, "--max-running-requests=8"]
 command = ["kvferry.cli", *sys.argv[1:]]
 if sys.argv[1:3] == ["bench", "turns"]:
-    command = ["tests.bench.forked_turns", *sys.argv[3:]]
+    command = ["tests.kvferry.bench.forked_turns", *sys.argv[3:]]
     arguments.remove("--disable-overlap-schedule")
     arguments.append("--chunked-prefill-size=8192")
 flags = shlex.join(arguments)

@@ -9,7 +9,7 @@ import pytest
 from tests.fakes.verify import ADMIN_KEY
 from tests.sglang.checks import PAGE_BYTES, PROMPTS, read_tokens
 from tests.sglang.servers import AGENT_FLAGS, PYTHON, Servers
-from tests.tiny_models import add_tool_calls, tiny_llama
+from tests.support.tiny_models import add_tool_calls, tiny_llama
 from tests.vllm.models import tiny_moe
 
 

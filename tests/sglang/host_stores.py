@@ -134,7 +134,7 @@ def check_dtypes(socket_dir):
 
 def check_drafts(folder, socket_dir):
     """Draft models of one shape share no draft pages. Copies of a checkpoint do, and MTP layers change no key."""
-    from tests.tiny_models import tiny_llama
+    from tests.support.tiny_models import tiny_llama
 
     target, first, copy, second = (str(tiny_llama(folder / f"draft{index}", seed)) for index, seed in enumerate((0, 1, 1, 2)))
     for name in "ab":

@@ -12,9 +12,9 @@ from pathlib import Path
 
 import httpx
 
-from tests import healthy_fleets
 from tests.fakes import verify
-from tests.preloading import Preloaded, preload_sidecar
+from tests.support import healthy_fleets
+from tests.support.preloading import Preloaded, preload_sidecar
 
 PYTHON = os.environ.get("KVFERRY_SGLANG_PYTHON", "")
 PAGE_SIZE = 16

@@ -9,7 +9,7 @@ import pytest
 from tests.fakes.verify import ADMIN_KEY, audit, call, check_passes, count_stored, find_faults, get_place, select, verify
 from tests.sglang.checks import flush
 from tests.sglang.servers import Servers, build_hicache_arguments, wait_until
-from tests.tiny_models import VOCAB_SIZE, tiny_deepseek, tiny_gemma3
+from tests.support.tiny_models import VOCAB_SIZE, tiny_deepseek, tiny_gemma3
 
 pytestmark = pytest.mark.timeout(1800)
 

@@ -6,7 +6,7 @@ import pytest
 
 from kvferry.config import UpConfig
 from kvferry.workers import hub
-from tests.bench.real_turns import check_turns
+from tests.kvferry.bench.real_turns import check_turns
 
 
 @pytest.mark.skipif(not hub.cached(UpConfig().model), reason="this namespace cannot download the tokenizer; run `make demo` once")

@@ -8,7 +8,7 @@ from tests.fakes.locating import LOCATE_PATH, build_lookup, count_engine_blocks
 from tests.fakes.verify import ADMIN_KEY
 from tests.sglang.checks import flush
 from tests.sglang.servers import PAGE_SIZE, http, wait_until
-from tests.tiny_models import VOCAB_SIZE
+from tests.support.tiny_models import VOCAB_SIZE
 
 NUM_TOKENS = 4 * PAGE_SIZE
 

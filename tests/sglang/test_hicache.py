@@ -8,7 +8,7 @@ import torch
 from transformers import AutoModelForCausalLM
 
 from tests.sglang.servers import build_hicache_arguments, http, wait_until
-from tests.tiny_models import VOCAB_SIZE, tiny_llama
+from tests.support.tiny_models import VOCAB_SIZE, tiny_llama
 
 pytestmark = pytest.mark.timeout(1200)
 

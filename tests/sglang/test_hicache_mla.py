@@ -5,9 +5,9 @@ import sys
 
 import pytest
 
-from tests import released
 from tests.sglang.servers import PAGE_SIZE, build_hicache_arguments, ports, wait_until
-from tests.tiny_models import tiny_deepseek
+from tests.support import released
+from tests.support.tiny_models import tiny_deepseek
 
 pytestmark = pytest.mark.timeout(1200)
 

@@ -8,7 +8,7 @@ import pytest
 from tests.fakes.verify import ADMIN_KEY, check_passes, find_faults
 from tests.sglang.checks import flush
 from tests.sglang.servers import Servers, build_hicache_arguments
-from tests.tiny_models import tiny_qwen3_5
+from tests.support.tiny_models import tiny_qwen3_5
 
 pytestmark = pytest.mark.timeout(1200)
 

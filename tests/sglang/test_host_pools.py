@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests import released
 from tests.sglang.servers import CPU_ENVIRONMENT, PYTHON
+from tests.support import released
 
 
 @pytest.mark.sglang_ci

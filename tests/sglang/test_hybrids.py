@@ -18,7 +18,7 @@ from tests.fakes.failover import Cutter
 from tests.fakes.verify import ADMIN_KEY, audit, check_passes, get_place
 from tests.sglang.checks import NIXL, Pair, assert_idle, count_nixl_bytes, count_sent_bytes, flush, read_tokens
 from tests.sglang.servers import PAGE_SIZE, Servers, build_hicache_arguments, wait_until
-from tests.tiny_models import tiny_gemma3
+from tests.support.tiny_models import tiny_gemma3
 
 WINDOW = 100
 LAYER_PAGE_BYTES = PAGE_SIZE * 2 * 2 * 32 * 4  # K and V, of 2 heads with 32 floats

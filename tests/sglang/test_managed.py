@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.process_table import find_processes, get_parent, list_descendants, read_command
 from tests.sglang.checks import PROMPTS, generate_all
 from tests.sglang.servers import wait_until
+from tests.support.process_table import find_processes, get_parent, list_descendants, read_command
 from tests.vllm.fleet import expected_tokens
 
 pytestmark = pytest.mark.extended

@@ -2,7 +2,7 @@
 
 from tests.sglang.checks import PROMPTS, Pair, assert_idle
 from tests.sglang.servers import wait_until
-from tests.tiny_models import tiny_llama
+from tests.support.tiny_models import tiny_llama
 
 
 def test_other_checkpoint_of_the_same_shape_is_refused(fleet, servers, tmp_path):

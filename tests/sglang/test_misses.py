@@ -4,7 +4,7 @@ import pytest
 
 from tests.fakes.planted_misses import OPENAI, Chat, calling, plant_changes, render_settings, write_text
 from tests.sglang.servers import AGENT_FLAGS, PAGE_SIZE, Servers
-from tests.tiny_models import add_tool_calls, tiny_llama
+from tests.support.tiny_models import add_tool_calls, tiny_llama
 
 
 @pytest.fixture(scope="module")

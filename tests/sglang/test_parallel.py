@@ -8,7 +8,7 @@ from tests.fakes.verify import ADMIN_KEY, audit, check_passes, get_place
 from tests.sglang.checks import PAGE_BYTES, PROMPTS, Pair, assert_idle, count_pages, count_sent_bytes, generate_all, read_tokens
 from tests.sglang.reference import Reference
 from tests.sglang.servers import Servers
-from tests.tiny_models import tiny_deepseek, tiny_qwen3
+from tests.support.tiny_models import tiny_deepseek, tiny_qwen3
 
 
 @pytest.fixture

@@ -6,9 +6,9 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from tests.parity import Case
 from tests.sglang.checks import assert_idle, count_sent_bytes
 from tests.sglang.servers import wait_until
+from tests.support.parity import Case
 
 STREAM = {"stream": True, "stream_options": {"include_usage": True}}
 GREEDY = {"temperature": 0, "max_new_tokens": 6}

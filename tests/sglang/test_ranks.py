@@ -7,7 +7,7 @@ import pytest
 
 from tests.sglang.checks import flush, read_tokens
 from tests.sglang.servers import ADMIN_KEY, PAGE_SIZE, http, ports, wait_until
-from tests.tiny_models import VOCAB_SIZE
+from tests.support.tiny_models import VOCAB_SIZE
 
 TURN = 4 * PAGE_SIZE
 

@@ -16,7 +16,7 @@ from tests.sglang.checks import count_held
 from tests.sglang.reference import Reference
 from tests.sglang.rollouts import wait_for_outcome
 from tests.sglang.servers import PAGE_SIZE, Servers, wait_until
-from tests.tiny_models import tiny_qwen3_5
+from tests.support.tiny_models import tiny_qwen3_5
 
 # On a CPU, SGLang caches the prefixes of such a model only with one token per page.
 FLAGS = "--disable-radix-cache", "--disaggregation-enable-kv-checksum", "--chunked-prefill-size=64"

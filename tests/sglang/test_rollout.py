@@ -13,7 +13,7 @@ from tests.fakes.cluster import eventually
 from tests.sglang.checks import assert_idle, count_held, count_prefilled, count_running, flush
 from tests.sglang.rollouts import Rollout, list_tokens, paused, send_trail, slowed, wait_for_outcome
 from tests.sglang.servers import AGENT_FLAGS, Servers
-from tests.tiny_models import add_tool_calls, tiny_llama
+from tests.support.tiny_models import add_tool_calls, tiny_llama
 
 ENDLESS = {"ignore_eos": True, **ONLY_BYTES}
 LONG = build_case(TEXT, 150, **ENDLESS)

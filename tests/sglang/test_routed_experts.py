@@ -13,7 +13,7 @@ from transformers import AutoModelForCausalLM
 
 from tests.sglang.checks import flush
 from tests.sglang.servers import build_hicache_arguments, http, wait_until
-from tests.tiny_models import VOCAB_SIZE
+from tests.support.tiny_models import VOCAB_SIZE
 
 NUM_STORED = 288  # the full pages of a prompt
 EXPERTS = {"return_routed_experts": True}

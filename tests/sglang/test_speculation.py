@@ -12,7 +12,7 @@ from tests.fakes.verify import ADMIN_KEY, audit, call, check_passes, count_store
 from tests.sglang.checks import PROMPTS, flush
 from tests.sglang.reference import Reference
 from tests.sglang.servers import PAGE_SIZE, wait_until
-from tests.tiny_models import tiny_llama
+from tests.support.tiny_models import tiny_llama
 
 PAIR = ("prefill", "decode")
 

@@ -6,7 +6,7 @@ from transformers import AutoModelForCausalLM
 import kvferry
 from tests.sglang.servers import Servers
 from tests.sglang.weight_updates import check_tokens, update
-from tests.tiny_models import tiny_llama
+from tests.support.tiny_models import tiny_llama
 
 
 @pytest.fixture

@@ -10,9 +10,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.parity import Case
 from tests.sglang.servers import PYTHON
 from tests.sglang.test_parity import ASCII, CACHE_HITS, GREEDY, VERSIONS, build_body
+from tests.support.parity import Case
 
 GENERATE = "/generate"
 COMPLETIONS = "/v1/completions"

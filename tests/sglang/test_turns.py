@@ -9,10 +9,10 @@ import pytest
 
 from kvferry.common.protocol.rendering import RENDER_PATH
 from tests.fakes.verify import ADMIN_KEY
-from tests.parity import Case
 from tests.sglang.checks import assert_idle, count_sent_bytes, open_room
 from tests.sglang.servers import PAGE_SIZE, http, wait_until
 from tests.sglang.test_parity import PATHS, STREAM, VERSIONS
+from tests.support.parity import Case
 
 pytestmark = pytest.mark.sglang_ci
 

@@ -8,7 +8,7 @@ from playwright.sync_api import expect
 from kvferry.bench.dashboard.paint import launch_browser
 from tests.sglang.checks import PROMPTS, read_tokens
 from tests.sglang.servers import ports, wait_until
-from tests.ui.dashboard import ADMIN_KEY, open_dashboard
+from tests.system.ui.dashboard import ADMIN_KEY, open_dashboard
 
 TEXT = "Where are my blocks?" * 5  # 100 tokens, which fill 6 pages.
 

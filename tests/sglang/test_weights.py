@@ -5,7 +5,7 @@ from transformers import AutoModelForCausalLM
 import kvferry
 from tests.sglang.servers import http
 from tests.sglang.weight_updates import check_tokens, update
-from tests.tiny_models import tiny_llama
+from tests.support.tiny_models import tiny_llama
 
 
 def test_all_ranks_load_published_weights_or_none_does(servers, model, tmp_path):

@@ -5,7 +5,7 @@ import json
 import subprocess
 import sys
 
-from tests.integration.daemons import eventually
+from tests.support.daemons import eventually
 
 TEXT = "The admin API finds this prompt by its text, although the weights have a name. " * 3
 

@@ -21,7 +21,7 @@ from kvferry.workers.models import resolve_model
 from tests.fakes.audited_engine import AuditedEngine, FullAttentionSpec
 from tests.fakes.verify import ADMIN_KEY
 from tests.fakes.vllm import router_process
-from tests.process_table import list_descendants
+from tests.support.process_table import list_descendants
 from tests.vllm.deployment import Deployment
 from tests.vllm.fleet import Server, make_prompts
 from tests.vllm.servers import get_pid, managed_config, ready

@@ -13,8 +13,8 @@ import tempfile
 from pathlib import Path
 from statistics import mean, median
 
-from tests.integration.daemons import eventually
-from tests.tiny_models import VOCAB_SIZE, tiny_llama
+from tests.support.daemons import eventually
+from tests.support.tiny_models import VOCAB_SIZE, tiny_llama
 from tests.vllm.device_pair import device_pair
 
 BLOCK_TOKENS = 32  # the smallest that vLLM's CPU kernel supports

@@ -11,7 +11,7 @@ import httpx
 
 from tests.fakes.agent_streams import ONLY_BYTES, QUESTION, TEXT, build_case
 from tests.fakes.cluster import eventually
-from tests.tiny_models import tiny_llama
+from tests.support.tiny_models import tiny_llama
 from tests.vllm.deployment import Instance
 from tests.vllm.moves import count_computed
 from tests.vllm.test_resume import discovering, drain, restart, running

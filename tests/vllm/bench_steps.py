@@ -11,7 +11,7 @@ from itertools import cycle, permutations
 from pathlib import Path
 from statistics import mean, median, stdev
 
-from tests.tiny_models import tiny_llama
+from tests.support.tiny_models import tiny_llama
 from tests.vllm.fleet import make_prompts
 from tests.vllm.step_rig import start_routes
 

@@ -10,7 +10,7 @@ import pytest
 import pytest_asyncio
 import torch
 
-from tests.tiny_models import tiny_llama, tiny_qwen3
+from tests.support.tiny_models import tiny_llama, tiny_qwen3
 from tests.vllm.engines import Pair, pair
 
 PYTHON = os.environ.get("KVFERRY_VLLM_PYTHON", "")

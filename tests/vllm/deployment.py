@@ -6,9 +6,9 @@ import string
 
 import httpx
 
-from tests import healthy_fleets
 from tests.fakes.vllm import free_port, router_process
-from tests.integration.daemons import Daemon, eventually
+from tests.support import healthy_fleets
+from tests.support.daemons import Daemon, eventually
 from tests.vllm.conftest import PYTHON
 from tests.vllm.engines import POOL_BYTES
 from tests.vllm.fleet import Server, expected_tokens, make_prompts

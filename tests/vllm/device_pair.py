@@ -3,7 +3,7 @@
 import asyncio
 import contextlib
 
-from tests.integration.daemons import processes
+from tests.support.daemons import processes
 from tests.vllm.engines import POOL_BYTES, Engine, Pair
 
 

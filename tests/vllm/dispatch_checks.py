@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 
 from tests.fakes import cluster
 from tests.fakes.agent_streams import CHAT, MESSAGES, QUESTION, RESPONSES, TEXT, TOOLS
-from tests.parity import Case
+from tests.support.parity import Case
 from tests.vllm.servers import fetched
 
 DISPATCH_FLAGS = ("--enable-prompt-tokens-details", "--enable-scale-out")

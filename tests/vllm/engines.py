@@ -14,8 +14,8 @@ from pathlib import Path
 from typing import Any
 
 from kvferry.kvstore.directory import EmbeddedDirectory
-from tests.integration.daemons import ROOT, Daemon, all_free, processes
-from tests.preloading import Preloaded
+from tests.support.daemons import ROOT, Daemon, all_free, processes
+from tests.support.preloading import Preloaded
 
 __all__ = ["ENVIRONMENT", "KEEP_SECONDS", "POOL_BYTES", "START_SECONDS", "Answer", "Engine", "Pair", "pair"]
 

@@ -3,7 +3,7 @@
 from tests.fakes.locating import LOCATE_PATH, build_lookup, count_engine_blocks
 from tests.fakes.verify import ADMIN_KEY
 from tests.fakes.vllm import router_process
-from tests.integration.daemons import eventually
+from tests.support.daemons import eventually
 from tests.vllm.fleet import Server, make_prompts
 
 NUM_TOKENS = 64

@@ -17,8 +17,8 @@ from kvferry.control import Empty
 from kvferry.kvstore.directory import EmbeddedDirectory, InventoryReport
 from kvferry.proto.codec import api, rpc
 from tests.fakes.vllm import router_process
-from tests.integration.daemons import Daemon, directory_server, eventually
-from tests.tiny_models import VOCAB_SIZE, tiny_llama
+from tests.support.daemons import Daemon, directory_server, eventually
+from tests.support.tiny_models import VOCAB_SIZE, tiny_llama
 from tests.vllm.engines import POOL_BYTES
 from tests.vllm.servers import fetched, list_logs, minimal_config, ready, serving
 from tests.vllm.verifying import verify_fleet

@@ -1,4 +1,4 @@
-"""The imports that the tests' vLLM processes share. See ``tests.preloading``."""
+"""The imports that the tests' vLLM processes share. See ``tests.support.preloading``."""
 
 import gc
 import os

@@ -17,7 +17,7 @@ from transformers import (
     Qwen3NextForCausalLM,
 )
 
-from tests.tiny_models import _SHAPE, VOCAB_SIZE, _save, _tokenizer
+from tests.support.tiny_models import _SHAPE, VOCAB_SIZE, _save, _tokenizer
 
 _BASE = {**_SHAPE, "head_dim": 32}
 # vLLM's CPU kernel handles one chunk per step. transformers would be slow with chunks that large.

@@ -11,11 +11,11 @@ import httpx
 import pytest
 import pytest_asyncio
 
-from tests.e2e.cluster_process import children, command_line
 from tests.fakes import cluster
 from tests.fakes.agent_streams import ONLY_BYTES, QUESTION, RESPONSES, TEXT, count
 from tests.fakes.cluster import eventually
-from tests.tiny_models import tiny_llama
+from tests.support.tiny_models import tiny_llama
+from tests.system.e2e.cluster_process import children, command_line
 from tests.vllm.conftest import IS_OFFICIAL, PYTHON
 from tests.vllm.dispatch_checks import DISPATCH_FLAGS, check_concurrent_dispatch
 from tests.vllm.feed_checks import check_late_router

@@ -16,8 +16,8 @@ import pytest_asyncio
 
 from tests.fakes.verify import ADMIN_KEY, AUDIT_KEY, audit, call, check_passes, count_stored, find_faults, get_place
 from tests.fakes.vllm import free_port, router_process
-from tests.integration.daemons import Daemon, eventually
-from tests.tiny_models import tiny_deepseek, tiny_gemma3, tiny_llama
+from tests.support.daemons import Daemon, eventually
+from tests.support.tiny_models import tiny_deepseek, tiny_gemma3, tiny_llama
 from tests.vllm.conftest import IS_OFFICIAL, PYTHON
 from tests.vllm.deployment import AS_ON_GPU, Deployment, Instance
 from tests.vllm.engines import POOL_BYTES

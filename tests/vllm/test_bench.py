@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.bench.real_turns import check_turns
-from tests.tiny_models import tiny_llama
+from tests.kvferry.bench.real_turns import check_turns
+from tests.support.tiny_models import tiny_llama
 from tests.vllm.conftest import PYTHON
 from tests.vllm.engines import ENVIRONMENT
 
@@ -71,5 +71,5 @@ def test_stores_serve_what_the_engine_has_evicted(tmp_path: Path) -> None:
 @pytest.mark.timeout(900)
 @pytest.mark.skipif(not PYTHON, reason="needs vLLM: run make test-vllm")
 def test_turns_are_split_on_every_api(tmp_path: Path) -> None:
-    command = PYTHON, "-m", "tests.bench.forked_turns", "--vllm-args=--enforce-eager"
+    command = PYTHON, "-m", "tests.kvferry.bench.forked_turns", "--vllm-args=--enforce-eager"
     check_turns(command, tmp_path, os.environ | ENVIRONMENT)

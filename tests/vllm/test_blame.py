@@ -14,12 +14,12 @@ import pytest
 import pytest_asyncio
 
 from kvferry.router.backends.vllm.overlap import Obstacle, Overlap
-from tests.e2e.cluster_process import children, command_line
 from tests.fakes import cluster
 from tests.fakes.cluster import eventually, stream_events
 from tests.fakes.failover import Cutter, merge
-from tests.integration.daemons import Daemon, directory_server
-from tests.tiny_models import EOS, VOCAB_SIZE, tiny_llama
+from tests.support.daemons import Daemon, directory_server
+from tests.support.tiny_models import EOS, VOCAB_SIZE, tiny_llama
+from tests.system.e2e.cluster_process import children, command_line
 from tests.vllm.conftest import PYTHON
 from tests.vllm.engines import POOL_BYTES
 from tests.vllm.fleet import edited_copy, make_prompts

@@ -12,8 +12,8 @@ import pytest
 import pytest_asyncio
 
 from tests.fakes.vllm import router_process
-from tests.integration.daemons import eventually
-from tests.tiny_models import tiny_llama
+from tests.support.daemons import eventually
+from tests.support.tiny_models import tiny_llama
 from tests.vllm.conftest import HAS_CHECKSUMS
 from tests.vllm.deployment import AS_ON_GPU, Deployment, hand_off, wait_for_handoffs
 from tests.vllm.fleet import Server, expected_tokens, make_prompts

@@ -7,8 +7,8 @@ import pytest
 from transformers import AutoModelForCausalLM
 
 import kvferry
-from tests.integration.daemons import ROOT, processes
-from tests.tiny_models import tiny_llama
+from tests.support.daemons import ROOT, processes
+from tests.support.tiny_models import tiny_llama
 from tests.vllm.conftest import PYTHON
 from tests.vllm.fleet import NUM_OUTPUT_TOKENS, expected_tokens
 from tests.vllm.servers import kvferry_of, ready, serving

@@ -12,7 +12,7 @@ import pytest_asyncio
 
 from tests.fakes.agent_streams import ANSWER, CHAT, FEW_LETTERS, MESSAGES, QUESTION, RESPONSES, TEXT, TOOLS, build_case
 from tests.fakes.cluster import eventually
-from tests.tiny_models import add_tool_calls, tiny_llama
+from tests.support.tiny_models import add_tool_calls, tiny_llama
 from tests.vllm.conftest import IS_OFFICIAL, PYTHON
 from tests.vllm.deployment import Deployment, Instance
 from tests.vllm.fleet import edited_copy, make_adapter

@@ -6,9 +6,9 @@ import pytest
 from playwright.sync_api import expect
 
 from kvferry.bench.dashboard.paint import launch_browser
-from tests.e2e.cluster_process import started
-from tests.tiny_models import tiny_llama
-from tests.ui.dashboard import ADMIN_KEY, open_dashboard
+from tests.support.tiny_models import tiny_llama
+from tests.system.e2e.cluster_process import started
+from tests.system.ui.dashboard import ADMIN_KEY, open_dashboard
 from tests.vllm.conftest import PYTHON
 from tests.vllm.engines import ENVIRONMENT
 

@@ -10,11 +10,11 @@ from types import SimpleNamespace
 import httpx
 import pytest
 
-from tests.e2e.cluster_process import children
 from tests.fakes import cluster
 from tests.fakes.vllm import router_process
-from tests.integration.daemons import Daemon, eventually
-from tests.tiny_models import tiny_llama
+from tests.support.daemons import Daemon, eventually
+from tests.support.tiny_models import tiny_llama
+from tests.system.e2e.cluster_process import children
 from tests.vllm.conftest import PYTHON
 from tests.vllm.feed_checks import check_late_router
 from tests.vllm.fleet import Server, expected_tokens, make_prompts

@@ -6,8 +6,8 @@ import random
 import pytest
 import pytest_asyncio
 
-from tests.integration.daemons import eventually
-from tests.tiny_models import VOCAB_SIZE, tiny_llama
+from tests.support.daemons import eventually
+from tests.support.tiny_models import VOCAB_SIZE, tiny_llama
 from tests.vllm.conftest import PYTHON
 from tests.vllm.device_pair import device_pair
 

@@ -14,8 +14,8 @@ import pytest
 import pytest_asyncio
 
 from kvferry.types import Path
-from tests.integration.daemons import eventually, processes
-from tests.tiny_models import tiny_llama
+from tests.support.daemons import eventually, processes
+from tests.support.tiny_models import tiny_llama
 from tests.vllm.conftest import HAS_CHECKSUMS, IS_OFFICIAL, PYTHON
 from tests.vllm.engines import POOL_BYTES, Engine, Pair
 from tests.vllm.fleet import NUM_OUTPUT_TOKENS, expected_tokens, make_prompts

@@ -7,8 +7,8 @@ from unittest.mock import patch
 
 import pytest
 
-from tests.integration.daemons import eventually
-from tests.tiny_models import tiny_gemma3, tiny_llama
+from tests.support.daemons import eventually
+from tests.support.tiny_models import tiny_gemma3, tiny_llama
 from tests.vllm.conftest import IS_OFFICIAL, PYTHON
 from tests.vllm.deployment import Deployment, check_both_directions, hand_off
 from tests.vllm.fleet import expected_tokens, make_prompts

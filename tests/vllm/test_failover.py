@@ -11,12 +11,12 @@ import httpx
 import pytest
 import pytest_asyncio
 
-from tests.e2e.cluster_process import children, command_line
 from tests.fakes import cluster
 from tests.fakes.cluster import eventually, stream_events
 from tests.fakes.failover import Cutter, merge
-from tests.integration.daemons import Daemon, directory_server
-from tests.tiny_models import VOCAB_SIZE, tiny_llama
+from tests.support.daemons import Daemon, directory_server
+from tests.support.tiny_models import VOCAB_SIZE, tiny_llama
+from tests.system.e2e.cluster_process import children, command_line
 from tests.vllm.conftest import PYTHON
 from tests.vllm.engines import POOL_BYTES
 from tests.vllm.servers import fetched, get_pid, minimal_config, ready, serving

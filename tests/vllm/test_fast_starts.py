@@ -8,10 +8,10 @@ from pathlib import Path
 import httpx
 import pytest
 
-from tests.e2e.cluster_process import children, command_line
 from tests.fakes.cluster import eventually
 from tests.fakes.vllm import free_port
-from tests.tiny_models import tiny_llama
+from tests.support.tiny_models import tiny_llama
+from tests.system.e2e.cluster_process import children, command_line
 from tests.vllm.conftest import PYTHON
 from tests.vllm.fleet import Server, edited_copy, expected_tokens, make_prompts
 from tests.vllm.servers import get_pid, managed_config, ready, serving

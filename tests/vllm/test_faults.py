@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.integration.daemons import Daemon, directory_server, eventually
-from tests.tiny_models import VOCAB_SIZE, tiny_llama
+from tests.support.daemons import Daemon, directory_server, eventually
+from tests.support.tiny_models import VOCAB_SIZE, tiny_llama
 from tests.vllm.conftest import PYTHON
 from tests.vllm.engines import POOL_BYTES, Engine
 

@@ -8,8 +8,8 @@ import pytest
 
 from tests.fakes.cluster import eventually
 from tests.fakes.vllm import free_port, router_process
-from tests.integration.daemons import Daemon, directory_server
-from tests.tiny_models import tiny_llama
+from tests.support.daemons import Daemon, directory_server
+from tests.support.tiny_models import tiny_llama
 from tests.vllm.conftest import PYTHON
 from tests.vllm.engines import POOL_BYTES
 from tests.vllm.servers import kvferry_of, managed_config, ready, serving

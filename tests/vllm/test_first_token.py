@@ -9,7 +9,7 @@ import pytest_asyncio
 
 from tests.fakes import cluster
 from tests.fakes.agent_streams import CHAT, MESSAGES, ONLY_BYTES, QUESTION, TEXT, TOOLS, Sdks, approximate, build_case, summarize
-from tests.tiny_models import EOS, add_tool_calls, tiny_llama
+from tests.support.tiny_models import EOS, add_tool_calls, tiny_llama
 from tests.vllm.conftest import IS_OFFICIAL, PYTHON
 from tests.vllm.first_tokens import check_first_tokens, expecting_outcomes
 from tests.vllm.fleet import Server

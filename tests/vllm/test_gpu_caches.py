@@ -29,9 +29,9 @@ from kvferry.workers.vllm.store.chains import Chains
 from tests.compat import snapshots, vllm_caches
 from tests.fakes.device import EmulatedDevice
 from tests.fakes.vllm_store import StoreEngine, describe_rank
-from tests.integration.daemons import eventually, worker_info
-from tests.integration.test_sidecar import cluster_in, wait_for_release
-from tests.tiny_models import tiny_llama
+from tests.kvstore.daemon.test_sidecar import cluster_in, wait_for_release
+from tests.support.daemons import eventually, worker_info
+from tests.support.tiny_models import tiny_llama
 from tests.vllm.conftest import OTHER_PYTHON, PYTHON
 from tests.vllm.engines import ENVIRONMENT, preload_vllm
 from tests.vllm.gpu_configs import COMPATIBLE, INCOMPATIBLE, NUM_BLOCKS, REFUSED_LATE, SHARED_IN_STORE, TOTAL_HEADS, Config

@@ -11,7 +11,7 @@ from unittest.mock import patch
 import pytest
 import pytest_asyncio
 
-from tests.tiny_models import tiny_llama
+from tests.support.tiny_models import tiny_llama
 from tests.vllm.conftest import IS_OFFICIAL, PYTHON
 from tests.vllm.deployment import AS_ON_GPU, Deployment, check_both_directions, hand_off
 from tests.vllm.first_tokens import check_first_tokens

@@ -6,7 +6,7 @@ import subprocess
 
 import pytest
 
-from tests.tiny_models import tiny_llama
+from tests.support.tiny_models import tiny_llama
 from tests.vllm.conftest import PYTHON
 from tests.vllm.engines import ENVIRONMENT, preload_vllm
 from tests.vllm.gpu_configs import TOTAL_HEADS

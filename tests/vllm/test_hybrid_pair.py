@@ -15,15 +15,15 @@ from playwright.sync_api import expect
 from kvferry.bench.dashboard.paint import launch_browser
 from kvferry.router.backends.vllm import monitor
 from kvferry.router.backends.vllm.scraping import SELECTION_PATH
-from tests.e2e.cluster_process import wait_until
 from tests.fakes import cluster
 from tests.fakes.agent_streams import FEW_LETTERS, SAMPLED, approximate, build_case, check_cuts, cutting
 from tests.fakes.cluster import stream_events
 from tests.fakes.failover import Cutter, merge
 from tests.fakes.planted_misses import Chat, calling, plant_changes, render_settings, write_text
 from tests.fakes.verify import ADMIN_KEY, audit, get_place, select, verify
-from tests.tiny_models import add_tool_calls
-from tests.ui.dashboard import open_dashboard
+from tests.support.tiny_models import add_tool_calls
+from tests.system.e2e.cluster_process import wait_until
+from tests.system.ui.dashboard import open_dashboard
 from tests.vllm.conftest import IS_OFFICIAL, PYTHON
 from tests.vllm.deployment import Deployment, wait_for_handoffs
 from tests.vllm.exact_routing import check_rendering

@@ -12,8 +12,8 @@ from kvferry.router.main import DirectoryService
 from kvferry.router.scheduling.policy import Demand
 from tests.fakes import cluster as routers
 from tests.fakes.vllm import free_port
-from tests.integration.daemons import Daemon, eventually
-from tests.tiny_models import tiny_llama
+from tests.support.daemons import Daemon, eventually
+from tests.support.tiny_models import tiny_llama
 from tests.vllm.conftest import PYTHON
 from tests.vllm.engines import POOL_BYTES
 from tests.vllm.fleet import _FLAGS, Server, expected_tokens, make_prompts

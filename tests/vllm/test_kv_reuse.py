@@ -19,7 +19,7 @@ from kvferry.config import Placement
 from kvferry.workers.models import fingerprint
 from tests.fakes import cluster
 from tests.fakes.planted_misses import Chat, calling, write_text
-from tests.integration.daemons import all_free, eventually
+from tests.support.daemons import all_free, eventually
 from tests.vllm.conftest import PYTHON
 from tests.vllm.exact_routing import check_stored_prefixes
 from tests.vllm.first_tokens import check_first_tokens

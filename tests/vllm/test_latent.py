@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.tiny_models import VOCAB_SIZE, tiny_deepseek
+from tests.support.tiny_models import VOCAB_SIZE, tiny_deepseek
 from tests.vllm.conftest import PYTHON
 from tests.vllm.engines import pair
 

@@ -12,11 +12,11 @@ import pytest
 from playwright.sync_api import expect
 
 from kvferry.bench.dashboard.paint import launch_browser
-from tests.e2e.cluster_process import wait_until
-from tests.integration.daemons import eventually
-from tests.process_table import find_processes, get_parent, list_descendants, read_command
-from tests.tiny_models import tiny_llama
-from tests.ui.dashboard import open_dashboard
+from tests.support.daemons import eventually
+from tests.support.process_table import find_processes, get_parent, list_descendants, read_command
+from tests.support.tiny_models import tiny_llama
+from tests.system.e2e.cluster_process import wait_until
+from tests.system.ui.dashboard import open_dashboard
 from tests.vllm.conftest import PYTHON
 from tests.vllm.deployment import Deployment, Instance
 from tests.vllm.fleet import expected_tokens, make_prompts

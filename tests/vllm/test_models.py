@@ -7,8 +7,8 @@ from functools import partial
 import pytest
 
 from tests.fakes.vllm import free_port
-from tests.integration.daemons import eventually
-from tests.tiny_models import tiny_deepseek, tiny_gemma3, tiny_llama
+from tests.support.daemons import eventually
+from tests.support.tiny_models import tiny_deepseek, tiny_gemma3, tiny_llama
 from tests.vllm.conftest import OTHER_PYTHON, PYTHON
 from tests.vllm.deployment import AS_ON_GPU, Deployment, check_both_directions, hand_off
 from tests.vllm.fleet import expected_tokens, make_prompts

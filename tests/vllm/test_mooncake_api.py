@@ -7,11 +7,11 @@ import sys
 import httpx
 import pytest
 
-from tests.client.conftest import start_sidecar  # noqa: F401
 from tests.fakes.cluster import eventually
-from tests.tiny_models import VOCAB_SIZE, tiny_llama
+from tests.support.tiny_models import VOCAB_SIZE, tiny_llama
 from tests.vllm.conftest import PYTHON
 from tests.vllm.servers import fetched, ready, serving
+from tests.workers.conftest import start_sidecar  # noqa: F401
 
 pytestmark = [pytest.mark.timeout(900), pytest.mark.skipif(not PYTHON, reason="needs vLLM: run make test-vllm")]
 

@@ -7,10 +7,10 @@ import pytest
 
 from kvferry.errors import PeerUnavailableError
 from kvferry.proto.codec import api, rpc
-from tests.certificates import Pki
 from tests.fakes.vllm import free_port, router_process
-from tests.integration.daemons import Daemon, directory_server
-from tests.tiny_models import tiny_llama
+from tests.support.certificates import Pki
+from tests.support.daemons import Daemon, directory_server
+from tests.support.tiny_models import tiny_llama
 from tests.vllm.conftest import PYTHON
 from tests.vllm.engines import POOL_BYTES
 from tests.vllm.fleet import Server, expected_tokens, make_prompts

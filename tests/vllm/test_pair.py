@@ -10,8 +10,8 @@ import signal
 import pytest
 
 from kvferry.handoff import HandoffRecord
-from tests.integration.daemons import eventually
-from tests.tiny_models import VOCAB_SIZE
+from tests.support.daemons import eventually
+from tests.support.tiny_models import VOCAB_SIZE
 from tests.vllm.conftest import IS_OFFICIAL
 from tests.vllm.engines import KEEP_SECONDS, Pair
 

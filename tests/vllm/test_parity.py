@@ -15,9 +15,9 @@ import pytest
 import pytest_asyncio
 
 from tests.fakes.vllm import router_process
-from tests.integration.daemons import processes
-from tests.parity import Case
-from tests.tiny_models import tiny_llama
+from tests.support.daemons import processes
+from tests.support.parity import Case
+from tests.support.tiny_models import tiny_llama
 from tests.vllm.conftest import PYTHON
 from tests.vllm.engines import POOL_BYTES
 from tests.vllm.servers import fetched, get_pid, kvferry_of, ready, serving

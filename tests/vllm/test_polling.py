@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from tests.tiny_models import tiny_llama
+from tests.support.tiny_models import tiny_llama
 from tests.vllm.conftest import IS_OFFICIAL
 from tests.vllm.fleet import NUM_OUTPUT_TOKENS, expected_tokens, make_prompts
 from tests.vllm.step_rig import start_routes

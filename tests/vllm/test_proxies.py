@@ -15,7 +15,7 @@ import pytest
 import pytest_asyncio
 import yaml
 
-from tests.tiny_models import tiny_llama
+from tests.support.tiny_models import tiny_llama
 from tests.vllm.conftest import PYTHON
 from tests.vllm.deployment import Deployment, Instance
 from tests.vllm.servers import ready, serving

@@ -12,8 +12,8 @@ from typing import Any
 import pytest
 import pytest_asyncio
 
-from tests.integration.daemons import Daemon, all_free, directory_server, eventually
-from tests.tiny_models import VOCAB_SIZE, tiny_llama
+from tests.support.daemons import Daemon, all_free, directory_server, eventually
+from tests.support.tiny_models import VOCAB_SIZE, tiny_llama
 from tests.vllm.conftest import PYTHON
 from tests.vllm.engines import POOL_BYTES, Engine, Pair
 from tests.vllm.fleet import NUM_OUTPUT_TOKENS, expected_tokens, make_prompts

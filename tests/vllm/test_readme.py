@@ -13,9 +13,9 @@ from playwright.sync_api import expect
 from kvferry.bench.dashboard.paint import launch_browser
 from tests.fakes.verify import ADMIN_KEY, check_passes
 from tests.fakes.vllm import free_port, router_process
-from tests.integration.daemons import eventually
-from tests.tiny_models import tiny_llama
-from tests.ui.dashboard import open_dashboard
+from tests.support.daemons import eventually
+from tests.support.tiny_models import tiny_llama
+from tests.system.ui.dashboard import open_dashboard
 from tests.vllm.conftest import PYTHON
 from tests.vllm.deployment import Deployment, wait_for_handoffs
 from tests.vllm.fleet import Server, expected_tokens, make_prompts

@@ -16,7 +16,6 @@ import pytest
 import pytest_asyncio
 from PIL import Image
 
-from tests.e2e.cluster_process import children, command_line
 from tests.fakes import cluster
 from tests.fakes.agent_streams import (
     ANSWER,
@@ -44,7 +43,8 @@ from tests.fakes.agent_streams import (
 from tests.fakes.cluster import eventually
 from tests.fakes.failover import Cutter
 from tests.fakes.vllm import router_process
-from tests.tiny_models import add_tool_calls, tiny_llama
+from tests.support.tiny_models import add_tool_calls, tiny_llama
+from tests.system.e2e.cluster_process import children, command_line
 from tests.vllm.conftest import IS_OFFICIAL, PYTHON
 from tests.vllm.deployment import Instance
 from tests.vllm.models import tiny_blip2

@@ -31,9 +31,9 @@ from tests.fakes.agent_streams import (
 )
 from tests.fakes.cluster import eventually
 from tests.fakes.vllm import free_port, router_process
-from tests.integration.daemons import Daemon
-from tests.tiny_models import add_tool_calls, tiny_llama
-from tests.unit.kvstore.redis_server import RedisServer
+from tests.support.daemons import Daemon
+from tests.support.redis_server import RedisServer
+from tests.support.tiny_models import add_tool_calls, tiny_llama
 from tests.vllm.conftest import IS_OFFICIAL, PYTHON
 from tests.vllm.deployment import AS_ON_GPU, Instance
 from tests.vllm.engines import POOL_BYTES

@@ -13,11 +13,11 @@ from pathlib import Path
 import httpx
 import pytest
 
-from tests.e2e.cluster_process import children, command_line
 from tests.fakes.cluster import eventually, stream_events
 from tests.fakes.vllm import free_port, router_process
-from tests.integration.daemons import is_alive, processes
-from tests.tiny_models import VOCAB_SIZE, tiny_llama
+from tests.support.daemons import is_alive, processes
+from tests.support.tiny_models import VOCAB_SIZE, tiny_llama
+from tests.system.e2e.cluster_process import children, command_line
 from tests.vllm.conftest import OTHER_PYTHON, PYTHON
 from tests.vllm.engines import ENVIRONMENT, POOL_BYTES, START_SECONDS
 from tests.vllm.servers import fetched, kvferry_of, ready, serving

@@ -18,8 +18,8 @@ import pytest_asyncio
 
 from tests.fakes.cluster import eventually, stream_events
 from tests.fakes.vllm import free_port, router_process
-from tests.integration.daemons import Daemon
-from tests.tiny_models import tiny_llama
+from tests.support.daemons import Daemon
+from tests.support.tiny_models import tiny_llama
 from tests.vllm.conftest import PYTHON
 from tests.vllm.engines import POOL_BYTES
 from tests.vllm.fleet import Server, expected_tokens, make_adapter, make_prompts

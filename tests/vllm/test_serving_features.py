@@ -10,8 +10,8 @@ import httpx
 import pytest
 
 from kvferry.keys import block_keys
-from tests.integration.daemons import ROOT, Daemon, all_free, directory_server, eventually
-from tests.tiny_models import VOCAB_SIZE, tiny_llama
+from tests.support.daemons import ROOT, Daemon, all_free, directory_server, eventually
+from tests.support.tiny_models import VOCAB_SIZE, tiny_llama
 from tests.vllm.conftest import PYTHON
 from tests.vllm.engines import POOL_BYTES
 from tests.vllm.servers import fetched, kvferry_of, ready, serving

@@ -19,8 +19,8 @@ import pytest_asyncio
 from kvferry.control import ListPrompts
 from kvferry.node import ReadCount
 from kvferry.proto.codec import api
-from tests.integration.daemons import Daemon, all_free, directory_server, eventually
-from tests.tiny_models import VOCAB_SIZE, tiny_llama
+from tests.support.daemons import Daemon, all_free, directory_server, eventually
+from tests.support.tiny_models import VOCAB_SIZE, tiny_llama
 from tests.vllm.conftest import PYTHON
 from tests.vllm.engines import POOL_BYTES, Engine
 

@@ -13,9 +13,9 @@ from PIL import Image
 
 from kvferry.control import Empty
 from kvferry.proto.codec import api, rpc
-from tests import healthy_fleets
-from tests.integration.daemons import directory_server, eventually
-from tests.tiny_models import tiny_deepseek, tiny_mistral
+from tests.support import healthy_fleets
+from tests.support.daemons import directory_server, eventually
+from tests.support.tiny_models import tiny_deepseek, tiny_mistral
 from tests.vllm.conftest import PYTHON
 from tests.vllm.deployment import AS_ON_GPU, Deployment
 from tests.vllm.fleet import expected_tokens, make_adapter, make_prompts

@@ -10,8 +10,8 @@ import pytest
 
 from tests.fakes.otlp import receiving, traceparent
 from tests.fakes.vllm import free_port
-from tests.integration.daemons import eventually, processes
-from tests.tiny_models import tiny_llama
+from tests.support.daemons import eventually, processes
+from tests.support.tiny_models import tiny_llama
 from tests.vllm.conftest import PYTHON
 from tests.vllm.servers import kvferry_of, ready, serving
 from tests.vllm.verifying import verify_fleet

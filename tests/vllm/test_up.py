@@ -9,9 +9,9 @@ import pytest
 
 from kvferry.control import Empty
 from kvferry.proto.codec import api, rpc
-from tests.e2e.cluster_process import children, command_line
-from tests.integration.daemons import eventually
-from tests.tiny_models import tiny_llama
+from tests.support.daemons import eventually
+from tests.support.tiny_models import tiny_llama
+from tests.system.e2e.cluster_process import children, command_line
 from tests.vllm.admin_checks import check_admin_api
 from tests.vllm.conftest import PYTHON
 from tests.vllm.engines import ENVIRONMENT, START_SECONDS

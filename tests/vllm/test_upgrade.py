@@ -5,9 +5,9 @@ import contextlib
 import httpx
 import pytest
 
-from tests import released
-from tests.integration.daemons import Daemon, directory_server, eventually
-from tests.tiny_models import tiny_gemma3, tiny_llama
+from tests.support import released
+from tests.support.daemons import Daemon, directory_server, eventually
+from tests.support.tiny_models import tiny_gemma3, tiny_llama
 from tests.vllm.conftest import OTHER_PYTHON, PYTHON
 from tests.vllm.engines import POOL_BYTES
 from tests.vllm.fleet import Server, expected_tokens, make_prompts

@@ -11,13 +11,13 @@ import httpx
 import pytest
 import pytest_asyncio
 
-from tests import released
 from tests.fakes.balancer import balancing
 from tests.fakes.verify import ADMIN_KEY, AUDIT_KEY, CONTINUATIONS, find_faults, select, verify
 from tests.fakes.vllm import free_port, router_process
-from tests.integration.daemons import Daemon
-from tests.tiny_models import tiny_llama
-from tests.unit.kvstore.redis_server import RedisServer
+from tests.support import released
+from tests.support.daemons import Daemon
+from tests.support.redis_server import RedisServer
+from tests.support.tiny_models import tiny_llama
 from tests.vllm.conftest import IS_OFFICIAL, PYTHON
 from tests.vllm.deployment import Instance
 from tests.vllm.engines import POOL_BYTES

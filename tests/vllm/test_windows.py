@@ -9,8 +9,8 @@ from collections.abc import AsyncIterator
 import pytest
 import pytest_asyncio
 
-from tests.integration.daemons import eventually
-from tests.tiny_models import VOCAB_SIZE, tiny_gemma3, tiny_mistral
+from tests.support.daemons import eventually
+from tests.support.tiny_models import VOCAB_SIZE, tiny_gemma3, tiny_mistral
 from tests.vllm.conftest import PYTHON
 from tests.vllm.engines import KEEP_SECONDS, Pair, pair
 from tests.vllm.test_pair import newest_handoffs

@@ -2,10 +2,10 @@
 
 import asyncio
 
-from tests import healthy_fleets
 from tests.fakes import verify
 from tests.fakes.cluster import eventually
 from tests.fakes.vllm import router_process
+from tests.support import healthy_fleets
 
 
 async def verify_fleet(prefill, decode, *flags, directory="", has_stores=False):

@@ -15,9 +15,9 @@ from kvferry.control import Empty
 from kvferry.errors import KvferryError
 from kvferry.proto.codec import api, rpc
 from kvferry.types import Path
-from tests.integration.daemons import ROOT, Daemon, directory_server, eventually
-from tests.integration.rdma_ranks import SECONDS, SOURCE, TARGET, Rank
 from tests.rdma.recovery.network import HOSTS
+from tests.support.daemons import ROOT, Daemon, directory_server, eventually
+from tests.workers.handoff.direct.rdma_ranks import SECONDS, SOURCE, TARGET, Rank
 
 RULE_SECONDS = 30.0
 """Sidecars use RDMA at most this long after it has become possible."""

@@ -6,10 +6,10 @@ import numpy as np
 import pytest
 
 from kvferry.types import Path
-from tests.integration.daemons import all_free, eventually
 from tests.rdma.pair import SECONDS, daemons
 from tests.rdma.recovery.network import HOSTS
 from tests.rdma.recovery.sidecars import RULE_SECONDS, start_sidecars
+from tests.support.daemons import all_free, eventually
 
 
 @pytest.mark.extended

@@ -10,8 +10,8 @@ from importlib.util import find_spec
 
 import pytest
 
-from tests import released
 from tests.rdma.recovery.sidecars import start_sidecars
+from tests.support import released
 
 
 @pytest.fixture(scope="module")

@@ -115,7 +115,7 @@ def _describe_port(nic, device):
         iwarp=False,
         state="ACTIVE" if nic.has_carrier else "DOWN",
         mtu=nic.mtu + 404 if netdev and gids else 0,
-        gbps=50.0,  # By design, a slower port is only a spare. tests/unit/transfer covers that ranking.
+        gbps=50.0,  # By design, a slower port is only a spare. tests/transfer/verbs covers that ranking.
         numa_node=None,
         gids=tuple(sorted(gids, key=lambda gid: gid.index)),
         instance=device.number + 1,

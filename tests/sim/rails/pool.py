@@ -23,8 +23,8 @@ from kvferry.transfer.verbs.adapters import allowed_ports
 from kvferry.transfer.verbs.dmabuf_region import DmaBuf
 from kvferry.transfer.verbs.watcher import PortWatcher
 from kvferry.types import Path
-from tests.conformance.target_rig import FINGERPRINT, SharedArena, TableGate, address
 from tests.sim.rails.kernel import STANDIN
+from tests.transfer.transports.target_rig import FINGERPRINT, SharedArena, TableGate, address
 
 LAYOUT = Layout(layers=2, tensors=1, heads=1, head_dim=32, dtype=DType.FLOAT32, block_tokens=16, blocks=16)
 _WITH_FALLBACK = PathPolicy((Path.RDMA, Path.TCP))

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
-from tests.tiny_models import tiny_deepseek, tiny_gemma3, tiny_gpt_oss, tiny_llama, tiny_qwen3_5
+from tests.support.tiny_models import tiny_deepseek, tiny_gemma3, tiny_gpt_oss, tiny_llama, tiny_qwen3_5
 
 MAX_OUTPUT_TOKENS = 40
 CROWDING_TOKENS = 140

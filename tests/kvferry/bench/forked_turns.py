@@ -1,0 +1,60 @@
+"""``python -m tests.kvferry.bench.forked_turns FLAGS`` runs ``kvferry bench turns`` with engines that share their imports.
+
+Otherwise each process of five engines imports vLLM or SGLang, which takes minutes on two cores. Forking is safe only on the CPU.
+"""
+
+import asyncio
+import gc
+import os
+import runpy
+import sys
+import tempfile
+
+from prometheus_client import values
+
+from kvferry.cli import main
+from kvferry.common.lifeline import die_with_parent
+from tests.support.preloading import Preloaded
+
+# The variables that differ between the engines.
+LATE = ("TMPDIR", "KVFERRY_", "UCX_", "VLLM_NIXL_", "VLLM_PLUGINS")
+DEFAULT_GC_THRESHOLD = 700
+
+
+def start_process(*command, original=asyncio.create_subprocess_exec, **options):
+    python, _, _, module, *arguments = command
+    if not module.endswith("_server"):
+        return original(*command, **options)
+    imports = "tests.sglang.imports" if "sglang" in module else "tests.vllm.imports"
+    return original(
+        Preloaded(python, imports, late=LATE), "-m", "tests.kvferry.bench.forked_turns", module, *arguments, **options
+    )
+
+
+def serve(module):
+    gc.set_threshold(DEFAULT_GC_THRESHOLD)  # The imports have raised it, which would hide the cost of allocations.
+    tempfile.tempdir = None
+    if "sglang" in module:
+        die_with_parent()
+        os.environ["KVFERRY_TEST_SHORT_ATTENTION"] = "1"
+        os.environ["PROMETHEUS_MULTIPROC_DIR"] = tempfile.mkdtemp()
+        values.ValueClass = values.get_value_class()  # The imports chose it before that variable was set.
+        runpy.run_module("tests.sglang.launch_server", run_name="__main__")
+    else:
+        from tests.vllm.forking import fork_workers
+
+        fork_workers()
+        runpy.run_module(module, run_name="__main__")
+
+
+def run_benchmark(flags):
+    os.environ["OMP_NUM_THREADS"] = "1"
+    asyncio.create_subprocess_exec = start_process
+    return main(["bench", "turns", *flags])
+
+
+if __name__ == "__main__":
+    if sys.argv[1:] and sys.argv[1].endswith("_server"):
+        serve(sys.argv.pop(1))
+    else:
+        sys.exit(run_benchmark(sys.argv[1:]))

@@ -1,0 +1,164 @@
+"""``kvferry bench handoff``: its verification, its accounting and short runs."""
+
+import json
+import subprocess
+import sys
+from dataclasses import replace
+from importlib.util import find_spec
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+pytest.importorskip("kvferry.transfer.native._core")
+
+from kvferry.bench.handoff import report
+from kvferry.bench.handoff.baseline import importing_from
+from kvferry.bench.handoff.config import BenchModel, BenchPath
+from kvferry.bench.handoff.drivers.meter import Usage
+from kvferry.bench.handoff.pools import Pools, build_layout
+from kvferry.bench.handoff.ratios import list_ratios
+from kvferry.bench.handoff.results import Case, Row, list_costs, list_rows
+from kvferry.bench.handoff.samples import Contender, Dispatch, Sample
+from kvferry.bench.handoff.targets import check_targets
+from kvferry.bench.transfer.memory import WrongBytesError
+from kvferry.cli import main
+
+ROOT = Path(__file__).parents[3]
+
+
+def run(*options):
+    command = [sys.executable, "-m", "kvferry.cli", "bench", "handoff", "--rounds=1", "--json", *options]
+    return json.loads(subprocess.check_output(command))
+
+
+@pytest.mark.parametrize(
+    ("model", "page_bytes"), [(BenchModel.LLAMA, 8 << 10), (BenchModel.DEEPSEEK, 72 << 10), (BenchModel.DEEPSEEK_H100, 18 << 10)]
+)
+def test_verification_finds_wrong_and_stray_bytes(model, page_bytes):
+    layout = replace(build_layout(model, [1], num_ranks=2), blocks=4)
+    sources, targets = np.zeros((2, 2, layout.pool_bytes), np.uint8)
+    pools = Pools(layout, sources, targets)
+
+    def transfer(flipped=None, senders=sources, num_handoffs=1):
+        with pools.transferring(1, num_handoffs) as batch:
+            for pages in map(pools.list_pages, batch):
+                for local, remote in zip(pages.local.tolist(), pages.remote.tolist(), strict=True):
+                    targets[:, remote : remote + page_bytes] = senders[:, local : local + page_bytes]
+            if flipped is not None:
+                targets[1, int(pages.remote[3]) + flipped] ^= 1
+
+    transfer(num_handoffs=2)
+    with pytest.raises(WrongBytesError, match="layer 3 of rank 1"):
+        transfer(100, num_handoffs=2)
+    with pytest.raises(WrongBytesError, match="outside"):
+        transfer(page_bytes)
+    if model is BenchModel.LLAMA:
+        with pytest.raises(WrongBytesError, match="rank 0"):
+            transfer(senders=sources[::-1])
+    else:  # Every rank has the same latent.
+        transfer(senders=sources[::-1])
+
+
+def test_meter_counts_other_threads_but_not_the_benchmark():
+    output = subprocess.check_output([sys.executable, Path(__file__).with_name("metered_work.py")])
+    idle, busy = (Usage(*each) for each in json.loads(output))
+    assert idle.cpu_seconds < 0.04
+    assert idle.num_wakeups < 40
+    assert busy.cpu_seconds >= 0.1
+    assert busy.num_wakeups >= 100
+
+
+def test_costs_are_per_handoff_and_ratios_use_the_best_peer(capsys):
+    case = Case(BenchModel.LLAMA, BenchPath.NOOP, 1, 10**6, {})
+    for contender, cpu in ((Contender("kvferry"), 0.002), (Contender("kvferry", True), 0.003), (Contender("baseline"), 0.008)):
+        for dispatch in Dispatch:
+            case.handoffs[contender, dispatch].append(Sample((0.001, 0.001), Usage(3 * cpu, 40), (cpu, cpu), (cpu, cpu)))
+    case.handoffs[Contender("nixl-tuned"), Dispatch.SEQUENTIAL].append(Sample((0.002,), Usage(0.004, 0)))
+    case.handoffs[Contender("nixl-paced"), Dispatch.SEQUENTIAL].append(Sample((0.004,), Usage(0.002, 0)))
+    rows = list_rows(case)
+    costs = list_costs(case)
+    assert (costs[0].cpu_ms, costs[0].wakeups, costs[0].sidecar_cpu_ms, rows[0].gbps_per_core) == (3, 20, (1, 1), (1, 1))
+    ratios = list(list_ratios(rows, costs))
+    values = {(each.measure, each.numerator, each.denominator): each.values[0] for each in ratios}
+    assert values["CPU", "kvferry", "nixl-paced"] == 1.5
+    assert values["elapsed", "kvferry", "nixl-tuned"] == 0.5
+    assert values["sidecar CPU", "kvferry staged", "kvferry"] == 1.5
+    assert values["sidecar CPU", "kvferry", "baseline"] == 0.25
+    report.show(rows, costs, ratios)
+    output = capsys.readouterr().out
+    assert ("NO PAYLOAD MOVED" in output, "busy-polls" in output, "target" in output.lower()) == (True, True, False)
+
+
+def test_targets_field_uses_the_worse_model_and_sidecar():
+    row = Row("llama-70b-tp8", "tcp", 64 << 20, 3.8, 4.0, {"kvferry": 4.0}, 2.0, 0.5, (150, 90), (1, 2), (1, 1), (1, 1), {})
+    rows = [row, replace(row, model="deepseek-mla", sequential_gbps=2.0), replace(row, path="noop", raw_gbps={}, notify_ms=1.5)]
+    verdicts = [(0.5, False), (1.0, True), (0.5, True), (1.5, False), (90, False), (2, True)]
+    assert [(target.value, target.is_met) for target in check_targets(64 << 20, rows)] == verdicts
+
+
+def test_baseline_supplies_everything_but_the_drivers(tmp_path):
+    package = tmp_path / "checkout/kvferry"
+    (package / "bench/handoff/drivers").mkdir(parents=True)
+    for name in ("__init__", "bench/__init__", "bench/handoff/__init__", "bench/handoff/noop", "bench/handoff/drivers/meter"):
+        (package / f"{name}.py").touch()
+    code = "from kvferry.bench.handoff import noop; from kvferry.bench.handoff.drivers.meter import Meter; print(noop.__file__)"
+    with importing_from(package.parent, tmp_path / "links"):
+        found = subprocess.check_output([sys.executable, "-c", f"import sys; sys.path = {sys.path}; {code}"], text=True)
+    assert Path(found.strip()).resolve() == package / "bench/handoff/noop.py"
+    assert str(tmp_path / "links") not in sys.path
+
+
+@pytest.mark.parametrize(("flag", "message"), [("--baseline=/nowhere", "not a checkout"), ("--totals=100TiB", "fit in memory")])
+def test_impossible_runs_are_refused(flag, message, capsys):
+    assert main(["bench", "handoff", flag]) == 2
+    assert message in capsys.readouterr().err
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+def test_command_measures_a_real_and_the_noop_path():
+    rows = run("--paths=shm,noop", "--models=llama-70b-tp8", "--totals=5MiB")["rows"]
+    assert [(row["path"], row["total"], [*row["raw_gbps"]]) for row in rows] == [
+        ("shm", 5 << 20, ["kvferry"]),
+        ("noop", 5 << 20, []),
+    ]
+    for row in rows:
+        assert 0 < row["notify_ms"] < row["tail_ms"]
+        assert all(0 < gil < 1e3 / rate for gil, rate in zip(row["gil_ms_per_gb"], row["gbps_per_core"], strict=True))
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+def test_command_measures_the_rdma_device_path_beside_the_arena():
+    result = run("--paths=noop", "--models=llama-70b-tp8", "--totals=5MiB", "--device-path=rdma")
+    assert [row["direct_path"] for row in result["rows"]] == ["", "rdma"]
+    assert [(each["measure"], each["numerator"], each["denominator"]) for each in result["ratios"]] == [
+        ("sidecar CPU", "kvferry rdma", "kvferry")
+    ]
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+def test_command_measures_several_staged_ranks_beside_a_baseline_and_nixl():
+    peers = ["--peer=nixl-tuned"] if find_spec("nixl_cu12") else []
+    options = ("--paths=tcp", "--models=deepseek-mla-h100", "--totals=1,2", "--ranks=2", "--staged-only", f"--baseline={ROOT}")
+    costs = run(*options, *peers)["costs"]
+    assert [cost["impl"] for cost in costs] == ["kvferry", "baseline", *(["nixl-tuned", "nixl-paced"] if peers else [])]
+    for cost in costs:
+        assert cost["total"] == 2 * 61 * (18 << 10)
+        assert cost["cpu_ms"] > sum(cost["sidecar_cpu_ms"])
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(300)
+@pytest.mark.skipif(not find_spec("nixl_cu12"), reason="nixl-cu12 is not installed")
+def test_command_measures_the_nixl_device_path_beside_nixl():
+    result = run("--paths=shm", "--models=llama-70b-tp8", "--totals=5MiB", "--device-path=staged,nixl", "--peer=nixl-tuned")
+    assert [(row["is_staged"], row["direct_path"], row["notify_ms"] is None) for row in result["rows"]] == [
+        (False, "", False),
+        (True, "", False),
+        (False, "nixl", True),
+    ]
+    measures = {each["measure"] for each in result["ratios"] if each["numerator"] == "kvferry nixl"}
+    assert measures >= {"CPU", "elapsed"}

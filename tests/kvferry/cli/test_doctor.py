@@ -1,0 +1,406 @@
+"""The doctor: what it says of this machine, of machines that lack something, and what its status is."""
+
+from __future__ import annotations
+
+import errno
+import io
+import json
+import re
+import shutil
+import socket
+import subprocess
+import sys
+import time
+from functools import partial
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+import redis
+
+from kvferry.cli import main
+from kvferry.cli.checks import memory, network, rdma, software
+from kvferry.cli.checks.row import Row, State
+from kvferry.cli.doctor import examine
+from kvferry.config import DoctorConfig
+from kvferry.errors import ConfigError
+from kvferry.transfer import native
+from kvferry.transfer.verbs import connection
+from kvferry.transfer.verbs.binding import load
+from kvferry.transfer.verbs.connection import Capacity
+from kvferry.transfer.verbs.device import discover
+from tests.fakes.closed_port import reserve_closed_port
+from tests.support.redis_server import RedisServer
+from tests.transfer.transports.far_end import wait_until
+from tests.transfer.verbs.rdma_machine import add_device
+
+GIB = 1 << 30
+
+
+def run_json(capsys: pytest.CaptureFixture[str], *flags: str) -> tuple[int, dict[str, Any]]:
+    status = main(["doctor", "--json", "--port=0", "--pool-bytes=64KiB", *flags])
+    return status, json.loads(capsys.readouterr().out)
+
+
+def row_of(found: dict[str, Any], what: str) -> dict[str, Any]:
+    (row,) = (row for row in found["rows"] if row["what"] == what)
+    assert isinstance(row, dict)
+    return row
+
+
+def test_this_machine_which_runs_these_tests_can_serve(capsys: pytest.CaptureFixture[str]) -> None:
+    status, found = run_json(capsys)
+    assert (status, found["serves"]) == (0, True)
+    assert {"what", "state", "why", "hint", "needed"} == set(found["rows"][0])
+    assert {row["state"] for row in found["rows"]} <= {"ok", "slow", "missing", "unknown"}
+    assert all(row["why"] for row in found["rows"])
+    for what in ("shared memory", "memory", "unix sockets", "TCP on loopback", "port 0"):
+        assert row_of(found, what)["state"] == "ok"
+        assert row_of(found, what)["needed"]
+    assert (row_of(found, "native core")["state"] == "ok") is (native.DETAIL == "native core")
+
+
+def test_the_table_says_the_same(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["doctor", "--port=0", "--pool-bytes=64KiB"]) == 0
+    shown = capsys.readouterr().out
+    for row in examine(DoctorConfig(port=0, pool_bytes=64 << 10)):
+        (state,) = re.findall(rf"^(\w+) +{re.escape(row.what)} {{2,}}", shown, re.MULTILINE)
+        assert state == row.state.value
+    assert "All required checks passed." in shown
+
+
+def test_torch_is_not_imported() -> None:
+    script = "import sys; from kvferry.cli import main; main(['doctor', '--port=0']); sys.exit('torch' in sys.modules)"
+    done = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, timeout=60, check=False)
+    assert (done.returncode, done.stderr) == (0, "")
+
+
+def test_a_taken_port_prevents_serving(capsys: pytest.CaptureFixture[str]) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        port = taken.getsockname()[1]
+        assert main(["doctor", f"--port={port}", "--pool-bytes=64KiB"]) == 1
+    shown = capsys.readouterr().out
+    assert f"Required checks failed: port {port}." in shown
+    assert "--port" in shown
+
+
+@pytest.mark.parametrize("flag", ["--port=-1", "--port=65536", "--directory=router", "--host=a..b", "--require=roce"])
+def test_invalid_option_is_a_usage_error(flag: str, capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["doctor", flag]) == 2
+    assert f"{flag.partition('=')[0]} cannot be" in capsys.readouterr().err
+
+
+def test_options_accept_ordinary_spellings(capsys: pytest.CaptureFixture[str]) -> None:
+    flags = ("--pool-bytes", "2 mib", "--require", "TCP, RDMA", "--host", " 127.0.0.1 ")
+    _, found = run_json(capsys, *flags, "--listen", "tcp://127.0.0.1:0", "--wait", "50ms")
+    assert "need 2.0 MiB" in row_of(found, "memory")["why"]
+    assert row_of(found, "RDMA")["needed"]
+    assert row_of(found, "port 0")["state"] == "ok"
+    assert "after 0.05 s" in row_of(found, "other host")["why"]
+
+
+def test_an_arena_larger_than_the_machine(capsys: pytest.CaptureFixture[str]) -> None:
+    status, found = run_json(capsys, "--pool-bytes=1024TiB")
+    assert (status, found["serves"]) == (1, False)
+    assert "--pool-bytes" in row_of(found, "memory")["hint"]
+
+
+@pytest.mark.parametrize("target", ["redis://127.0.0.1:{}", "127.0.0.1:{}", "unix:/nowhere/at/all", "carrier://pigeon"])
+def test_a_directory_that_does_not_answer(target: str, capsys: pytest.CaptureFixture[str]) -> None:
+    with reserve_closed_port() as port:
+        status, found = run_json(capsys, f"--directory={target.format(port)}")
+    row = row_of(found, "directory")
+    assert (status, row["state"], row["needed"]) == (1, "missing", True)
+
+
+@pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not installed")
+def test_a_redis_that_answers(tmp_path: Path) -> None:
+    server = RedisServer(tmp_path)
+    try:
+        deadline = time.monotonic() + 20
+        while (row := network.directory(server.url)).state is not State.OK and time.monotonic() < deadline:
+            pass
+    finally:
+        server.kill()
+    assert row.state is State.OK, row
+    assert "0 nodes" in row.why
+    assert network.directory(server.url).state is State.MISSING
+
+
+@pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not installed")
+@pytest.mark.parametrize("url", ["unix://default:{password}@{socket}", "unix://{socket}?password={password}"])
+def test_redis_password_is_never_printed(url: str, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch) -> None:
+    monkeypatch.setenv("COLUMNS", "1000")  # Wrapping could split the password.
+    server = RedisServer(tmp_path)
+    try:
+        wait_until(lambda: network.directory(server.url).state is State.OK)
+        with redis.Redis.from_url(server.url) as client:
+            client.config_set("requirepass", "s3cret")
+        for password, status in (("s3cret", 0), ("wrong-s3cret", 1)):
+            directory = url.format(password=password, socket=server.socket)
+            for flags in ([], ["--json"]):
+                assert main(["doctor", "--port=0", "--pool-bytes=64KiB", f"--directory={directory}", *flags]) == status
+                output = "".join(capsys.readouterr())
+                assert "s3cret" not in output
+                assert status or str(server.socket) in output
+    finally:
+        server.kill()
+
+
+@pytest.mark.parametrize("flag", ["--directory=redis://", "--directory=", "--peer=", "--listen=", "--host="])
+@pytest.mark.parametrize("password", ["s3cret", "s3cret/s3cret", "s3cret#s3cret"])
+def test_password_is_not_printed_in_errors(flag: str, password: str, capsys: pytest.CaptureFixture[str]) -> None:
+    with reserve_closed_port() as port:
+        assert main(["doctor", "--json", "--port=0", "--pool-bytes=64KiB", f"{flag}user:{password}@127.0.0.1:{port}"]) != 0
+    assert "s3cret" not in "".join(capsys.readouterr())
+
+
+def test_no_memfd_means_slow_arenas_that_dev_shm_bounds(monkeypatch: pytest.MonkeyPatch) -> None:
+    def refused(name: str, flags: int = 0) -> int:
+        raise PermissionError(errno.EPERM, "Operation not permitted")
+
+    monkeypatch.setattr("os.memfd_create", refused)
+    rows = {row.what: row for row in examine(DoctorConfig(port=0, pool_bytes=1 << 50))}
+    assert rows["shared memory"].state is State.SLOW
+    assert rows["/dev/shm"].prevents_serving
+    assert "remount" in rows["/dev/shm"].hint
+
+
+def test_dev_shm_that_is_absent_matters_only_without_memfd(tmp_path: Path) -> None:
+    assert memory.dev_shm(1, True, tmp_path).prevents_serving
+    assert not memory.dev_shm(1, False, tmp_path).prevents_serving
+
+
+def machine(root: Path, files: dict[str, str]) -> Path:
+    for name, text in files.items():
+        path = root / name
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.write_text(text)
+    return root
+
+
+@pytest.mark.parametrize(("free", "state"), [(1024, State.OK), (511, State.SLOW), (0, State.SLOW)])
+def test_huge_pages_have_to_hold_the_arena(free: int, state: State, tmp_path: Path) -> None:
+    info = f"MemAvailable: 1 kB\nHugepagesize: 2048 kB\nHugePages_Free: {free}\nHugePages_Rsvd: 0\n"
+    row = memory.huge_pages(GIB, machine(tmp_path, {"proc/meminfo": info}))
+    assert row.state is state
+    assert ("vm.nr_hugepages=512" in row.hint) is (state is State.SLOW)
+
+
+@pytest.mark.parametrize(
+    ("text", "state"),
+    [
+        ("always within_size advise [never] deny force\n", State.SLOW),
+        ("always within_size advise never [deny] force\n", State.SLOW),
+        ("always within_size [advise] never deny force\n", State.OK),
+        ("always [within_size] advise never deny force\n", State.OK),
+        ("[always] within_size advise never deny force\n", State.OK),
+    ],
+)
+def test_transparent_huge_pages(text: str, state: State, tmp_path: Path) -> None:
+    root = machine(tmp_path, {"sys/kernel/mm/transparent_hugepage/shmem_enabled": text})
+    assert memory.transparent_huge_pages(root).state is state
+
+
+def test_a_kernel_without_transparent_huge_pages(tmp_path: Path) -> None:
+    assert memory.transparent_huge_pages(tmp_path).state is State.SLOW
+
+
+@pytest.mark.parametrize(
+    ("reader", "said"),
+    [
+        ("import sys; sys.exit(1)", "Operation not permitted"),
+        ("print('00' * 16)", "no data"),
+        ("raise OSError('no libc here')", "no libc here"),
+    ],
+)
+def test_reading_peers_that_is_refused(reader: str, said: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(memory, "_READER", reader)
+    row = memory.reading_peers()
+    assert row.state is State.MISSING
+    assert said in row.why
+    assert not row.prevents_serving
+
+
+def test_descriptors_that_do_not_arrive_prevent_serving(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("socket.recv_fds", lambda sock, size, count: (b"x", [], 0, None))
+    row = network.descriptor_passing()
+    assert row.prevents_serving
+    assert "without the descriptor" in row.why
+
+
+def test_unix_sockets_that_cannot_be_made_prevent_serving(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    deep = tmp_path / ("x" * 100)  # a socket's whole name has at most 107 bytes
+    deep.mkdir()
+    monkeypatch.setattr("tempfile.tempdir", str(deep))
+    row = network.descriptor_passing()
+    assert row.prevents_serving
+    assert "TMPDIR" in row.hint
+    assert not list(deep.iterdir())
+
+
+def test_no_ipv6_does_not_prevent_serving(monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse(sock: socket.socket, address: object) -> None:
+        raise OSError(errno.EADDRNOTAVAIL, "Cannot assign requested address")
+
+    monkeypatch.setattr("socket.socket.bind", refuse)
+    row = network.ipv6()
+    assert row.state is State.MISSING
+    assert not row.prevents_serving
+    assert network.loopback_tcp().prevents_serving
+
+
+_TWICE = """
+import os, sys
+from kvferry.cli import main
+
+def doctor():
+    main(["doctor", "--json", "--port=0", "--pool-bytes=64KiB"])
+    return sorted(os.listdir("/proc/self/fd"))
+
+doctor()  # what stays in the process from the first time on: imported modules
+sys.exit(doctor() != doctor())
+"""
+
+
+def test_nothing_is_left_open() -> None:
+    """In a process of its own: in this one, what earlier tests left may be closed at any time."""
+    assert subprocess.run([sys.executable, "-c", _TWICE], stdout=subprocess.DEVNULL, timeout=60, check=False).returncode == 0
+
+
+def test_rdma_that_is_required_and_missing_prevents_serving(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.setattr(rdma, "discover", lambda root: ())
+    status, found = run_json(capsys, "--require=rdma")
+    assert (status, found["serves"], row_of(found, "RDMA")["state"]) == (1, False, "missing")
+    assert "rdma_rxe" in row_of(found, "RDMA")["hint"]
+    assert run_json(capsys, "--require=tcp,shm")[0] == 0
+
+
+@pytest.mark.parametrize(
+    ("device", "flags", "status"),
+    [
+        ({}, [], 1),
+        ({}, ["--rdma-devices=eth1"], 1),
+        ({}, ["--require=tcp"], 0),
+        ({"state": "1: DOWN"}, [], 0),
+        ({"link_layer": "Unknown"}, [], 0),
+    ],
+    ids=["unusable", "mistyped", "TCP accepted", "down", "EFA"],
+)
+def test_tcp_beside_an_active_port_fails(device, flags, status, tmp_path, monkeypatch, capsys):
+    add_device(tmp_path, "absent_0", {0: ("10.0.1.1", "RoCE v2", "eth1")}, **device)
+    monkeypatch.setattr(rdma, "discover", lambda root: discover(tmp_path))
+    found_status, found = run_json(capsys, *flags)
+    assert (found_status, row_of(found, "RDMA")["state"]) == (status, "missing")
+
+
+def test_rdma_ports_that_cannot_be_used_say_why(tmp_path: Path) -> None:
+    root = machine(tmp_path, {"proc/self/status": "CapEff:\t0000000000004000\n"})
+    add_device(root, "siw0", {}, node="4: RNIC")
+    add_device(root, "mlx5_0", {}, state="1: DOWN")
+    add_device(root, "mlx5_1", {0: ("10.0.1.1", "RoCE v2", "eth1")})  # which libibverbs does not find here
+    rows = {row.what: row for row in rdma.examine(GIB, True, root)}
+    assert [what for what, row in rows.items() if row.prevents_serving] == ["RDMA"]
+    assert "connection manager" in rows["RDMA siw0/1"].why
+    assert "DOWN" in rows["RDMA mlx5_0/1"].why
+    assert "mlx5_1/1 cannot be opened" in rows["RDMA mlx5_1/1"].why or rows["pyverbs"].state is State.MISSING
+    assert rows["locked memory"].state is State.OK
+
+
+@pytest.mark.parametrize(("sends", "inline"), [(1025, 72), (1026, 71)])
+def test_a_port_that_links_would_refuse_is_not_ok(
+    sends: int, inline: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    try:
+        load()
+    except ConfigError as error:
+        pytest.skip(str(error))
+    adapter = partial(SimpleNamespace, register=lambda *_, readable: io.BytesIO(), close=lambda: None)
+    monkeypatch.setattr(rdma, "Adapter", lambda port: adapter(port=port, verbs=None))
+    small = SimpleNamespace(capacity=Capacity(sends, 4, 4, inline), close=lambda: None)
+    monkeypatch.setattr(connection, "Queue", lambda *_: small)
+    root = machine(tmp_path, {"proc/self/status": ""})
+    add_device(root, "mlx5_0", {0: ("10.0.1.1", "RoCE v2", "eth1")})
+    rows = {row.what: row for row in rdma.examine(GIB, True, root)}
+    assert (rows["RDMA mlx5_0/1"].state, rows["RDMA"].state) == (State.MISSING, State.MISSING)
+    assert f"support {sends} work requests and {inline} inline bytes" in rows["RDMA mlx5_0/1"].why
+
+
+@pytest.mark.parametrize(("limit", "state"), [(GIB, State.OK), (GIB - 1, State.MISSING)])
+def test_an_arena_has_to_be_locked_for_rdma(limit: int, state: State, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("resource.getrlimit", lambda kind: (limit, limit))
+    root = machine(tmp_path, {"proc/self/status": "CapEff:\t0000000000000000\n"})
+    add_device(root, "siw0", {}, node="4: RNIC")
+    (row,) = (row for row in rdma.examine(GIB, True, root) if row.what == "locked memory")
+    assert (row.state, row.prevents_serving) == (state, state is State.MISSING)
+
+
+@pytest.mark.parametrize(
+    ("files", "state"),
+    [
+        ({}, None),
+        ({"dev/kfd": ""}, State.OK),
+        ({"proc/driver/nvidia/version": "NVIDIA UNIX x86_64 Kernel Module"}, State.MISSING),
+        ({"proc/driver/nvidia/version": "NVIDIA UNIX Open Kernel Module for x86_64"}, State.OK),
+        ({"proc/driver/nvidia/version": "NVIDIA UNIX x86_64 Kernel Module", "sys/module/nvidia_peermem/x": ""}, State.MISSING),
+    ],
+)
+def test_whether_cards_reach_gpus(files: dict[str, str], state: State | None, tmp_path: Path) -> None:
+    root = machine(tmp_path, {"proc/self/status": "", **files})
+    add_device(root, "siw0", {}, node="4: RNIC")
+    found = [row.state for row in rdma.examine(GIB, False, root) if row.what == "GPUDirect"]
+    assert found == ([] if state is None else [state])
+
+
+def test_gpus_are_named_by_what_their_drivers_show(tmp_path: Path) -> None:
+    assert software.gpu(tmp_path).state is State.MISSING
+    root = machine(
+        tmp_path, {"proc/driver/nvidia/gpus/0000:01:00.0/information": "Model: \t\t NVIDIA H200\nIRQ: 5\n", "dev/kfd": ""}
+    )
+    row = software.gpu(root)
+    assert row.state is State.SLOW
+    assert row.why.startswith("NVIDIA H200, an AMD GPU: not used")
+
+
+@pytest.mark.parametrize(
+    ("files", "state", "quota"),
+    [
+        ({"sys/fs/cgroup/a/b/cpu.max": "150000 100000\n", "sys/fs/cgroup/a/cpu.max": "max 100000\n"}, State.SLOW, "1.5"),
+        ({"sys/fs/cgroup/a/b/cpu.max": "max 100000\n", "sys/fs/cgroup/a/cpu.max": "50000 100000\n"}, State.SLOW, "0.5"),
+        ({"sys/fs/cgroup/a/b/cpu.max": "1600000 100000\n"}, State.OK, None),
+        ({}, State.OK, None),
+    ],
+)
+def test_cores_are_those_of_the_quota(
+    files: dict[str, str], state: State, quota: str | None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("os.sched_getaffinity", lambda pid: set(range(8)))
+    row = software.cores(machine(tmp_path, {"proc/self/cgroup": "0::/a/b\n", **files}))
+    assert row.state is state
+    assert row.why == ("8" if quota is None else f"8, of which the container's quota allows {quota}")
+
+
+def test_packages_that_are_absent_are_named(monkeypatch: pytest.MonkeyPatch) -> None:
+    wanted = ["rich>=13", 'pytest>=8; extra == "router"', "no-such-thing[x]>=1; extra == 'router'", 'nor-this; extra == "other"']
+    monkeypatch.setattr("importlib.metadata.requires", lambda name: wanted)
+    row = software.packages("router", "the router")
+    assert row.state is State.MISSING
+    assert row.why == "the router needs no-such-thing"
+    assert row.hint == "pip install 'kvferry[router]'"
+
+
+def test_only_what_is_needed_and_missing_prevents_serving() -> None:
+    preventing = [
+        (state, needed) for state in State for needed in (False, True) if Row("x", state, "y", needed=needed).prevents_serving
+    ]
+    assert preventing == [(State.MISSING, True)]
+
+
+@pytest.mark.parametrize(("link", "words"), [(object, "with RDMA"), (None, "without RDMA")])
+def test_a_host_without_a_nic_learns_whether_its_build_has_rdma(monkeypatch, link, words):
+    monkeypatch.setattr("kvferry.transfer.native.DETAIL", "native core")
+    monkeypatch.setattr("kvferry.transfer.native.verbs.VerbsLink", link)
+    assert words in software.native_core().why

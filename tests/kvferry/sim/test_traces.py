@@ -1,0 +1,70 @@
+"""Reading traces with their lengths. tests/kvferry/bench/test_traces.py covers encodings and compression."""
+
+import pytest
+
+from kvferry.errors import InvalidRequestError
+from kvferry.sim.traces import load_trace
+from kvferry.sim.workload import convert_trace
+
+HEADER = "TIMESTAMP,ContextTokens,GeneratedTokens\n"
+CSV = HEADER + "2024-03-01 10:00:00.2500000,1200,7\n2024-03-01 10:00:01.7500000,600,0\n"
+JSONL = (
+    '{"timestamp": 500, "input_length": 1200, "output_length": 7, "hash_ids": [1, 2, 3]}\n'
+    '{"timestamp": 2000, "input_length": 600, "output_length": 1, "hash_ids": [1, 4]}\n'
+)
+
+
+@pytest.fixture
+def read(tmp_path):
+    def run(text, **limits):
+        (tmp_path / "trace").write_text(text)
+        return convert_trace(load_trace(tmp_path / "trace", block_tokens=512, **limits), 512)
+
+    return run
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        JSONL,
+        JSONL.replace("hash_ids", "other").replace("1200", '"1200"'),
+        CSV,
+        f"My trace\n\n{CSV},,\n{HEADER}",
+        CSV.replace(",", ";").replace(".", ",").replace("1200", "1.200"),
+        CSV.replace(",", "\t").replace("ContextTokens", "context_tokens"),
+        CSV.replace("1200", '"1,200"').replace("600", "600.0"),
+        CSV.replace(" 10:00:01.7500000", "T12:00:01.75+02:00"),
+    ],
+)
+def test_spellings_give_the_same_requests(text, read):
+    assert [(each.seconds, each.num_prompt_tokens, each.num_output_tokens) for each in read(text)] == [
+        (0, 1200, 7),
+        (1.5, 600, 1),
+    ]
+
+
+def test_only_full_blocks_are_shared(read):
+    first, second = read(JSONL)
+    assert (len(first.keys), second.keys) == (2, first.keys[:1])
+
+
+def test_reading_stops_at_the_limit(read):
+    assert len(read(CSV + "malformed", max_requests=2)) == 2
+
+
+@pytest.mark.parametrize(
+    ("text", "message"),
+    [
+        (CSV.replace("GeneratedTokens", "Other"), "columns: GeneratedTokens"),
+        (CSV.replace("1200", "1,200"), "line 2.*4 fields"),
+        (CSV.replace("1200", "12.000"), "line 2.*ambiguous"),
+        (CSV.replace("600", "-6"), "line 3.*ContextTokens must be a whole number"),
+        (CSV.replace("2024-03-01", "03/01/2024"), "line 2.*ISO 8601"),
+        (JSONL.replace("600", "32"), "line 2.*--block-tokens"),
+        (JSONL.replace("600", "1e12"), "line 2.*input_length must be"),
+        (JSONL.replace("output_length", "other"), "line 1.*output_length is missing"),
+    ],
+)
+def test_errors_name_the_line_and_the_cause(text, message, read):
+    with pytest.raises(InvalidRequestError, match=message):
+        read(text)

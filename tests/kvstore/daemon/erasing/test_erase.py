@@ -1,0 +1,220 @@
+"""``kvferry blocks erase`` and ``remove_all`` leave none of the erased bytes in memory, on disks or in the bucket."""
+
+import errno
+import os
+import shutil
+from dataclasses import replace
+
+import pytest
+
+from kvferry.cli import blocks
+from kvferry.config import Common
+from kvferry.control import Acquire, Lease
+from kvferry.errors import ConfigError
+from kvferry.keys import derive_namespace
+from kvferry.kvstore.daemon.pools import memory
+from kvferry.kvstore.objects.runs import folder_of
+from kvferry.proto.codec import api
+from kvferry.types import Pin
+from kvferry.workers.client.store.value_format import make_value_spec
+from tests.compat import snapshots
+from tests.fakes import s3
+from tests.kvstore.daemon.conftest import chain, restart
+from tests.kvstore.daemon.erasing import markers
+from tests.kvstore.daemon.erasing.markers import NUM_BLOCKS, count_hits, count_in_files, put
+from tests.kvstore.daemon.tiers.test_pins import list_prompts, pin
+from tests.support.redis_server import RedisServer
+from tests.workers.conftest import SPEC, open_mooncake, wait_until  # noqa: F401
+
+OTHER_SPEC = replace(SPEC, model="model-b")
+
+
+@pytest.fixture
+def erase(capsys, monkeypatch):
+    """Run the command against some sidecars, and return its status and output."""
+    monkeypatch.setattr(Common, "set_up_tool", lambda *_: None)
+    for name in ("unopened._START", "objects._SETTLE", "objects._RETRY", "eraser._MIN_RETRY", "memory._POLL"):
+        monkeypatch.setattr(f"kvferry.kvstore.daemon.erasing.{name}_SECONDS", 0.02)
+    for name in ("_POLL", "_PATIENCE"):
+        monkeypatch.setattr(f"kvferry.router.admin.control.erasing.{name}_SECONDS", 0.03)
+
+    def run(sidecars, *flags):
+        status = blocks.run(["erase", "--yes", *flags, *(f"--daemon={each.node.control}" for each in sidecars)])
+        return status, capsys.readouterr().out
+
+    return run
+
+
+@pytest.fixture
+def start(start_sidecar, tmp_path):
+    def start_with_tiers(node="store", **flags):
+        tiers = {"disk_dir": tmp_path / "disks" / node, "disk_bytes": "1MiB", "object_url": tmp_path / "bucket"}
+        return start_sidecar(node=node, store_bytes=markers.ARENA_BYTES, **tiers | flags)
+
+    return start_with_tiers
+
+
+@pytest.fixture
+def count(tmp_path, monkeypatch):
+    """Count a marker in each tier. The arena of a stopped sidecar is left out: only in this process does it outlive the stop."""
+    arenas = []
+    create_arena = memory.create_arena
+
+    def create_and_record(*args, **options):
+        arenas.append(create_arena(*args, **options))
+        return arenas[-1]
+
+    monkeypatch.setattr(memory, "create_arena", create_and_record)
+    return lambda name: {
+        "memory": sum(arena.array.tobytes().count(markers.make_marker(name)) for arena in arenas if arena.fd >= 0),
+        "disk": count_in_files(tmp_path / "disks", name),
+        "bucket": count_in_files(tmp_path / "bucket", name),
+    }
+
+
+@pytest.fixture
+def redis(tmp_path):
+    server = RedisServer(tmp_path)
+    wait_until(server.socket.exists)
+    yield server
+    server.kill()
+
+
+def put_in_all_tiers(sidecar, count, tenant, **options):
+    put(sidecar, tenant, **options)
+    wait_until(lambda: min(count(tenant).values()) == NUM_BLOCKS and sidecar.status("store0").disk.blocks >= NUM_BLOCKS)
+
+
+def test_a_tenant_leaves_three_sidecars_of_which_one_is_stopped(redis, erase, start, count):
+    sidecars = [start(f"store-{number}", directory=redis.url) for number in range(3)]
+    markers.check_erase_of_a_tenant(sidecars, lambda tenant: erase(sidecars[:2], f"--tenant={tenant}"), count)
+
+
+def test_a_sidecar_without_peers_learns_from_the_bucket_and_the_tenant_can_return(erase, start, count):
+    salted = derive_namespace("returning", "salt")
+    away = start("away")
+    put_in_all_tiers(away, count, salted)
+    away.stop()
+    assert erase([start("other")], "--tenant=returning")[0] == 0
+    away.start()
+    assert count_hits(away, salted) == 0
+    wait_until(lambda: not any(count(salted).values()))
+    put_in_all_tiers(away, count, salted)
+    assert count_hits(start("new"), salted) == NUM_BLOCKS
+
+
+def test_a_name_that_matches_nothing_is_pointed_out(erase, start, open_mooncake):  # noqa: F811
+    sidecar = start()
+    store = open_mooncake(sidecar, namespace="model", tenant="acme")
+    store.put("key", b"value")
+    status, output = erase([sidecar], "--tenant=acme")
+    assert status == 0
+    assert "KVFERRY_MOONCAKE_NAMESPACE" in output
+    _, output = erase([sidecar], "--tenant=model")
+    assert "Found no blocks" not in output
+    assert store.get("key") == b""
+
+
+def test_a_model_is_erased_by_name_and_its_earlier_weights_by_digest(erase, start, count, attach):
+    sidecar = start()
+    put_in_all_tiers(sidecar, count, "oldest")
+    put_in_all_tiers(sidecar, count, "older", spec=OTHER_SPEC)
+    worker = attach(sidecar)
+    worker.store(keys := chain("current", 3))
+    worker.wait_for_disk(3)
+    assert "the models with a store are: m" in erase([sidecar], "--model=typo")[1]
+    status, output = erase([sidecar], "--model=m")
+    assert status == 0
+    assert "(disk 3, memory 3)" in output
+    assert SPEC.fingerprint.digest() in output
+    assert not any(worker.probe(keys))
+    assert "(disk 16, object store 16)" in erase([sidecar], f"--weights={SPEC.fingerprint.digest()},{'f' * 16}")[1]
+    assert not any(count("oldest").values())
+    assert count("older") == {"memory": 0, "disk": NUM_BLOCKS, "bucket": NUM_BLOCKS}
+
+
+def test_released_data_without_a_tenant_is_named_and_kept_until_everything_is_erased(erase, start, tmp_path):
+    released = snapshots.RELEASED / snapshots.FIRST / "reference"
+    disk = shutil.copytree(released / "disk", tmp_path / "disks/store")
+    (run,) = shutil.copytree(released / "objects", tmp_path / "bucket").glob("*/*")
+    foreign = run.with_name("notes.txt")
+    foreign.write_text("not ours")
+    sidecar = start()
+    assert "object store 8) without a tenant" in erase([sidecar], "--tenant=someone")[1]
+    assert (disk / "blocks").read_bytes() == (released / "disk/blocks").read_bytes()
+    assert run.exists()
+    assert erase([sidecar], "--everything")[0] == 0
+    assert not any((disk / "blocks").read_bytes())
+    assert list(run.parent.iterdir()) == [foreign]
+
+
+def test_a_restored_hard_pin_is_erased_although_memory_does_not_know_its_tenant(erase, start, attach):
+    worker = attach(start())
+    worker.store(keys := chain("pinned", 3), namespace="pinning")
+    pin(worker, keys, Pin.HARD)
+    worker = restart(worker, attach)
+    wait_until(lambda: list(list_prompts(worker).values()) == [(3, Pin.HARD)])
+    assert erase([worker.sidecar], "--tenant=pinning")[0] == 0
+    assert not any(worker.probe(keys))
+
+
+def test_held_blocks_are_named_and_zeroed_after_their_release(erase, start, count, attach, monkeypatch):
+    monkeypatch.setattr("kvferry.kvstore.daemon.erasing.memory._PATIENCE_SECONDS", 0.0)
+    put(sidecar := start(), "overwritten")
+    worker = attach(sidecar)
+    worker.call(api.ACQUIRE, Acquire("writer", (), worker.status().pool.total - 1, "another"))
+    worker.store(keys := chain("read", 1), namespace="overwritten")
+    worker.call(api.LEASE, Lease("reader", keys, "overwritten"))
+    status, output = erase([sidecar], "--tenant=overwritten")
+    assert status == 1
+    assert "requests still hold blocks" in output
+    for owner in ("reader", "writer"):
+        worker.call(api.RELEASE, owner)
+    wait_until(lambda: not any(count("overwritten").values()))
+
+
+def test_a_failed_drive_and_a_bucket_that_cannot_be_listed_are_named(erase, start, count, tmp_path, monkeypatch):
+    def fail(*_):
+        raise OSError(errno.EIO, os.strerror(errno.EIO))
+
+    monkeypatch.setattr("kvferry.kvstore.daemon.tiers.disk._MIN_RETRY_SECONDS", 0.2)
+    with s3.serving(monkeypatch, tmp_path):
+        put(sidecar := start(object_url=s3.URL), "stuck")
+        wait_until(lambda: count("stuck")["disk"] == NUM_BLOCKS)
+        monkeypatch.setattr("kvferry.kvstore.disk.zeroing._try_fallocate", fail)
+        status, output = erase([sidecar], "--tenant=stuck")
+        assert status == 1
+        assert "Input/output error" in output
+        assert "s3:ListBucket" in output
+        assert count_hits(sidecar, "stuck") == 0
+        monkeypatch.setattr("kvferry.kvstore.disk.zeroing._try_fallocate", lambda *_: False)  # as on NFSv3
+        wait_until(lambda: not count("stuck")["disk"])
+        sidecar.stop()
+
+
+@pytest.mark.parametrize("block_bytes", [4096, 8192], ids=["same format", "earlier format"])
+def test_remove_all_removes_the_bytes_of_its_values(start, count, open_mooncake, tmp_path, monkeypatch, block_bytes):  # noqa: F811
+    monkeypatch.setattr("kvferry.kvstore.daemon.erasing.memory._UNHURRIED_START_SECONDS", 0.0)
+    values = {name: markers.make_marker(name).ljust(4096) * 9 for name in ("removed", "kept")}
+    spec = make_value_spec(4096)
+    released = tmp_path / "bucket" / folder_of(spec.layout, spec.fingerprint) / ("0" * 32)
+    released.parent.mkdir(parents=True)
+    released.write_bytes(values["removed"][: 8 * (4096 + 64)])
+    sidecar = start()
+    for name, value in values.items():
+        store = open_mooncake(sidecar, tenant=name)
+        assert store.put("key", value) == 0
+        store.close()
+    wait_until(lambda: sidecar.status("store0").disk.blocks == 20)
+    store = open_mooncake(sidecar, tenant="removed", value_block_bytes=block_bytes, replace=True)
+    store.remove_all()
+    wait_until(lambda: not any(count("removed").values()))
+    store.close()
+    assert count("kept")["disk"] == 9
+    assert open_mooncake(sidecar, tenant="kept", replace=True).get("key") == values["kept"]
+
+
+@pytest.mark.parametrize("flags", ["--tenant=a", "--yes", "--yes --tenant=a --everything", "--yes --everything --node=n"])
+def test_an_unconfirmed_or_ambiguous_erase_is_refused(erase, tmp_path, flags):
+    with pytest.raises(ConfigError, match=r"cannot be undone|exactly one|whole fleet"):
+        blocks.run(["erase", f"--daemon=unix:{tmp_path}/unused.sock", *flags.split()])

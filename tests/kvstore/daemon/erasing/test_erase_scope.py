@@ -1,0 +1,87 @@
+"""``kvferry blocks erase`` erases what it was given, and describes the rest correctly."""
+
+import pytest
+
+from kvferry.cli import blocks
+from kvferry.cli.admin_client import RouterApi
+from kvferry.errors import ConfigError
+from kvferry.kvstore.daemon.erasing.eraser import Eraser
+from kvferry.kvstore.disk.records import tenant_of
+from kvferry.kvstore.order.floors import Scope
+from kvferry.kvstore.order.messages import TierErasure
+from kvferry.proto import admin_pb2 as pb
+from tests.kvstore.daemon.erasing.markers import NUM_BLOCKS, count_hits, put
+from tests.kvstore.daemon.erasing.test_erase import erase, start  # noqa: F401
+from tests.workers.conftest import open_mooncake, wait_until  # noqa: F401
+
+# ruff: noqa: F811
+
+
+def test_spaces_are_part_of_a_tenants_name(erase, start):
+    sidecar = start()
+    put(sidecar, "acme")
+    put(sidecar, "acme ")
+    erase([sidecar], "--tenant=acme ")
+    assert count_hits(sidecar, "acme ") == 0
+    assert count_hits(sidecar, "acme") == NUM_BLOCKS
+
+
+def test_each_erase_keeps_its_own_count(erase, start):
+    sidecar = start()
+    put(sidecar, "acme", 0)
+    put(sidecar, "acme", 1)
+    put(sidecar, "globex")
+    wait_until(lambda: sidecar.status("store0").disk.blocks == 3 * NUM_BLOCKS)
+    erase([sidecar], "--tenant=acme")
+    assert f"disk {NUM_BLOCKS}," in erase([sidecar], "--tenant=globex")[1]
+    order = sidecar.node.order
+    tiers = [report(order.floors.get(Scope(tenant_of("acme")))) for report in order.reporters]
+    assert sum(each.num_erased for each in tiers if each.tier == "disk") == 2 * NUM_BLOCKS
+
+
+@pytest.mark.parametrize("flag", ["--tenant", "--model", "--weights"])
+def test_a_name_that_is_not_utf8_is_refused(erase, tmp_path, flag):
+    with pytest.raises(ConfigError, match="UTF-8"):
+        blocks.run(["erase", "--yes", f"--daemon=unix:{tmp_path}/unused.sock", flag, "caf\udce9"])
+
+
+def test_values_are_not_listed_as_an_earlier_checkpoint(erase, start, open_mooncake):
+    sidecar = start()
+    store = open_mooncake(sidecar)
+    store.put("key", b"value")
+    wait_until(lambda: sidecar.status("store0").disk.blocks)
+    store.close()
+    sidecar.stop()
+    sidecar.start()
+    assert "checkpoints" not in erase([sidecar], f"--weights={'f' * 16}")[1]
+
+
+def test_an_erase_without_a_key_names_the_instances_that_only_the_router_knows(erase, start, monkeypatch):
+    sidecar = start()
+
+    async def list_targets(_):
+        return {"store": sidecar.node.control}
+
+    async def send(_, method, request):
+        if method == "GetSession":
+            return pb.GetSessionResponse()
+        instances = [{"name": "store", "pools": [{}]}, {"name": "http://listed"}, {"name": "stopped", "state": "gone"}]
+        return pb.ListInstancesResponse(instances=instances)
+
+    monkeypatch.setattr(RouterApi, "list_targets", list_targets)
+    monkeypatch.setattr(RouterApi, "send", send)
+    status, output = erase([], "--everything")
+    assert status == 1
+    assert "1 of 3 sidecars done" in output
+    assert "http://listed: the router does not know its sidecar" in output
+    assert "stopped: it is stopped" in output
+    assert "The engines of http://listed keep their own prefix caches" in output
+
+
+def test_a_bucket_that_several_sidecars_sweep_is_counted_once(erase, start, monkeypatch):
+    def report(eraser, _):
+        return TierErasure(eraser._tier, is_done=True, num_unattributed=16 if eraser._tier in ("disk", "object store") else 0)
+
+    monkeypatch.setattr(Eraser, "report", report)
+    _, output = erase([start("a"), start("b")], "--tenant=acme")
+    assert "(disk 32, object store 16) without a tenant" in output

@@ -1,0 +1,168 @@
+"""Pools whose blocks the engine gives out itself, as vLLM does: it names those that peers may fill or read."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import aclosing
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from kvferry.config import PathPolicy
+from kvferry.control import AwaitGrant, PushOpen, Receive
+from kvferry.errors import CancelledByCallerError, DeadlineExceededError, MemoryUnavailableError, ProtocolError
+from kvferry.handoff import Ticket
+from kvferry.keys import BlockKey
+from kvferry.layout import Layout
+from kvferry.node import WorkerInfo
+from kvferry.proto.codec import api, rpc
+from kvferry.transfer.send.doorbell import Kind
+from kvferry.types import BlockId, OwnerId, RequestId, Role, decode_owner, prefill_owner
+from tests.support.daemons import LAYOUT, LocalDaemon, Worker, all_free, directory_server, eventually, worker_info
+
+POOL = replace(LAYOUT, blocks=9)
+R = RequestId("r")
+SOURCE = tuple(map(BlockId, (4, 2, 7)))
+TARGET = tuple(map(BlockId, (8, 0, 3)))
+
+
+def engine(role: Role, layout: Layout) -> WorkerInfo:
+    return replace(worker_info(role, layout), target="")
+
+
+@dataclass
+class Ends:
+    prefill: Worker
+    decode: Worker
+    daemon: LocalDaemon
+
+    def receive(self, blocks: tuple[BlockId, ...] = TARGET, cached: int = 0, seconds: float = 10.0) -> AsyncIterator[Ticket]:
+        wanted = Receive(R, len(blocks) * POOL.block_tokens, blocks, cached, seconds)
+        return rpc.stream(self.decode._channel, api.RECEIVE, wanted, None, "d")
+
+
+@pytest.fixture
+async def ends(tmp_path: Path) -> AsyncIterator[Ends]:
+    socket = tmp_path / "directory.sock"
+    async with directory_server(socket):
+        source, target = (LocalDaemon(name, tmp_path, f"unix:{socket}", PathPolicy.AUTO, 64 << 10) for name in ("p", "d"))
+        await source.start()
+        await target.start()
+        async with (
+            Worker(source.socket_dir, engine(Role.PREFILL, POOL)) as prefill,
+            Worker(target.socket_dir, engine(Role.DECODE, POOL)) as decode,
+        ):
+            yield Ends(prefill, decode, target)
+            target.node.generation.store.check_invariants()
+        for daemon in (source, target):
+            await daemon.close()
+
+
+async def test_a_peer_fills_the_blocks_that_the_engine_chose(ends: Ends) -> None:
+    ends.prefill.fill(SOURCE, seed=1)
+    ends.decode.arena.array[:] = 255
+    before = ends.decode.pages().copy()
+    async with aclosing(ends.receive(cached=POOL.block_tokens)) as tickets:  # type: ignore[type-var]
+        ticket = await anext(tickets)
+        opening = PushOpen(1, prefill_owner(R), ticket, SOURCE)
+        ends.prefill.doorbell.ring(1, 0, POOL.layers, 0, 12, Kind.PAGES)
+        ends.prefill.doorbell.ring(1, 0, 0, 0, 0, Kind.LAST)
+        await ends.prefill.call(api.PUSH, opening)
+        with pytest.raises(StopAsyncIteration):
+            await anext(tickets)
+    expected = before
+    expected[:, :, TARGET[1:]] = ends.prefill.pages()[:, :, SOURCE[1:]]
+    assert np.array_equal(ends.decode.pages().view(np.uint8), expected.view(np.uint8)), "the first block was there already"
+    await eventually(lambda: all_free(ends.daemon), "free")
+
+
+async def test_layers_are_counted_as_they_come(ends: Ends) -> None:
+    tickets = ends.receive(cached=POOL.block_tokens)
+    ticket = await anext(tickets)
+    wanted = AwaitGrant(ticket.grant.grant, ticket.grant.epoch)
+    counts = rpc.stream(ends.decode._channel, api.AWAIT_LAYERS, wanted, None, "d")
+    pushing = asyncio.ensure_future(ends.prefill.call(api.PUSH, PushOpen(1, prefill_owner(R), ticket, SOURCE)))
+    for layer in range(POOL.layers - 1):
+        ends.prefill.doorbell.ring(1, layer, 1, 0, 12, Kind.PAGES)
+        assert await anext(counts) == layer + 1
+    ends.prefill.doorbell.ring(1, POOL.layers - 1, 1, 0, 12, Kind.PAGES)
+    with pytest.raises(StopAsyncIteration):
+        await anext(counts)
+    ends.prefill.doorbell.ring(1, 0, 0, 0, 0, Kind.LAST)
+    await pushing
+    with pytest.raises(StopAsyncIteration):
+        await anext(tickets)
+    late = rpc.stream(ends.decode._channel, api.AWAIT_LAYERS, wanted, None, "d")
+    with pytest.raises(StopAsyncIteration):
+        await anext(late)
+
+
+async def test_the_stream_ends_with_what_ends_the_grant(ends: Ends) -> None:
+    tickets = ends.receive()
+    await anext(tickets)
+    waiting = asyncio.ensure_future(anext(tickets))
+    await ends.decode.release(decode_owner(R))
+    with pytest.raises(CancelledByCallerError):
+        await waiting
+    assert await all_free(ends.daemon)
+    late = ends.receive(seconds=0.1)
+    await anext(late)
+    with pytest.raises(DeadlineExceededError):
+        await anext(late)
+
+
+async def test_blocks_that_a_peer_may_write_are_nobody_elses(ends: Ends) -> None:
+    tickets = ends.receive()
+    await anext(tickets)
+    wanted = Receive(RequestId("other"), POOL.block_tokens, TARGET[:1], 0, 10.0)
+    with pytest.raises(ProtocolError, match="block 8"):
+        await anext(rpc.stream(ends.decode._channel, api.RECEIVE, wanted, None, "d"))
+    with pytest.raises(ProtocolError, match="the engine manages block allocation"):
+        await ends.daemon.open_grant("router's", 4)
+
+
+@pytest.mark.parametrize("blocks", [(8, 8), (POOL.blocks, 8)])
+async def test_blocks_that_cannot_be_are_refused_also_where_nothing_is_owed(ends: Ends, blocks: tuple[int, int]) -> None:
+    tickets = ends.receive(tuple(map(BlockId, blocks)), cached=POOL.block_tokens)
+    with pytest.raises(ProtocolError, match="a block twice, or one outside the pool"):
+        await anext(tickets)
+    assert await all_free(ends.daemon)
+
+
+async def test_an_engine_with_more_blocks_than_fit_is_refused(tmp_path: Path) -> None:
+    async with directory_server(tmp_path / "directory.sock"):
+        daemon = LocalDaemon("d", tmp_path, f"unix:{tmp_path}/directory.sock", PathPolicy.AUTO, 64 << 10)
+        await daemon.start()
+        with pytest.raises(MemoryUnavailableError, match="1000 blocks"):
+            async with Worker(daemon.socket_dir, engine(Role.DECODE, replace(LAYOUT, blocks=1000))):
+                pass
+        await daemon.close()
+
+
+async def test_an_engine_that_gives_blocks_out_inherits_none_that_are_cached(tmp_path: Path) -> None:
+    keys = (BlockKey(b"k" * 16),)
+    owner = OwnerId("o")
+    async with directory_server(tmp_path / "directory.sock"):
+        daemon = LocalDaemon("d", tmp_path, f"unix:{tmp_path}/directory.sock", PathPolicy.AUTO, 64 << 10)
+        await daemon.start()
+        async with Worker(daemon.socket_dir, worker_info(Role.STORE)) as store:
+            await store.seal(owner, (await store.acquire(owner, 1)).blocks, keys)
+        await eventually(lambda: all_free(daemon), "left")
+        assert daemon.node.last_generation.store.find(keys) != (None,)
+        async with Worker(daemon.socket_dir, engine(Role.BOTH, store.layout)) as of_engine:
+            assert of_engine.layout == store.layout
+            assert daemon.node.last_generation.store.find(keys) == (None,)
+            with pytest.raises(ProtocolError, match="the engine manages block allocation"):
+                await of_engine.acquire(owner, 1)
+            before = daemon.node.last_generation
+
+        async def is_detached() -> bool:
+            return daemon.node.doorbell() is None
+
+        await eventually(is_detached, "left")
+        async with Worker(daemon.socket_dir, engine(Role.BOTH, store.layout)):
+            assert daemon.node.last_generation is not before, "whose peers may still write"
+        await daemon.close()

@@ -1,0 +1,240 @@
+"""Daemons that are taken out of service: what runs ends, what is stored goes to another one, and nothing new comes."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+from collections.abc import AsyncIterator, Sequence
+from dataclasses import replace
+from pathlib import Path as FilePath
+from typing import Any
+
+import numpy as np
+import pytest
+
+from kvferry.config import PathPolicy
+from kvferry.control import Drain, DrainProgress, TakeOver
+from kvferry.errors import DeadlineExceededError, OutOfBlocksError, PeerUnavailableError
+from kvferry.keys import BlockKey
+from kvferry.kvstore.daemon.membership.directory_client import GrpcDirectory
+from kvferry.kvstore.daemon.replication.migration import Migration
+from kvferry.kvstore.directory import EmbeddedDirectory
+from kvferry.node import NodeInfo, NodeState
+from kvferry.proto.codec import api, rpc
+from kvferry.types import OwnerId, RequestId, Role
+from tests.support.daemons import (
+    CALL_SECONDS,
+    LAYOUT,
+    Control,
+    Daemon,
+    LocalDaemon,
+    Worker,
+    all_free,
+    directory_server,
+    eventually,
+    worker_info,
+    workers_listed,
+)
+
+KEYS = [BlockKey(bytes([i]) * 16) for i in range(16)]
+
+
+@contextlib.asynccontextmanager
+async def daemons(folder: FilePath, *names: str) -> AsyncIterator[tuple[EmbeddedDirectory, list[LocalDaemon]]]:
+    """Daemons in this process, whose books are checked at the end."""
+    socket = folder / "directory.sock"
+    async with directory_server(socket) as directory, contextlib.AsyncExitStack() as stack:
+        found = []
+        for name in names:
+            daemon = LocalDaemon(name, folder, f"unix:{socket}", PathPolicy.AUTO, 64 << 10)
+            await daemon.start()
+            stack.push_async_callback(daemon.close)
+            found.append(daemon)
+        yield directory, found
+        for daemon in found:
+            if daemon.node.generation_or_none is not None:
+                daemon.node.generation_or_none.store.check_invariants()
+
+
+async def drain(daemon: Control, seconds: float) -> DrainProgress:
+    """Ask for it and wait until it is done."""
+    last = None
+    async for last in rpc.stream(daemon.channel(), api.DRAIN, Drain(seconds), 30, daemon.name):
+        assert not last.done or last.successor is None or last.successor.node != daemon.name
+    assert last is not None
+    assert last.done
+    return last
+
+
+async def store(worker: Worker, owner: str, keys: list[BlockKey], seed: int) -> np.ndarray:
+    """Leave a prompt in the cache, whose first blocks may be there already; its pages."""
+    got = await worker.acquire(OwnerId(owner), len(keys), keys)
+    worker.fill(got.blocks[got.cached_blocks :], seed)
+    await worker.seal(OwnerId(owner), got.blocks, keys)
+    pages = worker.tokens(got.blocks, len(keys) * worker.layout.block_tokens)
+    await worker.release(OwnerId(owner))
+    return pages
+
+
+async def test_what_is_stored_is_found_at_the_successor(tmp_path: FilePath) -> None:
+    branch = [*KEYS[:2], *KEYS[8:11]]
+    async with (
+        daemons(tmp_path, "old", "other", "new") as (_, (old, other, new)),
+        Worker(old.socket_dir, worker_info()) as source,
+        Worker(other.socket_dir, worker_info(layout=replace(LAYOUT, block_tokens=8))),
+        Worker(new.socket_dir, worker_info()) as target,
+    ):
+        one = await store(source, "one", KEYS[:4], seed=1)
+        two = await store(source, "two", branch, seed=2)
+        await store(target, "known", KEYS[:1], seed=3)  # the successor's own content stays
+        known = target.tokens((await target.acquire(OwnerId("k"), 1, KEYS[:1])).blocks, 4)
+        await workers_listed(tmp_path, 3)
+        done = await drain(old, 20)
+        assert (done.successor, done.handed_over, done.holders) == (new.node.address, 6, 0)
+        assert await all_free(old)
+        for owner, keys, pages in (("a", KEYS[:4], one), ("b", branch, two)):
+            found = await target.acquire(OwnerId(owner), len(keys), keys)
+            assert found.cached_blocks == len(keys)
+            moved = target.tokens(found.blocks, len(keys) * 4)
+            assert np.array_equal(moved[:, :, 4:], pages[:, :, 4:])
+            assert np.array_equal(moved[:, :, :4], known)
+
+
+async def test_a_directory_that_was_silent_once_costs_no_block(tmp_path: FilePath, monkeypatch: pytest.MonkeyPatch) -> None:
+    listed = GrpcDirectory.nodes
+    silent = ["once"]
+
+    async def nodes(directory: GrpcDirectory) -> tuple[NodeInfo, ...]:
+        if silent:
+            raise DeadlineExceededError(f"silent {silent.pop()}")
+        return await listed(directory)
+
+    async with (
+        daemons(tmp_path, "old", "new") as (_, (old, _)),
+        Worker(old.socket_dir, worker_info()) as source,
+        Worker(tmp_path / "new", worker_info()),
+    ):
+        await store(source, "one", KEYS[:4], seed=1)
+        await workers_listed(tmp_path, 2)
+        monkeypatch.setattr(GrpcDirectory, "nodes", nodes)
+        assert (await drain(old, 20)).handed_over == 4
+
+
+async def test_a_prompt_that_finds_no_room_does_not_stop_the_others(tmp_path: FilePath, monkeypatch: pytest.MonkeyPatch) -> None:
+    move = Migration._move
+
+    async def moved(migration: Migration, keys: Sequence[BlockKey], *where: Any) -> int:
+        if keys[0] == KEYS[0]:
+            raise OutOfBlocksError("half of the pool is promised to others")
+        return await move(migration, keys, *where)
+
+    monkeypatch.setattr(Migration, "_move", moved)
+    async with (
+        daemons(tmp_path, "old", "new") as (_, (old, _)),
+        Worker(old.socket_dir, worker_info()) as source,
+        Worker(tmp_path / "new", worker_info()),
+    ):
+        await store(source, "small", KEYS[8:11], seed=2)
+        await store(source, "large", KEYS[:4], seed=1)  # the latest is moved first
+        await workers_listed(tmp_path, 2)
+        done = await drain(old, 20)
+        assert done.handed_over == 3
+        assert "promised to others" in done.why
+
+
+async def test_what_runs_ends_and_nothing_new_comes(tmp_path: FilePath) -> None:
+    async with (
+        daemons(tmp_path, "p", "d") as (directory, (prefill, decode)),
+        Worker(prefill.socket_dir, worker_info(Role.PREFILL)) as source,
+        Worker(decode.socket_dir, worker_info(Role.DECODE)) as target,
+    ):
+        ticket = await decode.open_grant("r", 9)
+        await source.acquire(OwnerId("before"), 1)  # else that node might leave before the hand-off begins
+        draining = [asyncio.create_task(drain(daemon, 20)) for daemon in (prefill, decode)]
+
+        async def listed() -> bool:
+            return [node.state for node in await directory.nodes()] == [NodeState.DRAINING] * 2
+
+        await eventually(listed, "listed as draining")
+        with pytest.raises(PeerUnavailableError, match="is draining"):
+            await decode.open_grant("r2", 4)
+        blocks = (await source.acquire(OwnerId("s"), 3)).blocks
+        await source.release(OwnerId("before"))
+        source.fill(blocks, seed=4)
+        await source.push(OwnerId("s"), ticket, source.layer_by_layer(9, 4))
+        assert await target.await_grant(ticket) == ticket.grant.blocks
+        await asyncio.sleep(2.0)  # longer than a node without work waits
+        assert not any(task.done() for task in draining)
+        assert np.array_equal(target.tokens(ticket.grant.blocks, 9), source.tokens(blocks, 9))
+        await source.release(OwnerId("s"))
+        await target.release(OwnerId("r/decode"))
+        for task in draining:
+            assert "no other node" in (await task).why
+
+
+async def test_a_node_leaves_when_its_time_is_over_whatever_runs(tmp_path: FilePath) -> None:
+    async with daemons(tmp_path, "n") as (_, (daemon,)), Worker(daemon.socket_dir, worker_info()) as worker:
+        await worker.acquire(OwnerId("s"), 3)
+        patient = asyncio.create_task(drain(daemon, 1000))
+
+        async def drains() -> bool:
+            return not daemon.node.lifecycle.takes_work
+
+        await eventually(drains, "draining")
+        assert (await drain(daemon, 0)).holders == 1  # the last word counts
+        assert (await patient).holders == 1
+
+
+async def test_blocks_are_taken_from_a_listed_node_that_drains_and_from_nobody_else(tmp_path: FilePath) -> None:
+    async with (
+        daemons(tmp_path, "a", "b") as (directory, (stranger, daemon)),
+        Worker(stranger.socket_dir, worker_info()),
+        Worker(daemon.socket_dir, worker_info()) as worker,
+    ):
+        wanted = TakeOver(RequestId("m"), stranger.node.address, tuple(KEYS[:2]), 60.0)
+
+        async def take() -> int:
+            count = 0
+            async for ticket in rpc.stream(daemon.channel(), api.TAKE_OVER, wanted, CALL_SECONDS, "b"):
+                count += 1
+                assert ticket.grant.cached_tokens == 0
+                break  # and leave
+            return count
+
+        with pytest.raises(PeerUnavailableError, match="does not list it as draining"):
+            await take()
+        stranger.node.lifecycle.drain(math.inf)  # so that its own announcements say so too
+        await directory.announce(stranger.node.describe(), 60)
+        assert await take() == 1
+        await eventually(lambda: all_free(daemon), "given back")
+        assert (await worker.acquire(OwnerId("x"), 2, KEYS[:2])).cached_blocks == 0, "what was never written is not stored"
+
+
+async def test_a_drained_process_hands_over_withdraws_and_ends_well(tmp_path: FilePath) -> None:
+    socket = tmp_path / "directory.sock"
+    async with directory_server(socket) as directory:
+        old, new = (Daemon(name, tmp_path, f"unix:{socket}", "--path=tcp") for name in ("old", "new"))
+        try:
+            await old.ready(directory)
+            await new.ready(directory)
+            async with Worker(old.socket_dir, worker_info()) as source, Worker(new.socket_dir, worker_info()) as target:
+                pages = await store(source, "one", KEYS[:5], seed=1)
+                await workers_listed(tmp_path, 2)
+                over = asyncio.create_task(source.over())
+                assert (await drain(old, 20)).handed_over == 5
+                assert await asyncio.to_thread(old.process.wait, 30) == 0
+                with pytest.raises(PeerUnavailableError, match="is stopping"):
+                    await over
+
+                async def lists_the_new_one() -> bool:
+                    return [node.address.node for node in await directory.nodes()] == ["new"]
+
+                await eventually(lists_the_new_one, "withdrawn")
+                found = await target.acquire(OwnerId("a"), 5, KEYS[:5])
+                assert found.cached_blocks == 5
+                assert np.array_equal(target.tokens(found.blocks, 20), pages)
+            assert "Traceback" not in old.log.read_text() + new.log.read_text()
+        finally:
+            await old.close()
+            await new.close()

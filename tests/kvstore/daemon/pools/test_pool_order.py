@@ -1,0 +1,127 @@
+"""A store pool is ordered for device copies in memory, and keeps the released order on disks, in objects and for old engines."""
+
+import asyncio
+import contextlib
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from kvferry.config import DaemonConfig
+from kvferry.control import Empty
+from kvferry.errors import PeerUnavailableError, ProtocolError
+from kvferry.kvstore.daemon.main import serve
+from kvferry.layout import Axis
+from kvferry.proto.codec import api
+from kvferry.types import Role, Verify
+from kvferry.workers.session.sharing import Share
+from tests.kvstore.daemon.test_sidecar import call, cluster_in
+from tests.support import released
+from tests.support.daemons import Daemon, Worker, eventually, worker_info
+from tests.workers.vllm.store import bench_descriptors as bench
+from tests.workers.vllm.store.test_prompt_store import LATENT, SIZE, STORE_BYTES, WHOLE, Engine, wait_for_counts
+
+PROMPT = range(8 * SIZE)
+BLOCKS = [3, 9, 4, 17, 1, 30, 31, 2]
+OTHER_BLOCKS = list(range(10, 18))
+
+
+@contextlib.contextmanager
+def released_engines():
+    """Make engines attach as released ones do, which ask for no order and can only use their own."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Share, "pool_order", ())
+        yield
+
+
+async def require_hit(reader, writer):
+    async def has_hit():
+        return await reader.load(PROMPT, [OTHER_BLOCKS]) == len(PROMPT)
+
+    await eventually(has_hit, "a hit", 60)
+    assert np.array_equal(reader.get(OTHER_BLOCKS), writer.get(BLOCKS))
+
+
+@pytest.mark.parametrize(
+    ("model", "order"),
+    [
+        (name, order)
+        for name, model in bench.MODELS.items()
+        for order in (bench.LAYER_MAJOR, bench.BLOCK_MAJOR)[: 2 - bool(model.layer_dims)]
+    ],
+)
+async def test_store_copy_needs_at_most_twice_the_descriptors_of_staging(model, order, monkeypatch):
+    monkeypatch.setattr(bench.CountingDevice, "pin_chunk_bytes", 1 << 60)  # One edge would outweigh so small a copy.
+    layout = bench.MODELS[model]
+    layout = replace(layout, layers=4, layer_dims=layout.layer_dims[:4], layer_order=layout.layer_order[:4])
+    stored, staged = await bench.measure(layout, order, 24 * layout.block_bytes)
+    assert stored <= 2 * staged
+
+
+@pytest.mark.parametrize("tier", ["disk_dir", "object_url"])
+async def test_tiers_keep_one_format_whatever_the_order_in_memory(tmp_path, tier):
+    place = tmp_path / "tier"
+    place.mkdir()
+    options = {"disk_dir": place, "disk_bytes": STORE_BYTES} if tier == "disk_dir" else {"object_url": place.as_uri()}
+    config = DaemonConfig(socket_dir=tmp_path / "s", pool_bytes=4096, store_bytes=STORE_BYTES, **options)
+    async with serve(config) as node, Engine(config.socket_dir, 2) as writer:
+        await writer.compute(PROMPT, [BLOCKS])
+        await wait_for_counts(node, len(BLOCKS))
+    with released_engines():
+        async with serve(config), Engine(config.socket_dir, 2) as reader:
+            await require_hit(reader, writer)
+    async with serve(config), Engine(config.socket_dir, 4) as reader:
+        await require_hit(reader, writer)
+
+
+async def test_released_engine_never_gets_an_order_that_it_did_not_announce(tmp_path):
+    old = replace(worker_info(Role.STORE, WHOLE), target="engine", engine_id="old")
+    async with cluster_in(tmp_path) as cluster:
+        node = await cluster.sidecar("a", store_bytes=STORE_BYTES)
+        async with Engine(tmp_path / "a", 2) as first:
+            assert first.workers[0].pool._pool_layout.order[0] is Axis.HEAD
+            assert (await call(f"{node.control}#store0", api.GET_STATUS, Empty())).info.worker.layout.order == WHOLE.order
+            with pytest.raises(PeerUnavailableError, match="arranges it differently"):
+                async with Worker(tmp_path / "a" / "store0", old):
+                    pass
+        with pytest.raises(ProtocolError, match="pool_order is invalid"):
+            async with Worker(tmp_path / "a", replace(old, pool_order=(Axis.HEAD,))):
+                pass
+        with released_engines():
+            async with Engine(tmp_path / "a", 2) as writer:
+                assert writer.workers[0].pool._pool_layout.order == WHOLE.order
+                await writer.compute(PROMPT, [BLOCKS])
+                await wait_for_counts(node, len(BLOCKS))
+        async with Engine(tmp_path / "a", 4) as reader:  # It keeps the blocks in the order in which it finds them.
+            await require_hit(reader, writer)
+
+
+@pytest.mark.parametrize(("whole", "sizes"), [(WHOLE, (1, 4)), (WHOLE, (8, 1)), (LATENT, (2, 4))])
+async def test_peers_of_different_orders_exchange_verified_blocks(tmp_path, whole, sizes):
+    async with cluster_in(tmp_path) as cluster:
+        for name in "ab":
+            await cluster.sidecar(name, store_bytes=STORE_BYTES, verify=Verify.FULL)
+        async with Engine(tmp_path / "a", sizes[0], whole) as writer, Engine(tmp_path / "b", sizes[1], whole) as reader:
+            await writer.compute(PROMPT, [BLOCKS])
+            await require_hit(reader, writer)
+
+
+@pytest.mark.slow
+async def test_released_sidecar_shares_blocks_as_a_peer_and_through_its_disk(tmp_path):
+    within = await asyncio.to_thread(released.check_out, tmp_path / "released", "fed1a3c")
+    flags = f"--store-bytes={STORE_BYTES}", f"--disk-dir={tmp_path / 'disk'}", f"--disk-bytes={STORE_BYTES}", "--verify=full"
+    async with cluster_in(tmp_path) as cluster:
+        old = Daemon("old", tmp_path, cluster.target, *flags, within=within)
+        cluster.stack.push_async_callback(old.close)
+        await cluster.sidecar("new", store_bytes=STORE_BYTES)
+        await old.ready(cluster.directory)
+        async with Engine(tmp_path / "new", 4) as new_engine, Engine(old.socket_dir, 2) as old_engine:
+            await new_engine.compute(PROMPT, [BLOCKS], prefill_seconds=0.4)
+            await require_hit(old_engine, new_engine)
+            await old_engine.compute(range(1, 2 * SIZE + 1), [[5, 6]])
+            await eventually(lambda: new_engine.load(range(1, 2 * SIZE + 1), [[20, 21]]), "a hit", 60)
+            assert np.array_equal(new_engine.get([20, 21]), old_engine.get([5, 6]))
+        assert await old.stop() == 0
+    options = {"store_bytes": STORE_BYTES, "disk_dir": tmp_path / "disk", "disk_bytes": STORE_BYTES, "pool_bytes": 4096}
+    async with serve(DaemonConfig(socket_dir=tmp_path / "s", **options)), Engine(tmp_path / "s", 2) as reader:
+        await require_hit(reader, new_engine)

@@ -1,0 +1,435 @@
+"""A daemon reads what it has not stored from one that has, and its worker finds it as if it had been there."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import AsyncIterator, Sequence
+from dataclasses import replace
+from pathlib import Path as FilePath
+from types import SimpleNamespace
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+import pytest
+
+from kvferry.config import PathPolicy
+from kvferry.control import Acquire, Announce, BlocksRead, ReadBlocks
+from kvferry.errors import PeerUnavailableError, StaleGrantError
+from kvferry.keys import BlockKey, Namespace
+from kvferry.kvstore.daemon.membership import announcer
+from kvferry.kvstore.daemon.membership.directory_client import GrpcDirectory
+from kvferry.kvstore.daemon.pools.store import Store
+from kvferry.kvstore.daemon.replication import peer_reader as neighbours
+from kvferry.kvstore.daemon.replication.read_server import ReadServer
+from kvferry.kvstore.daemon.tiers import restorer as restoring
+from kvferry.kvstore.daemon.tiers.costs import CostModel
+from kvferry.kvstore.directory import Replica
+from kvferry.kvstore.pool.quotas import Quotas
+from kvferry.layout import Layout
+from kvferry.node import ReadCount
+from kvferry.proto.codec import api, rpc
+from kvferry.stored import MissReason
+from kvferry.transfer.transports.shm import ShmTransport
+from kvferry.types import OwnerId, Path, Role
+from tests.kvstore.daemon.membership.test_draining import store
+from tests.support.daemons import (
+    CALL_SECONDS,
+    LAYOUT,
+    Control,
+    Daemon,
+    LocalDaemon,
+    Worker,
+    all_free,
+    directory_server,
+    eventually,
+    worker_info,
+)
+
+KEYS = [BlockKey(bytes([i]) * 16) for i in range(16)]
+PLACES: list[Replica] = []
+COMPUTED = CostModel.computed
+
+
+@pytest.fixture(autouse=True)
+def located(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def locate(self: GrpcDirectory, keys: Sequence[BlockKey]) -> tuple[Replica, ...]:
+        return tuple(PLACES)
+
+    PLACES.clear()
+    monkeypatch.setattr(GrpcDirectory, "locate", locate)
+    monkeypatch.setattr(CostModel, "computed", lambda *_: None)  # nothing is computed here, which is fast
+
+
+@pytest.fixture(autouse=True)
+def patient(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A shared machine may stand still for longer than a neighbour is given: who answers at all is waited for."""
+    monkeypatch.setattr(GrpcDirectory.__init__, "__defaults__", (30.0,))
+    monkeypatch.setattr(neighbours, "_LOCATE_SECONDS", 30.0)
+    monkeypatch.setattr(neighbours, "_BASE_SECONDS", 30.0)
+    monkeypatch.setattr(neighbours, "_MAX_SECONDS", 60.0)
+    monkeypatch.setattr(restoring, "RESTORE_SECONDS", 61.0)
+    monkeypatch.setattr(restoring, "_LEASE_SECONDS", 62.0)
+    monkeypatch.setattr(neighbours, "_COOLDOWN_SECONDS", 60.0)
+    monkeypatch.setattr(announcer, "TTL_SECONDS", 60.0)
+
+
+@pytest.fixture
+def hangs(monkeypatch: pytest.MonkeyPatch) -> set[str]:
+    """Names of daemons that never answer who reads from them."""
+    lend = ReadServer.lend
+    names = set[str]()
+
+    async def lends(lender: ReadServer, *request: Any) -> BlocksRead:
+        if lender._node.address.node in names:
+            await asyncio.Event().wait()
+        return await lend(lender, *request)
+
+    monkeypatch.setattr(ReadServer, "lend", lends)
+    monkeypatch.setattr(neighbours, "_BASE_SECONDS", 2.0)
+    return names
+
+
+@contextlib.asynccontextmanager
+async def daemons(folder: FilePath, path: PathPolicy, *names: str) -> AsyncIterator[list[LocalDaemon]]:
+    socket = folder / "directory.sock"
+    async with directory_server(socket), contextlib.AsyncExitStack() as stack:
+        found = [LocalDaemon(name, folder, f"unix:{socket}", path, 64 << 10) for name in names]
+        for daemon in found:
+            await daemon.start()
+            stack.push_async_callback(daemon.close)
+        yield found
+        for daemon in found:
+            await eventually(lambda daemon=daemon: all_free(daemon), "free")  # type: ignore[misc]
+            assert daemon.node.generation_or_none is not None
+            daemon.node.generation_or_none.store.check_invariants()
+
+
+def missed(here: LocalDaemon, request: str) -> list[tuple[int, int, MissReason]]:
+    """Which blocks the request did not find, and why: the first, how many, the reason."""
+    (lookup,) = here.node.lookups.of(request)
+    return [(part.first, part.blocks, part.missed) for part in lookup.parts if part.missed is not None]
+
+
+@pytest.mark.parametrize("path", [PathPolicy.SHM, PathPolicy.TCP], ids=["shm", "tcp"])
+async def test_the_longest_prefix_is_read(tmp_path: FilePath, path: PathPolicy) -> None:
+    async with (
+        daemons(tmp_path, path, "d", "p") as (there, here),
+        Worker(there.socket_dir, worker_info(Role.DECODE)) as source,
+        Worker(here.socket_dir, worker_info(Role.PREFILL)) as worker,
+    ):
+        pages = await store(source, "chat", KEYS[:5], seed=1)
+        own = await store(worker, "own", KEYS[:1], seed=2)
+        PLACES.append(Replica(there.node.address, 5))
+        found = await worker.acquire(OwnerId("r/prefill"), 8, KEYS[:7])
+        assert (len(found.blocks), found.cached_blocks) == (8, 5)
+        read = worker.tokens(found.blocks, 20)
+        assert np.array_equal(read[:, :, :4], own)
+        assert np.array_equal(read[:, :, 4:], pages[:, :, 4:])
+        assert (await here.status()).reads == (ReadCount("complete", path.paths[0], 1, 4),)
+
+
+async def test_a_connection_that_outlasts_its_read_serves_the_next_one(tmp_path, monkeypatch):
+    connect = ShmTransport.connect
+
+    def connect_slowly(transport, endpoint, target, seconds):
+        if seconds < 1.5:
+            raise PeerUnavailableError("the handshake timed out") from TimeoutError()
+        time.sleep(1.5)
+        return connect(transport, endpoint, target, seconds)
+
+    monkeypatch.setattr(ShmTransport, "connect", connect_slowly)
+    monkeypatch.setattr(neighbours, "_COOLDOWN_SECONDS", 0.0)
+    monkeypatch.setattr(CostModel, "read", lambda *_: None)
+    async with (
+        daemons(tmp_path, PathPolicy.SHM, "d", "p") as (there, here),
+        Worker(there.socket_dir, worker_info(Role.DECODE)) as source,
+        Worker(here.socket_dir, worker_info(Role.PREFILL)) as worker,
+    ):
+        await store(source, "chat", KEYS[:4], seed=1)
+        PLACES.append(Replica(there.node.address, 4))
+        with monkeypatch.context() as hurried:
+            hurried.setattr(neighbours, "_BASE_SECONDS", 1.0)
+            hurried.setattr(neighbours, "_MAX_READS", 1)
+            assert (await worker.acquire(OwnerId("first"), 4, KEYS[:4])).cached_blocks == 0
+        await eventually(lambda: asyncio.to_thread(there.node.generation.engine.is_linked, here.node.address), "linked")
+        assert (await worker.acquire(OwnerId("second"), 4, KEYS[:4])).cached_blocks == 4
+
+
+async def test_what_one_tenant_reads_takes_no_blocks_of_another(tmp_path: FilePath) -> None:
+    """And it is sent as that tenant's."""
+    reader = Namespace("reader")
+    async with (
+        daemons(tmp_path, PathPolicy.SHM, "d", "p") as (there, here),
+        Worker(there.socket_dir, worker_info(Role.DECODE)) as source,
+        Worker(here.socket_dir, worker_info(Role.PREFILL)) as worker,
+    ):
+        await store(source, "chat", KEYS[:4], seed=1)
+        pool = here.node.generation.store._pool
+        pool.quotas = Quotas({reader: 4})
+        others = [BlockKey(number.to_bytes(16, "big")) for number in range(1, worker.layout.blocks - 3)]
+        for namespace, keys in ((Namespace("other"), others), (reader, KEYS[8:12])):
+            held = await worker.call(api.ACQUIRE, Acquire(OwnerId("w"), (), len(keys), namespace))
+            await worker.seal(OwnerId("w"), held.blocks, keys)
+            await worker.release(OwnerId("w"))
+        PLACES.append(Replica(there.node.address, 4))
+        found = await worker.call(api.ACQUIRE, Acquire(OwnerId("r"), tuple(KEYS[:4]), 4, reader))
+        assert found.cached_blocks == 4
+        assert None not in pool.find(others)
+        sent = {use.namespace: use.sent_bytes for use in (await there.status()).namespaces}
+        assert sent[reader] == 4 * LAYOUT.block_bytes
+
+
+async def test_what_a_neighbour_has_lost_since_is_computed(tmp_path: FilePath) -> None:
+    async with (
+        daemons(tmp_path, PathPolicy.SHM, "d", "p") as (there, here),
+        Worker(there.socket_dir, worker_info(Role.DECODE)) as source,
+        Worker(here.socket_dir, worker_info(Role.PREFILL)) as worker,
+    ):
+        await store(source, "chat", KEYS[:3], seed=1)
+        PLACES.append(Replica(there.node.address, 6))
+        assert (await worker.acquire(OwnerId("r"), 8, KEYS[:7])).cached_blocks == 3
+        assert missed(here, "r") == [(3, 3, MissReason.STALE_INDEX), (6, 1, MissReason.NEVER_STORED)]
+        assert (await worker.acquire(OwnerId("other"), 2, KEYS[9:11])).cached_blocks == 0
+        assert (await here.status()).reads == (ReadCount("complete", Path.SHM, 1, 3),)
+
+
+async def test_what_is_taken_from_a_reader_meanwhile_is_computed(tmp_path: FilePath, monkeypatch: pytest.MonkeyPatch) -> None:
+    lend = ReadServer.lend
+
+    async def lends(lender: ReadServer, request: ReadBlocks, seconds: float) -> BlocksRead:
+        grant = request.ticket.grant
+        assert here.node.generation.store.revoke(grant.grant, grant.epoch, StaleGrantError("its time is over"))
+        return await lend(lender, request, seconds)
+
+    monkeypatch.setattr(ReadServer, "lend", lends)
+    async with (
+        daemons(tmp_path, PathPolicy.SHM, "d", "p") as (there, here),
+        Worker(there.socket_dir, worker_info(Role.DECODE)) as source,
+        Worker(here.socket_dir, worker_info(Role.PREFILL)) as worker,
+    ):
+        await store(source, "chat", KEYS[:4], seed=1)
+        PLACES.append(Replica(there.node.address, 4))
+        assert (await worker.acquire(OwnerId("r"), 4, KEYS[:4])).cached_blocks == 0
+        assert missed(here, "r") == [(0, 4, MissReason.LEASE_LOST)]
+
+
+async def test_another_replica_is_read_where_one_does_not_answer(tmp_path: FilePath, caplog: pytest.LogCaptureFixture) -> None:
+    """Its daemon stands still, or is gone and still listed: the first request finds out, those after it do not wait."""
+    async with (
+        daemons(tmp_path, PathPolicy.TCP, "gone", "d", "p") as (gone, there, here),
+        Worker(gone.socket_dir, worker_info(Role.PREFILL)) as before,
+        Worker(there.socket_dir, worker_info(Role.DECODE)) as source,
+        Worker(here.socket_dir, worker_info(Role.PREFILL)) as worker,
+    ):
+        for holder in (before, source):
+            await store(holder, "chat", KEYS[:4], seed=1)
+            await store(holder, "next", KEYS[8:12], seed=2)
+        gone.node.control = "127.0.0.1:1"
+        listing = gone.channel(f"unix:{tmp_path}/directory.sock")
+        await rpc.call(listing, api.ANNOUNCE, Announce(gone.node.describe(), 60.0), CALL_SECONDS, "directory")
+        PLACES.extend((Replica(gone.node.address, 4), Replica(there.node.address, 3)))
+        assert (await worker.acquire(OwnerId("r"), 4, KEYS[:4])).cached_blocks == 3
+        assert missed(here, "r") == [(3, 1, MissReason.PEER_UNREACHABLE)]
+        assert (await worker.acquire(OwnerId("s"), 4, KEYS[8:12])).cached_blocks == 3
+        reads = {each.outcome: (each.reads, each.blocks) for each in (await here.status()).reads}
+        assert reads == {"complete": (2, 6), "peer_unavailable": (1, 0)}
+        assert len([record for record in caplog.records if "pausing remote reads" in record.message]) == 1
+
+
+async def test_a_neighbour_that_hangs_is_waited_for_once(tmp_path: FilePath, monkeypatch: pytest.MonkeyPatch) -> None:
+    """However long its blocks might take by themselves."""
+    hanging = asyncio.Event()
+    monkeypatch.setattr(ReadServer, "lend", lambda *_: hanging.wait())
+    monkeypatch.setattr(neighbours, "_BASE_SECONDS", 2.0)
+    monkeypatch.setattr(neighbours, "_MAX_SECONDS", 2.5)
+    monkeypatch.setattr(neighbours, "_SLOWEST_BYTES_PER_SECOND", 1.0)
+    async with (
+        daemons(tmp_path, PathPolicy.SHM, "d", "p") as (there, here),
+        Worker(there.socket_dir, worker_info(Role.DECODE)) as source,
+        Worker(here.socket_dir, worker_info(Role.PREFILL)) as worker,
+    ):
+        await store(source, "chat", KEYS[:4], seed=1)
+        PLACES.append(Replica(there.node.address, 4))
+        for owner in "abc":
+            assert (await worker.acquire(OwnerId(owner), 4, KEYS[:4])).cached_blocks == 0
+        assert (await here.status()).reads == (ReadCount("deadline_exceeded", None, 1, 0),)
+
+
+async def test_a_neighbour_that_hangs_says_nothing_of_the_others(tmp_path: FilePath, hangs: set[str]) -> None:
+    """However fast the model: what is faster to read from those that answer is read at once."""
+    hangs.add("hangs")
+    async with (
+        daemons(tmp_path, PathPolicy.SHM, "hangs", "d", "p") as (hanging, there, here),
+        Worker(hanging.socket_dir, worker_info(Role.DECODE)) as before,
+        Worker(there.socket_dir, worker_info(Role.DECODE)) as source,
+        Worker(here.socket_dir, worker_info(Role.PREFILL)) as worker,
+    ):
+        for holder in (before, source):
+            await store(holder, "chat", KEYS[:4], seed=1)
+        here.node.costs.begin(OwnerId("r"), 0.0)
+        COMPUTED(here.node.costs, OwnerId("r"), 1, 0.01)
+        PLACES.append(Replica(hanging.node.address, 4))
+        assert (await worker.acquire(OwnerId("a"), 4, KEYS[:4])).cached_blocks == 0
+        PLACES[:] = [Replica(there.node.address, 4)]
+        assert (await worker.acquire(OwnerId("b"), 4, KEYS[:4])).cached_blocks == 4
+
+
+async def test_blocks_of_a_worker_that_was_killed_are_read(tmp_path: FilePath) -> None:
+    async with (
+        daemons(tmp_path, PathPolicy.SHM, "p1", "p2") as (there, here),
+        Worker(here.socket_dir, worker_info(Role.PREFILL)) as worker,
+    ):
+        async with Worker(there.socket_dir, worker_info(Role.PREFILL)) as killed:
+            pages = await store(killed, "chat", KEYS[:4], seed=1)
+
+        async def is_gone() -> bool:
+            return there.node.describe().worker is None
+
+        await eventually(is_gone, "gone")
+        PLACES.append(Replica(there.node.address, 4))
+        found = await worker.acquire(OwnerId("r"), 4, KEYS[:4])
+        assert found.cached_blocks == 4
+        assert np.array_equal(worker.tokens(found.blocks, 16), pages)
+
+
+@pytest.mark.parametrize("why", ["another part of the model", "no directory"])
+async def test_where_nobody_can_be_read_the_worker_computes(
+    tmp_path: FilePath, why: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    layout = replace(LAYOUT, heads=1, tp_size=2, tp_rank=1) if why == "another part of the model" else LAYOUT
+
+    async def fails(*_: object) -> tuple[Replica, ...]:
+        raise PeerUnavailableError("it is gone")
+
+    async with (
+        daemons(tmp_path, PathPolicy.SHM, "d", "p") as (there, here),
+        Worker(there.socket_dir, worker_info(layout=layout)) as source,
+        Worker(here.socket_dir, worker_info()) as worker,
+    ):
+        await store(source, "chat", KEYS[:4], seed=1)
+        PLACES.append(Replica(there.node.address, 4))
+        if why == "no directory":
+            monkeypatch.setattr(GrpcDirectory, "locate", fails)
+        assert (await worker.acquire(OwnerId("r"), 4, KEYS[:4])).cached_blocks == 0
+
+
+# Reading from several at once.
+
+
+def content(layout: Layout, blocks: int) -> npt.NDArray[np.float32]:
+    """What so many blocks hold: [layer, tensor, block, token, head, dim]."""
+    return np.random.default_rng(1).random((*layout.pool_shape[:2], blocks, *layout.pool_shape[3:]), dtype=np.float32)
+
+
+async def have(worker: Worker, keys: Sequence[BlockKey], pages: npt.NDArray[np.float32]) -> None:
+    """Leave the first of ``pages`` in the cache under ``keys``."""
+    got = await worker.acquire(OwnerId("chat"), len(keys))
+    worker.pages()[:, :, list(got.blocks)] = pages[:, :, : len(keys)]
+    await worker.seal(OwnerId("chat"), got.blocks, keys)
+    await worker.release(OwnerId("chat"))
+
+
+def take_apart(here: LocalDaemon, *others: Control) -> None:
+    """As if the others were on machines of their own, from where a block is known to take 10 ms."""
+    here.node.endpoint = replace(here.node.endpoint, host="of its own")
+    for other in others:
+        assert other.info is not None
+        here.node.costs.read(other.info.address, 1, 0.045)
+
+
+@pytest.mark.parametrize("known", [(8, 8), (3, 8)], ids=["two replicas", "one has the first part"])
+async def test_parts_come_from_several_at_once(tmp_path: FilePath, known: tuple[int, int]) -> None:
+    async with (
+        daemons(tmp_path, PathPolicy.TCP, "a", "b", "p") as (*there, here),
+        Worker(there[0].socket_dir, worker_info(Role.DECODE)) as one,
+        Worker(there[1].socket_dir, worker_info(Role.PREFILL)) as other,
+        Worker(here.socket_dir, worker_info(Role.PREFILL)) as worker,
+    ):
+        pages = content(LAYOUT, 8)
+        for daemon, holder, blocks in zip(there, (one, other), known, strict=True):
+            await have(holder, KEYS[:blocks], pages)
+            PLACES.append(Replica(daemon.node.address, blocks))
+        take_apart(here, *there)
+        found = await worker.acquire(OwnerId("r"), 9, KEYS[:9])
+        assert found.cached_blocks == 8
+        assert np.array_equal(worker.pages()[:, :, list(found.blocks[:8])], pages)
+        assert (await here.status()).reads == (ReadCount("complete", Path.TCP, 2, 8),)
+        await worker.release(OwnerId("r"))
+        assert here.node.generation.store.stored_prompts(()) == (tuple(KEYS[:8]),), "they are one prompt"
+
+
+@pytest.mark.parametrize("hanging", ["a", "b"])
+async def test_the_part_of_one_that_hangs_comes_from_another(tmp_path: FilePath, hanging: str, hangs: set[str]) -> None:
+    async with (
+        daemons(tmp_path, PathPolicy.TCP, "a", "b", "p") as (*there, here),
+        Worker(there[0].socket_dir, worker_info(Role.DECODE)) as one,
+        Worker(there[1].socket_dir, worker_info(Role.PREFILL)) as other,
+        Worker(here.socket_dir, worker_info(Role.PREFILL)) as worker,
+    ):
+        hangs.add(hanging)
+        pages = content(LAYOUT, 8)
+        for daemon, holder in zip(there, (one, other), strict=True):
+            await have(holder, KEYS[:8], pages)
+            PLACES.append(Replica(daemon.node.address, 8))
+        take_apart(here, *there)
+        found = await worker.acquire(OwnerId("r"), 8, KEYS[:8])
+        assert found.cached_blocks == 8
+        assert np.array_equal(worker.pages()[:, :, list(found.blocks)], pages)
+        reads = {each.outcome: (each.reads, each.blocks) for each in (await here.status()).reads}
+        assert reads == {"complete": (2, 8), "deadline_exceeded": (1, 0)}
+
+
+def has_first_part_begun(store: Store) -> bool:
+    """Return whether pages have arrived for the first grant, whose source has the fewest blocks."""
+    with store._lock:  # The receiver's thread changes the grants.
+        grant = next(iter(store._ledger.unadopted.values()), None)
+        return grant is not None and not store._grants.is_untouched(grant.grant, grant.epoch)
+
+
+async def test_the_part_of_one_that_is_killed_comes_from_another(tmp_path: FilePath, monkeypatch: pytest.MonkeyPatch) -> None:
+    """In the middle: some of its pages have come."""
+    layout = replace(LAYOUT, layers=16, heads=8, head_dim=32, block_tokens=16)  # 512 KiB a block
+    keys = [BlockKey(number.to_bytes(16, "big")) for number in range(1, 257)]
+    info = worker_info(Role.PREFILL, layout, context=16 * 300)
+    pool = 600 * layout.block_bytes
+    socket = tmp_path / "directory.sock"
+    async with directory_server(socket) as directory, contextlib.AsyncExitStack() as stack:
+        there = [Daemon(name, tmp_path, f"unix:{socket}", "--path=tcp", pool_bytes=pool) for name in "ab"]
+        here = LocalDaemon("p", tmp_path, f"unix:{socket}", PathPolicy.TCP, pool)
+        await here.start()
+        pages = content(layout, len(keys))
+        for daemon in (here, *there):
+            stack.push_async_callback(daemon.close)
+        for daemon in there:
+            PLACES.append(Replica((await daemon.ready(directory)).address, len(keys) - (daemon is there[0])))
+            await have(await stack.enter_async_context(Worker(daemon.socket_dir, info)), keys, pages)
+        worker = await stack.enter_async_context(Worker(here.socket_dir, info))
+        take_apart(here, *there)
+        call = rpc.call
+        killed = str(PLACES[0].address)
+
+        async def answered(*asked: Any) -> Any:
+            """Where this process stood still, all may have come before the kill: then the answer is lost with its daemon."""
+            answer = await call(*asked)
+            if asked[-1] == killed:
+                raise PeerUnavailableError("it was killed")
+            return answer
+
+        monkeypatch.setattr(neighbours, "rpc", SimpleNamespace(call=answered))
+        reading = asyncio.create_task(worker.acquire(OwnerId("r"), len(keys), keys))
+        store_here = here.node.generation.store
+        async with asyncio.timeout(30):
+            while not has_first_part_begun(store_here):  # noqa: ASYNC110
+                await asyncio.sleep(0)
+        there[0].kill()
+        found = await reading
+        assert found.cached_blocks == len(keys)
+        assert np.array_equal(worker.pages()[:, :, list(found.blocks)], pages)
+        reads = {each.outcome: (each.reads, each.blocks) for each in (await here.status()).reads}
+        assert reads == {"complete": (2, len(keys)), "peer_unavailable": (1, 0)}
+        await worker.release(OwnerId("r"))
+        await eventually(lambda: all_free(here), "free")
+        store_here.check_invariants()

@@ -1,0 +1,259 @@
+"""What a neighbour asks for is brought from disk, as far as that pays and never at the cost of the node's own requests."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from itertools import count
+from random import Random
+from typing import cast
+
+import pytest
+
+from kvferry.clock import ManualClock
+from kvferry.control import BlocksRead, ReadBlocks
+from kvferry.errors import PeerUnavailableError
+from kvferry.handoff import DataEndpoint, Grant, PagesReady, Ticket
+from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
+from kvferry.kvstore.daemon.pools.cache import CachePool
+from kvferry.kvstore.daemon.replication import read_server as lender_module
+from kvferry.kvstore.daemon.replication.read_server import ReadServer
+from kvferry.kvstore.daemon.replication.replicator import Replicator
+from kvferry.kvstore.daemon.tiers.slots import ProgressCallback
+from kvferry.kvstore.directory import EmbeddedDirectory
+from kvferry.transfer.engine import Engine
+from kvferry.transfer.transport import TrafficClass
+from kvferry.types import Epoch, GrantId, Incarnation, NodeAddress, NodeId, OwnerId, RequestId
+from tests.kvstore.daemon.handoff.test_outgoing import REPORT, FakeEngine
+from tests.kvstore.daemon.tiers.test_restorer import BLOCKS, FINGERPRINT, KEYS, LAYOUT, Shelf, all_free, node
+
+__all__ = ["node"]
+
+READER = NodeAddress(NodeId("reader"), Incarnation("1" * 16))
+NUMBERS = count(1)
+
+
+def wanted(blocks: int, saved_seconds: float | None = None, first: int = 0) -> ReadBlocks:
+    grant = Grant(GrantId(1), Epoch(1), RequestId(f"read-{next(NUMBERS)}"), (), blocks * LAYOUT.block_tokens, 0)
+    return ReadBlocks(
+        Ticket(grant, READER, DataEndpoint("h", "/r", "t:2"), LAYOUT, FINGERPRINT),
+        KEYS[first : first + blocks],
+        saved_seconds=saved_seconds,
+    )
+
+
+def lending(node: CachePool, disk: Disk) -> ReadServer:
+    return ReadServer(node, Replicator(node, EmbeddedDirectory(ManualClock()), Random(1)), disk)
+
+
+class Disk(Shelf):
+    """Gives a neighbour all at once."""
+
+    async def bring_for(
+        self, owner: OwnerId, keys: Sequence[BlockKey], stored: int, came: ProgressCallback, namespace: Namespace
+    ) -> int:
+        return await self.bring(keys, stored)
+
+
+class Slow(Disk):
+    """Takes a tenth of a second for a block."""
+
+    async def bring(self, keys: Sequence[BlockKey], stored: int, namespace: Namespace = NO_NAMESPACE) -> int:
+        brought = await super().bring(keys, stored)
+        cast("ManualClock", self.node.pushes.clock).advance(0.1 * (brought - stored))
+        return brought
+
+
+def disk(node: CachePool, blocks: int, *, is_open: bool = True) -> Disk:
+    made = Disk(node, blocks)
+    if is_open:
+        made.open.set()
+    return made
+
+
+@dataclass
+class Halting(Disk):
+    """Brings half of its blocks, and the rest once ``open``, if it is ``whole``."""
+
+    whole: bool = True
+
+    async def bring_for(
+        self, owner: OwnerId, keys: Sequence[BlockKey], stored: int, came: ProgressCallback, namespace: Namespace
+    ) -> int:
+        store = self.node.generation.store
+        half = self.blocks // 2
+        blocks = store.acquire(owner, keys, len(keys)).blocks
+        came(len(blocks), 0)
+        store.seal(owner, blocks[:half], keys[:half])
+        came(len(blocks), half)
+        await self.open.wait()
+        if not self.whole or store.blocks_of(owner) != blocks:
+            return half
+        store.seal(owner, blocks[half:], keys[half:])
+        came(len(blocks), len(keys))
+        return len(keys)
+
+
+@pytest.fixture
+def engine(node: CachePool, monkeypatch: pytest.MonkeyPatch) -> FakeEngine:
+    """Sends what the node has, as a test says."""
+    monkeypatch.setattr(lender_module, "_MAX_READ_SECONDS", 120.0)
+    sending = FakeEngine()
+    sending.handoff.room.set()
+    node.generation_or_none = replace(node.last_generation, engine=cast("Engine", sending))
+    return sending
+
+
+async def sent(engine: FakeEngine, *spans: PagesReady) -> None:
+    """Wait until these pages were announced."""
+    async with asyncio.timeout(30):
+        while engine.handoff.taken != list(spans):  # noqa: ASYNC110  a thread announces them
+            await asyncio.sleep(0.01)
+
+
+async def test_what_has_come_from_disk_is_sent_while_the_rest_is_read(node: CachePool, engine: FakeEngine) -> None:
+    halting = Halting(node, 4)
+    lend = asyncio.create_task(lending(node, halting).lend(wanted(4), 120.0))
+    await sent(engine, PagesReady(0, LAYOUT.layers, 0, 8))
+    assert not engine.handoff.finished
+    halting.open.set()
+    assert await lend == BlocksRead(4, REPORT)
+    assert engine.handoff.taken[1:] == [PagesReady(0, LAYOUT.layers, 8, 8)]
+    assert all_free(node)
+
+
+@pytest.mark.parametrize("where", ["disk", "memory"])
+async def test_hand_offs_go_before_what_a_neighbour_reads_and_that_before_copies(
+    node: CachePool, engine: FakeEngine, where: str
+) -> None:
+    """Though a request waits for the read: it could compute the blocks, and who decodes cannot."""
+    for background, traffic in ((False, TrafficClass.STORE), (True, TrafficClass.BACKGROUND)):
+        node.generation.store.ask(lambda pool, _: pool.evict(KEYS))
+        halting = Halting(node, 4)
+        halting.open.set()
+        if where == "memory":
+            await disk(node, 4).bring(KEYS, 0)
+        assert await lending(node, halting).lend(replace(wanted(4), background=background), 5.0) == BlocksRead(4, REPORT)
+        assert engine.traffic is traffic
+
+
+async def test_what_was_sent_of_a_damaged_prompt_does_not_count(node: CachePool, engine: FakeEngine) -> None:
+    """And its blocks are in quarantine until nobody can read them any more."""
+    halting = Halting(node, 4, whole=False)
+    lend = asyncio.create_task(lending(node, halting).lend(wanted(4), 120.0))
+    await sent(engine, PagesReady(0, LAYOUT.layers, 0, 8))
+    halting.open.set()
+    assert await lend == BlocksRead(2, None)
+    assert engine.handoff.aborted_with is not None
+    assert node.generation.store.counts().quarantined == 4
+    engine.handoff.fall_quiet()
+    await node.pushes.quiet()
+    assert all_free(node)
+
+
+@pytest.mark.parametrize(
+    ("leaves", "answer"), [("worker", BlocksRead), ("reader", asyncio.CancelledError), ("hand-off", PeerUnavailableError)]
+)
+async def test_who_leaves_while_the_disk_still_reads_leaves_all_blocks_free(
+    node: CachePool, engine: FakeEngine, leaves: str, answer: type
+) -> None:
+    halting = Halting(node, 4)
+    lend = asyncio.create_task(lending(node, halting).lend(wanted(4), 120.0))
+    await sent(engine, PagesReady(0, LAYOUT.layers, 0, 8))
+    if leaves == "worker":
+        assert node.session_or_none is not None
+        node.detach(node.session_or_none)
+    elif leaves == "reader":
+        lend.cancel()
+    else:
+        engine.handoff.result.set_exception(PeerUnavailableError("the reader is gone"))
+    halting.open.set()
+    async with asyncio.timeout(30):
+        assert [type(each) for each in await asyncio.gather(lend, return_exceptions=True)] == [answer]
+    engine.handoff.fall_quiet()
+    await node.pushes.quiet()
+    node.last_generation.store.check_invariants()
+    assert node.last_generation.store.counts().free == BLOCKS
+
+
+async def test_the_beginning_of_a_prompt_stays_whose_end_alone_was_read(node: CachePool, engine: FakeEngine) -> None:
+    """As where another neighbour sends that: without it the end could not be found."""
+    store = node.generation.store
+    owner = OwnerId("writer")
+    for keys in (KEYS[:4], KEYS[4:6]):
+        store.seal(owner, store.acquire(owner, (), len(keys)).blocks, keys)
+        store.release(owner)
+    halting = Halting(node, 4)
+    halting.open.set()
+    assert await lending(node, halting).lend(wanted(2, first=2), 5.0) == BlocksRead(2, REPORT)
+    for taken in range(1, BLOCKS):
+        store.acquire(owner, (), taken)
+        there = [block is not None for block in store.find(KEYS[:4])]
+        assert there == sorted(there, reverse=True), "a block goes before those that it continues"
+        store.release(owner)
+
+
+async def test_readers_that_stall_have_half_of_what_is_free_between_them(node: CachePool, engine: FakeEngine) -> None:
+    halting = Halting(node, 2)
+    page = LAYOUT.block_tokens
+    halting.open.set()
+    engine.handoff.ends = False
+    lender = lending(node, halting)
+    announced = list[PagesReady]()
+    stalled = list[asyncio.Task[BlocksRead]]()
+    for first in (0, 2):
+        stalled.append(asyncio.create_task(lender.lend(wanted(2, first=first), 5.0)))
+        announced += [PagesReady(0, LAYOUT.layers, 0, page), PagesReady(0, LAYOUT.layers, page, page)]
+        await sent(engine, *announced)
+    async with asyncio.timeout(30):
+        assert await lender.lend(wanted(1, first=4), 5.0) == BlocksRead(0, None)
+    assert node.generation.store.counts().free == BLOCKS // 2
+    engine.handoff.result.set_result(REPORT)
+    assert await asyncio.gather(*stalled) == [BlocksRead(2, REPORT)] * 2
+    assert await lender.lend(wanted(1, first=4), 5.0) == BlocksRead(1, REPORT), "they have given their blocks back"
+    assert all_free(node)
+
+
+async def test_half_of_what_is_free_is_left_to_the_node_s_own_requests(node: CachePool) -> None:
+    store = node.generation.store
+    store.acquire(OwnerId("own"), (), 2)
+    assert await lending(node, disk(node, BLOCKS)).lend(wanted(BLOCKS), 5.0) == BlocksRead(3, None)
+    store.release(OwnerId("own"))
+    assert all_free(node)
+
+
+async def test_a_disk_that_is_slower_than_computing_is_left_alone_for_a_while(node: CachePool) -> None:
+    slow = Slow(node, 2)
+    slow.open.set()
+    lender = lending(node, slow)
+
+    async def lend(saved_seconds: float | None) -> int:
+        node.generation.store.ask(lambda pool, _: pool.evict(KEYS))
+        return (await lender.lend(wanted(4, saved_seconds), 5.0)).stored
+
+    assert await lend(0.01) == 2, "nobody knows yet"
+    assert await lend(0.01) == 0
+    assert await lend(0.2) == 2
+    assert await lend(None) == 2
+    assert [await lend(0.01) for _ in range(200)].count(2) in range(1, 20), "it is tried again"
+
+
+async def test_a_disk_that_hangs_costs_a_part_of_the_reader_s_time(node: CachePool) -> None:
+    await disk(node, 2).bring(KEYS, 0)
+    async with asyncio.timeout(30):
+        assert await lending(node, disk(node, 4, is_open=False)).lend(wanted(4), 0.02) == BlocksRead(2, None)
+    assert all_free(node)
+
+
+@pytest.mark.parametrize("why", ["no worker", "an engine that may use all of the memory"])
+async def test_nothing_is_written_to_a_pool_that_may_be_another_s(node: CachePool, why: str) -> None:
+    never = disk(node, 4)
+    attendance = node.session_or_none
+    assert attendance is not None
+    if why == "no worker":
+        node.detach(attendance)
+    else:
+        attendance.worker = replace(attendance.worker, target="")
+    assert await lending(node, never).lend(wanted(5), 5.0) == BlocksRead(0, None)
+    assert never.asked == []

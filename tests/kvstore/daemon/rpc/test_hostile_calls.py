@@ -1,0 +1,240 @@
+"""A daemon process whose control port gets nonsense, drawn from a seed: noise, and right messages with something wrong in them.
+
+It lives on, refuses with an error that says why, counts each refusal by that, changes no byte of a block that somebody holds,
+has all blocks free in the end, and then takes a right hand-off.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Iterator
+from pathlib import Path as FilePath
+from random import Random
+from typing import Any
+
+import grpc.aio
+import numpy as np
+import pytest
+from google.protobuf.descriptor import FieldDescriptor
+from google.protobuf.message import Message
+
+from kvferry.common.protocol.pool_lists import ListPools
+from kvferry.control import (
+    CopyPrompt,
+    Drain,
+    Empty,
+    FetchBlocks,
+    FindBlocks,
+    ListPrompts,
+    OpenGrant,
+    PinPrompt,
+    Prefetch,
+    ReadBlocks,
+    RevokeGrant,
+    TakeOver,
+)
+from kvferry.errors import Reason, Where, WrongRoleError
+from kvferry.handoff import Ticket
+from kvferry.keys import BlockKey
+from kvferry.kvstore.daemon.replication.copying import receiving
+from kvferry.node import NodeInfo, Port, Refusal
+from kvferry.proto.codec import api
+from kvferry.proto.codec.errors import from_rpc_error
+from kvferry.proto.codec.rpc import Rpc
+from kvferry.stored import LocateBlocks, MapBlocks
+from kvferry.types import Epoch, GrantId, Incarnation, NodeAddress, NodeId, OwnerId, Pin, RequestId, decode_owner
+from tests.kvstore.daemon.membership.test_draining import store
+from tests.kvstore.daemon.test_hostile_peers import Scene, all_is_counted, scene
+from tests.support.daemons import all_free, eventually, worker_info
+
+SEEDS = [1, *(pytest.param(seed, marks=pytest.mark.extended) for seed in (2, 3))]
+CALLS = 600
+TOKENS = 8
+SECONDS = 30.0
+RPCS: list[Rpc[Any, Any]] = [getattr(api, name) for name in api.__all__]
+# The daemon holds two prompts, which others may read and copy; its neighbour has stored the third.
+READ, COPIED, FETCHED = ([BlockKey(bytes([16 * prompt + i]) * 16) for i in range(4)] for prompt in range(1, 4))
+LEAVING = NodeAddress(NodeId("leaving"), Incarnation("0123456789abcdef"))
+# Numbers are unsigned: 2**32 - 1 is what a peer sends that thinks of -1.
+WRONG: dict[int, list[Any]] = {
+    FieldDescriptor.CPPTYPE_UINT32: [0, 1, 2**31, 2**32 - 1],
+    FieldDescriptor.CPPTYPE_UINT64: [0, 1, 2**63, 2**64 - 1],
+    FieldDescriptor.CPPTYPE_DOUBLE: [0.0, -1.0, math.nan, math.inf, -math.inf, 1e300],
+    FieldDescriptor.CPPTYPE_ENUM: [0, 99, -1],
+    FieldDescriptor.CPPTYPE_BOOL: [False, True],
+    FieldDescriptor.CPPTYPE_STRING: ["", "x", "\0\n\u202e/../", "x" * 300, "x" * (1 << 20)],
+}
+
+
+def right(world: Scene, ticket: Ticket) -> dict[Rpc[Any, Any], Any]:
+    """A request to each method that would be served, but for drains; ``ticket`` is for whoever reads."""
+    unknown = RevokeGrant(GrantId(ticket.grant.grant ^ 1 << 40), Epoch(ticket.grant.epoch ^ 1), "no reason")
+    return {
+        api.OPEN_GRANT: OpenGrant(RequestId("opened"), TOKENS, tuple(FETCHED[:2]), SECONDS),
+        api.REVOKE_GRANT: unknown,
+        api.GET_STATUS: Empty(),
+        api.LIST_POOLS: ListPools(("p", "d"), 1, world.random.random() < 0.5),
+        api.GET_LOOKUPS: RequestId("opened"),
+        api.FIND_BLOCKS: FindBlocks(tuple(READ)),
+        api.LIST_PROMPTS: ListPrompts("", 10),
+        api.LOCATE_BLOCKS: world.random.choice([LocateBlocks(tuple(READ)), LocateBlocks(key=READ[-1].hex())]),
+        api.MAP_BLOCKS: MapBlocks("host", 1, 8, 4, with_keys=True),
+        api.PIN_PROMPT: PinPrompt(COPIED[-1].hex(), world.random.choice([None, *Pin])),
+        api.EVICT_PROMPT: FETCHED[-1].hex(),
+        api.DRAIN: Drain(world.random.choice([-1.0, math.nan, -math.inf])),
+        api.TAKE_OVER: TakeOver(RequestId("taken"), LEAVING, tuple(FETCHED), SECONDS),
+        api.READ_BLOCKS: ReadBlocks(ticket, tuple(READ)),
+        api.COPY_PROMPT: CopyPrompt(COPIED[-1].hex(), NodeId("p")),
+        api.FETCH_BLOCKS: FetchBlocks(world.source.node.address, tuple(FETCHED), world.random.random() < 0.5),
+        api.PREFETCH: Prefetch(tuple(FETCHED), skip_peer_fetch=True),
+    }
+
+
+def spoiled(message: Message, random: Random) -> bytes:
+    """Noise, or what is left of ``message`` when a byte, its end or one of its fields is wrong."""
+    data = message.SerializeToString()
+    wrong = random.randrange(len(data) + 1)
+    match random.randrange(8):
+        case 0:
+            return random.randbytes(random.randrange(200))
+        case 1:
+            return data[:wrong]
+        case 2:
+            return data[:wrong] + random.randbytes(1) + data[wrong + 1 :]
+        case 3:
+            return data[:wrong] + data[random.randrange(len(data) + 1) :]
+        case _:
+            places = list(fields(message))
+            if places:
+                spoil(*random.choice(places), random)
+            return message.SerializeToString()
+
+
+def fields(message: Message) -> Iterator[tuple[Message, Any]]:
+    """Those of the messages within it, too."""
+    for field in message.DESCRIPTOR.fields:
+        yield message, field
+        if field.message_type is not None and message.HasField(field.name):
+            yield from fields(getattr(message, field.name))
+
+
+def spoil(message: Message, field: Any, random: Random) -> None:
+    if field.message_type is not None:
+        message.ClearField(field.name)
+        return
+    value = random.choice(WRONG[field.cpp_type])
+    if field.type == FieldDescriptor.TYPE_BYTES:
+        value = value.encode()
+    if field.is_repeated:
+        values = getattr(message, field.name)
+        del values[random.randrange(len(values) + 1) :]
+        values.extend([value] * random.choice([0, 1, 2]))
+    else:
+        setattr(message, field.name, value)
+
+
+async def ask(world: Scene, channel: grpc.aio.Channel, rpc: Rpc[Any, Any], data: bytes) -> None:
+    """See the call through to its end. A grant that it opens is let go of."""
+    call: Any = (channel.unary_stream if rpc.streams_out else channel.unary_unary)(rpc.path)
+    try:
+        async with asyncio.timeout(SECONDS):
+            if rpc.streams_out:
+                async for answer in call(data):
+                    await let_go(world, rpc, answer)
+            else:
+                await let_go(world, rpc, await call(data))
+    except grpc.aio.AioRpcError as error:
+        refused = from_rpc_error(error, rpc.method, Where())
+        assert refused.reason is not Reason.INTERNAL, f"{rpc.method} {data[:200]!r}: {refused}"
+        world.wrong(Port.CONTROL, refused.reason)
+    else:
+        assert rpc is not api.DRAIN
+        if rpc is api.REVOKE_GRANT:
+            world.wrong(Port.CONTROL, Reason.STALE_GRANT)  # it is told that all is well: nobody holds that grant
+
+
+async def let_go(world: Scene, rpc: Rpc[Any, Any], answer: bytes) -> None:
+    if rpc in (api.OPEN_GRANT, api.TAKE_OVER):
+        ticket = rpc.response.read(rpc.response.message.FromString(answer))
+        await world.receiver.release(decode_owner(ticket.grant.request))
+
+
+async def wrong_calls(world: Scene) -> None:
+    random = world.random
+    channel = world.target.channel()
+    for number in range(CALLS):
+        with receiving(world.source.node, RequestId(f"reader-{number}"), READ, SECONDS) as ticket:
+            requests = right(world, ticket)
+            assert requests.keys() == {rpc for rpc in RPCS if rpc.service == api.OPEN_GRANT.service}, "all are asked"
+            rpc = random.choice(list(requests))
+            message = rpc.request.write(requests[rpc])
+            data = message.SerializeToString()
+            data = data[: random.randrange(1, len(data) + 1)] if rpc is api.DRAIN else spoiled(message, random)
+            await ask(world, channel, rpc, data)
+
+
+async def calls_that_are_none(world: Scene) -> None:
+    """Too long, and to what only the worker beside the daemon may ask, or nobody."""
+    assert world.target.info is not None
+    async with grpc.aio.insecure_channel(world.target.info.control) as unlimited:  # ours would not send it
+        call: Any = unlimited.unary_unary(api.OPEN_GRANT.path)
+        with pytest.raises(grpc.aio.AioRpcError):
+            await call(bytes(5 << 20))
+    world.wrong(Port.CONTROL, Refusal.INCOMPLETE)
+    others = [rpc.path for rpc in RPCS if rpc.service not in (api.OPEN_GRANT.service, api.HAND_OVER.service)]
+    for path in [*others, "/kvferry.v1.DaemonService/Nothing"]:
+        call = world.target.channel().unary_unary(path)
+        with pytest.raises(grpc.aio.AioRpcError) as refused:
+            await call(b"")
+        assert refused.value.code() is grpc.StatusCode.UNIMPLEMENTED
+        world.wrong(Port.CONTROL, Refusal.UNKNOWN_METHOD)
+
+
+@pytest.mark.parametrize("seed", SEEDS)
+async def test_nonsense_harms_nobody_and_is_counted(tmp_path: FilePath, seed: int) -> None:
+    async with scene(tmp_path, seed) as world:
+        target = world.target
+        receiver = world.receiver
+        sender = world.sender
+        leaving = NodeInfo(LEAVING, "127.0.0.1:1", world.source.node.endpoint, worker_info(), draining=True)
+        await world.directory.announce(leaving, 600)
+        await store(sender, "stored", FETCHED, seed)
+        for owner, keys in (("read", READ), ("copied", COPIED)):
+            await store(receiver, owner, keys, seed)
+            await receiver.acquire(OwnerId(owner), len(keys), keys)
+        ticket = await target.open_grant("live", TOKENS, seconds=600)
+        held = [
+            block
+            for holding in (await target.status()).holdings
+            for part in holding.ranges
+            for block in range(part.first, part.first + part.blocks)
+        ]
+        before = receiver.pages()[:, :, held].copy()
+
+        await wrong_calls(world)
+        await calls_that_are_none(world)
+        await all_is_counted(world)
+        assert len(world.sent) >= 6, "the seed draws of most kinds"
+        assert target.process.poll() is None
+        assert np.array_equal(receiver.pages()[:, :, held], before)
+
+        blocks = (await sender.acquire(OwnerId("live/prefill"), 2)).blocks
+        sender.fill(blocks, seed)
+        await sender.push(OwnerId("live/prefill"), ticket, sender.layer_by_layer(TOKENS, TOKENS))
+        assert await receiver.await_grant(ticket) == ticket.grant.blocks
+        assert np.array_equal(receiver.tokens(ticket.grant.blocks, TOKENS), sender.tokens(blocks, TOKENS))
+        for owner in ("read", "copied", "live/decode"):
+            await receiver.release(OwnerId(owner))
+        await sender.release(OwnerId("live/prefill"))
+        await eventually(lambda: all_free(target), "free")
+        await eventually(lambda: all_free(world.source), "free")
+        assert "Traceback" not in target.log.read_text()
+
+
+async def test_a_worker_that_only_prefills_is_asked_for_no_grant(tmp_path: FilePath) -> None:
+    async with scene(tmp_path, 0) as world:
+        with pytest.raises(WrongRoleError):
+            await world.source.open_grant("r", 4)
+        (refusal,) = (await world.source.status()).refusals
+        assert (refusal.port, refusal.reason, refusal.count) == (Port.CONTROL, "wrong_role", 1)

@@ -1,0 +1,321 @@
+"""One sidecar serves all ranks of an engine. The ranks are real transfer agents without vLLM."""
+
+import asyncio
+import contextlib
+import gc
+import json
+import socket
+import threading
+from dataclasses import replace
+from pathlib import Path as FilePath
+from unittest import mock
+
+import numpy as np
+import pytest
+
+from kvferry._released.vllm.shards import assign_shards
+from kvferry.cli import blocks
+from kvferry.common.options import parse
+from kvferry.config import Common, DaemonConfig, PathPolicy
+from kvferry.control import Drain, Empty, FindBlocks
+from kvferry.errors import NotFoundError, PeerUnavailableError, StaleGrantError
+from kvferry.keys import block_keys
+from kvferry.kvstore.daemon import sidecar as sidecar_module
+from kvferry.kvstore.daemon.links import ahead
+from kvferry.kvstore.daemon.main import serve
+from kvferry.kvstore.daemon.membership import lifecycle
+from kvferry.kvstore.directory.node_json import node_from_json, node_to_json
+from kvferry.proto.codec import api, rpc
+from kvferry.transfer.regions import Regions
+from kvferry.types import Role
+from kvferry.workers.vllm.handoff.agent import TransferAgent
+from kvferry.workers.vllm.handoff.params import Source
+from kvferry.workers.vllm.metadata import Load, Prompt, StepPlan
+from kvferry.workers.vllm.settings import Settings, settings_of
+from tests.support import released
+from tests.support.daemons import (
+    FINGERPRINT,
+    LAYOUT,
+    Daemon,
+    Worker,
+    directory_server,
+    eventually,
+    worker_info,
+    workers_listed,
+)
+from tests.workers.vllm.handoff.test_agent import ORDER
+
+BLOCKS = (7, 2, 4)
+POOL_BYTES = 64 << 10
+
+
+class Cluster:
+    def __init__(self, folder, directory, stack):
+        self.folder = folder
+        self.directory = directory
+        self.stack = stack
+        self.target = f"unix:{folder}/directory.sock"
+
+    async def sidecar(self, name, **options):
+        options = {"directory": self.target, "pool_bytes": POOL_BYTES, **options}
+        return await self.stack.enter_async_context(serve(DaemonConfig(node=name, socket_dir=self.folder / name, **options)))
+
+    async def engine(self, name, tp_size, max_tp_size=0, layout=None, **settings):
+        """Return the agent and KV cache of each rank."""
+        layout = layout or replace(LAYOUT, heads=4, blocks=9)
+        settings = Settings(self.folder / name, **settings)
+
+        async def start(rank):
+            whole = replace(layout, heads=layout.heads // tp_size, order=ORDER, tp_rank=rank, tp_size=tp_size)
+            shards = assign_shards(rank, tp_size, max_tp_size)
+            info = replace(worker_info(layout=shards.layout(whole), context=8), target="")
+            local_rank = 0 if settings.has_daemon_per_rank else rank
+            agent = TransferAgent(settings.of_rank(rank), info, shards, local_rank=local_rank, wants_store=True)
+            self.stack.push_async_callback(asyncio.to_thread, agent.close)
+            await asyncio.to_thread(agent.start)
+            agent.connection.use(session := agent.connection.select_session())
+            return agent, session.arena.array[: whole.pool_bytes].view(np.float32).reshape(whole.pool_shape)
+
+        return await asyncio.gather(*map(start, range(tp_size)))
+
+    async def store(self, agent, rank):
+        info = worker_info(Role.STORE, fingerprint=replace(FINGERPRINT, dtype=f"rank {rank}"))
+        keys = tuple(block_keys("", info.fingerprint, LAYOUT.block_tokens, range(12)))
+        return await self.stack.enter_async_context(Worker(agent.endpoint.store_dir, info)), keys
+
+
+@contextlib.asynccontextmanager
+async def cluster_in(folder, *, connects_ahead=False):
+    """By default the first hand-off connects, so that a test can count or disturb that."""
+    async with directory_server(folder / "directory.sock", knows_blocks=True) as directory, contextlib.AsyncExitStack() as stack:
+        stack.enter_context(mock.patch.object(ahead, "_LIST_SECONDS", 0.02 if connects_ahead else 3600.0))
+        yield Cluster(folder, directory, stack)
+
+
+async def call(target, method, request):
+    async with rpc.connect(target) as channel:
+        return await rpc.call(channel, method, request, 30, target)
+
+
+def offer(engine, name):
+    for agent, _ in engine:
+        agent.begin(StepPlan((Prompt(name, name, (BLOCKS,)),)))
+        agent.end()
+        agent.take_finished([name])
+    return Source("engine", tuple(agent.address for agent, _ in engine), name)
+
+
+async def wait_for_release(engine):
+    for agent, _ in engine:
+
+        async def has_finished(agent=agent):
+            finished = agent.take_finished([])
+            assert not finished.failed
+            return finished.sent or finished.received
+
+        await eventually(has_finished, "finished", 60)
+
+
+async def hand_off(prefill, decode, name="r"):
+    """Transfer random KV, compare it over all heads, and return its size in bytes."""
+    rng = np.random.default_rng(list(name.encode()))
+    for _, cache in prefill:
+        cache[:] = rng.random(cache.shape)
+    source = offer(prefill, name)
+    for agent, _ in decode:
+        agent.load([Load(name, source, BLOCKS[::-1], 0)])
+    await wait_for_release([*decode, *prefill])
+    sent = np.concatenate([cache[:, BLOCKS] for _, cache in prefill], axis=2)
+    assert np.array_equal(np.concatenate([cache[:, BLOCKS[::-1]] for _, cache in decode], axis=2), sent)
+    return sent.nbytes
+
+
+@pytest.mark.parametrize(("sizes", "max_tp_size", "path"), [((2, 2), 0, "tcp"), ((2, 4), 4, "tcp"), ((2, 1), 2, "shm")])
+async def test_ranks_share_one_control_and_data_address(sizes, max_tp_size, path, tmp_path):
+    async with cluster_in(tmp_path) as cluster:
+        node, _ = [await cluster.sidecar(name, path=PathPolicy.parse(path), directory="") for name in "pd"]
+        prefill, decode = [await cluster.engine(name, size, max_tp_size) for name, size in zip("pd", sizes, strict=True)]
+        assert {agent.address for agent, _ in prefill} == {node.control}
+        nbytes = await hand_off(prefill, decode)
+        report = await call(node.control, api.GET_HANDOFF, "r")
+        assert (report.bytes, report.path.value) == (nbytes, path)
+        offer(prefill, "declined")
+        await call(node.control, api.DECLINE, "declined")
+        await wait_for_release(prefill)
+        with pytest.raises(StaleGrantError):
+            await call(node.control, api.GET_HANDOFF, "declined")
+
+
+async def test_listen_setting_keeps_the_engine_listener(tmp_path):
+    async with cluster_in(tmp_path) as cluster:
+        await cluster.sidecar("p")
+        await cluster.sidecar("d")
+        prefill = await cluster.engine("p", 1, listen="localhost:0")
+        assert prefill[0][0].address.startswith("localhost:")
+        await hand_off(prefill, await cluster.engine("d", 1))
+
+
+async def test_engine_and_pools_are_announced(tmp_path):
+    async with cluster_in(tmp_path) as cluster:
+        node = await cluster.sidecar(
+            "p", role=Role.PREFILL, engine_url="8100", store_bytes=POOL_BYTES, disk_dir=tmp_path / "disk-{rank}"
+        )
+        assert node.describe().engine is None
+        (agent, _), _ = await cluster.engine("p", 2)
+        info = (await call(node.control, api.GET_STATUS, Empty())).info
+        assert (info.worker, info.engine.url, info.engine.tp_size) == (None, "http://127.0.0.1:8100", 2)
+        assert info.engine.worker.role is Role.PREFILL
+        store = (await call(f"{node.control}#store1", api.GET_STATUS, Empty())).info
+        assert (store.address.node, store.sidecar, store.endpoint.tcp) == ("p.store1", "p", info.endpoint.tcp)
+        assert [node_from_json(node_to_json(each)) for each in (info, store)] == [info, store]
+        assert (tmp_path / "disk-1").is_dir()
+        with pytest.raises(PeerUnavailableError, match="has no pool 'store2'"):
+            await call(f"{node.control}#store2", api.GET_STATUS, Empty())
+        await asyncio.to_thread(agent.change_fingerprint, replace(FINGERPRINT, revision="r2"))
+        assert node.describe().engine.worker.fingerprint.revision == "r2"
+
+
+async def test_an_engine_that_has_shut_down_does_not_keep_the_arena(tmp_path):
+    def list_arenas():
+        gc.collect()
+        return {fd.stat().st_ino for fd in FilePath("/proc/self/fd").iterdir() if "kvferry-arena" in str(fd.resolve())}
+
+    async def run_engine():
+        async with cluster_in(tmp_path) as cluster:
+            await cluster.sidecar("p")
+            await cluster.engine("p", 2)
+            assert list_arenas() - before
+
+    before = list_arenas()
+    await run_engine()
+    await eventually(lambda: asyncio.sleep(0, list_arenas() <= before), "the arenas are closed", 30)
+
+
+async def test_memory_is_registered_once_off_the_event_loop(tmp_path, monkeypatch):
+    threads = []
+    register = Regions.register
+
+    def record(*args, **kwargs):
+        threads.append(threading.current_thread())
+        return register(*args, **kwargs)
+
+    monkeypatch.setattr(Regions, "register", record)
+    async with cluster_in(tmp_path) as cluster:
+        await cluster.sidecar("p")
+        await cluster.sidecar("d")
+        for name in ("first", "restarted"):
+            prefill = await cluster.engine("p", 1)
+            decode = await cluster.engine("d", 1)
+            await hand_off(prefill, decode, name)
+            for agent, _ in (*prefill, *decode):
+                await asyncio.to_thread(agent.close)
+    assert len(threads) == 2
+    assert threading.current_thread() not in threads
+
+
+async def test_default_arena_grows_to_the_kv_cache(tmp_path, monkeypatch):
+    monkeypatch.setattr(sidecar_module, "DEFAULT_POOL_BYTES", POOL_BYTES)
+    large = replace(LAYOUT, heads=4, blocks=200)
+    async with cluster_in(tmp_path) as cluster:
+        node, _ = [await cluster.sidecar(name) for name in "pd"]
+        await hand_off(*[await cluster.engine(name, 2, layout=large) for name in "pd"])
+        assert node.arena_bytes >= large.pool_bytes // 2 > POOL_BYTES
+
+
+async def test_drain_waits_for_the_engine_and_migrates_every_store(tmp_path, monkeypatch):
+    monkeypatch.setattr(lifecycle, "SETTLED_SECONDS", 0.0)
+    async with cluster_in(tmp_path) as cluster:
+        leaving, staying = [
+            await cluster.sidecar(
+                name, store_bytes=POOL_BYTES, path=PathPolicy.TCP, disk_dir=tmp_path / f"disk-{name}", disk_bytes=1 << 20
+            )
+            for name in "ab"
+        ]
+        engine, other = [await cluster.engine(name, 2) for name in "ab"]
+        stored = []
+        for rank in range(2):
+            await cluster.store(other[rank][0], rank)
+            store, keys = await cluster.store(engine[rank][0], rank)
+            await store.seal("r/prefill", (await store.acquire("r/prefill", 3)).blocks, keys)
+            await store.release("r/prefill")
+            stored.append(keys)
+        await workers_listed(tmp_path, 4)
+        engine[0][0].num_requests = 2
+        async with rpc.connect(leaving.control) as channel:
+            waits = 0
+            async for progress in rpc.stream(channel, api.DRAIN, Drain(60), 90, "a"):
+                assert waits >= 3 or progress.holders == 2
+                waits += (progress.handed_over, progress.holders) == (6, 2)
+                if waits == 3:
+                    engine[0][0].num_requests = 0
+        assert waits >= 3
+        assert (progress.done, progress.holders) == (True, 0)
+        for rank, keys in enumerate(stored):
+            assert await call(f"{staying.control}#store{rank}", api.FIND_BLOCKS, FindBlocks(keys)) == 3
+
+
+async def test_blocks_command_accepts_sidecar_names_and_vllm_response_ids(tmp_path, capsys, monkeypatch):
+    monkeypatch.setattr(Common, "set_up_tool", lambda *_: None)
+    async with cluster_in(tmp_path) as cluster:
+        node, other = [await cluster.sidecar(name, store_bytes=POOL_BYTES) for name in ("p", "p.example")]
+        recorded = {"cmpl-c5": "cmpl-c5-0-83222783", "chatcmpl-d6": "chatcmpl-d6-9a0b1c2d", "e7": "1_cmpl-e7-0-9a0b1c2d"}
+        for rank, (agent, _) in enumerate(await cluster.engine("p", 2)):
+            store, keys = await cluster.store(agent, rank)
+            for name in recorded.values():
+                await store.acquire(f"{name}/prefill", 3, keys)
+                await store.release(f"{name}/prefill")
+            await store.seal("r/prefill", (await store.acquire("r/prefill", 3)).blocks, keys)
+            await store.release("r/prefill")
+        targets = ",".join([other.control, *(node.control + pool for pool in ("", "#rank1", "#store0", "#store1"))])
+
+        async def run(*arguments, name="p"):
+            assert await asyncio.to_thread(blocks.run, [*arguments, "--daemon", targets, "--node", name, "--json"]) == 0
+            return json.loads(capsys.readouterr().out)
+
+        assert [each["node"] for each in await run()] == ["p", "p.rank1", "p.store0", "p.store1"]
+        assert [each["total"] for each in await run("list")] == [1]
+        assert [each["node"] for each in await run("list", name="p.store1")] == ["p.store1"]
+        for given, name in [*recorded.items(), ("cmpl-c5-0-ffffffff", recorded["cmpl-c5"])]:
+            explained = await run("explain", given)
+            assert [each["request"] for each in explained] == [name]
+            assert explained[0]["not_compared"] is None, "another rank is not another model"
+        for partial in ("cmpl-c", "cmpl", "5"):
+            with pytest.raises(NotFoundError, match="no node has a record"):
+                await run("explain", partial)
+        for action in ("pin", "unpin", "evict"):
+            assert [each["blocks"] for each in await run(action, keys[-1].hex(), name="p.store1")] == [3]
+
+
+async def test_bad_handshakes_do_not_block_the_shared_data_port(tmp_path):
+    async with cluster_in(tmp_path) as cluster:
+        _, node = [await cluster.sidecar(name, path=PathPolicy.TCP) for name in "pd"]
+        engines = [await cluster.engine(name, 2) for name in "pd"]
+        for data in (b"", b"k", b"GET / HTTP/1.1\r\n\r\n" * 4):
+            cluster.stack.enter_context(socket.create_connection(tuple(node.endpoint.tcp.split(":")))).sendall(data)
+        await hand_off(*engines)
+
+        async def is_counted():
+            return any(refusal.reason == "protocol" for refusal in node.status().refusals)
+
+        await eventually(is_counted, "counted")
+
+
+def test_sidecar_and_connector_agree_without_options():
+    assert parse(DaemonConfig, [], {}, prog="daemon").socket_dir == settings_of({}, ranks=8).socket_dir
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("path", ["tcp", "shm"])
+async def test_released_daemons_hand_off_to_a_sidecar_and_back(path, tmp_path):
+    within = released.check_out(tmp_path / "released")
+    async with cluster_in(tmp_path) as cluster:
+        for rank in range(2):
+            daemon = Daemon(f"old-{rank}", tmp_path, cluster.target, f"--path={path}", within=within)
+            cluster.stack.push_async_callback(daemon.close)
+            await daemon.ready(cluster.directory)
+        await cluster.sidecar("new", path=PathPolicy.parse(path))
+        old = await cluster.engine("old-{rank}", 2)
+        new = await cluster.engine("new", 2)
+        assert all(agent.endpoint.is_direct for agent, _ in old)
+        await hand_off(old, new, "forward")
+        await hand_off(new, old, "back")

@@ -1,0 +1,138 @@
+"""Real daemons and an object store: what one has computed another one finds, and a store that fails costs nothing else."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import socket
+import subprocess
+import sys
+import time
+import urllib.request
+from collections.abc import AsyncIterator, Iterator, Sequence
+from pathlib import Path
+
+import numpy as np
+import numpy.typing as npt
+import obstore
+import pytest
+from obstore.store import from_url
+
+from kvferry.keys import BlockKey, Namespace, block_keys
+from kvferry.kvstore.objects.runs import RUN_BLOCKS
+from kvferry.node import TierUse
+from kvferry.types import OwnerId
+from tests.support.daemons import FINGERPRINT, LAYOUT, Daemon, Worker, all_free, directory_server, eventually, worker_info
+
+BLOCKS = 2 * RUN_BLOCKS + 3
+KEYS = block_keys(Namespace(""), FINGERPRINT, LAYOUT.block_tokens, list(range(BLOCKS * LAYOUT.block_tokens)))
+W = OwnerId("r/prefill")
+
+
+@contextlib.asynccontextmanager
+async def daemon(folder: Path, name: str, url: str) -> AsyncIterator[tuple[Daemon, Worker]]:
+    """One life of a daemon that knows of no neighbour, with a worker."""
+    socket = folder / f"{name}.sock"
+    async with directory_server(socket) as directory:
+        pool_bytes = 2 * BLOCKS * LAYOUT.block_bytes
+        running = Daemon(name, folder, f"unix:{socket}", f"--object-url={url}", pool_bytes=pool_bytes)
+        try:
+            await running.ready(directory)
+            async with Worker(running.socket_dir, worker_info()) as worker:
+                yield running, worker
+        finally:
+            await running.close()
+
+
+async def store(worker: Worker, keys: Sequence[BlockKey]) -> npt.NDArray[np.float32]:
+    """Compute blocks, and let go of them; their content."""
+    held = await worker.acquire(W, len(keys), keys)
+    worker.fill(held.blocks, seed=1)
+    content = worker.tokens(held.blocks, len(keys) * LAYOUT.block_tokens)
+    await worker.seal(W, held.blocks, keys)
+    await worker.release(W)
+    return content
+
+
+async def found(worker: Worker) -> npt.NDArray[np.float32]:
+    """The content of what the daemon brings in of KEYS."""
+    held = await worker.acquire(W, len(KEYS), KEYS)
+    content = worker.tokens(held.blocks, held.cached_blocks * LAYOUT.block_tokens)
+    await worker.release(W)
+    return content
+
+
+@pytest.fixture(params=["folder", pytest.param("S3", marks=(pytest.mark.slow, pytest.mark.extended))])
+def url(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[str]:
+    """Of a store that is there."""
+    if request.param == "folder":
+        yield f"file://{tmp_path}/objects"
+        return
+    log = tmp_path / "s3.log"
+    command = (sys.executable, "-m", "moto.server", "--host=127.0.0.1", "--port=0")
+    with log.open("wb") as output, subprocess.Popen(command, stdout=output, stderr=output) as server:
+        try:
+            while (told := re.search(r"http://127.0.0.1:\d+", log.read_text())) is None:
+                assert server.poll() is None, log.read_text()
+                time.sleep(0.05)
+            use_endpoint(monkeypatch, told.group())
+            with urllib.request.urlopen(urllib.request.Request(f"{told.group()}/bucket", method="PUT"), timeout=60):  # noqa: S310
+                yield "s3://bucket/some/prefix"
+        finally:
+            server.kill()
+
+
+def use_endpoint(monkeypatch: pytest.MonkeyPatch, url: str) -> None:
+    """S3 is there, for the processes that start from now on, and this one."""
+    variables = {"ENDPOINT_URL": url, "ALLOW_HTTP": "true", "ACCESS_KEY_ID": "k", "SECRET_ACCESS_KEY": "s", "REGION": "us-east-1"}
+    for name, value in variables.items():
+        monkeypatch.setenv(f"AWS_{name}", value)
+
+
+async def copied(url: str) -> None:
+    """Wait until all whole runs of KEYS are in the store."""
+
+    async def there() -> bool:
+        return sum(map(len, obstore.list(from_url(url)))) == len(KEYS) // RUN_BLOCKS
+
+    await eventually(there, "copied", 60)  # a store that was slow once is left alone for half of that
+
+
+async def test_what_one_node_has_computed_another_one_finds(tmp_path: Path, url: str) -> None:
+    async with daemon(tmp_path, "p", url) as (running, worker):
+        content = await store(worker, KEYS)
+        await copied(url)
+
+        async def told() -> bool:
+            return (await running.status()).objects == TierUse(written=2 * RUN_BLOCKS, restored=0, damaged=0)
+
+        await eventually(told, "written")
+    async with daemon(tmp_path, "q", url) as (running, worker):
+
+        async def has_come() -> bool:
+            return np.array_equal(await found(worker), content[:, :, : 2 * RUN_BLOCKS * LAYOUT.block_tokens])
+
+        await eventually(has_come, "found", 60)
+        assert await all_free(running)
+        assert (await running.status()).objects == TierUse(written=0, restored=2 * RUN_BLOCKS, damaged=0)
+
+
+async def test_a_store_that_does_not_answer_is_told_of_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        use_endpoint(monkeypatch, f"http://127.0.0.1:{silent.getsockname()[1]}")
+        async with daemon(tmp_path, "p", "s3://bucket") as (running, worker):
+            content = await store(worker, KEYS)
+            assert np.array_equal(await found(worker), content)
+            assert await all_free(running)
+
+            async def told() -> bool:
+                return running.log.read_text().count("object store request failed") == 1
+
+            await eventually(told, "the warning")
+            assert await running.stop() == 0
+
+
+async def test_a_url_that_is_none_is_refused_at_the_start(tmp_path: Path) -> None:
+    running = Daemon("p", tmp_path, f"unix:{tmp_path / 'd.sock'}", "--object-url=s4://bucket")
+    assert running.process.wait(60) == 2
+    assert "--object-url cannot be 's4://bucket'" in running.log.read_text()

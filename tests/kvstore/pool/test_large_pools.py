@@ -1,0 +1,57 @@
+"""Counts what grows with a pool: its memory, its Python objects and the work of one call."""
+
+import gc
+import struct
+import sys
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from kvferry.kvstore.eviction import policy_of
+from kvferry.kvstore.pool import BlockPool
+from kvferry.transfer import native
+from kvferry.types import Eviction
+from tests.kvstore.pool.test_affected_blocks import count_lines
+
+pytestmark = pytest.mark.skipif(native.DETAIL != "native core", reason="the native core is not in use")
+
+
+def make_keys(seed, num_keys):
+    return struct.unpack("16s" * num_keys, Random(seed).randbytes(16 * num_keys))
+
+
+def serve(pool, keys, now):
+    pool.count_lookup(keys)
+    acquired = pool.acquire("o", keys, len(keys), None, now, "tenant")
+    pool.seal("o", acquired.blocks[acquired.cached_blocks :], keys[acquired.cached_blocks :])
+    pool.holdings(now)
+    pool.release("o")
+    return acquired.cached_blocks
+
+
+def read_heap_bytes():
+    return 1024 * int(Path("/proc/self/status").read_text().partition("RssAnon:")[2].split()[0])
+
+
+def test_a_pool_that_turns_over_has_no_object_per_block():
+    num_blocks = 1 << 18
+    gc.collect()
+    heap_before = read_heap_bytes()
+    objects_before = sys.getallocatedblocks()
+    pool = BlockPool(num_blocks, policy_of(Eviction.ADAPTIVE, num_blocks, 0))
+    for number in range(3 * num_blocks // 2 // 1024):
+        serve(pool, make_keys(number, 1024), float(number))
+    assert len(pool.stored()) > 0.99 * num_blocks
+    assert (sys.getallocatedblocks() - objects_before) / num_blocks < 0.1
+    assert (read_heap_bytes() - heap_before) / num_blocks < 200
+
+
+@pytest.mark.parametrize("eviction", Eviction)
+def test_an_agent_turn_runs_no_python_for_each_cached_block(eviction):
+    pool = BlockPool(1 << 17, policy_of(eviction, 1 << 17, 600))
+    keys = make_keys(0, 6258)
+    serve(pool, keys[:6250], 0.0)
+    num_cached, num_lines = count_lines(lambda pool: serve(pool, keys, 1.0), pool)
+    assert num_cached == 6250
+    assert num_lines < 1000

@@ -1,0 +1,95 @@
+"""The admin API and ``kvferry blocks`` on a router that gets no requests, over engines that have no API server."""
+
+import asyncio
+
+import pytest
+from tokenizers import Tokenizer, models, pre_tokenizers
+
+from kvferry.config import Common, DaemonConfig
+from kvferry.control import Acquire, OpenRank
+from kvferry.errors import MemoryUnavailableError, PeerUnavailableError
+from kvferry.kvstore.daemon.membership.directory_client import GrpcDirectory
+from kvferry.proto.codec import api
+from kvferry.types import Role
+from tests.fakes.cluster import eventually
+from tests.fakes.stores import call, compute_keys, serve, store_fleet
+from tests.kvstore.daemon.test_sidecar import Cluster, hand_off
+from tests.router.admin.test_shared_store import run_blocks
+from tests.support.daemons import LAYOUT
+
+TEXT = ("quickbrownfox" * 9)[: 3 * LAYOUT.block_tokens]
+
+
+@pytest.fixture(autouse=True)
+def _short_waits(monkeypatch):
+    monkeypatch.setattr("kvferry.router.fleet.cluster._POLL_SECONDS", 0.02)
+    monkeypatch.setattr(Common, "set_up_tool", lambda *_: None)
+
+
+async def test_instances_and_hand_offs_are_shown_without_faults(tmp_path):
+    async with store_fleet(tmp_path) as fleet:
+        cluster = Cluster(tmp_path, None, fleet.stack)
+        registry = fleet.cluster.router.cluster.registry
+        for name, role in (("p", Role.PREFILL), ("d", Role.DECODE)):
+            await cluster.sidecar(name, role=role, engine_url="none")
+        await hand_off(*await asyncio.gather(cluster.engine("p", 2), cluster.engine("d", 2)))
+        await eventually(lambda: (len(registry.nodes()), sum(bool(each.engine) for each in registry.nodes())) == (4, 2), "listed")
+
+        instances = (await fleet.admin("ListInstances"))["instances"]
+        assert [tuple(each[key] for key in ("name", "role", "engine", "state", "numRanks", "url")) for each in instances] == [
+            ("p", "prefill", "vllm", "ready", 2, ""),
+            ("d", "decode", "vllm", "ready", 2, ""),
+        ]
+        overview = await fleet.admin("GetCluster")
+        assert overview["warnings"] == []
+        assert [(each["prefill"], each["decode"], each["path"], each["numFailed"]) for each in overview["links"]] == [
+            ("p", "d", "shm", 0)
+        ]
+        assert (await fleet.admin("GetLinks"))["matrix"]["instances"] == ["d", "p"]
+        assert (await fleet.http.get("/ready")).json()["directory_only"]
+        assert 'kvferry_nodes{role="decode",state="ready"} 1' in await fleet.cluster.metrics()
+
+
+async def test_text_is_found_with_the_models_tokenizer(tmp_path, capsys):
+    async with store_fleet(tmp_path) as fleet:
+        await fleet.add("p", is_announced=False, engine_url="none")
+        await fleet.store("p", TEXT)
+        assert "there is no model directory" in (await fleet.admin("LocatePrefix", prefix={"text": TEXT}))["message"]
+
+        (tmp_path / "model").mkdir()
+        tokenizer = Tokenizer(models.BPE({chr(byte): byte for byte in range(128)}, []))
+        tokenizer.pre_tokenizer = pre_tokenizers.Whitespace()
+        tokenizer.save(str(tmp_path / "model/tokenizer.json"))
+        assert (await fleet.admin("LocatePrefix", prefix={"text": TEXT}))["key"] == compute_keys(TEXT)[-1].hex()
+        [pinned] = await run_blocks(capsys, "pin", TEXT, f"--router={fleet.cluster.url}")
+        assert pinned["blocks"] == 3
+
+
+async def test_savings_come_from_the_stores_if_the_engine_has_no_url(tmp_path):
+    async with store_fleet(tmp_path) as fleet:
+        await fleet.add("p", tp_size=2, is_announced=False, engine_url="none")
+        await fleet.store("p", TEXT[: 2 * LAYOUT.block_tokens])
+        await fleet.workers["p"][0].call(api.ACQUIRE, Acquire("next/prefill", compute_keys(TEXT), 3))
+        savings = await fleet.admin("GetSavings")
+        blocks = {
+            each["name"]: int(each["numTokens"]) // LAYOUT.block_tokens for each in savings["saved"] + savings["storeMisses"]
+        }
+        assert blocks == {"engine": 0, "memory": 2, "disk": 0, "peer": 0, "objects": 0, "never_stored": 1}
+        assert "engine_url" in savings["notes"][0]
+
+
+async def test_a_directory_that_is_the_routers_http_port_names_the_right_flag(tmp_path):
+    async with store_fleet(tmp_path) as fleet:
+        await fleet.add("p", is_announced=False, engine_url="none")
+        directory = GrpcDirectory(fleet.cluster.url.removeprefix("http://"), 30)
+        fleet.stack.push_async_callback(directory.close)
+        with pytest.raises(PeerUnavailableError, match="--directory-listen"):
+            await directory.announce(fleet.cluster.router.cluster.registry.nodes()[0], 1)
+
+
+async def test_a_store_that_does_not_fit_names_its_setting(tmp_path, caplog):
+    async with serve(DaemonConfig(node="p", socket_dir=tmp_path, pool_bytes=64 << 10, store_bytes=100 << 40)):
+        assert "cannot hold the store" in caplog.text
+        with pytest.raises(MemoryUnavailableError, match=r"Reduce store_bytes \(--store-bytes\), which is per rank"):
+            await call(f"unix:{tmp_path}/control.sock", api.OPEN_RANK, OpenRank("vllm", 0, 0, 1, 1, True))
+        assert "the store cannot be created" in caplog.text

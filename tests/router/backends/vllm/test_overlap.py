@@ -1,0 +1,131 @@
+"""When a decode request is sent ahead of its prefill response, and with which transfer parameters."""
+
+import pytest
+
+from kvferry.router.backends.vllm.overlap import Obstacle, Overlap, Route, is_at
+from tests.router.scheduling.test_scheduler import Fleet
+
+PLACE = {
+    "remote_engine_id": "e",
+    "remote_host": "h",
+    "remote_port": 1,
+    "remote_other_ranks": [],
+    "tp_size": 1,
+    "shares_prompts": True,
+}
+RESPONSE = {**PLACE, "remote_request_id": "r", "remote_block_ids": [3]}
+
+
+def create_overlap(response=RESPONSE, **options):
+    overlap = Overlap(**options)
+    overlap.note_response("p0", response)
+    return overlap
+
+
+def test_only_a_busy_instance_is_asked_for_the_start():
+    fleet = Fleet("p0 d0")
+    overlap = create_overlap()
+    assert [overlap.plan(fleet.place(), "t", 0).awaits_start for _ in range(3)] == [False, True, True]
+
+
+def test_requests_of_other_routers_make_an_instance_busy():
+    fleet = Fleet("p0 d0")
+    fleet.scheduler.report_engine_load("p0", 1, 0)
+    assert create_overlap().plan(fleet.place(), "t", 0).awaits_start
+
+
+def test_without_start_reports_only_an_idle_instance_overlaps_until_it_is_asked_again():
+    fleet = Fleet("p0 d0")
+    overlap = create_overlap()
+    overlap.note_start_unsupported("p0", 0)
+    assert overlap.plan(fleet.place(), "t", 1)
+    overlap.note_response("p0", RESPONSE)
+    assert overlap.plan(fleet.place(), "t", 1) is None
+    assert overlap.plan(fleet.place(), "t", 61).awaits_start
+
+
+def test_a_long_prefill_overlaps_only_for_its_last_seconds():
+    fleet = Fleet("p0 d0")
+    overlap = create_overlap()
+    assert overlap.plan(fleet.place(8000), "t", 0).delay == 0
+    flight = fleet.place(500_000)
+    assert flight.prediction.plan.compute - overlap.plan(flight, "t", 0).delay == pytest.approx(10)
+
+
+@pytest.mark.parametrize(
+    ("capacity", "usage", "expected"),
+    [(50_000, 0.0, 3), (50_000, 0.5, 1), (50_000, 0.9, 0), (0, 0.0, 1)],
+    ids=["empty", "half full", "nearly full", "unknown size"],
+)
+def test_unfinished_prefills_get_at_most_half_of_the_free_blocks(capacity, usage, expected):
+    fleet = Fleet("p0 d0")
+    overlap = create_overlap()
+    fleet.scheduler.report_engine_load("d0", 0, 0, capacity)
+    for _ in range(2):
+        flights = [fleet.place(8000) for _ in range(5)]
+        assert sum(overlap.reserve(each, overlap.plan(each, "t", 0), usage) for each in flights) == expected
+        for flight in flights:
+            overlap.release(flight)
+
+
+@pytest.mark.parametrize("obstacle", [None, "off", "short", "unsupported", "busy prefill", "busy decode"])
+def test_split_prefill_needs_a_long_prompt_and_idle_instances(obstacle):
+    fleet = Fleet("p0 d0")
+    overlap = create_overlap(RESPONSE | {"shares_prompts": obstacle != "unsupported"}, splits_prefill=obstacle != "off")
+    if obstacle == "busy prefill":
+        fleet.place()
+    if obstacle == "busy decode":
+        fleet.place().prefill_done(0)
+    plan = overlap.plan(fleet.place(100 if obstacle == "short" else 8000), "t", 0)
+    assert plan.params["may_share"] == (obstacle is None)
+
+
+def test_the_address_is_predicted_once_it_is_stable():
+    overlap = Overlap()
+    assert overlap.predict_params("a", "mine") is None
+    for engine, port in (("e", 1), ("e", 2), ("restarted", 2)):
+        overlap.note_response("a", {**RESPONSE, "remote_engine_id": engine, "remote_port": port})
+    assert overlap.predict_params("a", "mine") is None, "one URL may have several engines behind it"
+    overlap.note_response("a", {**RESPONSE, "remote_port": 2})
+    params = overlap.predict_params("a", "mine")
+    assert is_at(params, {**RESPONSE, "remote_port": 2})
+    assert not is_at(params, RESPONSE)
+    transfer = {"do_remote_prefill": True, "do_remote_decode": False, "transfer_id": "mine", "remote_request_id": "mine"}
+    assert params == {**PLACE, "remote_port": 2, **transfer, "may_share": False, "remote_prefill_cached_tokens": 0}
+    overlap.forget("a")
+    assert overlap.predict_params("a", "mine") is None
+
+
+def decide(overlap, *route):
+    return overlap.decide(Fleet("p0 d0").place(), "t", 0, Route(*route))
+
+
+def test_a_url_that_balances_over_engines_is_not_trusted_after_a_lucky_streak():
+    overlap = create_overlap()
+    for port in (2, *[1] * 20):
+        overlap.note_response("p0", RESPONSE | {"remote_port": port})
+    assert decide(overlap) is Obstacle.ADDRESS_CHANGED
+
+
+def test_each_data_parallel_engine_has_its_own_address_and_queue():
+    overlap = create_overlap(RESPONSE | {"remote_dp_rank": 4})
+    assert decide(overlap, "/chat") is Obstacle.UNKNOWN_RANK
+    assert decide(overlap, "/chat", 5) is Obstacle.NEW_ENGINE
+    other = RESPONSE | {"remote_dp_rank": 5, "remote_host": "other"}
+    overlap.note_response("p0", other, Route("/responses", 4))
+    assert decide(overlap, "/responses", 4) is Obstacle.UNKNOWN_RANK
+    assert is_at(decide(overlap, "/chat", 5).params, other)
+    assert decide(overlap, "/chat", 4).params["remote_host"] == "h"
+    assert [decide(overlap, "/chat", 4, num_requests).awaits_start for num_requests in (1, 2)] == [False, True]
+
+
+def test_other_connectors_are_dispatched_sequentially():
+    overlap = create_overlap()
+    overlap.note_response("p0", {"remote_host": "h", "remote_port": 1})
+    assert overlap.plan(Fleet("p0 d0").place(), "t", 0) is None
+
+
+def test_checksums_rule_out_concurrent_dispatch_unless_the_connector_sends_them():
+    response = RESPONSE | {"kv_checksums": "AAAA"}
+    assert create_overlap(response).predict_params("p0", "t") is None
+    assert "kv_checksums" not in create_overlap(response | {"sends_checksums": True}).predict_params("p0", "t")

@@ -1,0 +1,95 @@
+"""Joint placement through each backend of a live router. tests/vllm repeats the options with real engines."""
+
+import contextlib
+import json
+
+import pytest
+
+from kvferry.config import Placement
+from kvferry.keys import block_keys
+from kvferry.kvstore.directory.placements import InventoryReport
+from kvferry.types import Role
+from tests.fakes.cluster import serving
+from tests.fakes.node import FINGERPRINT, FakeNode
+from tests.router.backends.sglang.test_backend import serve_pair
+from tests.router.fleet.test_discovery import PROMPT, Fleet
+
+
+@pytest.fixture(autouse=True)
+def _generous_lookups(monkeypatch):
+    monkeypatch.setattr("kvferry.router.backends.proxy.prefixes.finder._TOKENIZE_SECONDS", 30)
+    monkeypatch.setattr("kvferry.router.scheduling.index._LOOKUP_SECONDS", 30)
+
+
+def get_state(cluster):
+    """Return the scheduler, the model's profile, and the records of the prefill and the decode instance."""
+    scheduler = cluster.router.cluster.scheduler
+    prefill, decode = sorted(scheduler.registry.records.values(), key=lambda each: each.instance.role.decodes)
+    return scheduler, scheduler.get_profile(decode.instance), prefill, decode
+
+
+async def explain(cluster, response):
+    body = {"requestId": response.headers["x-request-id"]}
+    return (await cluster.http.post("/admin/api/ExplainRequest", json=body)).json()["request"]["routing"]
+
+
+async def test_vllm_fetches_recomputes_and_prefills_locally(model_dir, hub):
+    async with contextlib.AsyncExitStack() as stack, serving([], wait_ready=False, placement=Placement.JOINT) as cluster:
+        fleet = Fleet(cluster, stack, model_dir, hub)
+        for name in "pd":
+            store = await fleet.start_node(f"s{name}")
+            await fleet.announce(f"s{name}", sidecar=name, key_salt="version:7" * (name == "d"))
+        await fleet.add("p", "d")
+        scheduler, profile, prefill, _ = get_state(cluster)
+        for tenant, fetches in zip("abcd", (True, False) * 2, strict=True):
+            keys = block_keys(tenant, FINGERPRINT, store.worker.layout.block_tokens, PROMPT.encode(), [b"version:7"])
+            await cluster.directory.report(InventoryReport(store.address, tuple(keys)))
+            scheduler.network.predict_seconds = lambda *_, fetches=fetches: 0 if fetches else 1e3
+            profile.prefill.coefficients = 0.01, 1e-3, 0
+            [option] = (await explain(cluster, await fleet.ask(prompt=PROMPT, cache_salt=tenant)))["options"]
+            skips = fleet.servers["p"].asked[-1].body["kv_transfer_params"].get("skip_peer_fetch")
+            assert (option["fetchSource"], option["numUncachedTokens"], skips) == (("d", 1, None) if fetches else ("", 256, True))
+        assert profile.tokens_per_byte.value == pytest.approx(len(PROMPT) / len(json.dumps([PROMPT])))
+        assert profile.output_tokens.value == pytest.approx(4)
+
+        prefill.backlog.busy_until += 1e4
+        routing = await explain(cluster, await fleet.ask(stream=True))
+        assert [(each["prefill"], each["chosen"]) for each in routing["options"]] == [("d", True), ("p", False)]
+        assert routing["actualTtftSeconds"] > 0
+        assert (len(fleet.servers["p"].asked), await fleet.counted('undivided_requests_total{why="local_prefill"}')) == (4, 1)
+
+
+async def test_vllm_finds_a_prefix_whose_keys_cover_a_lookahead(model_dir, hub):
+    async with contextlib.AsyncExitStack() as stack, serving([], wait_ready=False, placement=Placement.JOINT) as cluster:
+        fleet = Fleet(cluster, stack, model_dir, hub)
+        store = await fleet.start_node("sp")
+        await fleet.announce("sp", sidecar="p", key_salt="lookahead 1;")
+        await fleet.add("p", "d")
+        size = store.worker.layout.block_tokens
+        tokens = PROMPT.encode()
+        keys = block_keys("", FINGERPRINT, size, tokens[1:], [b"lookahead" + tokens[:1] + bytes(3)])
+        await cluster.directory.report(InventoryReport(store.address, tuple(keys)))
+        [option] = (await explain(cluster, await fleet.ask(prompt=PROMPT)))["options"]
+        assert option["numUncachedTokens"] == size
+
+
+async def test_sglang_keeps_its_handoff_despite_a_queue():
+    async with serve_pair(placement=Placement.JOINT) as (cluster, server, _):
+        _, profile, prefill, decode = get_state(cluster)
+        profile.prefill.num_samples = 100
+        prefill.backlog.busy_until += 1e4
+        assert (await cluster.http.post("/generate", json={"text": "a"})).json() == {"text": "decode"}
+        assert (len(server.bodies), decode.backlog.capacity_tokens) == (1, 160)
+
+
+async def test_reference_worker_is_told_to_recompute(model_dir, hub):
+    roles = {"p": Role.PREFILL, "d1": Role.DECODE, "d2": Role.DECODE}
+    nodes = [FakeNode(name, role, model_dir, hub) for name, role in roles.items()]
+    prompt = list(range(1, 34))
+    async with serving(nodes, placement=Placement.JOINT) as cluster:
+        keys = block_keys("", FINGERPRINT, nodes[1].info.worker.layout.block_tokens, prompt)
+        await cluster.directory.report(InventoryReport(nodes[1].info.address, tuple(keys)))
+        for seconds in (0, 1e3):
+            cluster.router.cluster.scheduler.network.predict_seconds = lambda *_, seconds=seconds: seconds
+            await cluster.complete(prompt=prompt)
+        assert [work.skip_peer_fetch for work in nodes[0].prefills] == [False, True]

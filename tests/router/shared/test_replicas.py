@@ -1,0 +1,241 @@
+"""Three unequal routers on one real Redis act as one, although they and Redis restart."""
+
+import asyncio
+import contextlib
+import json
+import re
+import shutil
+from dataclasses import dataclass
+
+import pytest
+import redis.asyncio
+from aiohttp import web
+
+from kvferry.cli import main
+from kvferry.config import Placement
+from kvferry.kvstore.redis_directory import RedisDirectory
+from tests.fakes import https
+from tests.fakes.cluster import eventually, serving
+from tests.fakes.verify import ADMIN_KEY
+from tests.router.audit.test_audit import REQUEST, AuditedVllm
+from tests.router.fleet import test_discovery
+from tests.support.redis_server import RedisServer
+
+pytestmark = pytest.mark.skipif(
+    not shutil.which("redis-server"), reason="redis-server is not installed (apt-get install redis-server)"
+)
+
+
+@dataclass
+class CountingVllm(AuditedVllm):
+    """Reports ``num_saved`` cache hits, and gives its responses the ID in a request's ``user``."""
+
+    num_saved: int = 0
+
+    async def handle(self, request):
+        response = await super().handle(request)
+        if request.path != "/metrics":
+            return response
+        line = f'vllm:kvferry_prompt_tokens_total{{engine="0",source="engine"}} {self.num_saved}.0\n'
+        return web.Response(text=response.text + line)
+
+    def _complete(self, body):
+        return {"id": body.get("user"), **super()._complete(body)}
+
+
+class Replicas:
+    def __init__(self, stack, server):
+        self.stack = stack
+        self.server = server
+        self.routers = []
+        self.fleet = None
+
+    async def start(self, **options):
+        directory = RedisDirectory(self.server.url)
+        self.stack.push_async_callback(directory.close)
+        running = serving([], wait_ready=False, listed_in=directory, admin_key=ADMIN_KEY, **options)
+        self.routers.append(await self.stack.enter_async_context(running))
+        return self.routers[-1]
+
+    async def replace_all(self):
+        """Roll the routers, with an empty Redis after the first has stopped."""
+        await self.routers.pop(0).stop()
+        async with redis.asyncio.from_url(self.server.url) as client:
+            await client.flushall()
+        for node in self.fleet.nodes.values():
+            await self.routers[0].directory.announce(node, 600)
+        for old in list(self.routers):
+            await self.start()
+            await old.stop()
+            await old.router.close()
+            self.routers.remove(old)
+
+    async def agree(self, read, expected):
+        """Wait until ``read`` returns ``expected`` for each router."""
+        deadline = asyncio.get_running_loop().time() + 20
+        while (seen := [await read(each) for each in self.routers]) != [expected] * len(self.routers):
+            assert asyncio.get_running_loop().time() < deadline, f"expected {expected}, but the routers show {seen}"
+            await asyncio.sleep(0.1)
+
+
+@pytest.fixture
+async def replicas(model_dir, hub, tmp_path, monkeypatch):
+    monkeypatch.setattr(test_discovery, "FakeVllm", CountingVllm)
+    monkeypatch.setattr("kvferry.router.fleet.cluster._POLL_SECONDS", 0.1)
+    monkeypatch.setattr("kvferry.router.fleet.pairs._HEALTH_CHECK_SECONDS", 0.3)
+    monkeypatch.setattr("kvferry.router.fleet.pairs._MAX_RETRY_SECONDS", 0.5)
+    monkeypatch.setattr("kvferry.kvstore.directory.redis_link._CALL_SECONDS", 60.0)
+    with contextlib.suppress(ImportError):  # Earlier releases can run these tests, and fail them.
+        monkeypatch.setattr("kvferry.router.shared.state._SYNC_SECONDS", 0.1)
+        monkeypatch.setattr("kvferry.router.shared.state._WAIT_SECONDS", 20.0)
+    async with contextlib.AsyncExitStack() as stack:
+        replicas = Replicas(stack, RedisServer(tmp_path))
+        stack.callback(replicas.server.kill)
+        await eventually(replicas.server.socket.exists, "Redis listens")
+        for options in ({"audit_rate": 1.0}, {"placement": Placement.LOAD}, {"max_queue": 100}):
+            await replicas.start(**options)
+        replicas.fleet = test_discovery.Fleet(replicas.routers[0], stack, model_dir, hub)
+        await replicas.fleet.add("p", "d")
+        for router in replicas.routers:
+            await router.ready()
+        yield replicas
+
+
+async def call(router, method, **request):
+    headers = {"authorization": f"Bearer {ADMIN_KEY}"}
+    return (await router.http.post(f"/admin/api/{method}", json=request, headers=headers)).json()
+
+
+async def test_finding_suspends_a_pair_everywhere_until_any_router_lifts_it(replicas):
+    async def read(router):
+        cluster = await call(router, "GetCluster")
+        num_suspended = sum("an audit found wrong KV" in each["cause"] for each in cluster["links"])
+        return num_suspended, sum(each["message"].startswith("An audit found") for each in cluster["warnings"])
+
+    async def find_prefill(router):
+        return (await router.http.post("/v1/completions", json=REQUEST)).json()["kvferry"]["prefill"]
+
+    replicas.fleet.servers["d"].wrong = "hand-off"
+    assert await find_prefill(replicas.routers[0]) == "p"
+    await replicas.agree(read, (1, 1))
+    await replicas.replace_all()
+    await replicas.agree(read, (1, 1))
+    assert [await find_prefill(each) for each in replicas.routers] == ["d", "d"]
+
+    router = replicas.routers[1]
+    assert (await router.http.post("/admin/api/LiftSuspensions", json={})).status_code == 401
+    assert (await call(router, "LiftSuspensions", instance="x"))["code"] == "NOT_FOUND"
+    assert await call(router, "LiftSuspensions", instance="d") == {"numPairs": 1}
+    await replicas.agree(find_prefill, "p")
+
+
+async def test_savings_count_once_through_restarts_of_engines_and_routers(replicas):
+    async def read(router):
+        metric = re.search(r"\nkvferry_fleet_saved_tokens_total\S+ (\d+)", await router.metrics())
+        return metric and metric[1], (await call(router, "GetSavings"))["saved"][0]["numTokens"]
+
+    replicas.fleet.servers["p"].num_saved = 1000
+    await replicas.agree(read, ("1000", "1000"))
+    replicas.fleet.servers["p"].num_saved = 30  # It has restarted.
+    await replicas.agree(read, ("1030", "1030"))
+    await replicas.replace_all()
+    await replicas.agree(read, ("1030", "1030"))
+
+
+async def test_any_id_of_any_request_is_explained_by_any_router(replicas, capsys):
+    names = {}
+    apis = {"responses": "resp_a", "messages": "msg_b", "chat/completions": "chatcmpl-c", "completions": "cmpl-d"}
+    for number, (path, response_id) in enumerate(apis.items()):
+        router = replicas.routers[number % 3]
+        response = await router.http.post(
+            f"/v1/{path}", json=REQUEST | {"user": response_id}, headers={"x-request-id": f"r{number}"}
+        )
+        names |= dict.fromkeys((response.json()["id"], f"r{number}"), f"r{number}")
+
+    async def explain(router):
+        return {name: (await call(router, "ExplainRequest", requestId=name)).get("request", {}).get("id") for name in names}
+
+    async def read_history(router):
+        series = await call(router, "GetTimeSeries")
+        starts = [each["time"] - (each["time"] % 5 or 5) for each in series["samples"]]
+        steps = zip(series["samples"], starts, strict=True)
+        num_requests = sum(each["requestsPerSecond"] * max(1, each["time"] - start) for each, start in steps)
+        return round(num_requests), [each["id"] for each in (await call(router, "ListRequests"))["requests"]]
+
+    assert [await explain(each) for each in replicas.routers] == [names] * 3
+    await replicas.agree(read_history, (4, ["r3", "r2", "r1", "r0"]))
+    await replicas.replace_all()
+    await replicas.agree(read_history, (4, ["r3", "r2", "r1", "r0"]))
+    trust = [f"--http-ca-file={https.get_ca_file()}"] if https.IS_ON else []
+    for key in ([], [f"--admin-key={ADMIN_KEY}"]):
+        command = ["blocks", "explain", next(iter(names)), f"--router={replicas.routers[0].url}", *trust, *key]
+        assert await asyncio.to_thread(main, command) == 0
+        assert "p was the only prefill candidate" in capsys.readouterr().out
+
+
+async def test_operations_events_and_vanished_instances_outlive_their_routers(replicas):
+    started = (await call(replicas.routers[0], "DrainInstance", instance="x", background=True))["operation"]
+    assert "operation" in await call(replicas.routers[1], "GetOperation", id=started["id"])
+    await call(replicas.routers[0], "ListInstances")
+    await replicas.routers[0].directory.withdraw(replicas.fleet.nodes.pop("p").address)
+
+    async def read(router):
+        operations = [each["state"] for each in (await call(router, "ListOperations"))["operations"]]
+        states = {each["name"]: each["state"] for each in (await call(router, "ListInstances"))["instances"]}
+        events = json.dumps(await call(router, "ListEvents"))
+        return operations, states, [events.count(each) for each in ("drain failed", "p is gone")]
+
+    expected = ["failed"], {"d": "ready", "p": "gone"}, [1, 1]
+    await replicas.agree(read, expected)
+    await replicas.replace_all()
+    await replicas.agree(read, expected)
+
+
+async def test_requests_and_queues_of_one_router_raise_the_pressure_on_all(replicas):
+    async def read(router):
+        pressure = re.search(r'pool_pressure{model="m",role="prefill"} (\S+)', await router.metrics())
+        return float(pressure[1]) > 2, (await call(router, "GetCluster"))["numRequestsRunning"]
+
+    hold = asyncio.Event()
+    replicas.fleet.servers["p"].hold = hold
+    bodies = [REQUEST | {"prompt": f"{number:x}" * 240_000} for number in range(12)]
+    responses = asyncio.gather(*(replicas.routers[2].http.post("/v1/completions", json=each) for each in bodies))
+    try:
+        await replicas.agree(read, (True, 12))
+    finally:
+        hold.set()
+        await responses
+    await replicas.agree(read, (False, 0))
+
+
+async def test_later_router_avoids_a_drained_instance_that_its_flags_name(replicas):
+    fleet = replicas.fleet
+    flags = {"prefill": (fleet.servers["p"].url,), "decode": (fleet.servers["d"].url,)}
+    await (await replicas.start(**flags)).ready()
+
+    async def read(router):
+        return [each["node"] for each in (await router.http.get("/ready")).json()["instances"]]
+
+    await fleet.announce("p", draining=True)
+    await replicas.agree(read, ["d"])
+    await fleet.cluster.directory.withdraw(fleet.nodes["p"].address)
+    await call(replicas.routers[-1], "LiftSuspensions")  # It returns once this router has shared its state.
+    await replicas.start(**flags)
+    await replicas.agree(read, ["d"])
+
+
+async def test_stream_replaces_its_oldest_entries_while_redis_is_full(tmp_path):
+    from kvferry.router.shared.redis_stream import RedisStream  # Earlier releases can run the other tests.
+
+    async with contextlib.AsyncExitStack() as stack:
+        server = RedisServer(tmp_path)
+        stack.callback(server.kill)
+        await eventually(server.socket.exists, "Redis listens")
+        async with redis.asyncio.from_url(server.url) as client:
+            await client.config_set("maxmemory", 1)
+        directory = RedisDirectory(f"{server.url}?socket_timeout=60")
+        stack.push_async_callback(directory.close)
+        stream = RedisStream(directory.link)
+        for number in range(70):
+            await stream.append(b"%d" % number)
+        assert [int(data) for _, data in await stream.read(b"0", 100, waits=False)] == list(range(6, 70))

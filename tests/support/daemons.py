@@ -1,0 +1,368 @@
+"""Real daemon processes, the directory they announce to, and a small worker that speaks to them as a real one does."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import itertools
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from dataclasses import dataclass
+from pathlib import Path as FilePath
+from typing import Any, Generic, Self, TypeVar
+
+import grpc.aio
+import numpy as np
+import numpy.typing as npt
+
+from kvferry.clock import SystemClock
+from kvferry.config import DaemonConfig, PathPolicy
+from kvferry.control import Acquire, Acquired, Attached, AwaitGrant, Empty, OpenGrant, PushOpen, RevokeGrant, Seal
+from kvferry.handoff import HandoffReport, PagesReady, Ticket
+from kvferry.keys import BlockKey, Fingerprint
+from kvferry.kvstore.arena import Arena
+from kvferry.kvstore.daemon.main import serve
+from kvferry.kvstore.daemon.membership.directory_client import GrpcDirectory
+from kvferry.kvstore.daemon.pools.cache import CachePool
+from kvferry.kvstore.directory import EmbeddedDirectory
+from kvferry.layout import DType, Layout
+from kvferry.node import NodeInfo, NodeStatus, WorkerInfo
+from kvferry.proto.codec import api, rpc
+from kvferry.router.main import DirectoryService
+from kvferry.transfer.native import Doorbell
+from kvferry.transfer.send.doorbell import Kind
+from kvferry.types import BlockId, OwnerId, RequestId, Role
+from kvferry.workers.session.attachment import attach_memory
+from tests.support.preloading import preload_sidecar
+
+__all__ = [
+    "FINGERPRINT",
+    "LAYOUT",
+    "ROOT",
+    "Control",
+    "Daemon",
+    "LocalDaemon",
+    "Pair",
+    "Worker",
+    "all_free",
+    "directory_server",
+    "eventually",
+    "is_alive",
+    "processes",
+    "worker_info",
+    "workers_listed",
+]
+
+T = TypeVar("T")
+
+LAYOUT = Layout(layers=3, tensors=2, heads=2, head_dim=8, dtype=DType.FLOAT32, block_tokens=4)
+FINGERPRINT = Fingerprint("tiny", "r1", "float32")
+CALL_SECONDS = 90.0
+_SET = asyncio.Event()
+_SET.set()
+ROOT = FilePath(__file__).parents[2]
+
+
+def worker_info(
+    role: Role = Role.BOTH, layout: Layout = LAYOUT, context: int = 64, fingerprint: Fingerprint = FINGERPRINT
+) -> WorkerInfo:
+    return WorkerInfo(role, "127.0.0.1:1", "tiny", "/nowhere", context, layout, fingerprint)
+
+
+async def eventually(condition: Callable[[], Awaitable[bool]], what: str, seconds: float = 10.0) -> None:
+    """Wait for what other processes do."""
+    async with asyncio.timeout(seconds):
+        while not await condition():  # noqa: ASYNC110 - nothing in this process could set an event
+            await asyncio.sleep(0.02)
+
+
+async def workers_listed(folder: FilePath, count: int) -> None:
+    """Wait until the directory that is served in ``folder`` knows of so many workers."""
+    directory = GrpcDirectory(f"unix:{folder / 'directory.sock'}", CALL_SECONDS)
+
+    async def known() -> bool:
+        return sum(node.worker is not None for node in await directory.nodes()) == count
+
+    try:
+        await eventually(known, "listed")
+    finally:
+        await directory.close()
+
+
+def _connect(target: str) -> grpc.aio.Channel:
+    """As ``rpc.connect``, but with more patience for a daemon that stands still. Of two values for an option the first counts."""
+    return grpc.aio.insecure_channel(target, options=(("grpc.min_reconnect_backoff_ms", 20_000), *rpc._OPTIONS))
+
+
+@contextlib.asynccontextmanager
+async def directory_server(path: FilePath, *, knows_blocks: bool = False) -> AsyncIterator[EmbeddedDirectory]:
+    """An embedded directory served on a unix socket, as a router does; of nodes alone, unless it ``knows_blocks`` too."""
+    directory = EmbeddedDirectory(SystemClock())
+    handlers = DirectoryService(directory).handlers()
+    of_nodes = [handler for handler in handlers if handler[0] not in (api.REPORT_INVENTORY, api.LOCATE)]
+    server = await rpc.new_server([handlers if knows_blocks else of_nodes])
+    rpc.bind(server, f"unix:{path}")
+    await server.start()
+    try:
+        yield directory
+    finally:
+        await server.stop(0)
+
+
+class Control:
+    """A daemon as a router sees it. ``info`` is what it announced."""
+
+    def __init__(self, name: str, folder: FilePath) -> None:
+        self.name = name
+        self.socket_dir = folder / name
+        self.info: NodeInfo | None = None
+        self._channels: list[grpc.aio.Channel] = []
+
+    def channel(self, target: str = "") -> grpc.aio.Channel:
+        """A new channel, to the control API if no other target is named; closed by :meth:`close`."""
+        assert self.info is not None
+        channel = _connect(target or self.info.control)
+        self._channels.append(channel)
+        return channel
+
+    async def open_grant(
+        self, request: str, tokens: int, keys: Sequence[BlockKey] = (), seconds: float = 10.0, target: str = ""
+    ) -> Ticket:
+        wanted = OpenGrant(RequestId(request), tokens, tuple(keys), seconds)
+        return await rpc.call(self.channel(target), api.OPEN_GRANT, wanted, CALL_SECONDS, self.name)
+
+    async def revoke(self, ticket: Ticket) -> None:
+        wanted = RevokeGrant(ticket.grant.grant, ticket.grant.epoch, "the test says so")
+        await rpc.call(self.channel(), api.REVOKE_GRANT, wanted, CALL_SECONDS, self.name)
+
+    async def status(self) -> NodeStatus:
+        return await self.ask(api.GET_STATUS, Empty())
+
+    async def ask(self, method: rpc.Rpc[Any, T], request: object) -> T:
+        return await rpc.call(self.channel(), method, request, CALL_SECONDS, self.name)
+
+    async def close(self) -> None:
+        for channel in self._channels:
+            await channel.close()
+
+
+class LocalDaemon(Control):
+    """A daemon that serves in this process: as real but for the process, and much quicker to start."""
+
+    def __init__(self, name: str, folder: FilePath, directory: str, path: PathPolicy, pool_bytes: int) -> None:
+        super().__init__(name, folder)
+        self._config = DaemonConfig(node=name, socket_dir=self.socket_dir, directory=directory, path=path, pool_bytes=pool_bytes)
+        self._stop = asyncio.Event()
+        self.node: CachePool
+        self._task: asyncio.Task[None]
+
+    async def start(self) -> None:
+        started = asyncio.Event()
+        self._task = asyncio.create_task(self._run(started))
+        await started.wait()
+        self.info = self.node.describe()
+
+    async def close(self) -> None:
+        await super().close()
+        self._stop.set()
+        await self._task
+
+    async def _run(self, started: asyncio.Event) -> None:
+        async with serve(self._config) as self.node:
+            started.set()
+            await self._stop.wait()
+
+
+class Daemon(Control):
+    """A daemon process, started by the command ``within`` where it is to live elsewhere."""
+
+    def __init__(
+        self, name: str, folder: FilePath, directory: str, *flags: str, pool_bytes: int = 64 << 10, within: Sequence[str] = ()
+    ) -> None:
+        super().__init__(name, folder)
+        self.log = folder / f"{name}.log"
+        own = (f"--node={name}", f"--socket-dir={self.socket_dir}", f"--directory={directory}", f"--pool-bytes={pool_bytes}")
+        self._command = [*within, sys.executable, "-m", "kvferry.cli", "daemon", *own, *flags]
+        self._command[self._command.index(sys.executable)] = preload_sidecar()
+        self.start()
+
+    def start(self) -> None:
+        with self.log.open("ab") as log:
+            self.process = subprocess.Popen(self._command, stderr=log, stdout=log, cwd=ROOT)
+
+    async def ready(self, directory: EmbeddedDirectory) -> NodeInfo:
+        """Wait until this process life has announced itself."""
+        before = self.info.address if self.info else None
+
+        async def announced() -> bool:
+            assert self.process.poll() is None, self.log.read_text()
+            for node in await directory.nodes():
+                if node.address.node == self.name and node.address != before:
+                    self.info = node
+                    return True
+            return False
+
+        await eventually(announced, "announced", seconds=30.0)
+        assert self.info is not None
+        return self.info
+
+    def kill(self) -> None:
+        self.process.send_signal(signal.SIGKILL)
+        self.process.wait()
+
+    async def stop(self) -> int:
+        """SIGTERM, and the exit status."""
+        self.process.send_signal(signal.SIGTERM)
+        return await asyncio.to_thread(self.process.wait, 30)
+
+    async def close(self) -> None:
+        await super().close()
+        if self.process.poll() is None:
+            self.kill()
+
+
+D = TypeVar("D", Daemon, LocalDaemon)
+
+
+@dataclass
+class Pair(Generic[D]):
+    """A source and a target, to which workers attach in the tests."""
+
+    source: D
+    target: D
+    directory: EmbeddedDirectory
+
+
+@contextlib.asynccontextmanager
+async def processes(folder: FilePath, *flags: str, pool_bytes: int = 64 << 10) -> AsyncIterator[Pair[Daemon]]:
+    """Each daemon a process of its own."""
+    socket = folder / "directory.sock"
+    async with directory_server(socket) as directory:
+        source, target = (Daemon(name, folder, f"unix:{socket}", *flags, pool_bytes=pool_bytes) for name in ("p", "d"))
+        try:
+            await source.ready(directory)
+            await target.ready(directory)
+            yield Pair(source, target, directory)
+        finally:
+            await source.close()
+            await target.close()
+
+
+class Worker:
+    """An attached worker without an engine. Use as an async context manager."""
+
+    def __init__(self, socket_dir: FilePath, info: WorkerInfo, control: str = "") -> None:
+        self._channel = _connect(control or f"unix:{socket_dir / 'control.sock'}")
+        self._stream = rpc.stream(self._channel, api.ATTACH, info, None, "daemon")
+        self._socket_dir = socket_dir
+        self._pushes = itertools.count(1)
+        self.attached: Attached
+        self.arena: Arena
+        self.doorbell: Doorbell
+
+    async def __aenter__(self) -> Self:
+        try:
+            self.attached = await anext(self._stream)
+        except BaseException:
+            await self._channel.close()
+            raise
+        self.arena, self.doorbell = await asyncio.to_thread(attach_memory, self._socket_dir, self.attached, CALL_SECONDS)
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self._stream.aclose()
+        await self._channel.close()
+        self.arena.close()
+
+    async def over(self) -> None:
+        """Wait for the end of the attachment; raises what ended it."""
+        await anext(self._stream)
+
+    @property
+    def layout(self) -> Layout:
+        return self.attached.layout
+
+    def pages(self) -> npt.NDArray[np.float32]:
+        """The pool as the engine sees it: [layer, tensor, block, token, head, dim]."""
+        raw = self.arena.array[: self.layout.pool_bytes].view(np.float32)
+        return raw.reshape(self.layout.pool_shape)
+
+    def tokens(self, blocks: Sequence[BlockId], count: int) -> npt.NDArray[np.float32]:
+        """A copy of the KV of the first ``count`` tokens that ``blocks`` hold: [layer, tensor, token, head, dim]."""
+        layers, tensors, _, size, heads, dim = self.layout.pool_shape
+        return self.pages()[:, :, list(blocks)].reshape(layers, tensors, len(blocks) * size, heads, dim)[:, :, :count].copy()
+
+    def fill(self, blocks: Sequence[BlockId], seed: int) -> None:
+        """Random content in ``blocks``."""
+        shape = self.pages()[:, :, list(blocks)].shape
+        self.pages()[:, :, list(blocks)] = np.random.default_rng(seed).random(shape, dtype=np.float32)
+
+    async def call(self, method: rpc.Rpc[Any, Any], request: object, seconds: float = CALL_SECONDS) -> Any:
+        return await rpc.call(self._channel, method, request, seconds, "daemon")
+
+    async def acquire(self, owner: OwnerId, blocks: int, keys: Sequence[BlockKey] = ()) -> Acquired:
+        found: Acquired = await self.call(api.ACQUIRE, Acquire(owner, tuple(keys), blocks))
+        return found
+
+    async def seal(self, owner: OwnerId, blocks: Sequence[BlockId], keys: Sequence[BlockKey]) -> None:
+        await self.call(api.SEAL, Seal(owner, tuple(blocks), tuple(keys)))
+
+    async def release(self, owner: OwnerId) -> None:
+        await self.call(api.RELEASE, owner)
+
+    async def await_grant(self, ticket: Ticket) -> tuple[BlockId, ...]:
+        found: tuple[BlockId, ...] = await self.call(api.AWAIT_GRANT, AwaitGrant(ticket.grant.grant, ticket.grant.epoch))
+        return found
+
+    async def push(
+        self,
+        owner: OwnerId,
+        ticket: Ticket,
+        spans: Sequence[PagesReady],
+        hold: asyncio.Event | None = None,
+        held: Sequence[PagesReady] = (),
+        seconds: float = CALL_SECONDS,
+    ) -> HandoffReport:
+        """Announce ``spans``, then ``held`` and the end; with ``hold`` these two wait until that is set."""
+        number = next(self._pushes)
+        call = asyncio.create_task(self.call(api.PUSH, PushOpen(number, owner, ticket), seconds))
+        self._announce(number, spans)
+        waiting = asyncio.create_task((hold or _SET).wait())
+        try:
+            await asyncio.wait((call, waiting), return_when=asyncio.FIRST_COMPLETED)
+            self._announce(number, held)
+            assert self.doorbell.ring(number, 0, 0, 0, 0, Kind.LAST)
+            report: HandoffReport = await call
+            return report
+        finally:
+            waiting.cancel()
+            call.cancel()
+
+    def _announce(self, push: int, spans: Sequence[PagesReady]) -> None:
+        for span in spans:
+            assert self.doorbell.ring(push, span.first_layer, span.layers, span.first_token, span.tokens, Kind.PAGES)
+
+    def layer_by_layer(self, tokens: int, chunk: int) -> list[PagesReady]:
+        """What an engine announces: each layer of each chunk."""
+        return [
+            PagesReady(layer, 1, start, min(chunk, tokens - start))
+            for start in range(0, tokens, chunk)
+            for layer in range(self.layout.layers)
+        ]
+
+
+async def all_free(daemon: Control) -> bool:
+    """Whether every block of the daemon's pool is free and nobody holds any."""
+    status = await daemon.status()
+    return status.pool.total > 0 and status.pool.free == status.pool.total and not status.holdings
+
+
+def is_alive(pid: int) -> bool:
+    try:
+        os.kill(pid, 0)
+    except ProcessLookupError:
+        return False
+    return True

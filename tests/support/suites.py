@@ -1,0 +1,102 @@
+"""A pytest plugin that splits the tests into the quick and slow suites and distributes them over pytest-xdist workers."""
+
+import os
+
+import pytest
+
+# Directories and files that are slow as a whole. Individual tests use `pytest.mark.slow`.
+SLOW_PATHS = (
+    "tests/kvferry/bench/test_reuse.py",
+    "tests/transfer/native/test_leaks.py",
+    "tests/kvstore/directory/test_redis_in_trouble.py",
+    "tests/kvstore/directory/test_redis_repaired.py",
+    "tests/system/e2e/chaos/",
+    "tests/system/e2e/test_deaths.py",
+    "tests/system/e2e/test_disconnects.py",
+    "tests/system/e2e/test_second_turns.py",
+    "tests/system/e2e/test_several_machines.py",
+    "tests/system/e2e/test_split_equals_undivided.py",
+    "tests/system/e2e/test_stored_blocks.py",
+    "tests/system/e2e/test_storm.py",
+    "tests/system/e2e/test_up.py",
+    "tests/kvstore/daemon/tiers/test_disk_restarts.py",
+    "tests/kvstore/daemon/rpc/test_hostile_calls.py",
+    "tests/kvstore/daemon/handoff/test_suspended_sidecar.py",
+    "tests/rdma/",
+    "tests/sim/test_cluster.py",
+    "tests/vllm/",
+)
+# CI leaves out the slow tests under these paths: benchmarks, long repetitions, and the longest ones about the reference engine.
+EXTENDED_PATHS = (
+    "tests/kvferry/bench/",
+    "tests/system/e2e/chaos/",
+    "tests/system/e2e/test_deaths.py",
+    "tests/system/e2e/test_disconnects.py",
+    "tests/system/e2e/test_idle.py",
+    "tests/system/e2e/test_second_turns.py",
+    "tests/system/e2e/test_several_machines.py",
+    "tests/system/e2e/test_split_equals_undivided.py",
+    "tests/system/e2e/test_stored_blocks.py",
+    "tests/system/e2e/test_storm.py",
+    "tests/rdma/test_bench_over_rdma.py",
+    "tests/router/links/test_links.py",
+)
+# RDMA tests reconfigure shared devices and network namespaces, and vLLM instances need several GB of memory each.
+_SERIAL_DIRECTORIES = ("rdma", "vllm")
+# These suites need tools that only their own make targets install, so they are collected only when named on the command line.
+_SEPARATE_SUITES = (
+    "tests/sglang",
+    "tests/system/cuda",
+    "tests/system/deploy",
+    "tests/system/fabric",
+    "tests/system/interop",
+    "tests/system/links",
+    "tests/system/loadgen",
+    "tests/system/net",
+    "tests/system/stacks",
+    "tests/system/ui",
+    "tests/system/wheel",
+)
+_MAX_WORKERS = 8
+
+
+def pytest_ignore_collect(collection_path, config):
+    """Leave out the separate suites. pytest does not call this hook for the paths that it is given, or for their parents."""
+    return any(collection_path == config.rootpath / suite for suite in _SEPARATE_SUITES) or None
+
+
+@pytest.hookimpl(optionalhook=True)
+def pytest_xdist_auto_num_workers():
+    """Use two workers per core, because many tests wait for timers."""
+    return min(2 * len(os.sched_getaffinity(0)), _MAX_WORKERS)
+
+
+def pytest_itemcollected(item):
+    if item.nodeid.startswith(SLOW_PATHS):
+        item.add_marker(pytest.mark.slow)
+    if item.nodeid.startswith(EXTENDED_PATHS) and item.get_closest_marker("slow"):
+        item.add_marker(pytest.mark.extended)
+    if group := _find_group(item):
+        item.add_marker(pytest.mark.xdist_group(group))
+
+
+@pytest.hookimpl(wrapper=True, tryfirst=True)
+def pytest_collection_modifyitems(config, items):
+    """Start the slow tests of a parallel run first, so that no worker begins one when the others are about to finish."""
+    result = yield
+    if hasattr(config, "workerinput"):
+        items.sort(key=lambda item: not item.get_closest_marker("slow"))
+    return result
+
+
+def _find_group(item):
+    """Return the name of the group of tests that must run on the same worker as ``item``, if any."""
+    for directory in _SERIAL_DIRECTORIES:
+        if item.nodeid.startswith(f"tests/{directory}/"):
+            return directory
+    if "shared_cluster" in item.fixturenames:
+        return "shared_cluster"
+    # A module-scoped fixture would be set up again on every worker that gets one of its tests.
+    if any(definitions[-1].scope == "module" for definitions in item._fixtureinfo.name2fixturedefs.values()):
+        return f"{item.path.parent.name}_{item.path.stem}"
+    return None

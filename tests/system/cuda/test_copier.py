@@ -1,0 +1,120 @@
+"""``workers/device`` on real CUDA libraries."""
+
+import os
+from contextlib import closing
+
+import numpy as np
+import pytest
+import torch
+
+from kvferry.workers.device.adapters import find_pci_address, open_device
+from kvferry.workers.device.copier import Copier
+from kvferry.workers.device.pages import PageCopy
+from tests.system.cuda.conftest import GPU, count, on_new_thread
+
+NUM_LAYERS = 3
+NUM_BLOCKS = 8
+PAGE_BYTES = 4096
+# three runs
+BLOCKS = [7, 2, 3, 4, 0]
+SLOTS = [0, 1, 2, 3, 5]
+
+
+def draw(seed, num_rows):
+    return np.random.default_rng(seed).integers(0, 256, (NUM_LAYERS, num_rows, PAGE_BYTES), np.uint8)
+
+
+def read(layers):
+    return np.array([[page.cpu().numpy() for page in layer] for layer in layers])
+
+
+@pytest.fixture(params=["layer-major", "block-major", "extensible"])
+def layers(request, vllm_ops):
+    """Each layer's pages on the GPU, filled with ``draw(0, NUM_BLOCKS)``."""
+    if request.param == "extensible":  # One storage per layer, with unmapped address space after each.
+        from vllm.utils.extensible_tensor import ExtensibleTensor
+
+        memory = ExtensibleTensor(NUM_LAYERS * (4 << 20), GPU, NUM_LAYERS)
+        memory.resize_per_segment_(NUM_BLOCKS * PAGE_BYTES)
+        layers = [memory.segment_view(layer).view(NUM_BLOCKS, PAGE_BYTES) for layer in range(NUM_LAYERS)]
+    elif request.param == "layer-major":
+        layers = list(torch.empty(NUM_LAYERS, NUM_BLOCKS, PAGE_BYTES, dtype=torch.uint8, device=GPU))
+    else:
+        layers = list(torch.empty(NUM_BLOCKS, NUM_LAYERS, PAGE_BYTES, dtype=torch.uint8, device=GPU).transpose(0, 1))
+    for layer, content in zip(layers, torch.from_numpy(draw(0, NUM_BLOCKS)), strict=True):
+        for page, values in zip(layer, content, strict=True):
+            page.copy_(values)
+    yield layers  # noqa: PT022 - the extensible memory must outlive its views
+
+
+@pytest.mark.parametrize("to_host", [True, False])
+def test_vllm_operator_copies_exactly_the_named_pages(in_vllm, layers, to_host):
+    host = draw(1, 6)
+    expected_host = draw(1, 6)
+    expected_cache = draw(0, NUM_BLOCKS)
+    if to_host:
+        expected_host[:, SLOTS] = expected_cache[:, BLOCKS]
+    else:
+        expected_cache[:, BLOCKS] = expected_host[:, SLOTS]
+    with closing(Copier(open_device(layers[0]))) as copier:
+        assert copier.pin(host.reshape(-1))
+        start = copier.download if to_host else copier.upload
+        # Connectors record the event on the engine thread and submit the copy from their event loop.
+        on_new_thread(start, PageCopy(layers, BLOCKS, list(host), SLOTS), copier.device.record_event()).result()
+        assert np.array_equal(host, expected_host)
+    assert np.array_equal(read(layers), expected_cache)
+    num_copies = NUM_LAYERS * (3 if layers[0].is_contiguous() else len(BLOCKS))
+    assert (count("cuMemcpyBatchAsync"), count("pinned copy"), count("pageable copy")) == (1, num_copies, 0)
+    assert count("cudaHostUnregister") == 1
+    assert count("kernel") == count("spinning event") == count("cudaStreamSynchronize") - count("cudaMemcpyAsync") == 0
+
+
+@pytest.mark.parametrize("to_host", [True, False])
+@pytest.mark.parametrize("is_complete", [True, False])
+def test_copy_without_vllm_accepts_any_torch_event(layers, to_host, is_complete):
+    """The stand-in runs no kernels, so the bytes of a gather or scatter cannot be checked here."""
+    event = torch.accelerator.current_stream().record_event()
+    if is_complete:
+        event.synchronize()
+    with closing(on_new_thread(lambda: Copier(open_device(layers[0])))) as copier:
+        start = copier.download if to_host else copier.upload
+        on_new_thread(start, PageCopy(layers, BLOCKS, list(draw(1, 6)), SLOTS), event).result()
+    assert count("kernel") == 2  # the index, and the gather or scatter of all layers
+    assert not count("cuMemcpyBatchAsync")
+
+
+@pytest.mark.parametrize("to_host", [True, False])
+@pytest.mark.parametrize("has_vllm", [True, False])
+def test_small_pages_of_separate_allocations_move_in_one_copy(request, to_host, has_vllm):
+    if has_vllm:
+        request.getfixturevalue("in_vllm")
+    layers = [torch.empty(NUM_BLOCKS, PAGE_BYTES, dtype=torch.uint8, device=GPU) for _ in range(40)]
+    host = np.zeros((len(BLOCKS), len(layers), PAGE_BYTES), np.uint8)
+    with closing(Copier(open_device(layers[0]))) as copier:
+        assert copier.pin(host.reshape(-1))
+        copy = PageCopy(layers, BLOCKS, list(host.transpose(1, 0, 2)), range(len(BLOCKS)))
+        on_new_thread(copier.download if to_host else copier.upload, copy, copier.device.record_event()).result()
+    assert (count("kernel"), count("pinned copy"), count("pageable copy")) == (2, has_vllm, 0)
+    assert count("cudaMemcpyAsync") == 2 + (not has_vllm)  # Two of them upload the block IDs and the pages' positions.
+
+
+def test_failure_to_pin_is_a_warning(caplog):
+    device = open_device(torch.empty(1, device=GPU))
+    memory = np.zeros(4096, np.uint8)
+    with closing(Copier(device)) as first, closing(Copier(device)) as second:
+        assert first.pin(memory)
+        assert not second.pin(memory)
+    assert "cudaHostRegister failed with CUDA error 712" in caplog.text
+
+
+def test_dma_buf_holds_the_tensor_at_the_returned_offset():
+    content = draw(0, 1).ravel()
+    memory = torch.from_numpy(content).to(GPU)[100:-100]
+    fd, offset = on_new_thread(open_device(memory).export_dma_buf, memory)
+    with os.fdopen(fd, "rb") as exported:
+        exported.seek(offset)
+        assert exported.read(memory.nbytes) == content[100:-100].tobytes()
+
+
+def test_pci_address_is_that_of_the_tensors_gpu():
+    assert on_new_thread(find_pci_address, torch.empty(1, device=GPU)) == "0000:11:00.0"

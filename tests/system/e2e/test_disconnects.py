@@ -1,0 +1,62 @@
+"""A client that leaves frees everything on both sides within a second."""
+
+from __future__ import annotations
+
+import json
+import socket
+import time
+from urllib.parse import urlsplit
+
+import pytest
+
+from tests.system.e2e.cluster_process import ClusterProcess, wait_until
+
+pytestmark = pytest.mark.e2e
+
+TRIES = 5
+PATIENCE = 30.0
+
+
+@pytest.mark.parametrize("stream", [True, False], ids=["stream", "whole"])
+@pytest.mark.parametrize("when", ["prefill", "decode"])
+def test_both_sides_are_free_within_a_second(shared_cluster: ClusterProcess, when: str, stream: bool) -> None:
+    """Others on the machine can make it longer but not shorter: the quickest try counts."""
+    cluster = shared_cluster
+    prompt = [5, 11, 2] * (4000 if when == "prefill" else 20)
+    took: list[float] = []
+    for number in range(TRIES):
+        with _send(cluster, prompt, stream, f"{when}-{stream}-{number}") as connection:
+            wait_until(lambda: _under_way(cluster) in (when, "decode"), PATIENCE, f"{when} under way: {cluster.state()}")
+            in_time = _under_way(cluster) == when
+            connection.close()
+        left = time.monotonic()
+        wait_until(lambda: cluster.held_blocks() == 0, PATIENCE, f"blocks free: {cluster.state()}")
+        if in_time:
+            took.append(time.monotonic() - left)
+        wait_until(lambda: cluster.state()["requests_running"] == 0, PATIENCE, "no request is running")
+        if took and took[-1] < 1.0:
+            return
+    raise AssertionError(f"seconds until all was free: {took}")
+
+
+def _under_way(cluster: ClusterProcess) -> str | None:
+    """Prefill while one holds blocks; else decode, whose blocks have no deadline: those of a grant have one."""
+    holdings = [holding for node in cluster.state()["nodes"] for holding in node["holdings"]]
+    if any(holding["owner"].endswith("/prefill") for holding in holdings):
+        return "prefill"
+    return "decode" if any(holding["remaining_seconds"] is None for holding in holdings) else None
+
+
+def _send(cluster: ClusterProcess, prompt: list[int], stream: bool, namespace: str) -> socket.socket:
+    """A raw connection with the request sent, so that leaving is one close."""
+    body = {"model": cluster.model, "prompt": prompt, "max_tokens": 16000 - len(prompt), "ignore_eos": True, "stream": stream}
+    data = json.dumps(body).encode()
+    where = urlsplit(cluster.url)
+    assert where.hostname is not None
+    connection = socket.create_connection((where.hostname, where.port or 80))
+    head = (
+        f"POST /v1/completions HTTP/1.1\r\nhost: {where.netloc}\r\ncontent-type: application/json\r\n"
+        f"x-kvferry-namespace: {namespace}\r\ncontent-length: {len(data)}\r\n\r\n"
+    )
+    connection.sendall(head.encode() + data)
+    return connection

@@ -1,0 +1,30 @@
+"""One browser and one ``kvferry up`` cluster for the whole suite. The engine is a mock; the router and sidecars are real."""
+
+import pytest
+
+from kvferry.bench.dashboard.paint import launch_browser
+from tests.support.tiny_models import tiny_llama
+from tests.system.e2e.cluster_process import started
+from tests.system.ui.cluster import MARKUP, Cluster
+from tests.system.ui.dashboard import ADMIN_KEY, open_dashboard
+
+
+@pytest.fixture(scope="session")
+def browser():
+    with launch_browser() as browser:
+        yield browser
+
+
+@pytest.fixture(scope="session")
+def cluster(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("ui")
+    # A pool has 512 blocks, so that each cell of the overview is one block.
+    flags = ("--prefill=2", "--pool-bytes=6MiB", "--quota=capped=25%", f"--admin-key={ADMIN_KEY}")
+    with started(tiny_llama(folder / f"model{MARKUP}"), folder / "run", *flags, mock=True, cls=Cluster) as cluster:
+        yield cluster
+
+
+@pytest.fixture
+def ui(browser, cluster):
+    with open_dashboard(browser, cluster.url) as dashboard:
+        yield dashboard

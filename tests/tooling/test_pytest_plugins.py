@@ -1,0 +1,54 @@
+"""Tests for the skip guards and the suite definitions."""
+
+import os
+import re
+import subprocess
+import sys
+
+import pytest
+
+from tests.support.suites import EXTENDED_PATHS, SLOW_PATHS
+
+PASSES = "def test_passes(): pass\n"
+NEEDS_GPU = "def test_gpu(): pytest.skip('needs a GPU')\n"
+NEEDS_REDIS = "@pytest.mark.skipif(True, reason='needs redis-server')\ndef test_redis(): pass\n"
+
+
+@pytest.mark.parametrize(
+    ("source", "options", "status"),
+    [
+        pytest.param(NEEDS_REDIS, "", 0, id="no-guards"),
+        pytest.param(NEEDS_GPU, "--require-passed", 1, id="all-skipped"),
+        pytest.param(NEEDS_GPU, "--require-passed -p xdist.plugin -n1", 1, id="all-skipped-xdist"),
+        pytest.param(PASSES + NEEDS_GPU, "--require-passed --require-dependencies", 0, id="missing-hardware"),
+        pytest.param(PASSES + NEEDS_REDIS, "--require-dependencies", 1, id="missing-program"),
+        pytest.param("pytest.importorskip('absent_module')", "--require-dependencies", 2, id="missing-module"),
+    ],
+)
+def test_skip_guards_set_the_exit_status(source, options, status, tmp_path, pytestconfig):
+    (tmp_path / "test_example.py").write_text(f"import pytest\n{source}")
+    env = {**os.environ, "PYTHONPATH": str(pytestconfig.rootpath), "PYTEST_ADDOPTS": "", "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    command = [sys.executable, "-m", "pytest", "-p", "tests.support.skip_guards", f"--basetemp={tmp_path}/tmp", *options.split()]
+    result = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True, check=False)
+    assert result.returncode == status, result
+    assert ("no test ran" in result.stdout or "forbids this skip" in result.stdout) == bool(status)
+
+
+def test_slow_paths_exist(pytestconfig):
+    assert [path for path in SLOW_PATHS + EXTENDED_PATHS if not (pytestconfig.rootpath / path).exists()] == []
+
+
+def test_ci_runs_slow_tests_first_and_leaves_out_only_slow_ones(tmp_path, pytestconfig):
+    source = "import pytest\ndef test_quick(): pass\n@pytest.mark.slow\ndef test_slow(): pass\n"
+    for folder in ("kvferry/bench", "router"):
+        (tmp_path / "suite/tests" / folder).mkdir(parents=True)
+        (tmp_path / "suite/tests" / folder / f"test_{folder.replace('/', '_')}.py").write_text(source)
+    env = {**os.environ, "PYTHONPATH": str(pytestconfig.rootpath), "PYTEST_ADDOPTS": "", "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    options = ["-p", "tests.support.suites", "-p", "xdist.plugin", "-n1", "--dist=loadgroup", "-v", "-m", "not extended"]
+    command = [sys.executable, "-P", "-m", "pytest", f"--basetemp={tmp_path}/tmp", *options]
+    output = subprocess.check_output(command, cwd=tmp_path / "suite", env=env, text=True)
+    assert re.findall(r"PASSED tests/(\w+)/.*::test_(\w+)", output) == [
+        ("router", "slow"),
+        ("kvferry", "quick"),
+        ("router", "quick"),
+    ]

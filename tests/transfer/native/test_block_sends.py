@@ -1,0 +1,181 @@
+"""Transfers of whole blocks without a session, over real links, among the events that promote them."""
+
+import random
+from concurrent.futures import Future
+from dataclasses import replace
+
+import numpy as np
+import pytest
+
+from kvferry.errors import CancelledByCallerError, DeadlineExceededError, PeerUnavailableError
+from kvferry.handoff import Grant
+from kvferry.keys import NO_NAMESPACE
+from kvferry.layout import CROSS_LAYER, FUSED, HND, Axis
+from kvferry.transfer import native
+from kvferry.transfer.integrity import checksummer
+from kvferry.transfer.receive.windows import WindowOpener
+from kvferry.types import Path
+from tests.transfer.ferry_rig import LAYOUT, PATIENCE, POLICIES, Rig
+
+pytestmark = pytest.mark.skipif(native.BlockRuns is None, reason="needs the native core")
+
+SIZE = LAYOUT.block_tokens
+ABORTED = CancelledByCallerError("aborted")
+
+
+@pytest.fixture(params=[Path.SHM, Path.TCP], ids=lambda path: path.value)
+def policy(request):
+    return POLICIES[request.param]
+
+
+@pytest.fixture
+def rig(tmp_path):
+    yield (made := Rig(tmp_path))
+    made.close()
+
+
+class Transfer:
+    """Sends as a sidecar does: without a session if the link accepts that."""
+
+    def __init__(self, source, ticket, seconds=PATIENCE, namespace=NO_NAMESPACE):
+        self.grant = ticket.grant
+        self.blocks = source.blocks(ticket.grant.tokens)
+        self.ended = Future()
+        self.num_ends = 0
+        source.engine.connect(ticket)
+        self.send = transfer = source.engine.try_send(ticket, self.blocks, seconds, namespace, self._end)
+        if transfer is None:
+            transfer = source.engine.try_open(ticket, self.blocks, seconds, namespace=namespace, on_end=self._end)
+            transfer.send_all()
+        self.abort = transfer.abort
+
+    def _end(self, report, error):
+        self.num_ends += 1
+        self.ended.set_result((report, error))
+
+
+def read_tokens(side, blocks, num_tokens):
+    layout = side.layout
+    counts = {
+        Axis.BLOCK: layout.blocks,
+        Axis.TOKEN: SIZE,
+        Axis.LAYER: layout.layers,
+        Axis.TENSOR: layout.tensors,
+        Axis.HEAD: layout.heads,
+    }
+    pool = side.arena.bytes.reshape(*map(counts.get, layout.order), -1).transpose(*map(layout.order.index, counts), -1)
+    return np.concatenate(pool[list(blocks)])[:num_tokens]
+
+
+def check_delivery(source, target, transfer):
+    grant = transfer.grant
+    (report, error) = transfer.ended.result(PATIENCE)
+    assert error is None
+    target.gate.wait_complete(grant)
+    first = grant.cached_tokens // SIZE
+    num_tokens = grant.tokens - grant.cached_tokens
+    sent = read_tokens(source, transfer.blocks[first:], num_tokens)
+    assert np.array_equal(read_tokens(target, grant.blocks[first:], num_tokens), sent)
+    num_pages = len(grant.blocks[first:]) * LAYOUT.layers * LAYOUT.tensors
+    assert (report.request, report.tokens, report.bytes, report.pages) == (grant.request, grant.tokens, sent.nbytes, num_pages)
+    target.gate.adopt(grant)
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_random_transfers_end_once_and_faults_spare_the_others(rig, policy, seed, monkeypatch):
+    draw = random.Random(seed)
+    for limit in draw.sample(["_MAX_INLINE_BYTES", "_MAX_AWAITED_BYTES"], draw.randrange(3)):
+        monkeypatch.setattr(checksummer, limit, 0)
+    ours, theirs = (replace(LAYOUT, blocks=48, order=draw.choice([LAYOUT.order, CROSS_LAYER, FUSED, HND])) for _ in "ab")
+    source = rig.source(policy, ours)
+    target = rig.target(theirs)
+    history = []
+    for _ in range(30):
+        faults = {}
+        for _ in range(draw.choice([1, 1, 2, 6])):
+            num_blocks = draw.randint(1, 8)
+            fault = draw.choice([None] * 6 + ["abort", "revoke", "timeout"])
+            num_tokens = num_blocks * SIZE - (draw.random() < 0.1)
+            every = draw.choice([0, 0, 1, 2, 3, 64])
+            grant = target.gate.open(num_tokens, draw.randrange(num_blocks) * SIZE, checksum_every=every)
+            if fault == "revoke":
+                target.gate.revoke(grant, ABORTED)
+            seconds = 1e-6 if fault == "timeout" else PATIENCE
+            namespace = draw.choice([NO_NAMESPACE] * 9 + ["other"])
+            faults[Transfer(source, target.ticket(grant), seconds, namespace)] = fault
+        for transfer, fault in faults.items():
+            if fault == "abort":
+                transfer.abort(ABORTED)
+        for transfer, fault in faults.items():
+            if fault is None or transfer.ended.result(PATIENCE)[1] is None:
+                check_delivery(source, target, transfer)
+                continue
+            target.gate.wait(lambda grant=transfer.grant: target.gate.is_over(grant))
+            if transfer.grant.grant in target.gate.completed:  # The pages overtook the fault.
+                target.gate.adopt(transfer.grant)
+        target.gate.wait_all_free()
+        assert source.engine._credit.used == 0
+        history += faults
+    assert {transfer.num_ends for transfer in history} == {1}
+    assert {transfer.send.handoff is None for transfer in history if transfer.send} == {True, False}
+
+
+@pytest.mark.parametrize("event", ["abort", "timeout", "death", "shutdown"])
+def test_a_send_to_a_frozen_peer_waits_for_the_event_that_fails_it(rig, policy, event):
+    source = rig.source(policy)
+    target = rig.child_target()
+    source.engine.connect(ticket := target.ticket(4 * SIZE))
+    target.stop()
+    transfer = Transfer(source, ticket, 0.05 if event == "timeout" else 2 * PATIENCE)
+    assert transfer.send is not None
+    assert event == "timeout" or not transfer.ended.done()
+    cause, expected = {
+        "abort": (lambda: transfer.abort(ABORTED), CancelledByCallerError),
+        "timeout": (lambda: None, DeadlineExceededError),
+        "death": (target.kill, PeerUnavailableError),
+        "shutdown": (source.engine.close, CancelledByCallerError),
+    }[event]
+    cause()
+    report, error = transfer.ended.result(PATIENCE)
+    assert (type(error), report.bytes, source.engine._credit.used) == (expected, 0, 0)
+    target.kill()
+
+
+def test_an_abort_while_the_checksums_are_finished_fails_both_sides(rig, policy, monkeypatch):
+    source = rig.source(policy)
+    target = rig.target()
+    started = Future()
+    finish = checksummer.RunningChecksums.finish_inline
+    monkeypatch.setattr(
+        checksummer.RunningChecksums, "finish_inline", lambda running: started.result(PATIENCE).abort(ABORTED) or finish(running)
+    )
+    grant = target.gate.open(4 * SIZE, checksum_every=2)
+    started.set_result(transfer := Transfer(source, target.ticket(grant)))
+    assert transfer.ended.result(PATIENCE)[1] is ABORTED
+    assert isinstance(target.gate.wait_failed(grant), CancelledByCallerError)
+
+
+@pytest.mark.parametrize("order", [LAYOUT.order, CROSS_LAYER, FUSED])
+def test_a_window_admits_exactly_the_uncached_blocks_of_its_grant(rig, order):
+    layout = replace(LAYOUT, order=order)
+    source = rig.source(POLICIES[Path.SHM], layout)
+    target = rig.target(layout)
+    grant = Grant(1, 1, "r", (7, 23, 4, 5, 0), 5 * SIZE, SIZE)
+    admitted = set()
+    WindowOpener(layout, 0).open(target.gate._endpoint, grant)
+    for block in range(layout.blocks):
+        transfer = Transfer(source, target.ticket(replace(grant, blocks=(block,), tokens=SIZE, cached_tokens=0)))
+        if transfer.ended.result(PATIENCE)[1] is None:
+            admitted.add(block)
+    assert admitted == {0, 4, 5, 23}
+
+
+@pytest.mark.parametrize("table", [(0,), (0, -1), (0, LAYOUT.blocks), (0, 1 << 64), (0, 1.0), (0, None), "ab"])
+def test_invalid_tables_send_nothing(rig, table):
+    source = rig.source(POLICIES[Path.SHM])
+    target = rig.target()
+    grant = target.gate.open(2 * SIZE)
+    source.engine.connect(target.ticket(grant))
+    for ticket, blocks in ((target.ticket(grant), table), (target.ticket(replace(grant, blocks=table)), [0, 1])):
+        assert source.engine.try_send(ticket, blocks, PATIENCE, NO_NAMESPACE, pytest.fail) is None
+    check_delivery(source, target, Transfer(source, target.ticket(grant)))

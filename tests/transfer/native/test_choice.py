@@ -1,0 +1,72 @@
+"""KVFERRY_NATIVE and KVFERRY_REQUIRE_CORE select the implementation when ``kvferry.transfer.native`` is imported."""
+
+import importlib.util
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from kvferry.common.options import native_allowed, native_required
+
+CORE = "kvferry.transfer.native._core"
+FALLBACK = "kvferry.transfer.native.fallback.endpoint"
+SPELLINGS = [
+    *((text, True) for text in ("1", "true", "True", "yes", "Y", "on", "ON", " 1\n")),
+    *((text, False) for text in ("0", "false", "FALSE", "no", "n", "off", "Off", " 0 ")),
+]
+
+
+def import_native(*, hide_core=False, **variables):
+    """Import the package in a fresh process, which prints the module of ``Endpoint`` and then ``DETAIL``."""
+    code = f"import sys; sys.modules[{CORE!r}] = None; " if hide_core else ""
+    code += "import kvferry.transfer.native as n; print(n.Endpoint.__module__); print(n.DETAIL)"
+    environ = os.environ | {"KVFERRY_NATIVE": "", "KVFERRY_REQUIRE_CORE": ""} | variables
+    root = Path(__file__).parents[3]
+    return subprocess.run([sys.executable, "-c", code], env=environ, cwd=root, capture_output=True, text=True, check=False)
+
+
+@pytest.mark.parametrize(("text", "expected"), [*SPELLINGS, ("", True), (" ", True), ("auto", True)])
+def test_native_spellings(text, expected):
+    assert native_allowed({"KVFERRY_NATIVE": text}) is expected
+
+
+@pytest.mark.parametrize(("text", "expected"), [*SPELLINGS, ("", False), (" ", False)])
+def test_require_core_spellings(text, expected):
+    assert native_required({"KVFERRY_REQUIRE_CORE": text}) is expected
+
+
+def test_core_is_allowed_but_optional_by_default():
+    assert native_allowed({})
+    assert not native_required({})
+
+
+@pytest.mark.skipif(importlib.util.find_spec(CORE) is None, reason="the native core is not built")
+def test_core_is_selected_when_built():
+    result = import_native()
+    assert result.stdout.splitlines() == [CORE, "native core"], result.stderr
+
+
+@pytest.mark.parametrize("text", ["off", "0"])
+def test_disabling_native_selects_the_fallback(text):
+    result = import_native(KVFERRY_NATIVE=text)
+    assert result.stdout.splitlines() == [FALLBACK, "python twin (KVFERRY_NATIVE=off)"], result.stderr
+
+
+def test_require_core_zero_allows_the_fallback():
+    result = import_native(hide_core=True, KVFERRY_REQUIRE_CORE="0")
+    assert "python twin (the native core cannot be loaded: " in result.stdout, result.stderr
+
+
+def test_missing_required_core_error_names_the_variable():
+    result = import_native(hide_core=True, KVFERRY_REQUIRE_CORE="true")
+    assert result.returncode != 0
+    assert "KVFERRY_REQUIRE_CORE" in result.stderr.splitlines()[-1]
+
+
+@pytest.mark.parametrize("variable", ["KVFERRY_NATIVE", "KVFERRY_REQUIRE_CORE"])
+def test_invalid_value_is_rejected_on_import(variable):
+    error = import_native(**{variable: "maybe"}).stderr.partition("kvferry.errors.ConfigError")[2]
+    assert variable in error
+    assert "'maybe'" in error

@@ -1,0 +1,574 @@
+"""Batches, streams and links that end early report one typed result and stop accessing memory."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from kvferry.transfer.native.fallback import target_tcp
+from kvferry.transfer.native.status import EventKind, Status, Verb
+from tests.transfer.conftest import MakePair
+from tests.transfer.native.native_rig import (
+    CORE,
+    EPOCH,
+    PATIENCE,
+    Child,
+    Pair,
+    Side,
+    fill,
+    implementation,
+    tcp_sockets,
+    until,
+    words,
+)
+
+MIB = 1 << 20
+ROOT = Path(__file__).parents[3]
+
+
+# Runs endpoints with a copy pool in a process where thread creation fails, because the default stack is too large.
+_WITHOUT_THREADS = """
+import ctypes
+import numpy as np
+from kvferry.transfer.native.status import Status, Verb
+from tests.transfer.native.native_rig import Pair, Side, fill, implementation
+from tests.transfer.native.test_ends import pages_of
+
+core, size = implementation("core"), 32 << 20
+pair = Pair("shm", Side(core, size, copy_threads=2), Side(core, size, copy_threads=2))
+pair.connect()
+pair.target.open(1)
+fill(pair.initiator.memory, 1)
+libc, options = ctypes.CDLL(None), ctypes.create_string_buffer(64)
+libc.pthread_attr_init(options)
+libc.pthread_attr_setstacksize(options, ctypes.c_size_t(1 << 47))
+assert libc.pthread_setattr_default_np(options) == 0
+offsets, lengths = pages_of(size)
+for verb in Verb:
+    assert pair.move(verb, offsets, offsets, lengths) is Status.OK
+np.testing.assert_array_equal(pair.target.memory, pair.initiator.memory)
+pair.close()
+"""
+
+
+def pages_of(size: int) -> tuple[np.ndarray, np.ndarray]:
+    """Return the offsets and lengths of the 64 KiB pages that cover a buffer."""
+    offsets = np.arange(0, size, 65536, dtype=np.uint64)
+    return offsets, np.full(len(offsets), 65536, dtype=np.uint64)
+
+
+@pytest.fixture
+def long_reconnect_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Extend the fallback's reconnect timeout. The core applies its own only while ``events`` is being called."""
+    monkeypatch.setattr(target_tcp, "_RECONNECT_SECONDS", PATIENCE)
+
+
+class TestCancel:
+    @pytest.mark.usefixtures("long_reconnect_timeout")
+    def test_nothing_of_a_cancelled_write_counts(self, make_pair: MakePair) -> None:
+        """Source bytes modified after a cancellation are never accepted, and the batch never arrives."""
+        pair = make_pair(32 * MIB, serve=False, streams=1)
+        pair.mends = True
+        pair.target.open(1)
+        pair.initiator.memory[:] = 0xAA
+        first = 24 * MIB
+        offsets, lengths = pages_of(first)
+        assert pair.submit(Verb.WRITE, offsets, offsets, lengths, tag=b"a" * 16) is Status.OK
+        pair.link.cancel(1)
+        assert pair.wait(1) == [Status.CANCELLED]
+        pair.initiator.memory[:first] = 0xBB
+        pair.initiator.memory[first:] = 0xCC
+        pair.serve()
+        assert pair.move(Verb.WRITE, [first], [first], [8 * MIB], tag=b"b" * 16) is Status.OK
+        assert pair.target.wait(EventKind.ARRIVED).tag == b"b" * 16
+        assert not any(event.kind == EventKind.ARRIVED for event in pair.target.look())
+        assert (pair.target.memory[first:] == 0xCC).all()
+        if pair.path == "tcp":
+            assert not (pair.target.memory[:first] == 0xBB).any()
+
+    @pytest.mark.usefixtures("long_reconnect_timeout")
+    def test_cancelled_in_the_middle(self, make_pair: MakePair) -> None:
+        pair = make_pair(64 * MIB)
+        pair.mends = True
+        pair.target.open(1)
+        pair.initiator.memory[:] = 0xAA
+        offsets, lengths = pages_of(63 * MIB)
+        assert pair.submit(Verb.WRITE, offsets, offsets, lengths, tag=b"a" * 16) is Status.OK
+        until(lambda: pair.target.memory[0] == 0xAA or bool(pair.polled(0).results), "a first page")
+        pair.link.cancel(1)
+        (status,) = pair.wait(1)
+        assert status in (Status.CANCELLED, Status.OK)
+        pair.initiator.memory[:] = 0xBB
+        assert pair.move(Verb.WRITE, [63 * MIB], [63 * MIB], [MIB], tag=b"b" * 16) is Status.OK
+        pair.target.wait(EventKind.ARRIVED, tag=b"b" * 16)
+        arrived = any(event.kind == EventKind.ARRIVED for event in pair.target.look())
+        assert not arrived or (pair.target.memory[: 63 * MIB] == 0xAA).all(), "an arrival of bytes from after the cancel"
+        assert arrived or status is Status.CANCELLED
+
+    def test_a_cancelled_read_leaves_the_destination_alone(self, make_pair: MakePair) -> None:
+        pair = make_pair(64 * MIB, max_unacked=1 << 30)
+        pair.target.memory[:] = 0xAA
+        offsets, lengths = pages_of(63 * MIB)
+        assert pair.submit(Verb.READ, offsets, offsets, lengths) is Status.OK
+        pair.link.cancel(1)
+        (status,) = pair.wait(1)
+        pair.initiator.memory[:] = 0x55
+        assert pair.move(Verb.READ, [63 * MIB], [63 * MIB], [MIB]) is Status.OK
+        assert status in (Status.CANCELLED, Status.OK)
+        assert (pair.initiator.memory[: 63 * MIB] == 0x55).all()
+        assert (pair.initiator.memory[63 * MIB :] == 0xAA).all()
+
+    def test_what_is_over_or_unknown_cannot_be_cancelled(self, pair: Pair) -> None:
+        pair.target.open(1)
+        assert pair.move(Verb.WRITE, [0], [0], [8]) is Status.OK
+        pair.link.cancel(1)
+        pair.link.cancel(77)
+        assert pair.move(Verb.WRITE, [0], [0], [8]) is Status.OK
+        assert list(pair.results) == [1, 2]
+
+    def test_hundreds_cancelled_while_nobody_serves(self, make_pair: MakePair) -> None:
+        """Cancel more batches than the ring has cancellation slots."""
+        pair = make_pair(serve=False)
+        pair.mends = True
+        pair.target.open(1)
+        pair.initiator.memory[:] = 1
+        for _ in range(3):
+            first = pair.last_batch + 1
+            for number in range(500):
+                assert pair.submit(Verb.WRITE, [number], [number], [1]) is Status.OK
+            for batch in range(first, pair.last_batch + 1):
+                pair.link.cancel(batch)
+            assert set(pair.wait(*range(first, pair.last_batch + 1))) == {Status.CANCELLED}
+        pair.initiator.memory[:] = 2
+        pair.serve()
+        assert pair.move(Verb.WRITE, [5000], [5000], [1], tag=b"b" * 16) is Status.OK
+        arrived = pair.target.wait(EventKind.ARRIVED, tag=b"b" * 16)
+        assert arrived.nbytes == 1
+        if pair.path == "shm":
+            assert not any(event.kind == EventKind.ARRIVED for event in pair.target.look())
+        else:  # Small batches were already sent in full, with the original source bytes.
+            assert not (pair.target.memory[:5000] == 2).any()
+
+    def test_poll_returns_when_woken(self, pair: Pair) -> None:
+        begun = time.monotonic()
+        pair.link.wake()
+        assert pair.link.poll(PATIENCE) == []
+        pair.target.endpoint.wake()
+        assert list(pair.target.endpoint.events(PATIENCE)) == []
+        assert time.monotonic() - begun < PATIENCE / 2
+
+
+@pytest.mark.parametrize("path", ["shm"])
+def test_a_batch_that_is_larger_than_the_ring_wakes_who_waits_for_its_end(pair: Pair) -> None:
+    """The polling thread must submit the slices that did not fit."""
+    pair.target.open(1)
+    pages = 100_000  # Each takes 24 bytes of a 1 MiB ring.
+    offsets = np.arange(pages, dtype=np.uint64)[::-1] * 8
+    with ThreadPoolExecutor(1) as threads:
+        waiting = threads.submit(pair.link.poll, PATIENCE)
+        time.sleep(0.05)  # Let the poller fall asleep; there is no signal for that.
+        assert pair.submit(Verb.WRITE, offsets, offsets, np.full(pages, 4, np.uint64)) is Status.OK
+        ((_, status, nbytes, _),) = waiting.result(PATIENCE / 2)
+    assert (Status(status), nbytes) == (Status.OK, 4 * pages)
+
+
+class TestDeadline:
+    def test_at_the_deadline_where_nobody_serves(self, make_pair: MakePair) -> None:
+        pair = make_pair(32 * MIB, serve=False)
+        pair.target.open(1)
+        begun = time.monotonic()
+        assert pair.submit(Verb.WRITE, [0], [0], [24 * MIB], seconds=0.3) is Status.OK
+        assert pair.wait(1) == [Status.DEADLINE]
+        assert 0.25 < time.monotonic() - begun < PATIENCE / 2
+        assert pair.results[1][1] == 0
+
+    def test_one_that_has_passed(self, pair: Pair) -> None:
+        pair.target.open(1)
+        assert pair.move(Verb.WRITE, [0], [0], [8 << 10], seconds=-1) in (Status.DEADLINE, Status.OK)
+        assert pair.move(Verb.WRITE, [0], [0], [8 << 10]) is Status.OK
+
+    def test_none_is_infinite(self, pair: Pair) -> None:
+        pair.target.open(1)
+        assert pair.move(Verb.WRITE, [0], [0], [8], seconds=float("inf")) is Status.OK
+
+
+@pytest.fixture
+def sides(implementations: tuple[str, str], path: str) -> Iterator[tuple[Side, Side, list[int], list[int], list[int]]]:
+    """Create both sides' memory and the descriptors of a connection and a ring. One end is meant for a child process."""
+    initiator, target = map(implementation, implementations)
+    size = 64 * MIB
+    ends = Side(initiator, size), Side(target, size)
+    pairs = [socket.socketpair()] if path == "shm" else [tcp_sockets() for _ in range(4)]
+    ring = list(initiator.create_ring()) if path == "shm" else []
+    yield *ends, [near.fileno() for near, _ in pairs], [far.fileno() for _, far in pairs], ring
+    for end in ends:
+        end.close()
+    for near, far in pairs:
+        near.close()
+        far.close()
+    for fd in ring:
+        os.close(fd)
+
+
+def close_fds(fds: list[int]) -> None:
+    """Close this process's copies of the child's descriptors, so that the child's death is detected."""
+    nothing = os.open(os.devnull, os.O_RDONLY | os.O_CLOEXEC)
+    for fd in fds:
+        os.dup2(nothing, fd, inheritable=False)
+    os.close(nothing)
+
+
+Sides = tuple[Side, Side, list[int], list[int], list[int]]
+
+
+@pytest.mark.parametrize(("implementations", "path"), [((CORE, CORE), "shm")])
+def test_write_without_a_deadline_ends_if_the_socket_outlives_its_target(sides: Sides) -> None:
+    initiator, target, near, far, ring = sides  # This process keeps ``far`` open, as a child of the target would.
+    child = Child("target", CORE, "shm", [target.fd, initiator.fd, *far, *ring], [target.size, initiator.size])
+    pair = Pair("shm", initiator, target)
+    try:
+        assert child.line() == "ready"
+        pair.link = initiator.endpoint.connect_shm(near[0], *ring, target.memories)
+        assert pair.move(Verb.WRITE, [0], [0], [8]) is Status.OK
+        child.stop()
+        assert pair.submit(Verb.WRITE, [8], [8], [8], seconds=float("inf")) is Status.OK
+        child.signal(signal.SIGKILL)
+        pair.poll(float("inf"))
+        assert pair.wait(2) == [Status.PEER_LOST]
+        assert pair.link.ended
+    finally:
+        child.close()
+
+
+class TestPeersOfTheirOwn:
+    """The peer is a separate process that is stopped or killed."""
+
+    @pytest.fixture
+    def target_child(self, sides: Sides, implementations: tuple[str, str], path: str) -> Iterator[tuple[Pair, Child]]:
+        """Build a pair whose target memory is served by a child process while the local target endpoint stays idle."""
+        initiator, target, near, far, ring = sides
+        child = Child("target", implementations[1], path, [target.fd, initiator.fd, *far, *ring], [target.size, initiator.size])
+        close_fds(far)
+        pair = Pair(path, initiator, target)
+        assert child.line() == "ready"
+        if path == "shm":
+            pair.link = initiator.endpoint.connect_shm(near[0], *ring, target.memories)
+        else:
+            pair.link = initiator.endpoint.connect_tcp()
+            for fd in near[:2]:
+                pair.link.add_stream(fd)
+            pair.spares = near[2:]
+        yield pair, child
+        pair.link.end()
+        child.close()
+
+    def test_deadline_while_it_is_stopped(self, target_child: tuple[Pair, Child]) -> None:
+        pair, child = target_child
+        pair.mends = pair.path == "tcp"
+        pair.initiator.memory[:] = 0xAA
+        assert pair.move(Verb.WRITE, [0], [0], [4096], tag=b"0" * 16) is Status.OK
+        child.stop()
+        begun = time.monotonic()
+        first = 40 * MIB
+        offsets, lengths = pages_of(first)
+        assert pair.submit(Verb.WRITE, offsets, offsets, lengths, seconds=0.5, tag=b"1" * 16) is Status.OK
+        assert pair.wait(2) == [Status.DEADLINE]
+        assert 0.45 < time.monotonic() - begun < PATIENCE / 2, "the deadline is kept whatever the peer does"
+        pair.initiator.memory[:first] = 0xBB
+        child.signal(signal.SIGCONT)
+        assert pair.move(Verb.WRITE, [first], [first], [MIB], tag=b"2" * 16) is Status.OK, "the link must stay usable"
+        child.say("events")
+        tags = [bytes.fromhex(tag) for kind, _, tag, *_ in json.loads(child.line()) if kind == EventKind.ARRIVED]
+        assert tags == [b"0" * 16, b"2" * 16]
+        assert (pair.target.memory[first : first + MIB] == 0xAA).all()
+        if pair.path == "tcp":
+            assert not (pair.target.memory[:first] == 0xBB).any()
+
+    def test_reads_while_it_is_stopped(self, target_child: tuple[Pair, Child]) -> None:
+        """Shared-memory reads do not need the target to run, whereas TCP reads hit their deadline."""
+        pair, child = target_child
+        fill(pair.target.memory, 5)
+        child.stop()
+        status = pair.move(Verb.READ, [0], [0], [8 * MIB], seconds=PATIENCE if pair.path == "shm" else 2.0)
+        child.signal(signal.SIGCONT)
+        assert status is (Status.OK if pair.path == "shm" else Status.DEADLINE)
+        assert pair.move(Verb.READ, [0], [0], [8 * MIB]) is Status.OK
+        np.testing.assert_array_equal(pair.initiator.memory[: 8 * MIB], pair.target.memory[: 8 * MIB])
+
+    def test_it_is_killed_within_a_batch(self, target_child: tuple[Pair, Child]) -> None:
+        pair, child = target_child
+        pair.initiator.memory[:] = 0xAA
+        child.stop()  # Ensures that the kill happens mid-batch.
+        offsets, lengths = pages_of(40 * MIB)
+        assert pair.submit(Verb.WRITE, offsets, offsets, lengths) is Status.OK
+        pair.poll(0.05)
+        assert not pair.results
+        child.signal(signal.SIGKILL)
+        if pair.path == "shm":
+            assert pair.wait(1) == [Status.PEER_LOST]
+            assert pair.link.ended
+        else:  # A stream may reconnect, so the link stays open until its owner ends it.
+            broken = 0
+            while broken < 2:
+                pair.poll(PATIENCE)
+                broken += pair.link.broken_streams()
+            assert pair.link.streams == 0
+            assert not pair.link.ended
+            assert not pair.results
+            pair.link.end()
+            assert pair.wait(1) == [Status.PEER_LOST]
+        assert pair.submit(Verb.WRITE, [0], [0], [1]) is Status.PEER_LOST
+        assert pair.link.note(b"x") == Status.PEER_LOST
+
+    @pytest.mark.parametrize("implementations", [(CORE, CORE)])
+    @pytest.mark.parametrize("path", ["shm"])
+    def test_no_read_counts_once_it_is_killed(self, sides: Sides) -> None:
+        """This holds even if the target's socket stays open, as it does after a fork."""
+        initiator, target, near, far, ring = sides
+        child = Child("target", CORE, "shm", [target.fd, initiator.fd, *far, *ring], [target.size, initiator.size])
+        try:
+            assert child.line() == "ready"
+            pair = Pair("shm", initiator, target)
+            pair.link = initiator.endpoint.connect_shm(near[0], *ring, target.memories)
+            assert [pair.move(verb, [0], [0], [4096]) for verb in (Verb.WRITE, Verb.READ)] == [Status.OK, Status.OK]
+        finally:
+            child.close()
+        assert [pair.move(Verb.READ, [0], [0], [size]) for size in (4096, 8 * MIB)] == [Status.PEER_LOST, Status.PEER_LOST]
+        pair.link.end()
+
+    def test_an_initiator_is_killed_within_a_batch(self, sides: Sides, implementations: tuple[str, str], path: str) -> None:
+        initiator, target, near, far, ring = sides
+        target.open(1)
+        target.open(2)
+        initiator.memory[:] = 0xAA
+        child = Child(
+            "initiator", implementations[0], path, [initiator.fd, target.fd, *near, *ring], [initiator.size, target.size]
+        )
+        close_fds(near)
+        try:
+            if path == "shm":
+                served = target.endpoint.serve_shm(far[0], *ring, initiator.memories)
+            else:
+                served = 0
+                for fd in far:
+                    served = target.endpoint.serve_tcp(served, fd)
+            assert child.line() == "going"
+            child.signal(signal.SIGKILL)
+            lost = target.wait(EventKind.PEER_LOST)
+            assert (lost.link, lost.window, lost.epoch) == (served, 1, EPOCH)
+            assert target.wait(EventKind.LINK_ENDED).link == served
+            assert not any(event.kind == EventKind.PEER_LOST for event in target.look()), "window 2 was not written"
+            target.memory[:] = 0x11
+            target.close_window(1)
+            target.look(0.2)
+            assert (target.memory == 0x11).all()
+        finally:
+            child.close()
+
+
+class TestEnds:
+    def test_a_goodbye(self, pair: Pair) -> None:
+        pair.target.open(1)
+        assert pair.move(Verb.WRITE, [0], [0], [8]) is Status.OK
+        assert pair.link.note(b"the last") == Status.OK
+        pair.target.wait(EventKind.NOTE, data=b"the last")
+        pair.link.end()
+        pair.link.end()
+        assert pair.link.ended
+        assert pair.target.wait(EventKind.PEER_LOST).window == 1
+        ended = pair.target.wait(EventKind.LINK_ENDED)
+        assert ended.link == pair.served
+        assert ended.status == Status.OK
+        assert ended.data
+        assert pair.target.endpoint.close_window(1) is True, "its window was open still"
+        assert pair.submit(Verb.WRITE, [0], [0], [8]) is Status.PEER_LOST
+
+    def test_a_write_that_was_told_ok_counts_though_its_initiator_ends_at_once(self, pair: Pair) -> None:
+        pair.target.open(1)
+        for _ in range(20):
+            assert pair.move(Verb.WRITE, [0], [0], [8]) is Status.OK
+            pair.link.end()
+            pair.target.wait(EventKind.ARRIVED, link=pair.served)
+            pair.target.wait(EventKind.LINK_ENDED, link=pair.served)
+            pair.connect()
+
+    def test_end_completes_what_is_under_way(self, make_pair: MakePair) -> None:
+        pair = make_pair(8 * MIB, serve=False)
+        for verb in Verb:
+            assert pair.submit(verb, [0], [0], [8 * MIB]) is Status.OK
+        pair.link.end()
+        assert pair.wait(1, 2) == [Status.PEER_LOST, Status.PEER_LOST]
+        assert pair.initiator.endpoint.deregister(pair.initiator.region, 0.0) is True
+
+    def test_a_dropped_link(self, pair: Pair) -> None:
+        pair.target.open(1)
+        assert pair.move(Verb.WRITE, [0], [0], [8]) is Status.OK
+        pair.target.endpoint.drop(pair.served)
+        ended = pair.target.wait(EventKind.LINK_ENDED)
+        assert (ended.link, ended.status) == (pair.served, Status.CANCELLED)
+        fill(pair.target.memory, 4)
+        theirs = pair.target.memory.copy()
+        for verb in Verb:
+            status = pair.submit(verb, [0], [0], [1 << 20])
+            if status is Status.OK:
+                pair.poll(0.3)
+                assert pair.results.get(pair.last_batch, (None, 0))[0] in (None, Status.PEER_LOST), (
+                    "a dropped link carries nothing"
+                )
+            else:
+                assert status is Status.PEER_LOST
+        np.testing.assert_array_equal(pair.target.memory, theirs)
+        pair.target.endpoint.drop(pair.served)
+        if pair.path == "tcp":
+            near, far = tcp_sockets()
+            with near, far, pytest.raises(ValueError, match=r"."):
+                pair.target.endpoint.serve_tcp(pair.served, far.fileno())
+
+    def test_a_closed_endpoint(self, make_pair: MakePair) -> None:
+        pair = make_pair()
+        pair.target.open(1)
+        assert pair.move(Verb.WRITE, [0], [0], [8]) is Status.OK
+        pair.target.endpoint.close()
+        pair.target.endpoint.close()
+        if pair.path == "shm":
+            until(lambda: pair.polled(0.05).link.ended, "the end of the link")
+            assert pair.submit(Verb.READ, [0], [0], [8]) is Status.PEER_LOST
+        else:
+            until(lambda: pair.polled(0.05).link.streams == 0, "the end of its streams")
+        pair.initiator.endpoint.close()
+        assert pair.link.ended
+        assert pair.submit(Verb.READ, [0], [0], [8]) is Status.PEER_LOST
+
+
+@pytest.mark.parametrize("path", ["tcp"])
+class TestStreams:
+    def test_one_of_several_breaks(self, make_pair: MakePair) -> None:
+        pair = make_pair(64 * MIB, streams=3)
+        fill(pair.initiator.memory, 1)
+        pair.target.open(1)
+        offsets, lengths = pages_of(64 * MIB)
+        assert pair.submit(Verb.WRITE, offsets, offsets, lengths, tag=b"a" * 16) is Status.OK
+        until(lambda: bool(pair.target.memory[:65536].any()), "a first page")
+        pair.near[1].shutdown(socket.SHUT_RDWR)
+        assert pair.wait(1) == [Status.OK]
+        assert pair.target.wait(EventKind.ARRIVED).nbytes == 64 * MIB
+        np.testing.assert_array_equal(pair.initiator.memory, pair.target.memory)
+        broken = pair.link.broken_streams()
+        while not broken:
+            pair.poll(PATIENCE)
+            broken = pair.link.broken_streams()
+        assert (broken, pair.link.broken_streams(), pair.link.streams) == (1, 0, 2)
+        assert not any(event.kind in (EventKind.ARRIVED, EventKind.LINK_ENDED) for event in pair.target.look(0.6))
+
+    @pytest.mark.usefixtures("long_reconnect_timeout")
+    @pytest.mark.parametrize("verb", Verb)
+    def test_the_only_one_breaks_and_another_is_added(self, make_pair: MakePair, verb: Verb) -> None:
+        pair = make_pair(64 * MIB, streams=1)
+        fill(pair.initiator.memory, 1)
+        fill(pair.target.memory, 2)
+        pair.target.open(1)
+        offsets, lengths = pages_of(64 * MIB)
+        destination = pair.target.memory if verb is Verb.WRITE else pair.initiator.memory
+        before = destination[:65536].copy()
+        assert pair.submit(verb, offsets, offsets, lengths) is Status.OK
+        until(lambda: not np.array_equal(destination[:65536], before), "a first page")
+        pair.near[0].shutdown(socket.SHUT_RDWR)
+        while not pair.link.broken_streams():
+            pair.poll(PATIENCE)
+        if 1 not in pair.results:
+            assert pair.link.streams == 0
+        pair.add_stream()
+        pair.serve()
+        assert pair.wait(1) == [Status.OK]
+        np.testing.assert_array_equal(pair.initiator.memory, pair.target.memory)
+        if verb is Verb.WRITE:
+            assert pair.target.wait(EventKind.ARRIVED).nbytes == 64 * MIB
+        assert not any(event.kind == EventKind.ARRIVED for event in pair.target.look())
+
+    def test_none_comes_back(self, make_pair: MakePair) -> None:
+        pair = make_pair(streams=1)
+        pair.target.open(1)
+        assert pair.move(Verb.WRITE, [0], [0], [8]) is Status.OK
+        begun = time.monotonic()
+        pair.near[0].shutdown(socket.SHUT_RDWR)
+        ended = pair.target.wait(EventKind.LINK_ENDED)
+        assert ended.status == Status.PEER_LOST
+        assert 0.4 < time.monotonic() - begun < PATIENCE / 2, "a link is given half a second to come back"
+        assert pair.target.wait(EventKind.PEER_LOST).window == 1
+        near, far = tcp_sockets()
+        with near, far, pytest.raises(ValueError, match=r"."):
+            pair.target.endpoint.serve_tcp(pair.served, far.fileno())
+
+    def test_breaks_over_and_over(self, make_pair: MakePair) -> None:
+        """Each slice is counted once, however often it is retransmitted."""
+        pair = make_pair(32 * MIB, streams=2)
+        fill(pair.initiator.memory, 1)
+        pair.target.open(1)
+        offsets, lengths = pages_of(32 * MIB)
+        rng = np.random.default_rng(0)
+        for number in range(1, 6):
+            pair.target.memory[:] = 0
+            assert pair.submit(Verb.WRITE, offsets, offsets, lengths, tag=bytes([number] * 16)) is Status.OK
+            for _ in range(3):
+                pair.poll(float(rng.random()) * 0.01)
+                with pair.near.pop(0) as oldest:
+                    oldest.shutdown(socket.SHUT_RDWR)
+                pair.add_stream()
+                pair.serve()
+            assert pair.wait(number) == [Status.OK]
+            assert pair.target.wait(EventKind.ARRIVED, tag=bytes([number] * 16)).nbytes == 32 * MIB
+            np.testing.assert_array_equal(pair.initiator.memory, pair.target.memory)
+        assert not any(event.kind == EventKind.ARRIVED for event in pair.target.look())
+
+    def test_stats_add_up(self, make_pair: MakePair) -> None:
+        pair = make_pair(32 * MIB, streams=2)
+        pair.target.open(1)
+        offsets, lengths = pages_of(32 * MIB)
+        assert pair.move(Verb.WRITE, offsets, offsets, lengths) is Status.OK
+        stats = pair.link.stream_stats()
+        assert len(stats) == 2
+        assert sum(nbytes for nbytes, _ in stats) >= 32 * MIB
+        assert all(0 <= seconds < PATIENCE for _, seconds in stats)
+
+    def test_what_is_no_socket(self, make_pair: MakePair) -> None:
+        pair = make_pair()
+        with pytest.raises((OSError, ValueError)):
+            pair.target.endpoint.serve_tcp(12345, pair.near[0].fileno())
+        pair.link.end()
+        with pytest.raises(ValueError, match=r"."):
+            pair.link.add_stream(pair.near[0].fileno())
+
+
+def test_a_window_closed_while_it_is_written_is_quiet(make_pair: MakePair) -> None:
+    pair = make_pair(64 * MIB)
+    pair.mends = True
+    pair.target.open(1)
+    pair.initiator.memory[:] = 1
+    offsets, lengths = pages_of(64 * MIB)
+    assert pair.submit(Verb.WRITE, offsets, offsets, lengths) is Status.OK
+    until(lambda: pair.target.memory[0] == 1 or bool(pair.polled(0).results), "a first page")
+    pair.target.close_window(1)
+    pair.target.memory[:] = 2
+    assert pair.wait(1) in ([Status.STALE_WINDOW], [Status.OK])
+    assert (pair.target.memory == 2).all()
+    with pytest.raises(KeyError):
+        pair.target.endpoint.close_window(1)
+    pair.target.open(1, epoch=EPOCH + 1)
+    assert pair.move(Verb.WRITE, words(0), words(0), words(8), epoch=EPOCH + 1) is Status.OK
+
+
+def test_pages_move_without_helpers_where_there_are_no_more_threads() -> None:
+    implementation("core")
+    done = subprocess.run([sys.executable, "-c", _WITHOUT_THREADS], cwd=ROOT, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr

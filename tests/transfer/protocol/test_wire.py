@@ -1,0 +1,251 @@
+"""Frames there and back, and bytes that are none."""
+
+from __future__ import annotations
+
+import json
+import struct
+from dataclasses import fields, replace
+from ipaddress import IPv6Address
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from kvferry.errors import KvferryError, ProtocolError, Reason, Stage, VersionMismatchError, Where, error_class
+from kvferry.keys import Fingerprint
+from kvferry.layout import DType, Layout
+from kvferry.transfer.protocol.wire import (
+    HEAD_BYTES,
+    MAX_REGIONS,
+    Checksums,
+    Fail,
+    Frame,
+    Hello,
+    Identity,
+    RailInfo,
+    Refuse,
+    RegionInfo,
+    RegionKind,
+    Welcome,
+    decode,
+    decode_head,
+    encode,
+)
+from kvferry.transfer.verbs.connection import QueueAddress
+from kvferry.types import Epoch, GrantId, Incarnation, NodeAddress, NodeId, Path
+from tests.transfer.layouts import any_layouts
+
+U24 = st.integers(0, 2**24 - 1)
+U32 = st.integers(0, 2**32 - 1)
+U64 = st.integers(0, 2**64 - 1)
+# Any text an error may carry, also what is long, and what no encoding has.
+TEXTS = st.one_of(st.text(max_size=40), st.sampled_from(["\U0001f600" * 5000, "\ud800", "é" * 3000]))
+NAMES = st.text(st.characters(codec="utf-8", categories=["L", "N", "P"]), min_size=1, max_size=256)
+
+errors = st.builds(
+    lambda reason, what, why, hint, field, where: error_class(reason)(what, why=why, hint=hint, field=field, where=where),
+    st.sampled_from(Reason), TEXTS, TEXTS, TEXTS, st.none() | TEXTS,
+    st.builds(Where, st.none() | st.sampled_from(Stage), st.none() | TEXTS, st.none() | st.sampled_from(Path),
+              st.none() | st.floats(0.001, 1e6)),
+)  # fmt: skip
+identities = st.builds(
+    Identity,
+    st.builds(NodeAddress, NAMES.map(NodeId), NAMES.map(Incarnation)),
+    any_layouts(),
+    st.builds(Fingerprint, NAMES, NAMES, NAMES, NAMES, NAMES, NAMES),
+)
+regions = st.lists(
+    st.builds(RegionInfo, st.integers(0, 2**62), st.sampled_from(RegionKind), st.integers(0, 2**61), st.booleans()),
+    max_size=MAX_REGIONS,
+).map(tuple)
+queues = st.builds(
+    QueueAddress,
+    U24, U24, st.ip_addresses(v=6).map(lambda gid: gid.exploded), st.integers(0, 2**16 - 1),
+    st.sampled_from([256, 512, 1024, 2048, 4096]), st.integers(0, 255),
+)  # fmt: skip
+rails = st.builds(
+    RailInfo, queues, st.tuples(U64, U32, st.integers(1, 2**16)), st.lists(st.tuples(U64, U32), max_size=MAX_REGIONS).map(tuple)
+)
+FAIL = Fail(GrantId(1), Epoch(2), ProtocolError("what", why="why"))
+frames: st.SearchStrategy[Frame] = st.one_of(
+    st.builds(
+        Hello,
+        identities,
+        st.sampled_from(Path),
+        st.from_regex(r"[0-9a-f]{16}", fullmatch=True),
+        st.integers(0, 65535),
+        regions,
+        st.none() | queues,
+        st.booleans(),
+    ),
+    st.builds(Welcome, identities, regions, st.none() | rails),
+    st.builds(Refuse, identities, errors),
+    st.builds(Fail, U64.map(GrantId), U32.map(Epoch), errors),
+    st.builds(Checksums, U64.map(GrantId), U32.map(Epoch), st.lists(U64, min_size=1, max_size=9).map(tuple)),
+)
+
+
+def read(data: bytes) -> Frame:
+    number, length = decode_head(data[:HEAD_BYTES])
+    assert length == len(data) - HEAD_BYTES
+    return decode(number, data[HEAD_BYTES:])
+
+
+def cut(text: str, limit: int) -> str:
+    return text[:limit].encode(errors="replace").decode()
+
+
+def same_error(read_back: KvferryError | None, sent: KvferryError | None) -> bool:
+    if read_back is None or sent is None:
+        return read_back is sent
+    texts = [(getattr(read_back, name), cut(getattr(sent, name), 1024)) for name in ("what", "why", "hint")]
+    where = read_back.where
+    sent_where = sent.where
+    return (
+        read_back.reason is sent.reason
+        and type(read_back) is error_class(sent.reason)
+        and all(one == other for one, other in texts)
+        and (read_back.field or "") == cut(sent.field or "", 256)
+        and (where.peer or "") == cut(sent_where.peer or "", 256)
+        and (where.stage, where.path) == (sent_where.stage, sent_where.path)
+    )
+
+
+@given(frames)
+def test_a_frame_comes_back_as_it_was(frame: Frame) -> None:
+    found = read(encode(frame))
+    assert type(found) is type(frame)
+    for field in fields(frame):
+        ours = getattr(frame, field.name)
+        theirs = getattr(found, field.name)
+        if field.name == "error":
+            assert same_error(theirs, ours)
+        else:
+            assert ours == theirs
+
+
+@given(st.binary(min_size=HEAD_BYTES, max_size=HEAD_BYTES))
+def test_random_bytes_are_no_head(head: bytes) -> None:
+    with pytest.raises(ProtocolError):
+        decode_head(head)
+
+
+@given(st.integers(1, 5), st.binary(max_size=200))
+def test_random_bytes_are_a_frame_or_a_protocol_error(number: int, body: bytes) -> None:
+    try:
+        decode(number, body)
+    except ProtocolError:
+        return
+
+
+@given(frames, st.data())
+def test_damaged_frames_are_a_frame_or_a_protocol_error(frame: Frame, data: st.DataObject) -> None:
+    body = bytearray(encode(frame)[HEAD_BYTES:])
+    number = decode_head(encode(frame)[:HEAD_BYTES])[0]
+    for _ in range(data.draw(st.integers(1, 4))):
+        body[data.draw(st.integers(0, len(body) - 1))] = data.draw(st.integers(0, 255))
+    del body[data.draw(st.integers(0, len(body))) :]
+    try:
+        decode(number, bytes(body))
+    except ProtocolError:
+        return
+
+
+@pytest.mark.parametrize("number", range(1, 6))
+def test_a_body_has_a_largest_size(number: int) -> None:
+    magic = encode(FAIL)[:6]
+    with pytest.raises(ProtocolError, match="too large"):
+        decode_head(struct.pack("<6sHI", magic, number, 2**32 - 1))
+
+
+def test_another_version_is_named() -> None:
+    head = bytearray(encode(FAIL)[:HEAD_BYTES])
+    head[5] += 1
+    with pytest.raises(VersionMismatchError, match=r"version 03 on the peer, 02 locally.*same version"):
+        decode_head(head)
+
+
+def test_a_frame_too_large_is_not_made() -> None:
+    regions = (RegionInfo(2**62, RegionKind.MEMFD, 2**61, True),) * 2000
+    with pytest.raises(ProtocolError, match="WELCOME"):
+        encode(Welcome(IDENTITY, regions))
+
+
+IDENTITY = Identity(
+    NodeAddress(NodeId("p"), Incarnation("0")),
+    Layout(1, 2, 3, 4, DType.FLOAT32, 16, 10),
+    Fingerprint("m", "r", "float32"),
+)
+
+
+QUEUE = QueueAddress(7, 8, IPv6Address("::ffff:10.0.0.1").exploded, 0, 1024, 16)
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"node": ""},
+        {"node": "n" * 257},
+        {"node": "a\nb"},
+        {"node": 7},
+        {"path": "roce"},
+        {"layout": []},
+        {"layout": {"layers": 10**40}},
+        {"layout": {"layers": True}},
+        {"layout": {"layers": 0}},
+        {"layout": {"dtype": "int3"}},
+        {"layout": {"extra": 1}},
+        {"fingerprint": {"model": 1}},
+        {"fingerprint": None},
+        {"link": "0123"},
+        {"link": "G" * 16},
+        {"link": 7},
+        {"stream": -1},
+        {"stream": 1 << 16},
+        {"stream": True},
+        {"regions": 1},
+        {"regions": [[1, 0, 0, True]] * (MAX_REGIONS + 1)},
+        {"regions": [[-1, 0, 0, True]]},
+        {"regions": [[1, 3, 0, True]]},
+        {"regions": [[1, 0, 0, 1]]},
+        {"regions": [[1, 0, 0]]},
+        {"regions": [[1 << 62, 2, 1 << 62, True]]},
+        {"regions": [[1.5, 0, 0, True]]},
+        {"checksums": 1},
+        {"queue": 1},
+        {"queue": {"qp_number": 1 << 24}},
+        {"queue": {"packet_sequence": 1 << 24}},
+        {"queue": {"lid": 1 << 16}},
+        {"queue": {"mtu": 0}},
+        {"queue": {"mtu": 4097}},
+        {"queue": {"reads": 1 << 8}},
+        {"queue": {"gid": "fe80::1%eth0"}},
+        {"queue": {"gid": 0}},
+    ],
+    ids=str,
+)
+def test_a_greeting_of_nonsense_is_refused(change: dict[str, object]) -> None:
+    data = encode(Hello(IDENTITY, Path.RDMA, "0" * 16, 0, (), QUEUE))
+    raw = json.loads(data[HEAD_BYTES:])
+    for name, value in change.items():
+        raw[name] = {**raw[name], **value} if isinstance(value, dict) else value
+    with pytest.raises(ProtocolError, match="HELLO"):
+        decode(decode_head(data[:HEAD_BYTES])[0], json.dumps(raw).encode())
+
+
+def test_a_greeting_of_an_earlier_version_promises_no_checksums() -> None:
+    data = encode(Hello(IDENTITY, Path.TCP, "0" * 16, 0, ()))
+    raw = json.loads(data[HEAD_BYTES:])
+    assert raw.pop("checksums") is True
+    found = decode(decode_head(data[:HEAD_BYTES])[0], json.dumps(raw).encode())
+    assert found == Hello(IDENTITY, Path.TCP, "0" * 16, 0, (), checksums=False)
+
+
+def test_nesting_too_deep_is_refused() -> None:
+    with pytest.raises(ProtocolError):
+        decode(1, b"[" * 60_000)
+
+
+def test_an_identity_is_not_changed_by_crossing() -> None:
+    found = read(encode(Welcome(replace(IDENTITY), ())))
+    assert found == Welcome(IDENTITY, ())

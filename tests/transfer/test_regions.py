@@ -1,0 +1,131 @@
+"""What peers are told of our memory, and what is made of what they tell."""
+
+from __future__ import annotations
+
+import fcntl
+import os
+from collections.abc import Iterator
+from pathlib import Path as FilePath
+
+import numpy as np
+import pytest
+
+from kvferry.errors import InternalError, ProtocolError
+from kvferry.transfer.protocol.wire import MAX_REGIONS, RegionInfo, RegionKind
+from kvferry.transfer.regions import Regions, peer_memories
+from kvferry.types import Path
+from tests.transfer.transports.target_rig import SharedArena
+
+
+@pytest.fixture
+def regions() -> Iterator[Regions]:
+    made = Regions()
+    yield made
+    made.close()
+
+
+@pytest.fixture
+def arena() -> Iterator[SharedArena]:
+    made = SharedArena(8192, seed=1)
+    yield made
+    made.close()
+
+
+@pytest.fixture
+def file(tmp_path: FilePath) -> Iterator[int]:
+    fd = os.open(tmp_path / "arena", os.O_RDWR | os.O_CREAT)
+    os.ftruncate(fd, 8192)
+    yield fd
+    os.close(fd)
+
+
+def test_peers_are_told_how_to_reach_each_kind(regions: Regions, arena: SharedArena, file: int) -> None:
+    private = np.zeros(100, dtype=np.uint8)
+    mapped = np.memmap(f"/proc/self/fd/{file}", dtype=np.uint8, mode="r+", shape=(8192,))
+    made = [regions.register(arena.bytes, arena.fd), regions.register(private, readable=False), regions.register(mapped, file)]
+    assert made == [0, 1, 2]
+    near = regions.told(Path.SHM)
+    assert [(info.size, info.kind, info.readable) for info in near] == [
+        (8192, RegionKind.MEMFD, True),
+        (100, RegionKind.PROCESS, False),
+        (8192, RegionKind.FILE, True),
+    ]
+    assert near[1].address == private.ctypes.data
+    assert all(info.address == 0 for info in regions.told(Path.TCP))
+    assert regions.descriptors(readable_only=False) == [arena.fd, file]
+    told = peer_memories(near, [arena.fd, file], 77, readable_only=False)
+    assert told == [
+        (0, arena.fd, 0, 0, 8192, True),
+        (2, -1, 77, private.ctypes.data, 100, False),
+        (1, file, 0, 0, 8192, True),
+    ]
+
+
+def test_a_file_with_holes_is_not_mapped() -> None:
+    """A page that was never written would be taken from the machine, for us, when it is read."""
+    size = 1 << 20
+    whole = SharedArena(size, seed=1)
+    try:
+        info = RegionInfo(size, RegionKind.MEMFD, 0, True)
+        assert peer_memories([info], [whole.fd], 1, readable_only=False)[0][0] == 0
+        holes = os.memfd_create("holes", os.MFD_ALLOW_SEALING)
+        os.ftruncate(holes, size)
+        fcntl.fcntl(holes, fcntl.F_ADD_SEALS, fcntl.F_SEAL_SHRINK)
+        assert peer_memories([info], [holes], 1, readable_only=False)[0][0] == 1
+        os.close(holes)
+    finally:
+        whole.close()
+
+
+def test_only_readable_regions_are_passed_with_an_answer(regions: Regions, arena: SharedArena) -> None:
+    regions.register(arena.bytes, arena.fd, readable=False)
+    assert regions.descriptors(readable_only=True) == []
+    (memory,) = peer_memories(regions.told(Path.SHM), [], 1, readable_only=True)
+    assert memory[5] is False
+    assert memory[1] == -1
+    assert memory[3] == 0
+
+
+def test_a_region_that_was_given_up_keeps_its_number_and_is_nothing(regions: Regions, arena: SharedArena) -> None:
+    regions.register(arena.bytes, arena.fd)
+    other = np.zeros(10, dtype=np.uint8)
+    regions.register(other)
+    assert regions.deregister(0, 5.0)
+    assert regions.deregister(0, 5.0)
+    near = regions.told(Path.SHM)
+    assert [info.size for info in near] == [0, 10]
+    assert regions.descriptors(readable_only=False) == []
+    assert peer_memories(near, [], 5, readable_only=False)[0] == (2, -1, 0, 0, 0, False)
+
+
+def test_regions_are_bounded(regions: Regions) -> None:
+    memory = np.zeros(1, dtype=np.uint8)
+    for _ in range(MAX_REGIONS):
+        regions.register(memory)
+    with pytest.raises(InternalError, match=str(MAX_REGIONS)):
+        regions.register(memory)
+
+
+def test_a_peer_s_word_about_its_memory_is_checked(arena: SharedArena, file: int) -> None:
+    def told(size: int, kind: RegionKind = RegionKind.MEMFD) -> list[RegionInfo]:
+        return [RegionInfo(size, kind, 0, True)]
+
+    with pytest.raises(ProtocolError, match="descriptors"):
+        peer_memories(told(8192), [], 1, readable_only=False)
+    with pytest.raises(ProtocolError, match="descriptors"):
+        peer_memories(told(8192, RegionKind.PROCESS), [arena.fd], 1, readable_only=False)
+    with pytest.raises(ProtocolError, match="8192 bytes"):
+        peer_memories(told(8193), [arena.fd], 1, readable_only=False)
+    reading, writing = os.pipe()
+    with pytest.raises(ProtocolError, match="not a regular file"):
+        peer_memories(told(1), [reading], 1, readable_only=False)
+    os.close(reading)
+    os.close(writing)
+    # A file that can be cut is not mapped, whatever it was called; one that cannot may be.
+    assert peer_memories(told(8192), [file], 1, readable_only=False)[0][0] == RegionKind.FILE
+    assert peer_memories(told(8192, RegionKind.FILE), [arena.fd], 1, readable_only=False)[0][0] == RegionKind.MEMFD
+    grows = os.memfd_create("grows", os.MFD_ALLOW_SEALING)
+    os.ftruncate(grows, 8192)
+    fcntl.fcntl(grows, fcntl.F_ADD_SEALS, fcntl.F_SEAL_GROW)
+    assert peer_memories(told(8192), [grows], 1, readable_only=False)[0][0] == RegionKind.FILE
+    os.close(grows)

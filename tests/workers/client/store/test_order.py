@@ -1,0 +1,342 @@
+"""Replaced and deleted values stay gone in a fleet of real sidecars. `make sim-store` draws many more such cases."""
+
+import asyncio
+import errno
+import os
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
+
+import pytest
+
+from kvferry import errors
+from kvferry.clock import SystemClock
+from kvferry.control import Drain
+from kvferry.kvstore.daemon.tiers.restorer import Restorer
+from kvferry.kvstore.directory import EmbeddedDirectory
+from kvferry.kvstore.order.floors import Floor, Scope
+from kvferry.proto.codec import api, rpc
+from kvferry.workers.session.holds import Hold
+from tests.fakes import s3
+from tests.kvstore.daemon.erasing import markers
+from tests.workers.client.store.test_values import BLOCK, SMALL, count_on_disk, make
+from tests.workers.conftest import SPEC, run, wait_until
+
+OLD = make(2 * BLOCK, 1)
+NEW = make(2 * BLOCK, 2)
+HOUR = 3600 * 10**9
+
+
+@pytest.fixture
+def join(start_sidecar, tmp_path, monkeypatch):
+    """Start a sidecar with a disk. All share a directory."""
+    directory = EmbeddedDirectory(SystemClock())
+    monkeypatch.setattr("kvferry.kvstore.daemon.sidecar.EmbeddedDirectory", lambda _: directory)
+    monkeypatch.setattr("kvferry.kvstore.daemon.membership.announcer._REPORT_SECONDS", 0.02)
+    monkeypatch.setattr("kvferry.kvstore.daemon.replication.peer_reader._LISTING_SECONDS", 0.0)
+    monkeypatch.setattr("kvferry.kvstore.daemon.membership.lifecycle.SETTLED_SECONDS", 0.0)
+    for timeout in ("exchange._CALL_SECONDS", "storage._WAIT_SECONDS"):  # A busy machine may stand still for longer.
+        monkeypatch.setattr(f"kvferry.kvstore.daemon.order.{timeout}", 30.0)
+    return lambda name: start_sidecar(node=name, disk_dir=tmp_path / f"disk-{name}", disk_bytes="4MiB")
+
+
+@contextmanager
+def skewed(nanoseconds):
+    """Give the sidecars that start in this context a wrong clock."""
+    read = time.time_ns
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(time, "time_ns", lambda: read() + nanoseconds)
+        yield
+
+
+def drain(sidecar):
+    async def follow():
+        async with rpc.connect(sidecar.node.control) as channel:
+            return [step async for step in rpc.stream(channel, api.DRAIN, Drain(30), 60, "sidecar")]
+
+    assert run(follow())[-1].done
+
+
+def test_newer_value_wins_in_a_drain(join, connect):
+    with skewed(HOUR):
+        leaving = join("a")
+    staying = join("b")
+    first = connect(None, leaving, **SMALL)
+    with connect(None, staying, **SMALL) as second:
+        first.put_value("newer on b", OLD)
+        second.put_values(["newer on b", "newer on a"], [NEW, OLD])
+    staying.stop()
+    first.put_value("newer on a", NEW)
+    staying.start()
+    second = connect(None, staying, **SMALL)
+    assert second.get_value("absent") is None
+    drain(leaving)
+    leaving.stop()
+    assert second.get_values(["newer on b", "newer on a"]) == [NEW, NEW]
+
+
+def test_value_that_was_replaced_during_a_downgrade_is_kept(join, connect, monkeypatch):
+    sidecar = join("a")
+    with connect(None, sidecar, **SMALL) as client:
+        client.put_value("key", OLD)
+        for method in ("stamp_put", "record_deletes"):
+            monkeypatch.setattr(f"kvferry.kvstore.daemon.order.gate.Gate.{method}", lambda *_: None)
+        with monkeypatch.context() as patch:
+            patch.setattr("kvferry.kvstore.daemon.order.gate.Gate.is_dead", lambda *_: False)
+            client.put_value("key", NEW)
+    sidecar.stop()
+    sidecar.start()
+    assert connect(None, sidecar, **SMALL).get_value("key") == NEW
+
+
+def test_replace_and_delete_reach_a_holder(join, connect):
+    writer = connect(None, join("a"), **SMALL)
+    holder = connect(None, join("b"), **SMALL)
+    keys = ["replaced", "deleted"]
+    writer.put_values(keys, [OLD, OLD])
+    wait_until(lambda: holder.get_values(keys) == [OLD, OLD])
+    writer.put_value("replaced", NEW)
+    writer.delete_value("deleted")
+    assert writer.get_values(keys) == [NEW, None]
+    wait_until(lambda: holder.get_values(keys) == [NEW, None])
+
+
+def test_sidecar_that_was_away_does_not_bring_back_removed_values(join, open_mooncake):
+    here = join("a")
+    away = join("b")
+    store = open_mooncake(here)
+    reader = open_mooncake(away)
+    other = open_mooncake(away, tenant="other")
+    assert (store.put("key", OLD), other.put("key", OLD)) == (0, 0)
+    wait_until(lambda: reader.get("key") == OLD)
+    for each in (reader, other):
+        each.close()
+    away.stop()
+    assert store.remove_all(force=True) == 1
+    store.close()
+    here.stop()
+    with skewed(-HOUR):
+        here.start()
+    away.start()
+    store = open_mooncake(here)
+    reader = open_mooncake(away)
+    other = open_mooncake(here, tenant="other")
+    wait_until(lambda: other.get("key") == OLD)
+    assert (store.get("key"), reader.get("key")) == (b"", b"")
+    assert store.put("key", NEW) == 0
+    wait_until(lambda: reader.get("key") == NEW)
+
+
+def test_sidecar_that_was_frozen_catches_up_before_it_serves(join, open_mooncake, monkeypatch):
+    here = join("a")
+    frozen = join("b")
+    store = open_mooncake(frozen)
+    store.put("key", OLD)
+    order = here.node.order
+    exchange = frozen.node.order.exchange
+    monkeypatch.setattr(order.exchange, "_has_news", lambda _: False)  # Its next retry is still far off.
+
+    async def miss_remove_all():
+        order.learn(Floor(Scope(marker=store._client._scope[:4]), frozen.node.order.clock.stamp()))
+        read_clock = exchange._now
+        exchange._now = lambda: read_clock() + 6.0
+
+    run(miss_remove_all())
+    assert store.get("key") == b""
+    assert store.put("key", NEW) == 0
+    assert store.get("key") == NEW
+
+
+@pytest.mark.parametrize("whole_value", [True, False], ids=["current client", "earlier client"])
+def test_pool_with_a_spec_delays_only_its_values_after_a_freeze(join, connect, monkeypatch, whole_value):
+    sidecar = join("a")
+    with connect(SPEC, sidecar) as writer:
+        writer.put_value("key", b"value")
+    markers.put(sidecar, "acme")
+    lease = Hold.lease
+    exchange = sidecar.node.order.exchange
+    read_clock = exchange._now
+    has_news = asyncio.Event()
+
+    async def finish_catching_up():
+        has_news.set()
+
+    monkeypatch.setattr(exchange, "_request_news", lambda _: has_news.wait())
+    monkeypatch.setattr(exchange, "_now", lambda: read_clock() + 6.0)
+    assert markers.count_hits(sidecar, "acme") == markers.NUM_BLOCKS
+    client = connect(SPEC, sidecar)
+    client.delete_value("other")  # It attaches on first use.
+    monkeypatch.setattr(Hold, "lease", lambda hold, **_: lease(hold, whole_value=whole_value))
+    with pytest.raises(errors.DeadlineExceededError):
+        client.get_value("key", timeout=0.2)
+    run(finish_catching_up())
+    assert client.get_value("key") == b"value"
+
+
+def test_late_remove_all_erases_what_was_written_to_disk_since(start_sidecar, open_mooncake, tmp_path):
+    sidecar = start_sidecar(disk_dir=tmp_path / "disk", disk_bytes="4MiB", disk_write="back")
+    store = open_mooncake(sidecar)
+    store.put("removed", OLD)
+    floor = Floor(Scope(marker=store._client._scope[:4]), sidecar.node.order.clock.stamp())
+    store.put("later", NEW)
+    store.close()
+    sidecar.stop()
+    blocks = tmp_path / "disk" / "blocks"
+    assert OLD[-64:] in blocks.read_bytes()
+    sidecar.start()
+    store = open_mooncake(sidecar)
+
+    async def learn():
+        sidecar.node.order.learn(floor)
+
+    run(learn())
+    wait_until(lambda: not any(part in blocks.read_bytes() for part in (OLD[:64], OLD[-64:])))
+    assert (store.get("removed"), store.get("later")) == (b"", NEW)
+
+
+def test_late_erase_spares_later_puts_but_not_restored_blocks(join, monkeypatch):
+    monkeypatch.setattr("kvferry.kvstore.daemon.order.gate._ERASE_SECONDS", 0.0)
+    sidecar = join("a")
+    markers.put(sidecar, "acme", 0)
+    sidecar.stop()
+    sidecar.start()
+    markers.put(sidecar, "acme", 1)
+    order = sidecar.node.order
+    floor = Floor(Scope(), order.clock.stamp())
+    assert markers.count_hits(sidecar, "acme", 0) == markers.NUM_BLOCKS
+    markers.put(sidecar, "acme", 2)
+
+    async def learn():
+        order.learn(floor, age=order.clock.stamp() - floor.stamp)
+
+    run(learn())
+    assert [markers.count_hits(sidecar, "acme", number) for number in range(3)] == [0, 0, markers.NUM_BLOCKS]
+    wait_until(lambda: count_on_disk(sidecar) == markers.NUM_BLOCKS)
+
+
+@pytest.mark.parametrize("absent", ["peer", "local rank"])
+def test_old_copy_stays_dead_after_its_replacement_has_left_the_log(join, connect, open_mooncake, monkeypatch, absent):
+    monkeypatch.setattr("kvferry.kvstore.daemon.order.state._LOG_CAPACITY", 16)
+    monkeypatch.setattr("kvferry.kvstore.daemon.order.service._FLUSH_SECONDS", 60.0)
+    here = join("a")
+    holder = join("b") if absent == "peer" else here
+    with connect(None, holder, local_rank=1, **SMALL) as client, closing(open_mooncake(holder, local_rank=1)) as store:
+        client.put_values(["key", "unchanged"], [OLD, OLD])
+        store.put("immutable", OLD)
+    holder.stop()
+    if holder is here:
+        here.start()
+    writer = connect(None, here, **SMALL)
+    writer.put_value("key", NEW)
+    writer.put_values(list(map(str, range(20))), [b"other"] * 20)
+    writer.close()
+    here.stop()
+    here.start()
+    if holder is not here:
+        holder.start()
+        assert connect(None, holder, local_rank=1, **SMALL).get_value("unchanged") == OLD
+    store = open_mooncake(here, local_rank=1)
+    wait_until(lambda: store.get("immutable") == OLD)
+    assert connect(None, here, local_rank=1, **SMALL).get_value("key") is None
+
+
+def test_remove_all_covers_peers_and_ranks_but_not_leases(join, open_mooncake):
+    sidecar = join("a")
+    with skewed(HOUR):
+        ahead = join("b")
+    stores = [open_mooncake(sidecar), open_mooncake(sidecar, local_rank=1), open_mooncake(ahead)]
+    for number, store in enumerate(stores):
+        assert store.put(str(number), OLD) == 0
+    assert (stores[0].put("leased", OLD), stores[0].is_exist("leased")) == (0, 1)
+    assert stores[0].remove_all() == 2
+    assert [store.batch_is_exist(["0", "1", "2"]) for store in stores] == [[0, 0, 0]] * 3
+    wait_until(lambda: stores[2].get("leased") == OLD)
+
+
+def test_remove_all_with_a_failed_drive_does_the_rest(join, open_mooncake, monkeypatch):
+    sidecar = join("a")
+    store = open_mooncake(sidecar)
+    store.put("key", OLD)
+    wait_until(lambda: count_on_disk(sidecar) == 3)
+
+    def fail(*_):
+        raise OSError(errno.EIO, os.strerror(errno.EIO))
+
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "pwrite", fail)
+        store.put("finds the failure", OLD)
+        wait_until(lambda: sidecar.status("store0").disk_error)
+        with pytest.raises(errors.PeerUnavailableError, match="Input/output error"):
+            store.remove_all(force=True)
+        assert store.get("key") == b""
+    wait_until(lambda: not sidecar.status("store0").disk_error)
+    assert store.get("key") == b""
+    store.remove_all(force=True)
+
+
+@pytest.fixture
+def bucket_url(monkeypatch, tmp_path):
+    with s3.serving(monkeypatch, tmp_path):
+        yield s3.URL
+
+
+def test_restore_that_waited_does_not_undo_a_delete(bucket_url, start_sidecar, connect, monkeypatch, tmp_path):
+    sidecar = start_sidecar(object_url=bucket_url, disk_dir=tmp_path / "disk", disk_bytes="4MiB")
+    with connect(None, sidecar, **SMALL) as client:
+        client.put_value("key", make(128 * BLOCK - 64))
+    sidecar.stop()
+    sidecar.start()
+    client = connect(None, sidecar, **SMALL)
+    is_waiting = threading.Event()
+    is_deleted = threading.Event()
+    restore = Restorer._restore
+
+    async def restore_late(restorer, lease, request, *arguments, **options):
+        if len(request.keys) > 1:  # The head has named the other blocks.
+            is_waiting.set()
+            await asyncio.to_thread(is_deleted.wait, 30)
+        await restore(restorer, lease, request, *arguments, **options)
+
+    monkeypatch.setattr(Restorer, "_restore", restore_late)
+    with ThreadPoolExecutor(1) as threads:
+        threads.submit(client.get_value, "key")
+        assert is_waiting.wait(30)
+        client.delete_value("key")
+        is_deleted.set()
+    assert client.get_value("key") is None
+
+
+def test_peers_that_change_their_block_size_read_the_latest_values(join, connect):
+    sidecars = [join("a"), join("b")]
+
+    @contextmanager
+    def connect_both(block_bytes):
+        options = {"value_block_bytes": block_bytes, "replace": True}
+        with connect(None, sidecars[0], **options) as writer, connect(None, sidecars[1], **options) as reader:
+            yield writer, reader
+        wait_until(lambda: not any(sidecar.status("store0").info.worker for sidecar in sidecars))
+
+    keys = ["kept", "replaced", "deleted"]
+    with connect_both(BLOCK) as (writer, reader):
+        writer.put_values(keys, [OLD] * 3)
+        wait_until(lambda: reader.get_values(keys) == [OLD] * 3 and count_on_disk(sidecars[0]) == 9)
+    with connect_both(2 * BLOCK) as (writer, reader):
+        writer.put_value("replaced", NEW)
+        writer.delete_value("deleted")
+        wait_until(lambda: reader.get_value("replaced") == NEW)
+    with connect_both(BLOCK) as (writer, _):
+        assert writer.get_values(keys) == [OLD, None, None]
+
+
+def test_tenant_that_has_only_put_values_is_listed_also_after_a_drain(join, connect):
+    def list_tenants(sidecar):
+        return [use.namespace for use in sidecar.status("store0").namespaces if use.blocks]
+
+    leaving = join("a")
+    staying = join("b")
+    connect(None, staying, namespace="other", **SMALL).get_value("key")
+    connect(None, leaving, namespace="acme", **SMALL).put_value("key", OLD)
+    assert list_tenants(leaving) == ["acme"]
+    drain(leaving)
+    assert list_tenants(staying) == ["acme"]

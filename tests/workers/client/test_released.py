@@ -1,0 +1,73 @@
+"""Clients of the latest release use a current sidecar's store, and current clients use that release's."""
+
+import subprocess
+import sys
+from contextlib import ExitStack, contextmanager
+
+import pytest
+
+from kvferry.workers.mooncake.client import MooncakeClient
+from tests.support import released
+from tests.support.daemons import ROOT
+
+pytestmark = pytest.mark.slow
+
+# It runs one rank of a shared pool, and a client of values, through the supported API only.
+CLIENT = """
+import sys, numpy as np, kvferry
+
+address, rank = sys.argv[1], int(sys.argv[2])
+spec = kvferry.KVSpec("m", layers=2, heads=1, head_dim=8, dtype="float32", block_tokens=4, latent=True, tp_rank=rank, tp_size=2)
+kv, tokens = np.random.default_rng(0).random((2, 2, 1, 12, 1, 8), np.float32), [range(12), range(1, 13)]
+with kvferry.Client(spec, address, ranks_per_sidecar=2) as client, kvferry.Client(None, address, local_rank=2) as values:
+    client.put(tokens[rank], kv[rank])
+    values.put_value(f"rank {rank}", kv[rank].tobytes())
+    print("stored", flush=True)
+    input()
+    assert client.shares_store()
+    assert np.array_equal(client.get(tokens[1 - rank]), kv[1 - rank])
+    assert values.get_value(f"rank {1 - rank}") == kv[1 - rank].tobytes()
+"""
+
+
+@pytest.mark.parametrize("sidecar", ["released", "current"])
+@pytest.mark.parametrize("commit", released.COMMITS[2:])
+def test_released_and_current_clients_share_a_pool(tmp_path, sidecar, commit):
+    versions = {"released": released.check_out(tmp_path / "old", commit), "current": ()}
+    with ExitStack() as stack:
+
+        def start(version, *arguments, **pipes):
+            process = stack.enter_context(subprocess.Popen([*versions[version], sys.executable, *arguments], cwd=ROOT, **pipes))
+            stack.callback(process.kill)
+            return process
+
+        start(sidecar, "-m", "kvferry.cli", "daemon", f"--socket-dir={tmp_path}/s", "--pool-bytes=4KiB", "--store-bytes=1MiB")
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
+        clients = [start(version, "-c", CLIENT, tmp_path / "s", str(rank), **pipes) for rank, version in enumerate(versions)]
+        assert [client.stdout.readline() for client in clients] == ["stored\n"] * 2
+        for client in clients:
+            client.communicate("\n")
+            assert client.returncode == 0
+
+
+@pytest.mark.extended
+def test_values_from_a_rollback_outlive_an_earlier_remove_all(tmp_path):
+    @contextmanager
+    def serve(*version):
+        folders = f"--socket-dir={tmp_path}/s", f"--disk-dir={tmp_path}/disk"
+        sizes = "--pool-bytes=4KiB", "--store-bytes=1MiB", "--disk-bytes=4MiB"
+        with subprocess.Popen([*version, sys.executable, "-m", "kvferry.cli", "daemon", *folders, *sizes], cwd=ROOT) as sidecar:
+            try:
+                with MooncakeClient(f"{tmp_path}/s", "default", timeout=120.0) as client:
+                    yield client
+            finally:
+                sidecar.terminate()
+
+    value = bytes(range(256)) * 600
+    with serve() as client:
+        client.put_values(["removed", "stored again"], [b"old", b"old"])
+        client.clear(keeps_leased=False)
+    with serve(*released.check_out(tmp_path / "old", released.COMMITS[-1])) as client:
+        client.put_value("stored again", value)
+    with serve() as client:
+        assert client.get_values(["removed", "stored again"]) == [None, value]

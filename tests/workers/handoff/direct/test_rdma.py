@@ -1,0 +1,73 @@
+"""The sidecars' settings apply to the direct RDMA path. It runs on the no-op verbs provider; tests/rdma checks its bytes."""
+
+import contextlib
+import sys
+import time
+
+import pytest
+
+from kvferry.errors import KvferryError
+from kvferry.transfer.native import verbs
+from kvferry.types import Path
+from kvferry.workers.handoff.direct.pattern import Pattern
+from tests.support.certificates import Pki
+from tests.support.daemons import Daemon
+from tests.workers.handoff.direct.rdma_ranks import POOL_BYTES, SOURCE, TARGET, Rank, start, wait_until
+
+pytestmark = pytest.mark.skipif(verbs.VerbsLink is None, reason="the native core has no RDMA support")
+
+
+@pytest.fixture
+def connect(tmp_path, monkeypatch):
+    """Return a function that starts two sidecars with the given flags, and returns a rank of each."""
+    read = Pattern.read
+    monkeypatch.setattr(Pattern, "read", lambda *arguments: (read(*arguments)[0], lambda: 0))
+    with contextlib.ExitStack() as stack:
+
+        def run(*flags, **options):
+            within = (sys.executable, "-m", "tests.support.noop_daemon", str(tmp_path))
+            sidecars = []
+            for name in "pd":
+                sidecars.append(Daemon(name, tmp_path, "", *flags, pool_bytes=POOL_BYTES, within=within))
+                stack.callback(sidecars[-1].kill)
+            return [Rank(stack, sidecar, **options) for sidecar in sidecars]
+
+        yield run
+
+
+def hand_off(sender, receiver):
+    (send,), (load,) = start([sender], [receiver])
+    (report,) = load.result()
+    send.result()
+    return report
+
+
+def test_secured_sidecars_connect_to_device_memory(connect, tmp_path):
+    report = hand_off(*connect(f"--mtls-dir={Pki(tmp_path / 'pki') / 'sidecar'}"))
+    assert (report.path, report.target.node) == (Path.RDMA_DIRECT, "d")
+
+
+def test_each_view_of_cache_groups_is_lent_and_written(connect):
+    sender, receiver = connect(has_groups=True)
+    for name in "ab":
+        send = sender.cache.send(name, len(SOURCE))
+        send.write(SOURCE, other_blocks=[SOURCE[:3]], metadata=b"token")
+        load = receiver.cache.receive(name, TARGET, sender.cache.address, other_blocks=[TARGET[:2]])
+        page = sender.kv[0][0][0].nbytes
+        assert [(each.path, each.bytes // page) for each in load.result()] == [(Path.RDMA_DIRECT, size) for size in (10, 4, 4)]
+        assert (load.metadata, len(send.result())) == (b"token", 3)
+
+
+def test_rails_and_rate_cap_apply(connect, tmp_path):
+    sender, receiver = connect("--streams=3", "--max-send-rate=200KB/s")
+    hand_off(sender, receiver)
+    started = time.monotonic()
+    report = hand_off(sender, receiver)
+    assert report.bytes == sender.read()[:, :, SOURCE].nbytes
+    assert time.monotonic() - started > (report.bytes - (64 << 10)) / 200e3  # The last frame need not wait for its own share.
+    wait_until(lambda: (tmp_path / "p.log").read_text().count("RDMA rail connected") == 3)
+
+
+def test_full_verification_refuses_a_path_without_checksums(connect):
+    with pytest.raises(KvferryError, match="--verify=full"):
+        hand_off(*connect("--verify=full"))

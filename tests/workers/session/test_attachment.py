@@ -1,0 +1,121 @@
+"""The worker's tie to a daemon that stops answering: given up as a whole, and made anew once nothing of the old one is used."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import signal
+from pathlib import Path as FilePath
+from typing import Any
+
+import pytest
+
+from kvferry.control import Acquire, Seal
+from kvferry.errors import PeerUnavailableError, ProtocolError
+from kvferry.keys import BlockKey
+from kvferry.kvstore.arena import attach_arena
+from kvferry.proto.codec import api
+from kvferry.types import OwnerId
+from kvferry.workers.session import attachment as attachment_module
+from kvferry.workers.session.attachment import Attachment, keep_attached
+from tests.support.daemons import Daemon, all_free, directory_server, eventually, worker_info
+
+
+async def test_a_broken_doorbell_ends_one_attachment_and_not_the_tie(tmp_path: FilePath) -> None:
+    attachments = asyncio.Queue[Attachment]()
+    lost = asyncio.Queue[PeerUnavailableError]()
+    async with directory_server(tmp_path / "d") as directory:
+        daemon = Daemon("a", tmp_path, f"unix:{tmp_path / 'd'}")
+        tie = asyncio.create_task(keep_attached(daemon.socket_dir, worker_info(), attachments.put, lost.put))
+        arenas = []
+        try:
+            await daemon.ready(directory)
+            first = await attachments.get()
+            arenas.append(first.arena)
+            memory = await asyncio.to_thread(
+                attach_arena, daemon.socket_dir / "memory.sock", first.arena.size, first.attached.attachment, 30
+            )
+            arenas.append(memory.arena)
+            os.pwrite(memory.ring_fd, b"\xff" * 8, 64)
+            os.eventfd_write(memory.event_fd, 1)
+            for descriptor in (memory.ring_fd, memory.event_fd):
+                os.close(descriptor)
+            async with asyncio.timeout(60):
+                assert "the ring's head" in str(await lost.get())
+                second = await attachments.get()
+            arenas.append(second.arena)
+            await second.ask(api.ACQUIRE, Acquire(OwnerId("held"), (), 2))
+        finally:
+            tie.cancel()
+            with contextlib.suppress(asyncio.CancelledError):
+                await tie
+            for arena in arenas:
+                arena.close()
+            await daemon.close()
+
+
+async def test_keys_that_the_directory_would_not_take_are_stored_nowhere(tmp_path: FilePath) -> None:
+    attachments = asyncio.Queue[Attachment]()
+    async with directory_server(tmp_path / "d") as directory:
+        daemon = Daemon("a", tmp_path, f"unix:{tmp_path / 'd'}")
+        tie = asyncio.create_task(keep_attached(daemon.socket_dir, worker_info(), attachments.put, asyncio.Queue[Any]().put))
+        try:
+            await daemon.ready(directory)
+            attached = await attachments.get()
+            held = await attached.ask(api.ACQUIRE, Acquire(OwnerId("held"), (), 1))
+            with pytest.raises(ProtocolError, match="block key must have 16 bytes"):
+                await attached.ask(api.SEAL, Seal(OwnerId("held"), held.blocks, (BlockKey(b"short"),)))
+            attached.arena.close()
+        finally:
+            tie.cancel()
+            with contextlib.suppress(asyncio.CancelledError):
+                await tie
+            await daemon.close()
+
+
+async def test_a_daemon_that_is_late_loses_its_worker_and_nothing_stays_held(
+    tmp_path: FilePath, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    attachments: list[Attachment] = []
+    lost: list[PeerUnavailableError] = []
+    engine_is_through = asyncio.Event()
+
+    async def attached(new: Attachment) -> None:
+        attachments.append(new)
+
+    async def detached(error: PeerUnavailableError) -> None:
+        lost.append(error)
+        await engine_is_through.wait()
+
+    async def has_attached(times: int) -> bool:
+        return len(attachments) == times
+
+    async with directory_server(tmp_path / "d") as directory:
+        daemon = Daemon("a", tmp_path, f"unix:{tmp_path / 'd'}")
+        tie = asyncio.create_task(keep_attached(daemon.socket_dir, worker_info(), attached, detached))
+        try:
+            await daemon.ready(directory)
+            await eventually(lambda: has_attached(1), "attached")
+            await attachments[0].ask(api.ACQUIRE, Acquire(OwnerId("held"), (), 2))
+            daemon.process.send_signal(signal.SIGSTOP)
+            with monkeypatch.context() as patched:
+                patched.setattr(attachment_module, "_CALL_SECONDS", 0.5)
+                with pytest.raises(PeerUnavailableError):
+                    await attachments[0].release(OwnerId("held"))
+            daemon.process.send_signal(signal.SIGCONT)
+            await eventually(lambda: all_free(daemon), "what the old attachment held is free")
+            await asyncio.sleep(0.5)  # it would attach again within 0.2 s
+            assert len(lost) == 1
+            assert len(attachments) == 1, "not while a step of the old attachment may still write"
+            engine_is_through.set()
+            await eventually(lambda: has_attached(2), "attached again")
+            await attachments[1].ask(api.ACQUIRE, Acquire(OwnerId("held"), (), 2))
+        finally:
+            daemon.process.send_signal(signal.SIGCONT)
+            tie.cancel()
+            with contextlib.suppress(asyncio.CancelledError):
+                await tie
+            for one in attachments:
+                one.arena.close()
+            await daemon.close()

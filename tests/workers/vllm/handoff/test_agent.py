@@ -1,0 +1,290 @@
+"""The hand-offs of an engine such as vLLM, which uses blocks again as soon as their hand-off's end is reported."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import signal
+from dataclasses import replace
+from pathlib import Path
+
+import numpy as np
+import pytest
+
+from kvferry._released.vllm.shards import assign_shards
+from kvferry._released.vllm.split_scheduler import SplitQuery
+from kvferry.config import PathPolicy
+from kvferry.control import HandOver
+from kvferry.errors import DeadlineExceededError, PeerUnavailableError, StaleGrantError
+from kvferry.handoff import HandoffReport
+from kvferry.layout import Axis
+from kvferry.proto.codec import api, rpc
+from kvferry.types import BlockId, RequestId, Role
+from kvferry.workers.vllm.handoff.agent import TransferAgent
+from kvferry.workers.vllm.handoff.params import Source
+from kvferry.workers.vllm.metadata import Load, Prompt, StepPlan
+from kvferry.workers.vllm.settings import Settings
+from tests.kvstore.daemon.handoff.test_outgoing import TICKET
+from tests.support.daemons import LAYOUT, LocalDaemon, all_free, directory_server, eventually, processes, worker_info
+
+R = RequestId("r")
+HEADS = 4
+ORDER = (Axis.LAYER, Axis.BLOCK, Axis.HEAD, Axis.TENSOR, Axis.TOKEN)
+"""As vLLM's caches lie."""
+
+
+async def test_blocks_are_kept_until_the_kv_has_left_the_memory_of_a_stopped_daemon(tmp_path: Path) -> None:
+    """It would go on to write there when it wakes."""
+    asked = asyncio.Event()
+
+    async def hand_over(_: HandOver, __: rpc.Call) -> HandoffReport:
+        asked.set()
+        await asyncio.Event().wait()
+        raise AssertionError
+
+    server = await rpc.new_server([[(api.HAND_OVER, hand_over)]])
+    source = Source("engine", (rpc.bind(server, "127.0.0.1:0"),), R)
+    await server.start()
+    async with processes(tmp_path) as pair:
+        info = replace(worker_info(Role.DECODE, replace(LAYOUT, blocks=9)), target="")
+        agent = TransferAgent(Settings(pair.target.socket_dir), info)
+        try:
+            await asyncio.to_thread(agent.start)
+            attachment = agent.connection.select_session()
+            assert attachment is not None
+            agent.connection.use(attachment)
+            agent.load([Load(R, source, (BlockId(3), BlockId(4)), 0)])
+            await asked.wait()
+            pair.target.process.send_signal(signal.SIGSTOP)
+            await asyncio.to_thread(os.waitid, os.P_PID, pair.target.process.pid, os.WSTOPPED)
+            # What gRPC does after some seconds of silence.
+            asyncio.run_coroutine_threadsafe(attachment.channel.close(), agent.loop)
+
+            async def lost() -> bool:
+                return agent.connection.select_session() is None
+
+            async def ended() -> bool:
+                return agent.take_finished([]).failed == {R}
+
+            await eventually(lost, "lost")
+            await asyncio.sleep(0.1)  # for what should not happen
+            assert not agent.take_finished([]).received
+            agent.connection.use(None)
+            await eventually(ended, "ended")
+        finally:
+            pair.target.process.send_signal(signal.SIGCONT)
+            await asyncio.to_thread(agent.close)
+            await server.stop(0)
+
+
+@pytest.mark.parametrize("is_aborted", [False, True])
+async def test_router_can_abort_a_prompt_that_crashed_prefill_before_it_is_recomputed(tmp_path: Path, is_aborted: bool) -> None:
+    declined = asyncio.Event()
+
+    async def hand_over(*_):
+        raise PeerUnavailableError("the engine has died")
+
+    async def decline(*_):
+        declined.set()
+        await hand_over()
+
+    server = await rpc.new_server([[(api.HAND_OVER, hand_over), (api.DECLINE, decline)]])
+    source = Source("engine", (rpc.bind(server, "127.0.0.1:0"),), R, early=True)
+    await server.start()
+    async with processes(tmp_path) as pair:
+        info = replace(worker_info(Role.DECODE, replace(LAYOUT, blocks=9)), target="")
+        agent = TransferAgent(Settings(pair.target.socket_dir), info)
+        try:
+            await asyncio.to_thread(agent.start)
+            agent.connection.use(agent.connection.select_session())
+            agent.load([Load(R, source, (BlockId(3),), 0)])
+            await declined.wait()  # The load has failed.
+            while not (finished := agent.take_finished([R] if is_aborted else [])).received:  # noqa: ASYNC110
+                await asyncio.sleep(0.05)
+            assert finished.failed == (set() if is_aborted else {R})
+        finally:
+            await asyncio.to_thread(agent.close)
+            await server.stop(0)
+
+
+@pytest.mark.parametrize("listen", ["127.0.0.1:0", "localhost:0"], ids=["sidecar", "own listener"])
+@pytest.mark.parametrize("how", ["declined", "timed out"])
+async def test_prompt_that_is_unwanted_before_its_prefill_is_not_kept(tmp_path: Path, how: str, listen: str) -> None:
+    """The decode instance may find all of it in its cache, or lose its client."""
+    async with processes(tmp_path) as pair:
+        info = replace(worker_info(Role.PREFILL, replace(LAYOUT, blocks=9)), target="")
+        agent = TransferAgent(Settings(pair.source.socket_dir, listen=listen), info)
+        await asyncio.to_thread(agent.start)
+        agent.connection.use(agent.connection.select_session())
+        channel = rpc.connect(agent.address)
+        name = RequestId("name")
+        try:
+            agent.begin(StepPlan((Prompt(RequestId("s"), RequestId("other"), ((BlockId(2),),)),)))
+            agent.end()
+            await rpc.call(channel, api.AWAIT_START, "other", 30.0, "engine")
+            if how == "declined":
+                await rpc.call(channel, api.DECLINE, name, 30.0, "engine")
+            else:
+                with pytest.raises(DeadlineExceededError):
+                    await rpc.call(channel, api.HAND_OVER, HandOver(name, TICKET, early=True), 0.5, "engine")
+            with pytest.raises(StaleGrantError):
+                await rpc.call(channel, api.AWAIT_START, name, 30.0, "engine")
+            agent.begin(StepPlan((Prompt(R, name, ((BlockId(1),),)),)))
+            agent.end()
+
+            async def is_released() -> bool:
+                return agent.take_finished([R, "s"]).sent == {R}
+
+            await eventually(is_released, "only the unwanted prompt is released")
+        finally:
+            await channel.close()
+            await asyncio.to_thread(agent.close)
+
+
+async def test_an_idle_step_lasts_until_there_is_news_of_a_prompt(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("kvferry.workers.vllm.handoff.agent._IDLE_STEP_SECONDS", 60.0)
+    told = asyncio.Event()
+
+    async def await_prompt(_: RequestId, __: rpc.Call) -> int:
+        await told.wait()
+        return 12
+
+    server = await rpc.new_server([[(api.AWAIT_PROMPT, await_prompt)]])
+    source = Source("engine", (rpc.bind(server, "127.0.0.1:0"),), R)
+    await server.start()
+    agent = TransferAgent(Settings(None), replace(worker_info(Role.DECODE, replace(LAYOUT, blocks=9)), target=""))
+    await asyncio.to_thread(agent.start)
+    try:
+        async with asyncio.timeout(30.0):
+            await asyncio.to_thread(agent.wait_for_loads)  # there is none to wait for
+            agent.query_split_points([SplitQuery(R, source)])
+            waiting = asyncio.create_task(asyncio.to_thread(agent.wait_for_loads))
+            assert not (await asyncio.wait([waiting], timeout=0.1))[0]
+            told.set()
+            await waiting
+            assert agent.take_split_points() == {R: 12}
+            agent.load([Load(R, source, (BlockId(3),), 0)])
+            await asyncio.to_thread(agent.wait_for_loads)
+            assert agent.take_finished([]).failed == {R}, "there is no daemon"
+    finally:
+        await asyncio.to_thread(agent.close)
+        await server.stop(0)
+
+
+@pytest.mark.parametrize(("senders", "receivers"), [(2, 1), (1, 2), (2, 4)])
+async def test_engines_of_different_numbers_of_ranks(senders: int, receivers: int, tmp_path: Path) -> None:
+    """Each rank has its heads, whichever ranks had them before; and nobody keeps blocks."""
+    draw = np.random.default_rng(1)
+    blocks = (BlockId(7), BlockId(2), BlockId(4))
+    most = max(senders, receivers)
+    async with directory_server(tmp_path / "directory.sock"), contextlib.AsyncExitStack() as stack:
+
+        async def rank_of(kind: str, rank: int, ranks: int) -> tuple[TransferAgent, np.ndarray]:
+            """With its KV cache, of shape (layers, blocks, heads, K and V, tokens, head_dim)."""
+            daemon = LocalDaemon(f"{kind}-{rank}", tmp_path, f"unix:{tmp_path}/directory.sock", PathPolicy.AUTO, 64 << 10)
+            await daemon.start()
+            stack.push_async_callback(daemon.close)
+            daemons.append(daemon)
+            whole = replace(LAYOUT, heads=HEADS // ranks, blocks=9, order=ORDER, tp_rank=rank, tp_size=ranks)
+            parts = assign_shards(rank, ranks, most)
+            agent = TransferAgent(Settings(daemon.socket_dir), replace(worker_info(layout=parts.layout(whole)), target=""), parts)
+            stack.push_async_callback(asyncio.to_thread, agent.close)
+            await asyncio.to_thread(agent.start)
+            attachment = agent.connection.select_session()
+            assert attachment is not None
+            agent.connection.use(attachment)
+            return agent, attachment.arena.array[: whole.pool_bytes].view(np.float32).reshape(whole.pool_shape)
+
+        daemons: list[LocalDaemon] = []
+        sending = [await rank_of("p", rank, senders) for rank in range(senders)]
+        receiving = [await rank_of("d", rank, receivers) for rank in range(receivers)]
+        for _, cache in sending:
+            cache[:] = draw.random(cache.shape)
+        source = Source("engine", tuple(agent.address for agent, _ in sending), RequestId("name"))
+        for agent, _ in sending:
+            agent.begin(StepPlan((Prompt(R, source.name, (blocks,)),)))
+            agent.end()
+        for agent, _ in receiving:
+            agent.load([Load(R, source, blocks[::-1], 0)])
+
+        async def all_ended() -> bool:
+            for number, (agent, _) in enumerate((*sending, *receiving)):
+                ended = agent.take_finished([R] if number < senders else [])  # a receiving engine is not through with it
+                over[number] |= ended.sent | ended.received
+                came[number] += ended.num_loaded
+            return all(over)
+
+        over: list[set[RequestId]] = [set() for _ in daemons]
+        came = [0 for _ in daemons]
+        await eventually(all_ended, "the prompt is there, and its blocks are free here", 60)
+        assert came == [0] * senders + [1] * receivers
+        there = np.concatenate([cache[:, blocks] for _, cache in sending], axis=2)
+        assert np.array_equal(np.concatenate([cache[:, blocks[::-1]] for _, cache in receiving], axis=2), there)
+        for daemon in daemons:
+            await eventually(lambda daemon=daemon: all_free(daemon), "free")  # type: ignore[misc]
+
+
+async def test_heads_of_another_rank_are_not_taken_for_ours(tmp_path: Path) -> None:
+    """Where a router has mixed up the ranks' addresses."""
+    async with processes(tmp_path) as pair:
+        agents = []
+        for rank, daemon in enumerate((pair.source, pair.target)):
+            parts = assign_shards(rank, 2, 2)
+            layout = parts.layout(replace(LAYOUT, heads=HEADS // 2, blocks=9, order=ORDER, tp_rank=rank, tp_size=2))
+            agents.append(TransferAgent(Settings(daemon.socket_dir), replace(worker_info(layout=layout), target=""), parts))
+        try:
+            for agent in agents:
+                await asyncio.to_thread(agent.start)
+                agent.connection.use(agent.connection.select_session())
+            sending, receiving = agents
+            sending.begin(StepPlan((Prompt(R, RequestId("name"), ((BlockId(1),),)),)))
+            sending.end()
+            source = Source("engine", (sending.address,) * 2, RequestId("name"))  # the second rank's is the first one's
+            receiving.load([Load(R, source, (BlockId(3),), 0)])
+            ended = []
+
+            async def is_over() -> bool:
+                ended.append(receiving.take_finished([]))
+                return bool(ended[-1].received)
+
+            await eventually(is_over, "it has ended", 60)
+            assert ended[-1].failed == {R}
+        finally:
+            for agent in agents:
+                await asyncio.to_thread(agent.close)
+
+
+async def test_a_part_that_does_not_come_fails_the_prompt_and_frees_the_others(tmp_path: Path) -> None:
+    """One rank of the other engine has nothing."""
+    async with directory_server(tmp_path / "directory.sock"), contextlib.AsyncExitStack() as stack:
+        agents = []
+        daemons = []
+        for name, rank, ranks in (("p", 0, 2), ("q", 1, 2), ("d", 0, 1)):
+            daemon = LocalDaemon(name, tmp_path, f"unix:{tmp_path}/directory.sock", PathPolicy.AUTO, 64 << 10)
+            await daemon.start()
+            stack.push_async_callback(daemon.close)
+            parts = assign_shards(rank, ranks, 2)
+            whole = replace(LAYOUT, heads=HEADS // ranks, blocks=9, order=ORDER, tp_rank=rank, tp_size=ranks)
+            agent = TransferAgent(Settings(daemon.socket_dir), replace(worker_info(layout=parts.layout(whole)), target=""), parts)
+            stack.push_async_callback(asyncio.to_thread, agent.close)
+            await asyncio.to_thread(agent.start)
+            agent.connection.use(agent.connection.select_session())
+            agents.append(agent)
+            daemons.append(daemon)
+        *sending, receiving = agents
+        source = Source("engine", tuple(agent.address for agent in sending), RequestId("name"))
+        sending[0].begin(StepPlan((Prompt(R, source.name, ((BlockId(1),),)),)))
+        receiving.load([Load(R, source, (BlockId(3),), 0)])
+
+        async def failed() -> bool:
+            return receiving.take_finished([]).failed == {R}
+
+        async def given_back() -> bool:
+            return R in sending[0].take_finished([R]).sent
+
+        await eventually(failed, "computed there", 20)
+        sending[0].end()
+        await eventually(given_back, "kept no longer", 20)
+        for daemon in daemons:
+            await eventually(lambda daemon=daemon: all_free(daemon), "free")  # type: ignore[misc]
