@@ -12,6 +12,8 @@ from kvferry.router.scheduling.recent import RecentHashes
 
 __all__ = ["RoutingHistory", "hash_prefixes"]
 
+# The history compares prefixes in steps of an eighth, so it may report only this ratio for a prompt that is almost fully cached.
+MIN_FULL_HIT_RATIO = 7 / 8
 _MIN_STEP_BYTES = 64
 _MAX_INSTANCES_PER_PREFIX = 16
 _MAX_COPIED_BYTES = 64 << 10  # Copying a short slice is faster than creating a view of it.

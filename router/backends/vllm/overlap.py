@@ -14,6 +14,7 @@ from enum import StrEnum
 from typing import Any
 
 from kvferry.router.scheduling.flight import Flight
+from kvferry.router.scheduling.history import MIN_FULL_HIT_RATIO
 
 __all__ = ["DispatchPlan", "Overlap", "is_at"]
 
@@ -176,7 +177,7 @@ class Overlap:
         is_busy = num_requests > 1
         if is_busy and now < self._instances[prefill].lacks_start_until:
             return Obstacle.NO_START_REPORT
-        return DispatchPlan(params, awaits_start=is_busy, delay=max(0.0, seconds - _MAX_OVERLAP_SECONDS))
+        return DispatchPlan(params, awaits_start=is_busy, delay=_choose_delay(flight))
 
     def reserve(self, flight: Flight, plan: DispatchPlan, usage: float) -> bool:
         """Return whether the decode request may be sent now. If so, its tokens count until :meth:`release`.
@@ -219,6 +220,16 @@ class Overlap:
         names = {"transfer_id": transfer_id, "remote_request_id": transfer_id}
         # Without this placeholder vLLM reports every transferred token as cached.
         return {**connector.place, **transfer, **names, "remote_prefill_cached_tokens": 0}
+
+
+def _choose_delay(flight: Flight) -> float:
+    """Return the seconds from the start of a prefill until its decode request is sent."""
+    demand = flight.demand
+    hit_ratio = demand.hit_ratios.get(flight.pair.prefill.name, 0.0)
+    if not demand.prompt_tokens and hit_ratio >= MIN_FULL_HIT_RATIO:
+        # The hit ratio comes from the routing history. The prompt may be cached to its end, and its prefill then ends at once.
+        return 0.0
+    return max(0.0, flight.prediction.plan.compute - _MAX_OVERLAP_SECONDS)
 
 
 def _find_obstacle(params: Mapping[str, Any]) -> Obstacle | None:

@@ -3,6 +3,7 @@
 import pytest
 
 from kvferry.router.backends.vllm.overlap import Obstacle, Overlap, Route, is_at
+from kvferry.router.scheduling.history import RoutingHistory, hash_prefixes
 from tests.router.scheduling.test_scheduler import Fleet
 
 PLACE = {
@@ -42,6 +43,15 @@ def test_without_start_reports_only_an_idle_instance_overlaps_until_it_is_asked_
     overlap.note_response("p0", RESPONSE)
     assert overlap.plan(fleet.place(), "t", 1) is None
     assert overlap.plan(fleet.place(), "t", 61).awaits_start
+
+
+@pytest.mark.parametrize("num_bytes", range(2_000_000, 2_300_000, 50_000))
+def test_next_turn_of_a_long_conversation_is_dispatched_at_once_without_a_lookup(num_bytes):
+    history = RoutingHistory()
+    history.record(hash_prefixes("m", bytes(num_bytes)), ("p0", "d0"))
+    hit_ratios = history.match(hash_prefixes("m", bytes(num_bytes + 500)))
+    flight = Fleet("p0 d0").place(0, prompt_bytes=num_bytes + 500, hit_ratios=hit_ratios)
+    assert create_overlap().plan(flight, "t", 0).delay == 0
 
 
 def test_a_long_prefill_overlaps_only_for_its_last_seconds():
