@@ -9,7 +9,7 @@ import math
 from types import SimpleNamespace
 
 from kvferry.workers.resume.room import Occupancy, Room
-from kvferry.workers.sglang.tracker import Tracker
+from kvferry.workers.sglang.request.tracker import Tracker
 from kvferry.workers.vllm.identity.timeline import BASE, RankChanges
 from kvferry.workers.vllm.resume.messages import Order, Report, encode, take_report
 from kvferry.workers.vllm.resume.model_check import ModelCheck

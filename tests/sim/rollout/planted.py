@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from tests.sim.store.planted import Planted
 
 PLANTED = {}
-_MODEL_CHECKS = "workers.vllm.resume.model_check.find_model_difference workers.sglang.tracker.find_model_difference"
+_MODEL_CHECKS = "workers.vllm.resume.model_check.find_model_difference workers.sglang.request.tracker.find_model_difference"
 
 
 def plant(name):
@@ -48,7 +48,7 @@ def adapters_are_not_compared(original, earlier, weights, adapter):
     return original(earlier, weights, earlier.adapter)
 
 
-@_replaces("workers.sglang.tracker.Tracker.check_step", "wrong tokens|no failover")
+@_replaces("workers.sglang.request.tracker.Tracker.check_step", "wrong tokens|no failover")
 def trail_keeps_the_first_weights(original, tracker, weights):
     return original(tracker, tracker.report.weights)
 

@@ -99,7 +99,7 @@ def _take_control(connection, violations, frozen_from):
     from kvferry.common.protocol.audits import PARAM
     from kvferry.workers.engine_check import intercept
     from kvferry.workers.sglang.compat import moves
-    from kvferry.workers.sglang.tracker import TRAIL_KEY
+    from kvferry.workers.sglang.request.tracker import TRAIL_KEY
     from tests.sim.sglang.model import Model
     from tests.sim.sglang.prefixes import EarlyPrefixes
     from tests.sim.sglang.stalls import StalledReads

@@ -64,7 +64,7 @@ _ABORT = "kvferry.workers.handoff.direct.receiver:DirectReceiver.abort"
 _SUSPENSIONS = "kvferry.workers.sglang.compat.moves:Suspensions"
 _COMPAT = "kvferry.workers.sglang.compat"
 _LOADS = f"{_COMPAT}.early_sends:list_load_events"
-_REPORTS = "kvferry.workers.sglang.tracker"
+_REPORTS = "kvferry.workers.sglang.request.tracker"
 PLANTED = {
     "pages_out_of_order": Bug("plain", f"{_PD}.prefill:Sender.send", _send_reversed, re.compile("reads wrong KV")),
     "first_token_lost": Bug("plain", f"{_PD}.rank:Manager.view_aux", _lose_first_token, re.compile("wrong output")),

@@ -25,7 +25,7 @@ from kvferry.config import DaemonConfig
 from kvferry.kvstore.daemon.main import serve
 from kvferry.workers.sglang.compat import moves
 from kvferry.workers.sglang.constants import EARLIER_OUTPUT, MOVE, OFFER
-from kvferry.workers.sglang.tracker import TRAIL_KEY, Report
+from kvferry.workers.sglang.request.tracker import TRAIL_KEY, Report
 from tests.sglang.servers import build_hicache_arguments
 from tests.sim.sglang import audits
 from tests.sim.sglang.instances import Instance

@@ -10,7 +10,7 @@ from typing import Any
 from sglang.srt.entrypoints.openai.chat_encoding_adapters import OPENAI_CHAT_WIRE
 from sglang.srt.entrypoints.openai.serving_chat import OpenAIServingChat
 
-from kvferry.workers.sglang.chat_ids import HEADER, ChatIds
+from kvferry.workers.sglang.request.chat_ids import HEADER, ChatIds
 
 __all__ = ["add_token_ids"]
 

@@ -13,7 +13,7 @@ from kvferry.common.protocol.trails import REFUSAL_STATUS
 from kvferry.workers.engine_check import intercept
 from kvferry.workers.resume.computation import describe_difference
 from kvferry.workers.sglang.compat.steps import finish_step, run_before_step
-from kvferry.workers.sglang.tracker import TRAIL_KEY, get_tracker
+from kvferry.workers.sglang.request.tracker import TRAIL_KEY, get_tracker
 
 
 def install(scheduler: Any, get_weights: Callable[[], str]) -> None:

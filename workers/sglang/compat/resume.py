@@ -24,8 +24,8 @@ from kvferry.workers.engine_check import intercept
 from kvferry.workers.resume.computation import describe_difference
 from kvferry.workers.sglang.compat import admission, runtime
 from kvferry.workers.sglang.constants import EARLIER_OUTPUT, MOVE
-from kvferry.workers.sglang.inputs import label_request
-from kvferry.workers.sglang.tracker import TRAIL_KEY, Tracker
+from kvferry.workers.sglang.request.inputs import label_request
+from kvferry.workers.sglang.request.tracker import TRAIL_KEY, Tracker
 
 __all__ = ["install"]
 

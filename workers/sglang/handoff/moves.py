@@ -31,7 +31,7 @@ from kvferry.workers.sglang.handoff.decode import DecodeManager, Receiver
 from kvferry.workers.sglang.handoff.pairing import Position
 from kvferry.workers.sglang.handoff.protocol import pack_metadata, unpack_metadata
 from kvferry.workers.sglang.handoff.rank import Transfer
-from kvferry.workers.sglang.inputs import describe_inputs
+from kvferry.workers.sglang.request.inputs import describe_inputs
 
 __all__ = ["Moves"]
 

@@ -39,9 +39,9 @@ from kvferry.workers.sglang.compat.disaggregation import (
 from kvferry.workers.sglang.compat.runtime import gather_stages, get_local_rank, get_parallel, get_serving, protect_routed_experts
 from kvferry.workers.sglang.handoff.pairing import Pairing, Position
 from kvferry.workers.sglang.identity.weights import get_identity
-from kvferry.workers.sglang.inputs import Inputs, describe_inputs
+from kvferry.workers.sglang.request.inputs import Inputs, describe_inputs
+from kvferry.workers.sglang.request.tracker import Tracker, get_tracker
 from kvferry.workers.sglang.sidecar.managed import ensure_sidecar
-from kvferry.workers.sglang.tracker import Tracker, get_tracker
 
 __all__ = ["PADDING_PAGE", "IdleWaiter", "Manager", "Transfer", "count_requests"]
 

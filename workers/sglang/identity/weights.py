@@ -20,7 +20,7 @@ from kvferry.workers.models import hash_checkpoint, read_json, weight_files
 from kvferry.workers.sglang.compat import runtime
 from kvferry.workers.sglang.compat.runtime import get_model, get_serving
 from kvferry.workers.sglang.identity.weight_status import WeightStatus
-from kvferry.workers.sglang.inputs import label_request
+from kvferry.workers.sglang.request.inputs import label_request
 
 __all__ = ["Identity", "describe_draft", "get_identity"]
 

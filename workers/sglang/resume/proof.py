@@ -15,8 +15,8 @@ from kvferry.common.protocol.trails import Action, Computation, Output
 from kvferry.workers.resume.computation import digest_prompt, find_request_difference
 from kvferry.workers.resume.stream import Stream
 from kvferry.workers.sglang.constants import EARLIER_OUTPUT, MOVE, OFFER
+from kvferry.workers.sglang.request.tracker import TRAIL_KEY, Report
 from kvferry.workers.sglang.resume.settings import Settings, adopt_sampling, describe_sampling
-from kvferry.workers.sglang.tracker import TRAIL_KEY, Report
 
 
 class Proof:

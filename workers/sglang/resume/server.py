@@ -23,11 +23,11 @@ from kvferry.workers.resume.server_sockets import connect_servers
 from kvferry.workers.resume.stream import Stream
 from kvferry.workers.resume.timing import TokenizeTimer
 from kvferry.workers.sglang.compat import needs, rendering
+from kvferry.workers.sglang.request.tracker import TRAIL_KEY, Report
 from kvferry.workers.sglang.resume.aliases import draw_alias, extend_aborts, resolve_alias
 from kvferry.workers.sglang.resume.proof import Proof, drop_forged_params
 from kvferry.workers.sglang.resume.results import Results, read_logprobs
 from kvferry.workers.sglang.resume.settings import Settings
-from kvferry.workers.sglang.tracker import TRAIL_KEY, Report
 
 __all__ = ["install"]
 

@@ -8,7 +8,7 @@ from aiohttp import web
 from aiohttp.test_utils import RawTestServer
 
 from kvferry.config import Engine
-from kvferry.workers.sglang.chat_ids import HEADER, ChatIds
+from kvferry.workers.sglang.request.chat_ids import HEADER, ChatIds
 from tests.fakes.cluster import eventually, serving, stream_events
 from tests.fakes.failover import merge
 from tests.fakes.token_engine import _TOKENIZER, PROMPT, TEXT

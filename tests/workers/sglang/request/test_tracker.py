@@ -3,8 +3,8 @@
 import pytest
 
 from kvferry.common.protocol.trails import Computation
+from kvferry.workers.sglang.request.tracker import Tracker
 from kvferry.workers.sglang.resume.settings import adopt_sampling
-from kvferry.workers.sglang.tracker import Tracker
 
 
 def resume(*, is_moved=False, has_stale_kv=False):

@@ -4,7 +4,7 @@ from types import SimpleNamespace
 import torch
 
 from kvferry.workers.sglang.identity.weight_status import WeightStatus
-from kvferry.workers.sglang.inputs import describe_inputs, label_request
+from kvferry.workers.sglang.request.inputs import describe_inputs, label_request
 
 ID = "0123456789abcdef" * 2
 
