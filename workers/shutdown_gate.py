@@ -29,7 +29,7 @@ _VARIABLE = "_KVFERRY_SHUTDOWN_GATE"
 _SAME_SIGNAL_SECONDS = 0.5
 
 
-class _Event(StrEnum):
+class _GateEvent(StrEnum):
     JOIN = "join"
     HOLD = "hold"
     RELEASE = "release"
@@ -47,29 +47,29 @@ class ShutdownGate:
 
     @property
     def is_leaving(self) -> bool:
-        return bool(self._read()[_Event.LEAVE])
+        return bool(self._read()[_GateEvent.LEAVE])
 
     @property
     def is_closed(self) -> bool:
         pids = self._read()
-        is_held = bool(pids[_Event.HOLD] - pids[_Event.RELEASE])
-        return is_held and not pids[_Event.OPEN] and all(map(_is_alive, pids[_Event.JOIN]))
+        is_held = bool(pids[_GateEvent.HOLD] - pids[_GateEvent.RELEASE])
+        return is_held and not pids[_GateEvent.OPEN] and all(map(_is_alive, pids[_GateEvent.JOIN]))
 
     def hold(self) -> None:
         """Close the gate until this process calls :meth:`release`."""
-        self._append(_Event.HOLD)
+        self._append(_GateEvent.HOLD)
 
     def release(self) -> None:
-        self._append(_Event.RELEASE)
+        self._append(_GateEvent.RELEASE)
 
     def open(self) -> None:
         """Open the gate, whichever processes hold it."""
-        self._append(_Event.OPEN)
+        self._append(_GateEvent.OPEN)
 
     def guard_process(self) -> None:
         """Put the gate before this process's handler of SIGTERM. Main thread only."""
         pid = os.getpid()
-        if pid in self._read()[_Event.JOIN]:
+        if pid in self._read()[_GateEvent.JOIN]:
             return
         previous = signal.getsignal(signal.SIGTERM)
 
@@ -82,7 +82,7 @@ class ShutdownGate:
                 signal.signal(number, previous or signal.SIG_DFL)
                 signal.raise_signal(number)
 
-        self._append(_Event.JOIN)
+        self._append(_GateEvent.JOIN)
         signal.signal(signal.SIGTERM, handle)
 
     def guard_loop(self) -> None:
@@ -92,7 +92,7 @@ class ShutdownGate:
             if not self._defer_signal():
                 _interrupt()
 
-        self._append(_Event.JOIN)
+        self._append(_GateEvent.JOIN)
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, handle)
 
     def watch(self) -> None:
@@ -101,7 +101,7 @@ class ShutdownGate:
         def wait() -> None:
             while not self.is_leaving or self.is_closed:
                 time.sleep(POLL_SECONDS)
-            if self.owner not in self._read()[_Event.OPEN]:  # Otherwise it is already stopping.
+            if self.owner not in self._read()[_GateEvent.OPEN]:  # Otherwise it is already stopping.
                 _interrupt()
 
         if self.owner == os.getpid():
@@ -113,17 +113,17 @@ class ShutdownGate:
         if self._signalled_at is None:
             self._signalled_at = now
         if self.is_closed and now - self._signalled_at < _SAME_SIGNAL_SECONDS:
-            self._append(_Event.LEAVE)
+            self._append(_GateEvent.LEAVE)
             return True
         self.open()
         return False
 
-    def _append(self, event: _Event) -> None:
+    def _append(self, event: _GateEvent) -> None:
         os.write(self._fd, f"{event} {os.getpid()}\n".encode())
 
     def _read(self) -> dict[str, set[int]]:
         """Return the processes that have logged each event."""
-        pids: dict[str, set[int]] = {event: set() for event in _Event}
+        pids: dict[str, set[int]] = {event: set() for event in _GateEvent}
         *lines, _ = os.pread(self._fd, os.fstat(self._fd).st_size, 0).decode().split("\n")
         for line in lines:
             event, pid = line.split()

@@ -599,6 +599,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "MOST_SLICE_BYTES": "kvferry.transfer.native.fallback.frames:MAX_SLICE_BYTES",
     },
     # kvferry.workers
+    "kvferry.workers.reference.sequence": {"Event": "kvferry.workers.reference.sequence:SequenceEvent"},
     "kvferry.workers.sglang.identity": {
         "Identity": "kvferry.workers.sglang.identity.weights:Identity",
         "describe_draft": "kvferry.workers.sglang.identity.weights:describe_draft",

@@ -24,7 +24,7 @@ from kvferry.keys import Namespace
 from kvferry.layout import Layout
 from kvferry.types import BlockId, OwnerId
 
-__all__ = ["Event", "Listener", "Sequence", "State"]
+__all__ = ["Listener", "Sequence", "SequenceEvent", "State"]
 
 
 class Listener(Protocol):
@@ -54,7 +54,7 @@ class State(Enum):
     ENDED = "ended"
 
 
-class Event(Enum):
+class SequenceEvent(Enum):
     ASK = "ask"
     REFUSE = "refuse"
     PLACE = "place"
@@ -64,16 +64,16 @@ class Event(Enum):
 
 
 _NEXT = {
-    (State.WAITING, Event.ASK): State.ASKING,
-    (State.ASKING, Event.REFUSE): State.WAITING,
-    (State.ASKING, Event.PLACE): State.RUNNING,
-    (State.WAITING, Event.PLACE): State.RUNNING,
-    (State.RUNNING, Event.PREEMPT): State.WAITING,
-    (State.RUNNING, Event.ANSWER): State.ANSWERED,
-    (State.WAITING, Event.END): State.ENDED,
-    (State.ASKING, Event.END): State.ENDED,
-    (State.RUNNING, Event.END): State.ENDED,
-    (State.ANSWERED, Event.END): State.ENDED,
+    (State.WAITING, SequenceEvent.ASK): State.ASKING,
+    (State.ASKING, SequenceEvent.REFUSE): State.WAITING,
+    (State.ASKING, SequenceEvent.PLACE): State.RUNNING,
+    (State.WAITING, SequenceEvent.PLACE): State.RUNNING,
+    (State.RUNNING, SequenceEvent.PREEMPT): State.WAITING,
+    (State.RUNNING, SequenceEvent.ANSWER): State.ANSWERED,
+    (State.WAITING, SequenceEvent.END): State.ENDED,
+    (State.ASKING, SequenceEvent.END): State.ENDED,
+    (State.RUNNING, SequenceEvent.END): State.ENDED,
+    (State.ANSWERED, SequenceEvent.END): State.ENDED,
 }
 
 
@@ -121,16 +121,16 @@ class Sequence:
 
     def ask(self) -> None:
         """Record that a block allocation has started."""
-        self._transition(Event.ASK)
+        self._transition(SequenceEvent.ASK)
 
     def refuse(self) -> None:
         """Record that the allocation found the pool full, and return to waiting."""
-        self._transition(Event.REFUSE)
+        self._transition(SequenceEvent.REFUSE)
         self.refused = True
 
     def place(self, blocks: Iterable[BlockId], computed: int, sealed: int) -> None:
         """Start running with ``blocks``, which already hold the KV of the first ``computed`` tokens."""
-        self._transition(Event.PLACE)
+        self._transition(SequenceEvent.PLACE)
         self.refused = False
         self.blocks = list(blocks)
         self.computed = computed
@@ -138,18 +138,18 @@ class Sequence:
 
     def preempt(self) -> None:
         """Clear the block table and return to waiting. The sequence's KV will be recomputed."""
-        self._transition(Event.PREEMPT)
+        self._transition(SequenceEvent.PREEMPT)
         self._clear_blocks()
 
     def take(self, token_id: int, finish: FinishReason | None) -> None:
         """Append a sampled token. A prefill finishes with its first token, but keeps its blocks until :meth:`end`."""
         if self.stage is Stage.PREFILL:
-            self._transition(Event.ANSWER)
+            self._transition(SequenceEvent.ANSWER)
         self.token_ids.append(token_id)
         self.finished = finish is not None or self.stage is Stage.PREFILL
 
     def end(self) -> None:
-        self._transition(Event.END)
+        self._transition(SequenceEvent.END)
         self._clear_blocks()
 
     def refusal(self, layout: Layout, vocab_size: int, context: int) -> InvalidRequestError | None:
@@ -201,7 +201,7 @@ class Sequence:
         assert self.sealed * block_tokens <= self.computed, "a partial block is sealed"  # noqa: S101
         assert len(set(self.blocks)) == len(self.blocks), "the block table has duplicates"  # noqa: S101
 
-    def _transition(self, event: Event) -> None:
+    def _transition(self, event: SequenceEvent) -> None:
         next_state = _NEXT.get((self.state, event))
         if next_state is None:
             raise InternalError(f"sequence {self.owner}: event {event.name} is invalid in state {self.state.name}")

@@ -18,7 +18,7 @@ _CALL = "kvferry.call"  # The ASGI scope type of a call.
 _CALL_SECONDS = 30.0
 
 
-class Answer(NamedTuple):
+class PeerAnswer(NamedTuple):
     peer: App
     value: Any
 
@@ -51,7 +51,7 @@ class ServerGroup:
         elif self.app is not None:
             await self.app(scope, receive, send)
 
-    async def find(self, name: str, *args: object) -> Answer | None:
+    async def find(self, name: str, *args: object) -> PeerAnswer | None:
         """Call all other servers, and return the first answer that is not None without waiting for the rest."""
         calls = [asyncio.create_task(_call(peer, name, args, None)) for peer in self.peers]
         try:
@@ -70,7 +70,7 @@ class ServerGroup:
         return [answer.value for answer in answers]
 
 
-async def _call(peer: App, name: str, args: tuple[object, ...], if_late: object) -> Answer:
+async def _call(peer: App, name: str, args: tuple[object, ...], if_late: object) -> PeerAnswer:
     value = None
 
     async def keep(message: Message) -> None:
@@ -81,7 +81,7 @@ async def _call(peer: App, name: str, args: tuple[object, ...], if_late: object)
         async with asyncio.timeout(_CALL_SECONDS):
             await peer({"type": _CALL, "name": name, "args": args}, asyncio.Queue[Message]().get, keep)
     except TimeoutError:
-        return Answer(peer, if_late)
+        return PeerAnswer(peer, if_late)
     except OSError:
-        return Answer(peer, None)
-    return Answer(peer, value)
+        return PeerAnswer(peer, None)
+    return PeerAnswer(peer, value)

@@ -35,7 +35,7 @@ from kvferry.workers.vllm.compat.runtime import find_caller, watch_unmapping
 from kvferry.workers.vllm.compat.server import find_served_name
 from kvferry.workers.vllm.compat.types import KVCacheConfig, VllmConfig
 from kvferry.workers.vllm.extras import choose_shards, localize_listener
-from kvferry.workers.vllm.first_token.messages import Outcome, Sampled
+from kvferry.workers.vllm.first_token.messages import Sampled, TokenOutcome
 from kvferry.workers.vllm.first_token.rank import RankTokens
 from kvferry.workers.vllm.handoff.agent import FinishedTransfers, StoreRequest, TransferAgent
 from kvferry.workers.vllm.handoff.device_cache import DeviceCache
@@ -84,7 +84,7 @@ class RankReport(KVConnectorWorkerMetadata):
     held: tuple[LoadHold, ...] = ()
     sketches: tuple[RankSketch, ...] = ()
     model_changes: tuple[ModelChange, ...] = ()
-    first_tokens: dict[str, Sampled | Outcome] = field(default_factory=dict)
+    first_tokens: dict[str, Sampled | TokenOutcome] = field(default_factory=dict)
 
     def aggregate(self, other: object) -> RankReport:
         """Merge in the report of other ranks."""

@@ -19,7 +19,7 @@ from kvferry.router.fleet.instances import REFERENCE, SGLANG, VLLM, Instance, Kv
 from kvferry.router.request.timeline import Timeline
 from kvferry.router.request.ttft import TtftStage, split_ttft
 from kvferry.types import Path, Role
-from kvferry.workers.vllm.first_token.messages import Outcome
+from kvferry.workers.vllm.first_token.messages import TokenOutcome
 
 
 def split(engine, calls, first_token_at, transfer=None):
@@ -159,7 +159,7 @@ def test_engine_counters_start_at_first_sight_and_survive_restarts():
 @pytest.mark.parametrize("name", SLOW_PATHS)
 def test_every_cause_of_a_slow_path_is_explained(name):
     if name.startswith("vllm:"):
-        causes = set(Outcome)
+        causes = set(TokenOutcome)
     else:
         [metric] = [each for each in TABLE if each.name == name]
         causes = set(re.split(r", | or ", metric.help.partition("by cause: ")[2].partition(".")[0]))

@@ -9,9 +9,9 @@ import math
 from types import SimpleNamespace
 
 from kvferry.workers.resume.room import Occupancy, Room
-from kvferry.workers.sglang.request.tracker import Tracker
+from kvferry.workers.sglang.request.tracker import ComputationTracker
 from kvferry.workers.vllm.identity.timeline import BASE, RankChanges
-from kvferry.workers.vllm.resume.messages import Order, Report, encode, take_report
+from kvferry.workers.vllm.resume.messages import ModelOrder, ModelReport, encode, take_report
 from kvferry.workers.vllm.resume.model_check import ModelCheck
 
 _ADAPTER_IDS = {"x": 1, "y": 2}
@@ -30,7 +30,7 @@ class SglangCheck:
     def __init__(self, instance, job, earlier):
         self._instance = instance
         self._job = job
-        self._tracker = Tracker(earlier, job.adapter, job.max_tokens, is_stream=True)
+        self._tracker = ComputationTracker(earlier, job.adapter, job.max_tokens, is_stream=True)
         self._has_kv = False
 
     def arrive(self):
@@ -56,7 +56,7 @@ class VllmCheck:
         self._rank = RankChanges(0)
         self._weights_name = ""
         self._report = None
-        order = Order(job.id, earlier.weights, earlier.adapter) if earlier else Order()
+        order = ModelOrder(job.id, earlier.weights, earlier.adapter) if earlier else ModelOrder()
         self._request = SimpleNamespace(
             request_id=job.id,
             sampling_params=SimpleNamespace(extra_args=encode(order)),
@@ -77,7 +77,7 @@ class VllmCheck:
             self._rank.add(_ADAPTER_IDS[self._adapter], self._adapter)
         refusals, reports = self._run_step({id_: 1})
         if refusals:
-            return Report(difference=refusals[id_])
+            return ModelReport(difference=refusals[id_])
         output = SimpleNamespace(request_id=id_, new_token_ids=[0], kv_transfer_params=None)
         self._check.add_reports([output], reports)
         self._report = take_report(output) or self._report

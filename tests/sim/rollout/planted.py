@@ -48,7 +48,7 @@ def adapters_are_not_compared(original, earlier, weights, adapter):
     return original(earlier, weights, earlier.adapter)
 
 
-@_replaces("workers.sglang.request.tracker.Tracker.check_step", "wrong tokens|no failover")
+@_replaces("workers.sglang.request.tracker.ComputationTracker.check_step", "wrong tokens|no failover")
 def trail_keeps_the_first_weights(original, tracker, weights):
     return original(tracker, tracker.report.weights)
 

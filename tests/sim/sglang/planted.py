@@ -88,7 +88,7 @@ PLANTED = {
         _has_move("weights", "adapter"),
     ),
     "weights_named_early": Bug(
-        "plain", f"{_REPORTS}:Tracker.is_changed_by", lambda *_: False, re.compile("wrong weights"), _has_update
+        "plain", f"{_REPORTS}:ComputationTracker.is_changed_by", lambda *_: False, re.compile("wrong weights"), _has_update
     ),
     "takeover_too_early": Bug(
         "plain", f"{_COMPAT}.reports:_awaits_token", lambda *_: False, re.compile("before its next token"), _has_move(None)

@@ -25,7 +25,7 @@ from kvferry.config import DaemonConfig
 from kvferry.kvstore.daemon.main import serve
 from kvferry.workers.sglang.compat import moves
 from kvferry.workers.sglang.constants import EARLIER_OUTPUT, MOVE, OFFER
-from kvferry.workers.sglang.request.tracker import TRAIL_KEY, Report
+from kvferry.workers.sglang.request.tracker import TRAIL_KEY, ComputationReport
 from tests.sglang.servers import build_hicache_arguments
 from tests.sim.sglang import audits
 from tests.sim.sglang.instances import Instance
@@ -65,7 +65,7 @@ class Flight:
         self.tokens = []
         self.ends = {}
         self.aborts = dict(request.aborts)
-        self.report = Report()
+        self.report = ComputationReport()
         self.reports = {}  # By the length of the output that each describes.
         self.versions = {}  # Likewise, the weight version that each step really had.
         self.earlier = None
@@ -347,7 +347,7 @@ class World(ExitStack):
                 self.counts[name] += 1
                 self._was_short |= name == "memory shortage"
             if name == "report" and side == DECODE and tokens in flights:
-                flights[tokens].report = msgspec.json.decode(reason, type=Report)
+                flights[tokens].report = msgspec.json.decode(reason, type=ComputationReport)
             if name == "step" and tokens in flights:
                 flights[tokens].versions.update([reason])
             if (flight := flights.get(name)) is None or side in flight.ends:

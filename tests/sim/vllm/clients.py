@@ -13,7 +13,7 @@ from vllm.v1.request import Request
 from kvferry.common.protocol.trails import AFTER_SAMPLE
 from kvferry.errors import KvferryError
 from kvferry.proto.codec import api, rpc
-from kvferry.workers.vllm.resume.messages import Order, encode, take_report
+from kvferry.workers.vllm.resume.messages import ModelOrder, encode, take_report
 from kvferry.workers.vllm.resume.scheduler import PARAM
 from tests.sim.data_net import Violation
 from tests.sim.vllm.caches import find_adapter
@@ -47,7 +47,7 @@ class Job:
     has_logprobs: bool = False
     priority: int = 0
     earlier: tuple = ()
-    order: Order | None = None
+    order: ModelOrder | None = None
     sampling: dict = field(default_factory=dict)  # further fields of its SamplingParams
 
     def list_stop_tokens(self):

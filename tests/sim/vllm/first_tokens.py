@@ -5,7 +5,7 @@ The oracle is the engines' record of their steps: a token that precedes a reques
 
 from dataclasses import replace
 
-from kvferry.workers.vllm.resume.messages import Order
+from kvferry.workers.vllm.resume.messages import ModelOrder
 from tests.sim.data_net import Violation
 
 # The settings of the prefill and the decode request, and whether the prefill's token is then right for the response.
@@ -33,7 +33,7 @@ class SplitJob:
         random = world.make_random(f"sampling {name}")
         of_prefill, of_decode, self._is_usable = random.choice(_SETTINGS)
         self.prefill = replace(job, num_tokens=1, stop="", sampling=of_prefill | {"stop_token_ids": job.list_stop_tokens()})
-        self.decode = replace(job, sampling=of_decode, order=random.choice((None, Order())))
+        self.decode = replace(job, sampling=of_decode, order=random.choice((None, ModelOrder())))
 
     def check_safety(self, prefill, decode, first, response):
         job = self.decode

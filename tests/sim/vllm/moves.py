@@ -7,7 +7,7 @@ import asyncio
 import copy
 from dataclasses import replace
 
-from kvferry.workers.vllm.resume.messages import Order
+from kvferry.workers.vllm.resume.messages import ModelOrder
 from tests.sim.data_net import Violation
 from tests.sim.vllm.clients import Job
 from tests.sim.vllm.plan import ADAPTERS
@@ -38,14 +38,14 @@ class Moves:
         adapter = random.choice((None, *ADAPTERS)) if world.plan.has_adapters else None
         prompt = clients.draw_tokens(random, clients.draw_length(random, 2))
         cut = random.choice((1, 2, 4, min(20, -len(prompt) % world.unit_tokens + 3)))
-        job = Job(prompt, cut + 8, adapter=adapter, priority=random.randrange(3), order=Order())
+        job = Job(prompt, cut + 8, adapter=adapter, priority=random.randrange(3), order=ModelOrder())
         original = clients.send(source, f"{name}s", job)
         has_reached_cut = asyncio.Event()
         world.watch(lambda: len(original.tokens) >= cut or original.done.done(), has_reached_cut.set)
         await has_reached_cut.wait()
         if len(original.tokens) >= cut:
             report = original.reports[cut - 1]
-            order = Order(name, report.weights, report.adapter, is_move=cut > 1)
+            order = ModelOrder(name, report.weights, report.adapter, is_move=cut > 1)
             moving = replace(job, num_tokens=cut + 2, earlier=tuple(original.tokens[:cut]), order=order)
             params = await self._hand_off(f"{name}p", source, moving) if source is not target else None
             if adapter and random.random() < 0.5:

@@ -10,7 +10,7 @@ from vllm import SamplingParams
 from vllm.lora.request import LoRARequest
 from vllm.v1.request import Request
 
-from kvferry.workers.vllm.resume.messages import Order
+from kvferry.workers.vllm.resume.messages import ModelOrder
 from tests.sim.data_net import Violation
 from tests.sim.vllm.caches import find_adapter
 from tests.sim.vllm.clients import Clients, Job
@@ -412,7 +412,7 @@ async def weights_change_while_the_first_token_travels(world, send, prefill, dec
 async def moves_beyond_the_room_are_refused(world, send, decode):
     async def move(name, count, num_blocks):
         prompts = [[number + 1] * (num_blocks * world.unit_tokens - 8) for number in range(count)]
-        jobs = [Job(prompt, 6, order=Order(f"{name}{prompt[0]}", is_move=True)) for prompt in prompts]
+        jobs = [Job(prompt, 6, order=ModelOrder(f"{name}{prompt[0]}", is_move=True)) for prompt in prompts]
         responses = await asyncio.gather(*(send(decode, job.order.stream, job).done for job in jobs))
         return [each.difference or len(each.tokens) for each in responses]
 

@@ -148,7 +148,7 @@ class Values:
         """
         request = RemoveValues(secrets.token_hex(8), marker, tuple(kept))
         try:
-            removed: RemovedValues = await _ask_patiently(await self._store.use(), api.REMOVE_VALUES, request)
+            removed: RemovedValues = await _call_with_retries(await self._store.use(), api.REMOVE_VALUES, request)
         except ProtocolError:
             num_removed, may_have_peers = await self.delete_marked(marker, set(kept))
             problem = "the sidecar runs an earlier release, and its peers may have more"
@@ -164,7 +164,7 @@ class Values:
         num_removed = 0
         after = b""
         while True:
-            page: ListedValues = await _ask_patiently(attachment, api.LIST_VALUES, ListValues(marker, after))
+            page: ListedValues = await _call_with_retries(attachment, api.LIST_VALUES, ListValues(marker, after))
             if not page.heads:
                 return num_removed, page.may_have_peers
             heads = [head for head in page.heads if head not in kept]
@@ -176,7 +176,7 @@ class Values:
         """Return whether the sidecar has each head. A probe would miss a disk that is still opening, but a delete waits."""
         if self._with_open_disk != attachment.attached:
             with suppress(PeerUnavailableError):
-                await _ask_patiently(attachment, api.DELETE_BLOCKS, ())
+                await _call_with_retries(attachment, api.DELETE_BLOCKS, ())
             self._with_open_disk = attachment.attached
         return await _probe(attachment, heads)
 
@@ -277,7 +277,7 @@ async def _probe(attachment: Attachment, heads: Sequence[BlockKey]) -> list[bool
     return [bool(flag) for batch in batches for flag in await attachment.ask(api.PROBE_BLOCKS, batch)]
 
 
-async def _ask_patiently(attachment: Attachment, method: rpc.Rpc[Any, T], request: object) -> T:
+async def _call_with_retries(attachment: Attachment, method: rpc.Rpc[Any, T], request: object) -> T:
     """Make a call, and repeat it while the sidecar waits for its disk."""
     while True:
         try:
@@ -296,10 +296,10 @@ async def _remove(attachment: Attachment, heads: Sequence[BlockKey], *, is_stric
         pause = _MIN_RETRY_SECONDS
         while True:
             with suppress(*(() if is_strict else (PeerUnavailableError,))):  # A lost sidecar fails the probe too.
-                await _ask_patiently(attachment, api.DELETE_BLOCKS, left)
+                await _call_with_retries(attachment, api.DELETE_BLOCKS, left)
             if not (left := tuple(key for key, found in zip(left, await _probe(attachment, left), strict=True) if found)):
                 break
             await asyncio.sleep(pause)
             pause = double_delay(pause, _MIN_RETRY_SECONDS, _MAX_RETRY_SECONDS)
         if is_strict:  # A head that was held may have been evicted before the probe, which does not erase it durably.
-            await _ask_patiently(attachment, api.DELETE_BLOCKS, batch)
+            await _call_with_retries(attachment, api.DELETE_BLOCKS, batch)

@@ -25,7 +25,7 @@ from kvferry.workers.resume.computation import describe_difference
 from kvferry.workers.sglang.compat import admission, runtime
 from kvferry.workers.sglang.constants import EARLIER_OUTPUT, MOVE
 from kvferry.workers.sglang.request.inputs import label_request
-from kvferry.workers.sglang.request.tracker import TRAIL_KEY, Tracker
+from kvferry.workers.sglang.request.tracker import TRAIL_KEY, ComputationTracker
 
 __all__ = ["install"]
 
@@ -55,7 +55,7 @@ def _track(scheduler: Any, req: Any, weights: str) -> None:
     req.sampling_params.custom_params = params or None
     runtime.notify_of_request(label_request, scheduler, req)  # The patch that labels all requests may run after this one.
     adapter = req.kvferry_adapter.digest if req.kvferry_adapter else req.lora_id or ""
-    tracker = Tracker(earlier, adapter, req.sampling_params.max_new_tokens, is_stream=req.stream)
+    tracker = ComputationTracker(earlier, adapter, req.sampling_params.max_new_tokens, is_stream=req.stream)
     req.kvferry_tracker = tracker
     is_prefill = scheduler.disaggregation_mode.value == "prefill"
     if tracker.check_arrival(weights, is_prefill=is_prefill) and encoded:

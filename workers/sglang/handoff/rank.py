@@ -40,7 +40,7 @@ from kvferry.workers.sglang.compat.runtime import gather_stages, get_local_rank,
 from kvferry.workers.sglang.handoff.pairing import Pairing, Position
 from kvferry.workers.sglang.identity.weights import get_identity
 from kvferry.workers.sglang.request.inputs import Inputs, describe_inputs
-from kvferry.workers.sglang.request.tracker import Tracker, get_tracker
+from kvferry.workers.sglang.request.tracker import ComputationTracker, get_tracker
 from kvferry.workers.sglang.sidecar.managed import ensure_sidecar
 
 __all__ = ["PADDING_PAGE", "IdleWaiter", "Manager", "Transfer", "count_requests"]
@@ -223,7 +223,7 @@ class Transfer:
     """
 
     inputs: Inputs  # The manager sets it as soon as SGLang has created the transfer.
-    tracker: Tracker | None = None  # Likewise, if the request has a trail.
+    tracker: ComputationTracker | None = None  # Likewise, if the request has a trail.
 
     _defers_release = False
 

@@ -15,7 +15,7 @@ It is also the key of the reports in SGLang's ``customized_info``.
 """
 
 
-class Report(Struct, frozen=True):
+class ComputationReport(Struct, frozen=True):
     """The scheduler's fields of a ``Computation``. ``difference`` is set if it has refused the request."""
 
     weights: str = ""
@@ -25,7 +25,7 @@ class Report(Struct, frozen=True):
     difference: str = ""
 
 
-class Tracker:
+class ComputationTracker:
     """Follows one request that has a trail through a scheduler. Unidentified weights have the empty name.
 
     Attributes:
@@ -35,11 +35,11 @@ class Tracker:
     """
 
     def __init__(self, earlier: Computation | None, adapter: str, max_tokens: int, *, is_stream: bool) -> None:
-        self.report = Report(adapter=adapter, max_tokens=max_tokens)
+        self.report = ComputationReport(adapter=adapter, max_tokens=max_tokens)
         self.num_earlier_tokens = 0
         self.is_stream = is_stream
         self._earlier = earlier
-        self._sent: Report | None = None
+        self._sent: ComputationReport | None = None
         self._kv_weights: str | None = None  # None if several versions have computed the KV.
         self._has_stepped = False
 
@@ -78,7 +78,7 @@ class Tracker:
             self.report = replace(self.report, weights=weights, has_stale_kv=has_stale_kv)
         return not self.report.difference
 
-    def take_report(self) -> Report | None:
+    def take_report(self) -> ComputationReport | None:
         """Return the report if the API server does not have it yet."""
         if self.report is self._sent:
             return None
@@ -86,6 +86,6 @@ class Tracker:
         return self.report
 
 
-def get_tracker(request: object) -> Tracker | None:
+def get_tracker(request: object) -> ComputationTracker | None:
     """Return the tracker of one of SGLang's ``Req`` objects, if it has a trail."""
     return getattr(request, "kvferry_tracker", None)

@@ -23,9 +23,9 @@ from kvferry.workers.resume.server_sockets import connect_servers
 from kvferry.workers.resume.stream import Stream
 from kvferry.workers.resume.timing import TokenizeTimer
 from kvferry.workers.sglang.compat import needs, rendering
-from kvferry.workers.sglang.request.tracker import TRAIL_KEY, Report
+from kvferry.workers.sglang.request.tracker import TRAIL_KEY, ComputationReport
 from kvferry.workers.sglang.resume.aliases import draw_alias, extend_aborts, resolve_alias
-from kvferry.workers.sglang.resume.proof import Proof, drop_forged_params
+from kvferry.workers.sglang.resume.request_check import RequestCheck, drop_forged_params
 from kvferry.workers.sglang.resume.results import Results, read_logprobs
 from kvferry.workers.sglang.resume.settings import Settings
 
@@ -79,7 +79,7 @@ def _add_rendering(app: Any, manager: Any) -> bool:
 class _Request:
     """A running request that has a trail. ``state`` is SGLang's ``ReqState``, from when the request is submitted."""
 
-    proof: Proof
+    proof: RequestCheck
     results: Results
     state: Any = None
 
@@ -170,7 +170,7 @@ class ServerAdapter:
         return generated if stream is None else self._run(stream, obj, request, generated)
 
     async def _run(self, stream: Stream, obj: Any, request: Any, generated: _Generated) -> _Generated:
-        proof = Proof(stream, self._settings, request.scope["path"], await request.body())
+        proof = RequestCheck(stream, self._settings, request.scope["path"], await request.body())
         proof.adopt(obj)
         results = Results(stream, is_incremental=self._is_incremental)
         results.get_computation = proof.get_computation
@@ -242,7 +242,7 @@ def _take_reports(
     """Take a request's reports out of a batch's ``customized_info``, which SGLang would show to clients."""
     if TRAIL_KEY in info and (proof := getattr(state, "kvferry_proof", None)):
         for report in info[TRAIL_KEY][index] or ():
-            proof.note_report(meta_info, msgspec.json.decode(report, type=Report))
+            proof.note_report(meta_info, msgspec.json.decode(report, type=ComputationReport))
     original(meta_info, state, {name: values for name, values in info.items() if name != TRAIL_KEY}, index, *args)
 
 

@@ -8,7 +8,7 @@ from typing import NamedTuple
 import msgspec
 
 
-class Outcome(StrEnum):
+class TokenOutcome(StrEnum):
     """``PREFILL`` if a hand-off has supplied the first token, and otherwise why it has not. The values are metric labels."""
 
     PREFILL = "prefill"

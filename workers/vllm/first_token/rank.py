@@ -12,7 +12,7 @@ from typing import Any
 from kvferry.workers.vllm.cache.groups import Groups
 from kvferry.workers.vllm.compat import first_token as compat
 from kvferry.workers.vllm.compat.types import VllmConfig
-from kvferry.workers.vllm.first_token.messages import NO_TOKEN, Outcome, Sampled, StepTokens, decode, encode
+from kvferry.workers.vllm.first_token.messages import NO_TOKEN, Sampled, StepTokens, TokenOutcome, decode, encode
 from kvferry.workers.vllm.identity.inputs import Adapters
 from kvferry.workers.vllm.metadata import Load
 from kvferry.workers.vllm.topology import Topology
@@ -32,7 +32,7 @@ class RankTokens:
         self._vocab_size: int = engine.model_config.get_vocab_size()
         self._senders: Senders = {}
         self._settings: Mapping[str, str] = {}
-        self._received: dict[str, Sampled | Outcome] = {}
+        self._received: dict[str, Sampled | TokenOutcome] = {}
         self._is_enabled = (
             groups.transfers_last_token and not compat.find_obstacle(engine) and compat.check_runner(engine, runner)
         )
@@ -57,13 +57,13 @@ class RankTokens:
         """Take in the metadata of loads that have succeeded."""
         for load, metadata in arrivals:
             if not self._is_enabled:
-                self._received[load.request] = Outcome.ENGINE
+                self._received[load.request] = TokenOutcome.ENGINE
             elif load.adapter is not None and (adapters is None or load.adapter.id not in adapters.list_loaded()):
-                self._received[load.request] = Outcome.ADAPTER  # Its files may change before the first step reads them.
+                self._received[load.request] = TokenOutcome.ADAPTER  # Its files may change before the first step reads them.
             else:
-                self._received[load.request] = decode(metadata, self._vocab_size) or Outcome.NOT_SENT
+                self._received[load.request] = decode(metadata, self._vocab_size) or TokenOutcome.NOT_SENT
 
-    def take_received(self) -> dict[str, Sampled | Outcome]:
+    def take_received(self) -> dict[str, Sampled | TokenOutcome]:
         received = self._received
         self._received = {}
         return received

@@ -18,7 +18,7 @@ from kvferry.workers.vllm.cache.groups import Groups
 from kvferry.workers.vllm.compat import first_token as compat
 from kvferry.workers.vllm.compat.runtime import find_on_stack
 from kvferry.workers.vllm.compat.types import ConnectorOutput, Request, Step, VllmConfig
-from kvferry.workers.vllm.first_token.messages import Outcome, Sampled, StepTokens
+from kvferry.workers.vllm.first_token.messages import Sampled, StepTokens, TokenOutcome
 from kvferry.workers.vllm.first_token.settings import digest_settings, find_obstacle
 from kvferry.workers.vllm.identity.weights import EngineWeights, WeightView
 from kvferry.workers.vllm.metadata import Load, StepPlan
@@ -32,7 +32,7 @@ class _Candidate:
     request: Request
     settings: str
     weights: WeightView
-    received: Sampled | Outcome = Outcome.NOT_SENT
+    received: Sampled | TokenOutcome = TokenOutcome.NOT_SENT
 
 
 class FirstTokens:
@@ -46,7 +46,7 @@ class FirstTokens:
         self._candidates: dict[str, _Candidate] = {}
         self._due: dict[str, int] = {}  # the tokens to add to the current step's outputs
         self._adopted: dict[str, int] = {}  # the tokens of requests that have not run yet
-        self._counts = Counter[Outcome]()
+        self._counts = Counter[TokenOutcome]()
         self._obstacle = self._check_engine(groups)
         if self._obstacle is None:
             intercept(self._scheduler, "update_from_output", self._finish_step)
@@ -66,7 +66,7 @@ class FirstTokens:
             tokens.adopted[req_id] = self._adopted.pop(req_id)
         return tokens
 
-    def receive(self, received: Mapping[str, Sampled | Outcome]) -> None:
+    def receive(self, received: Mapping[str, Sampled | TokenOutcome]) -> None:
         """Take in what some ranks have received. Others may still be loading."""
         for req_id, each in received.items():
             if (candidate := self._candidates.get(req_id)) is not None:
@@ -80,7 +80,7 @@ class FirstTokens:
             verdict = self._decide(candidate)
             if isinstance(verdict, Sampled):
                 self._due[req_id] = verdict.token
-                verdict = Outcome.PREFILL
+                verdict = TokenOutcome.PREFILL
             self._counts[verdict] += 1
 
     def finish_request(self, req_id: str) -> None:
@@ -96,16 +96,16 @@ class FirstTokens:
         self._counts.clear()
         return counts
 
-    def _check_engine(self, groups: Groups) -> Outcome | None:
+    def _check_engine(self, groups: Groups) -> TokenOutcome | None:
         if not groups.transfers_last_token:
-            return Outcome.MODEL
+            return TokenOutcome.MODEL
         if self._scheduler is None:
             report_off(OptionalFeature.FIRST_TOKEN, "the connector was not created by a SchedulerInterface")
-            return Outcome.ENGINE
+            return TokenOutcome.ENGINE
         if why := compat.find_obstacle(self._engine):
             report_off(OptionalFeature.FIRST_TOKEN, why, is_expected=True)
-            return Outcome.ENGINE
-        return None if check_needs(OptionalFeature.FIRST_TOKEN, compat.SCHEDULER_NEEDS) else Outcome.ENGINE
+            return TokenOutcome.ENGINE
+        return None if check_needs(OptionalFeature.FIRST_TOKEN, compat.SCHEDULER_NEEDS) else TokenOutcome.ENGINE
 
     def _follow(self, load: Load) -> None:
         if self._obstacle is not None:
@@ -116,22 +116,22 @@ class FirstTokens:
             return
         obstacle = find_obstacle(request)
         if obstacle is None and request.num_computed_tokens < request.num_prompt_tokens:
-            obstacle = Outcome.SPLIT
+            obstacle = TokenOutcome.SPLIT
         if obstacle is None:
             self._candidates[load.request] = _Candidate(request, digest_settings(self._engine, request), self._weights.view)
         else:
             self._counts[obstacle] += 1
 
-    def _decide(self, candidate: _Candidate) -> Sampled | Outcome:
+    def _decide(self, candidate: _Candidate) -> Sampled | TokenOutcome:
         request = candidate.request
         if request.num_computed_tokens < request.num_prompt_tokens:  # vLLM has rewound it.
-            return Outcome.FAILED_LOAD
-        if isinstance(candidate.received, Outcome):
+            return TokenOutcome.FAILED_LOAD
+        if isinstance(candidate.received, TokenOutcome):
             return candidate.received
         if candidate.received.settings != candidate.settings:
-            return Outcome.SETTINGS
+            return TokenOutcome.SETTINGS
         if self._may_have_other_weights(candidate) or not self._trails.can_report(request.request_id):
-            return Outcome.WEIGHTS
+            return TokenOutcome.WEIGHTS
         return candidate.received
 
     def _may_have_other_weights(self, candidate: _Candidate) -> bool:

@@ -9,7 +9,7 @@ from kvferry.common.protocol.digest import hash_values
 from kvferry.workers.audit.orders import read_order
 from kvferry.workers.vllm.compat import first_token as compat
 from kvferry.workers.vllm.compat.types import Request, VllmConfig
-from kvferry.workers.vllm.first_token.messages import Outcome
+from kvferry.workers.vllm.first_token.messages import TokenOutcome
 
 # The fields of ``SamplingParams`` that cannot change the first token of a request without an obstacle. All others are compared,
 # including those that a later vLLM adds.
@@ -20,22 +20,22 @@ _IGNORED = frozenset(
 )
 
 
-def find_obstacle(request: Request) -> Outcome | None:
+def find_obstacle(request: Request) -> TokenOutcome | None:
     """Return why a request must sample its first token itself, whatever the other instance's settings are."""
     params = request.sampling_params
     if params is None or request.resumable or getattr(params, "trace_decode_token_ids", None):
-        return Outcome.ENGINE
+        return TokenOutcome.ENGINE
     if request.num_output_tokens:
-        return Outcome.RESUMED
+        return TokenOutcome.RESUMED
     if params.logprobs is not None or getattr(params, "logprob_token_ids", None):
-        return Outcome.LOGPROBS
+        return TokenOutcome.LOGPROBS
     if params.seed is not None and params.temperature:  # A generator's state would have to follow the token.
-        return Outcome.SEED
+        return TokenOutcome.SEED
     if params.min_tokens:  # Routers remove it from a request for one token.
-        return Outcome.MIN_TOKENS
+        return TokenOutcome.MIN_TOKENS
     order = read_order(request.kv_transfer_params)
     if order is not None and not order.wants_digests:  # Its router could not check the token.
-        return Outcome.AUDIT
+        return TokenOutcome.AUDIT
     return None
 
 

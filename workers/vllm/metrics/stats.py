@@ -10,7 +10,7 @@ from kvferry.handoff import HandoffReport
 from kvferry.stored import STORE_SOURCES
 from kvferry.workers.features.journal import find_journal, open_journal
 from kvferry.workers.vllm.compat.api import KVConnectorPromMetrics, KVConnectorStats
-from kvferry.workers.vllm.first_token.messages import Outcome
+from kvferry.workers.vllm.first_token.messages import TokenOutcome
 
 __all__ = ["Metrics", "Stats", "lost", "stats_of", "unidentified"]
 
@@ -100,7 +100,7 @@ class Metrics(KVConnectorPromMetrics):
             self._counters[name] = {engine: counter.labels(*values) for engine, values in labels.items()}
         for name, what, label, choices in (
             ("prompt_tokens", _PROMPT_TOKENS, "source", ["engine", *STORE_SOURCES, "computed"]),
-            ("first_tokens", _FIRST_TOKENS, "outcome", [outcome.value for outcome in Outcome]),
+            ("first_tokens", _FIRST_TOKENS, "outcome", [outcome.value for outcome in TokenOutcome]),
         ):
             counter = self._counter_cls(name=f"vllm:kvferry_{name}", documentation=what, labelnames=[*labelnames, label])
             for choice in choices:

@@ -18,7 +18,7 @@ from kvferry.workers.vllm.identity.timeline import ModelChange
 from kvferry.workers.vllm.identity.weights import EngineWeights
 from kvferry.workers.vllm.resume.admission import MoveAdmission
 from kvferry.workers.vllm.resume.handoffs import MoveHandoffs
-from kvferry.workers.vllm.resume.messages import Report, encode
+from kvferry.workers.vllm.resume.messages import ModelReport, encode
 from kvferry.workers.vllm.resume.model_check import ModelCheck
 from kvferry.workers.vllm.resume.scheduler import OutputRestorer
 
@@ -106,7 +106,7 @@ class ResumedRequests:
             for of_client in outputs.values():
                 self._models.add_reports(of_client.outputs, reports)
         for req_id, difference in refusals.items():
-            scheduling.add_abort_output(outputs, clients[req_id], req_id, encode(Report(difference=difference)))
+            scheduling.add_abort_output(outputs, clients[req_id], req_id, encode(ModelReport(difference=difference)))
         if self._handoffs is not None:
             self._handoffs.make_room()
         return outputs

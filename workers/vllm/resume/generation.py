@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from kvferry.common.protocol.trails import Computation, Output
 from kvferry.workers.resume.stream import Stream
 from kvferry.workers.vllm.compat import resume as compat
-from kvferry.workers.vllm.resume.messages import Report
+from kvferry.workers.vllm.resume.messages import ModelReport
 
 FAILURES = ("abort", "error")
 
@@ -33,7 +33,7 @@ class Sample:
 
     state: Any
     num_recorded: int
-    reports: deque[tuple[int, Report]] = field(default_factory=deque)
+    reports: deque[tuple[int, ModelReport]] = field(default_factory=deque)
     has_stale_kv: bool = False
 
 

@@ -16,7 +16,7 @@ from kvferry.common.protocol.trails import Computation, Difference
 from kvferry.workers.resume.computation import find_model_difference
 from kvferry.workers.vllm.compat.types import Request, Step
 from kvferry.workers.vllm.identity.timeline import BASE, ModelChange, ModelTimeline, draw_unknown_name
-from kvferry.workers.vllm.resume.messages import Order, Report, encode, read_order
+from kvferry.workers.vllm.resume.messages import ModelOrder, ModelReport, encode, read_order
 
 
 @dataclass(slots=True)
@@ -29,7 +29,7 @@ class _Sequence:
         first_step: The step for which it has last been looked up in the caches, when it had no KV.
     """
 
-    order: Order
+    order: ModelOrder
     adapter_id: int
     cache_salt: str | None
     first_step: int = 0
@@ -90,7 +90,7 @@ class ModelCheck:
         self.last_planned_step += 1
         self._steps.append((step, self.last_planned_step))
 
-    def check_step(self, step: Step, changes: Iterable[ModelChange]) -> tuple[dict[str, str], dict[str, Report]]:
+    def check_step(self, step: Step, changes: Iterable[ModelChange]) -> tuple[dict[str, str], dict[str, ModelReport]]:
         """Take in a step that has run, and the ``changes`` that have arrived with its output.
 
         Returns:
@@ -106,7 +106,7 @@ class ModelCheck:
         scheduled = [req_id for req_id in self._unreported if req_id in step.num_scheduled_tokens]
         return dict(self._refusals), {req_id: self._describe(self._sequences[req_id]) for req_id in scheduled}
 
-    def add_reports(self, outputs: Iterable[Any], reports: dict[str, Report]) -> None:
+    def add_reports(self, outputs: Iterable[Any], reports: dict[str, ModelReport]) -> None:
         """Attach the reports to the ``EngineCoreOutput`` of each request that has produced a token."""
         for output in outputs:
             req_id = output.request_id
@@ -140,13 +140,13 @@ class ModelCheck:
                 return number
         return self.last_planned_step
 
-    def _describe(self, sequence: _Sequence) -> Report:
+    def _describe(self, sequence: _Sequence) -> ModelReport:
         weights = self._timeline.get_name(BASE) or draw_unknown_name()
         adapter = ""
         if sequence.adapter_id != BASE:
             adapter = self._timeline.get_name(sequence.adapter_id) or draw_unknown_name()
         is_stale = any(self._timeline.is_stale(part, sequence.first_step) for part in (BASE, sequence.adapter_id))
-        return Report(weights, adapter, is_stale)
+        return ModelReport(weights, adapter, is_stale)
 
     def _check(self, req_id: str, *, has_run: bool) -> None:
         sequence = self._sequences[req_id]

@@ -21,7 +21,7 @@ from kvferry.workers.vllm.compat.cache_feed import has_feed
 from kvferry.workers.vllm.compat.rendering import can_generate, find_render_obstacle
 from kvferry.workers.vllm.compat.runtime import fail_calls_on_exit, find_handoff_sibling
 from kvferry.workers.vllm.resume.generation import FAILURES, Generation, Prompt, Sample, follow
-from kvferry.workers.vllm.resume.messages import Order, encode, take_report
+from kvferry.workers.vllm.resume.messages import ModelOrder, encode, take_report
 from kvferry.workers.vllm.resume.request_check import RequestCheck
 from kvferry.workers.vllm.resume.scheduler import PARAM, can_continue
 
@@ -168,7 +168,7 @@ class ServerAdapter:
         if not difference and self._restore(stream, call, request, state, tokens):
             earlier = stream.get_earlier_computation(call.index)
             weights = earlier.weights if earlier else None
-            order = Order(generation.name, weights, earlier.adapter if earlier else "", stream.is_move)
+            order = ModelOrder(generation.name, weights, earlier.adapter if earlier else "", stream.is_move)
             compat.add_extra_args(request, encode(order))
             await original(request)
         elif discarded := compat.build_discarded(request, owns_handoff=state.parent_req is None):

@@ -3,12 +3,12 @@
 import pytest
 
 from kvferry.common.protocol.trails import Computation
-from kvferry.workers.sglang.request.tracker import Tracker
+from kvferry.workers.sglang.request.tracker import ComputationTracker
 from kvferry.workers.sglang.resume.settings import adopt_sampling
 
 
 def resume(*, is_moved=False, has_stale_kv=False):
-    tracker = Tracker(Computation(weights="old", max_tokens=9, has_stale_kv=has_stale_kv), "", 9, is_stream=True)
+    tracker = ComputationTracker(Computation(weights="old", max_tokens=9, has_stale_kv=has_stale_kv), "", 9, is_stream=True)
     assert tracker.check_arrival("old", is_prefill=False)
     tracker.note_kv("old", is_moved=is_moved)
     return tracker

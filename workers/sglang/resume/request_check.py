@@ -15,11 +15,11 @@ from kvferry.common.protocol.trails import Action, Computation, Output
 from kvferry.workers.resume.computation import digest_prompt, find_request_difference
 from kvferry.workers.resume.stream import Stream
 from kvferry.workers.sglang.constants import EARLIER_OUTPUT, MOVE, OFFER
-from kvferry.workers.sglang.request.tracker import TRAIL_KEY, Report
+from kvferry.workers.sglang.request.tracker import TRAIL_KEY, ComputationReport
 from kvferry.workers.sglang.resume.settings import Settings, adopt_sampling, describe_sampling
 
 
-class Proof:
+class RequestCheck:
     """The computation of the request with this ``stream``, HTTP ``path`` and ``body``, on a server with these ``settings``."""
 
     def __init__(self, stream: Stream, settings: Settings, path: str, body: bytes) -> None:
@@ -71,7 +71,7 @@ class Proof:
         _ = self._resolved
         self._media = None
 
-    def note_report(self, meta_info: dict[str, Any], report: Report) -> None:
+    def note_report(self, meta_info: dict[str, Any], report: ComputationReport) -> None:
         """Take the scheduler's report, which has arrived with the output that ``meta_info`` describes."""
         if report.difference:
             self._stream.refuse(report.difference)
