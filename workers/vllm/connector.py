@@ -8,14 +8,13 @@ from __future__ import annotations
 import logging
 import os
 import time
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from kvferry.common import tracing
 from kvferry.common.protocol.features import OptionalFeature
-from kvferry.errors import ConfigError
 from kvferry.workers.device.adapters import open_device
 from kvferry.workers.device.base import Device
 from kvferry.workers.features import report_off
@@ -23,20 +22,15 @@ from kvferry.workers.session.managed import ManagedSidecar
 from kvferry.workers.vllm.audit.messages import SketchTask
 from kvferry.workers.vllm.audit.rank import RankSketcher
 from kvferry.workers.vllm.audit.scheduler import AuditScheduler
-from kvferry.workers.vllm.cache.groups import Groups
 from kvferry.workers.vllm.cache.rank import read_groups
 from kvferry.workers.vllm.compat import api
-from kvferry.workers.vllm.compat.api import can_load_replayed_windows
 from kvferry.workers.vllm.compat.cache_feed import follow_pool, has_feed
 from kvferry.workers.vllm.compat.caches import (
-    CacheGroup,
     can_resume_prompts,
     choose_cache_layout,
     is_extensible,
     is_latent,
-    is_rearranged,
     read_cache_groups,
-    refuse_cache,
 )
 from kvferry.workers.vllm.compat.check import check_checksums, check_remapping, check_scheduler, loses_routed_experts
 from kvferry.workers.vllm.compat.checksums import has_checksums
@@ -54,6 +48,7 @@ from kvferry.workers.vllm.compat.server import use_vllm_log_handlers
 from kvferry.workers.vllm.compat.shutdown import guard_engine_core, guard_worker
 from kvferry.workers.vllm.compat.speculation import count_lookahead
 from kvferry.workers.vllm.compat.types import BlockPool, ConnectorOutput, KVCacheBlocks, KVCacheConfig, Request, Step, VllmConfig
+from kvferry.workers.vllm.constraints import find_store_obstacle, needs_staging, require_supported
 from kvferry.workers.vllm.extras import choose_shards
 from kvferry.workers.vllm.first_token.messages import StepTokens
 from kvferry.workers.vllm.first_token.scheduler import FirstTokens
@@ -69,9 +64,9 @@ from kvferry.workers.vllm.metadata import EMPTY_PLAN, SidecarStatus, StepPlan
 from kvferry.workers.vllm.metrics.stats import Metrics, Stats, add_feature_changes, lost, stats_of, unidentified
 from kvferry.workers.vllm.resume.core import ResumedRequests
 from kvferry.workers.vllm.scheduler_side import SchedulerSide
-from kvferry.workers.vllm.settings import Settings, settings_of
+from kvferry.workers.vllm.settings import settings_of
 from kvferry.workers.vllm.sidecar.managed import find_role, start_sidecar
-from kvferry.workers.vllm.store.events import Change, EvictedBlock
+from kvferry.workers.vllm.store.vllm_events import to_kv_event
 from kvferry.workers.vllm.topology import Topology, read_topology
 from kvferry.workers.vllm.worker_side import RankReport, WorkerSide, find_device_cache, watch_rank_weights
 
@@ -81,80 +76,6 @@ if TYPE_CHECKING:
 __all__ = ["KvferryConnector"]
 
 log = logging.getLogger(__name__)
-
-_MEDIUM = "CPU"
-
-
-def needs_staging(engine: VllmConfig, groups: Groups, settings: Settings) -> bool:
-    """Return whether even a cache in host memory must stay where it is, instead of moving into the sidecar's arena.
-
-    vLLM maps the extensible cache itself. And packing needs staging slots, which a model with several groups must have in case
-    its peer has pipeline parallelism. A direct path registers the cache where it is.
-    """
-    topology = read_topology(engine)
-    # With several steps in flight, vLLM may reuse blocks that are still being sent, unless the engine also consumes KV. Staged
-    # copies are ordered behind earlier steps, and the scheduler holds the blocks that they read.
-    frees_early = (
-        engine.scheduler_config.async_scheduling or topology.pp_size > 1
-    ) and not engine.kv_transfer_config.is_kv_consumer
-    is_requested = settings.reshard or settings.is_direct
-    return bool(
-        is_extensible(engine) or is_requested or frees_early or len(groups.members) > 1 or topology.has_context_parallelism
-    )
-
-
-def find_store_obstacle(engine: VllmConfig, groups: Groups) -> str:
-    """Return why the engine cannot use the KV store, if it cannot."""
-    if not can_resume_prompts(engine):
-        return "this model needs each prompt as a whole"
-    if loses_routed_experts(engine):
-        return "this vLLM cannot return the routed experts of external KV"
-    if not all(group.is_transferred for group in groups.members):
-        return "HiSparse rearranges the KV cache"
-    if not any(group.is_cached and not group.is_ring for group in groups.members):
-        return "vLLM cannot resume this model from a cached prefix"
-    if any(group.is_state for group in groups.members) and not engine.cache_config.enable_prefix_caching:
-        return "vLLM saves recurrent states only with --enable-prefix-caching"
-    return ""
-
-
-def require_supported(engine: VllmConfig, groups: Sequence[CacheGroup], settings: Settings) -> None:
-    """Raise ConfigError for a combination of settings under which hand-offs cannot work."""
-    topology = read_topology(engine)
-    if settings.most_ranks and (topology.pp_size > 1 or topology.has_context_parallelism or settings.reshard):
-        raise ConfigError(
-            "the connector does not support this parallel configuration",
-            why="max_tp_size is set with pipeline parallelism, context parallelism or reshard",
-            hint="Remove it from all instances.",
-        )
-    if any(group.is_replayed for group in groups) and not can_load_replayed_windows():
-        raise refuse_cache("its sliding window is replayed after a load", "Upgrade to vLLM 0.32 or newer.")
-    if is_rearranged(groups) and not settings.reshard:
-        raise refuse_cache("HiSparse rearranges it", 'Set "reshard": true in kv_connector_extra_config on all instances.')
-
-
-def _to_kv_event(change: Change, block_tokens: int, kind: str) -> Any:
-    """Convert a store change into a vLLM KV event with the medium CPU. ``kind`` is the attention type."""
-    name = api.maybe_convert_block_hash(change.name)
-    if isinstance(change, EvictedBlock):
-        return api.BlockRemoved(block_hashes=[name], medium=_MEDIUM, group_idx=0)
-    parent = None if change.parent is None else api.maybe_convert_block_hash(change.parent)
-    is_salted = parent is None and change.namespace
-    event = api.BlockStored(
-        block_hashes=[name],
-        parent_block_hash=parent,
-        token_ids=list(change.token_ids),
-        block_size=block_tokens,
-        lora_id=None,
-        medium=_MEDIUM,
-        lora_name=None,
-        extra_keys=[(change.namespace,) if is_salted else None],
-        group_idx=0,
-        kv_cache_spec_kind=kind,
-    )
-    if change.next_tokens and hasattr(event, "lookahead_token_ids"):
-        event.lookahead_token_ids = [list(change.next_tokens)]
-    return event
 
 
 @dataclass
@@ -482,7 +403,7 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
     def take_events(self) -> Iterable[Any]:
         """Return the store's KV events, which vLLM publishes with its own."""
         changes = self._scheduler.store.take_changes()
-        return [_to_kv_event(change, self._block_tokens, self._kind) for change in changes] if changes else []
+        return [to_kv_event(change, self._block_tokens, self._kind) for change in changes] if changes else []
 
     def reset_cache(self) -> bool:
         """Have the weights checked again. Stored blocks stay: their keys name the weights that computed them."""
