@@ -74,7 +74,9 @@ class MooncakeDistributedStore:
 
     def close(self) -> int:
         """Abort all calls, and return once none accesses the caller's memory. The values stay in the sidecar."""
-        client, self._client, self._buffers = self._client, None, HostBuffers()
+        client = self._client
+        self._client = None
+        self._buffers = HostBuffers()
         if client is not None:
             client.close()
         return _OK

@@ -289,7 +289,8 @@ class SchedulerSide:
         if source is None:
             self.store.follow_prompt(request)  # A connector that is listed later may have shortened it since the count.
             if not record.is_counted:
-                record.is_counted, stored = True, self.store.split_by_tier(record.id, tokens) if tokens else ()
+                stored = self.store.split_by_tier(record.id, tokens) if tokens else ()
+                record.is_counted = True
                 self.meter.count_prompt(request.num_prompt_tokens, record.num_cached, stored)
             if tokens:
                 self.store.read(request, tokens, blocks.get_block_ids())
@@ -536,7 +537,8 @@ class SchedulerSide:
 
     def _admit(self, record: Record) -> None:
         """Start the store lookup for a new request, under the weights that will compute it."""
-        record.is_admitted, weights = True, self._get_weight_salt(record)
+        weights = self._get_weight_salt(record)
+        record.is_admitted = True
         if weights is None:
             self._num_unidentified += 1
         elif not (record.request.kv_transfer_params or {}).get("do_remote_prefill"):

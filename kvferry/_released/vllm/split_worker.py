@@ -97,7 +97,8 @@ class IncomingPrefix:
         """Record the end of a request's transfer. Other requests than the tracked one are ignored."""
         with self._progress:
             if self._load is not None and self._load.request == request:
-                self._load, self._lost = None, self._load if failed else None
+                self._lost = self._load if failed else None
+                self._load = None
                 self._progress.notify_all()
 
     def give_up(self) -> None:

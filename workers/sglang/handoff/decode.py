@@ -171,7 +171,8 @@ class Receiver(Transfer, BaseKVReceiver):
             pairing = manager.pair(self._name, theirs, manager.sizes)
             sources = [self._ranks[rank] for rank in pairing.list_sources(manager.position)]
             is_padding = not len(kv_indices)  # Kernels write that page at any time, so it cannot verify a direct path.
-            pages, others = PADDING_PAGE if is_padding else kv_indices, manager.list_other_blocks(state_indices)
+            pages = PADDING_PAGE if is_padding else kv_indices
+            others = manager.list_other_blocks(state_indices)
             # Other requests read a cached prefix, and a direct path writes test patterns and KV that is not confirmed yet.
             is_staged = is_padding or bool(decode_prefix_len and manager.rewrites_prefix)
             incoming = manager.cache.receive(

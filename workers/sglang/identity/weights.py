@@ -78,7 +78,8 @@ class Identity:
         return "" if version is None else f"{self._checkpoint} {version}"
 
     def _begin_update(self, *, opens_session: bool) -> None:
-        self._in_session, self._stale_version = opens_session, str(get_serving().weight_version)
+        self._stale_version = str(get_serving().weight_version)
+        self._in_session = opens_session
         self.num_updates += 1
         self._publish()
 

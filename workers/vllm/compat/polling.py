@@ -38,7 +38,8 @@ class StepReaders:
         for queue, spin_seconds in self._queues:
             condition = queue._spin_condition
             if is_blocking:
-                condition.busy_loop_s, condition.wait = -math.inf, partial(_block, condition)
+                condition.busy_loop_s = -math.inf
+                condition.wait = partial(_block, condition)
                 queue.spin_until_readable = partial(_block_until, condition)
             else:
                 condition.busy_loop_s = spin_seconds

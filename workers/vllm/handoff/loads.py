@@ -21,7 +21,7 @@ from kvferry.proto.codec import api
 from kvferry.transfer.exchange.messages import Request
 from kvferry.transfer.exchange.reading import WHERE
 from kvferry.types import RequestId
-from kvferry.workers.device.base import Event
+from kvferry.workers.device.base import DeviceEvent
 from kvferry.workers.handoff.credits import BlockCredits, Credits, Sources, choose_segment
 from kvferry.workers.handoff.receiver import Incoming, to_watches
 from kvferry.workers.handoff.routes import Routes, plan_routes
@@ -179,7 +179,7 @@ class Loads:
         return ended
 
     def _prepare(
-        self, loading: _Loading, after: Event | None, make_plan: Callable[[Load, Request], list[tuple[Credits, Sources]]]
+        self, loading: _Loading, after: DeviceEvent | None, make_plan: Callable[[Load, Request], list[tuple[Credits, Sources]]]
     ) -> None:
         load = loading.load
         source = loading.load.source
@@ -198,7 +198,8 @@ class Loads:
             for name, (plan, sources) in zip(names, make_plan(load, request), strict=True):
                 watched = to_watches(sources, seconds=CONCURRENT_SECONDS, lead=source.addresses[0]) if is_watched else ()
                 on_opened = None if loading.prefix is None else partial(loading.prefix.follow, self._runtime, load.request)
-                on_end, on_held = partial(self._end_part, loading), partial(self._hold, loading)
+                on_end = partial(self._end_part, loading)
+                on_held = partial(self._hold, loading)
                 parts.append(Incoming(name, plan, watched, after, on_end, on_opened, on_held=on_held))
         except Exception as error:  # noqa: BLE001 - vLLM waits for a result, whatever the failure
             loading.error = error
