@@ -271,9 +271,8 @@ def main(folder, python):
         for commit, sidecar in current.items():
             for case in RELEASED[commit]:
                 run(f"{case} of {commit}", check_upgrade, *case, sidecar.wait().socket_dir)
-        import_module("kvferry.workers.sglang.store.extra_pools")._MAX_CALL_BYTES = (
-            64 << 10
-        )  # Some pools then need several calls.
+        extra_pools = import_module("kvferry.workers.sglang.store.extra_pools")
+        extra_pools._MAX_CALL_BYTES = 64 << 10  # Some pools then need several calls.
         socket_dirs = [plain.wait().socket_dir, current["fed1a3c"].socket_dir]
         run("two hosts", check_hosts, socket_dirs)
         run("drafts", check_drafts, folder, socket_dirs[0])

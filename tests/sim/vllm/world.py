@@ -229,7 +229,7 @@ def _find_names(root, names):
         if isinstance(value, dict | set | list):
             if any(isinstance(each, str) and each in names for each in value):
                 return path
-        elif type(value).__module__.startswith("kvferry.workers.vllm") and id(value) not in seen:
+        elif type(value).__module__.startswith(("kvferry.workers.vllm", "kvferry._released.vllm")) and id(value) not in seen:
             seen.add(id(value))
             pending += [(member, f"{path}.{name}") for name, member in getattr(value, "__dict__", {}).items()]
     return None
