@@ -79,7 +79,7 @@ def _add_rendering(app: Any, manager: Any) -> bool:
 class _Request:
     """A running request that has a trail. ``state`` is SGLang's ``ReqState``, from when the request is submitted."""
 
-    proof: RequestCheck
+    check: RequestCheck
     results: Results
     state: Any = None
 
@@ -127,11 +127,11 @@ class ServerAdapter:
         """The API server gets the tokens of a request that does not stream in batches of 50, with an offer, and on resuming."""
         if (state := self._find_state(stream)) is None or not state.output_ids:
             return None
-        proof = self._requests[stream].proof
+        check = self._requests[stream].check
         output = Output([*state.output_ids], logprobs=read_logprobs(state.output_token_logprobs, state.output_top_logprobs))
-        output.cached = next((each.cached for each in stream.earlier_outputs), (proof.num_cached_tokens, None))
-        output.computation = proof.get_computation(len(output.tokens))
-        return Record(0, proof.num_prompt_tokens, len(output.tokens), (output,))
+        output.cached = next((each.cached for each in stream.earlier_outputs), (check.num_cached_tokens, None))
+        output.computation = check.get_computation(len(output.tokens))
+        return Record(0, check.num_prompt_tokens, len(output.tokens), (output,))
 
     async def make_offer(self, stream: Stream) -> Offer | None:
         state = self._find_state(stream)
@@ -170,13 +170,13 @@ class ServerAdapter:
         return generated if stream is None else self._run(stream, obj, request, generated)
 
     async def _run(self, stream: Stream, obj: Any, request: Any, generated: _Generated) -> _Generated:
-        proof = RequestCheck(stream, self._settings, request.scope["path"], await request.body())
-        proof.adopt(obj)
+        check = RequestCheck(stream, self._settings, request.scope["path"], await request.body())
+        check.adopt(obj)
         results = Results(stream, is_incremental=self._is_incremental)
-        results.get_computation = proof.get_computation
+        results.get_computation = check.get_computation
         if stream.action is not Action.PREFILL:
             generated = _follow(stream, results, generated) if obj.stream else _keep_cache_hits(results, generated)
-        self._requests[stream] = _Request(proof, results)
+        self._requests[stream] = _Request(check, results)
         try:
             async with aclosing(generated):
                 async for result in generated:
@@ -192,14 +192,14 @@ class ServerAdapter:
         if request is None or state is None:
             await original(tokenized)
             return
-        if not request.proof.prepare(tokenized):
+        if not request.check.prepare(tokenized):
             self._manager.abort_request(tokenized.rid)  # SGLang then ends it instead of sending it, and frees its media.
         request.state = state
-        state.kvferry_proof = request.proof
+        state.kvferry_check = request.check
         if state.obj.stream and self._settings.has_parsers:  # Without parsers, merging only saves time.
             _observe_steps(state, request.results)
         await original(tokenized)
-        request.proof.note_submitted()
+        request.check.note_submitted()
 
 
 def _assign_alias(obj: Any, stream: Stream | None, *, is_retry: bool) -> bool:
@@ -240,9 +240,9 @@ def _take_reports(
     original: Callable[..., None], /, meta_info: dict[str, Any], state: Any, info: dict[str, Any], index: int, *args: Any
 ) -> None:
     """Take a request's reports out of a batch's ``customized_info``, which SGLang would show to clients."""
-    if TRAIL_KEY in info and (proof := getattr(state, "kvferry_proof", None)):
+    if TRAIL_KEY in info and (check := getattr(state, "kvferry_check", None)):
         for report in info[TRAIL_KEY][index] or ():
-            proof.note_report(meta_info, msgspec.json.decode(report, type=ComputationReport))
+            check.note_report(meta_info, msgspec.json.decode(report, type=ComputationReport))
     original(meta_info, state, {name: values for name, values in info.items() if name != TRAIL_KEY}, index, *args)
 
 
