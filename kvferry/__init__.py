@@ -9,6 +9,7 @@ import sys
 from typing import TYPE_CHECKING
 
 from kvferry._released.aliases import MOVED_MODULES, MOVED_NAMES, RENAMED_MEMBERS, AliasFinder
+from kvferry.common.version import read_version
 
 if TYPE_CHECKING:
     from kvferry.errors import KvferryError
@@ -30,7 +31,7 @@ else:
 
     def __getattr__(name: str) -> object:
         if name == "__version__":
-            return globals().setdefault(name, _read_version())
+            return globals().setdefault(name, read_version())
         if name not in __all__:
             raise AttributeError(f"module 'kvferry' has no attribute {name!r}")
         return getattr(importlib.import_module("kvferry.errors" if name == "KvferryError" else "kvferry.workers.client"), name)
@@ -50,15 +51,6 @@ __all__ = [
     "Weights",
     "__version__",
 ]
-
-
-def _read_version() -> str:
-    from importlib import metadata  # It is slow to import.
-
-    try:
-        return metadata.version("kvferry")
-    except metadata.PackageNotFoundError:
-        return "0+unknown"
 
 
 # The hook goes first. Otherwise the path finder would load a second copy of a moved package's submodules under their old names.

@@ -20,8 +20,8 @@ from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Literal, TypeVar
 
-from kvferry import __version__
 from kvferry.common import logs
+from kvferry.common.version import read_version
 from kvferry.errors import KvferryError
 
 if TYPE_CHECKING:
@@ -81,7 +81,7 @@ def set_up(service: str, instance: str = "") -> None:
         if isinstance(provider, trace.ProxyTracerProvider):
             provider = _own_provider = _create_provider(service, instance, exporters)
             atexit.register(flush)
-        _tracer = _use_system_random(provider.get_tracer("kvferry", __version__))
+        _tracer = _use_system_random(provider.get_tracer("kvferry", read_version()))
         logs.add_context(_get_ids)
     except ImportError as error:
         log.warning("tracing is disabled: %s. Install the SDK with: pip install 'kvferry[otel]'", error)
@@ -284,7 +284,7 @@ def _create_provider(service: str, instance: str, exporters: str) -> TracerProvi
     from opentelemetry.sdk.trace.export import BatchSpanProcessor
 
     instance = instance or f"{socket.gethostname()}:{os.getpid()}"
-    defaults = Resource.create({"service.name": service, "service.version": __version__, "service.instance.id": instance})
+    defaults = Resource.create({"service.name": service, "service.version": read_version(), "service.instance.id": instance})
     provider = TracerProvider(resource=defaults.merge(OTELResourceDetector().detect()), shutdown_on_exit=False)
     for exporter in [_create_exporter(name.strip()) for name in exporters.split(",")]:
         provider.add_span_processor(BatchSpanProcessor(exporter))
