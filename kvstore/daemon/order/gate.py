@@ -220,7 +220,12 @@ class Gate:
         if storage is not None and not storage.is_complete and order.clock.to_monotonic(stamp) < storage.started_at:
             return True
         disk = self._node.disk
-        return disk is not None and not order.find_change(head) and disk.may_have(head)
+        if disk is None or order.find_change(head):
+            return False
+        # The change logs have forgotten this key, so only the local disk can show that a newer version exists. If the peer's
+        # copy has no timestamp, any copy on the disk may be newer.
+        min_newer_stamp = stamp + 1 if stamp > UNKNOWN_STAMP else 0
+        return disk.may_have(head, min_newer_stamp)
 
     def _get_arena(self) -> Bytes:
         return self._node.last_generation.regions.memory(_ARENA_REGION)

@@ -193,9 +193,12 @@ class DiskTier:
             return None
         return await self._remove(lambda blocks: blocks.delete(keys))
 
-    def may_have(self, root: BlockKey) -> bool:
-        """Return whether any directory could serve a block without a parent, now or after a repair or a crash."""
-        return bool(self._get_roots().find_directories(root))
+    def may_have(self, root: BlockKey, min_stamp: int = 0) -> bool:
+        """Return whether any directory could serve a block without a parent, now or after a repair or a crash.
+
+        Copies that are known to have a write timestamp below ``min_stamp`` do not count.
+        """
+        return bool(self._get_roots().find_directories(root, min_stamp))
 
     async def erase(self, root: BlockKey) -> None:
         """Durably erase a block without a parent, unless it is in memory. Check :meth:`may_have` again afterwards.

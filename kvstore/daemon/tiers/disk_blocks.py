@@ -131,9 +131,13 @@ class DiskBlocks:
             return 0
         return -(-(self._backlog.num_due + len(self._unverified)) // self._buffers.slots) or bool(self._updates) or is_behind
 
-    def list_slots(self, key: BlockKey) -> list[int]:
-        """Return the slots from which a block without a parent could be restored, now or after a crash."""
-        return [record.slot for record in (self.index.get(key), *self._unsynced.get(key, ())) if record]
+    def list_slots(self, key: BlockKey, min_stamp: int = 0) -> list[int]:
+        """Return the slots from which a block without a parent could be restored, now or after a crash.
+
+        Records whose write timestamp is below ``min_stamp`` are left out.
+        """
+        records = (self.index.get(key), *self._unsynced.get(key, ()))
+        return [record.slot for record in records if record and record.turn >= min_stamp]
 
     def write_back_all(self) -> None:
         """Stop holding blocks back, as the write-back policy does."""

@@ -31,17 +31,20 @@ class DiskRoots:
     def __init__(self, store: Store, drives: Mapping[Path, Drive]) -> None:
         self.store = store
         self._drives = drives
-        self._may_have: dict[Path, Callable[[BlockKey], bool]] = dict.fromkeys(drives, lambda _: True)
+        self._may_have: dict[Path, Callable[[BlockKey, int], bool]] = dict.fromkeys(drives, lambda _, __: True)
 
-    def find_directories(self, key: BlockKey) -> list[Path]:
-        """Return the directories from which ``key`` could be restored, now or after a crash."""
-        return [directory for directory, may_have in self._may_have.items() if may_have(key)]
+    def find_directories(self, key: BlockKey, min_stamp: int = 0) -> list[Path]:
+        """Return the directories from which ``key`` could be restored, now or after a crash.
+
+        A directory is left out if its copy is known to have a write timestamp below ``min_stamp``.
+        """
+        return [directory for directory, may_have in self._may_have.items() if may_have(key, min_stamp)]
 
     def follow(self, files: StripedFiles, blocks: DiskBlocks) -> None:
         """Use the index of files that were just opened. It still describes a directory after that has failed."""
 
-        def may_have(directory: Path, key: BlockKey) -> bool:
-            return directory in map(files.find_directory, blocks.list_slots(key))
+        def may_have(directory: Path, key: BlockKey, min_stamp: int) -> bool:
+            return directory in map(files.find_directory, blocks.list_slots(key, min_stamp))
 
         self._may_have.update({directory: partial(may_have, directory) for directory in files.directories})
 
@@ -55,7 +58,8 @@ class DiskRoots:
 
         def record(done: asyncio.Future[Container[BlockKey]]) -> None:
             if done.exception() is None:
-                self._may_have[directory] = done.result().__contains__
+                remaining = done.result()
+                self._may_have[directory] = lambda root, _: root in remaining
 
         erasing = in_own_thread(erase)
         erasing.add_done_callback(record)
