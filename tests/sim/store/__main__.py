@@ -9,6 +9,7 @@ import re
 import sys
 import traceback
 from dataclasses import replace
+from functools import partial
 
 if __name__ == "__main__" and os.environ.get("PYTHONHASHSEED") != "0":
     # The product iterates over sets of keys, whose order a replay must repeat.
@@ -19,11 +20,15 @@ from tests.sim.many import new_seeds
 from tests.sim.store.fleet.plan import draw_fleet_plan
 from tests.sim.store.fleet.world import FleetWorld
 from tests.sim.store.plan import draw_plan
-from tests.sim.store.planted import HOST_BUGS, PLANTED, plant
+from tests.sim.store.planted import PLANTED, SCENARIO_OF_BUG, plant
 from tests.sim.store.world import World
 
 _SEEDS_PER_PROCESS = 40
-_SCENARIOS = {"host": (World, draw_plan), "fleet": (FleetWorld, draw_fleet_plan)}
+_SCENARIOS = {
+    "host": (World, draw_plan),
+    "joint": (World, partial(draw_plan, is_joint=True)),
+    "fleet": (FleetWorld, draw_fleet_plan),
+}
 
 
 def main():
@@ -63,7 +68,8 @@ def _run_in_child(seeds, options, worlds, bug=None):
         return abs(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
     num_broken = 0
     for seed in seeds:
-        kind, draw = _SCENARIOS[options.scenario or ("fleet" if seed % 4 and bug not in HOST_BUGS else "host")]
+        default = SCENARIO_OF_BUG.get(bug, "fleet" if seed % 4 else "host")
+        kind, draw = _SCENARIOS[options.scenario or default]
         world = kind(draw(seed), is_traced=options.seed is not None)
         worlds.append(world)
         try:

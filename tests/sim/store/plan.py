@@ -39,10 +39,13 @@ class Plan:
         return (4, 32, 256)[self.seed % 3]
 
 
-def draw_plan(seed: int) -> Plan:
-    """Turn on a few features and faults, because a few often show what all of them together hide."""
+def draw_plan(seed: int, *, is_joint: bool = False) -> Plan:
+    """Turn on a few features and faults, because a few often show what all of them together hide.
+
+    With ``is_joint``, ranks always write blocks jointly, which they otherwise do in about one plan of eight.
+    """
     random = Random(seed)
-    pool = random.choice(("values", "shared", "shared", "own"))
+    pool = "shared" if is_joint else random.choice(("values", "shared", "shared", "own"))
     num_drives = random.choice((2, 3)) if pool == "shared" else 1
     has_disk = random.random() < 0.85
     odds = {"objects": 0.12, "peer": 0.06, "pins": 0.25, "quota": 0.1, "retention": 0.2, "threads": 0.3, "released": 0.2}
@@ -52,6 +55,9 @@ def draw_plan(seed: int) -> Plan:
     if pool == "own" and random.random() < 0.4:
         features.add("two_models")
     if pool == "shared" and "released" not in features and Random(f"joint {seed}").random() < 0.3:
+        features.add("joint")
+    if is_joint:
+        features.discard("released")
         features.add("joint")
     kinds = PROCESS_FAULTS + (DRIVE_FAULTS if has_disk else ("damage",) * ("objects" in features))
     hangs = ("hang",) * (has_disk and num_drives > 1 and Random(f"hang {seed}").random() < 0.3)

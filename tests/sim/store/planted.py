@@ -135,8 +135,9 @@ def writer_copies_the_next_block(copy_out, blocks, placed):
     return copy_out(blocks, [(block ^ 1, record) for block, record in placed])
 
 
-# The bugs above need the faults of the host scenario, and those below a fleet.
-HOST_BUGS = frozenset(PLANTED)
+# The scenario in which to look for each bug. The bugs above need the faults of one host, and those below the default mix.
+SCENARIO_OF_BUG = dict.fromkeys(PLANTED, "host")
+SCENARIO_OF_BUG["aborted_part_counts_as_written"] = "joint"
 
 
 @_replaces("kvstore.daemon.order.gate.Gate.record_deletes", "stale value")

@@ -17,6 +17,9 @@ REGRESSION_SEEDS = {
     23: "a pod is killed right after one rank has replaced the value of another",
     21278: "an erase skips the free memory of a pool that is changing its format",
     21510: "two ranks that replace one value undo each other for ever",
+    39534: "once the log has turned over, the disk's record of a replaced value makes the pool refuse a peer's newer one",
+    36575: "the oracle takes the older, shorter value of a holder that was away for a miss",
+    37673: "the same after a drain, with the newer value only in a peer's memory",
 }
 
 

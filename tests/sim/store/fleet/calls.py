@@ -90,6 +90,8 @@ class Calls:
             num_expected, where = self._copies.find_in_fleet(item, client, media)
         num_hits = await (self._get_chain if item.tags else self._get_value)(client, item, dead)
         world.log(f"{item} has {num_hits} blocks, and must have {num_expected} {where}")
+        if num_hits and not item.tags and all(each.is_forgotten for each in live):
+            return  # A whole value is a hit, even if it is an older and shorter version. _get_value has checked that it is alive.
         if num_hits is not None and num_hits < num_expected and world.is_calm and live == list_live(item):
             world.violate(f"needless miss: {item} has {num_expected} blocks {where}, but {num_hits} hit on {client.place}")
 

@@ -44,6 +44,7 @@ class Write:
         has_failed_drive: Its sidecar may have been unable to save it.
         reached: The pools that must have dropped what it replaces, by rule 2.
         is_doubtful: Its sidecar may not have heard of an erase yet, and may then drop this too.
+        is_forgotten: It left the change logs while a holder was away, whose clients may therefore get an older version.
         doubted_by: The hosts that cannot tell whether a put which they have lost has replaced it.
     """
 
@@ -57,6 +58,7 @@ class Write:
     has_failed_drive: bool = False
     reached: set = field(default_factory=set)
     is_doubtful: bool = False
+    is_forgotten: bool = False
     doubted_by: set[str] = field(default_factory=set)
 
     def __str__(self):
@@ -176,6 +178,7 @@ class Contract:
         """Record that the changes so far leave the logs while a holder is away. They never reach it, and so cast doubt."""
         self._spreading.clear()
         for write in self._writes:
+            write.is_forgotten = True
             if write.data is not None and (has_deletes or write.kind == "put"):
                 write.is_doubtful = True
 
