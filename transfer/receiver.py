@@ -30,7 +30,7 @@ from kvferry.handoff import PagesReady
 from kvferry.keys import Fingerprint
 from kvferry.layout import Layout
 from kvferry.node import Port, Refusal
-from kvferry.transfer.native.status import Event, EventKind, Status
+from kvferry.transfer.native.status import EndpointEvent, EventKind, Status
 from kvferry.transfer.polling import start_polling
 from kvferry.transfer.protocol.sockets import parse_host_port
 from kvferry.transfer.protocol.wire import HEAD_BYTES, Checksums, Fail, Identity, decode, decode_head
@@ -241,7 +241,7 @@ class Receiver:
             return None
         return 0.0 if self._dropped.is_set() else _EVENT_POLL_SECONDS
 
-    def _handle_event(self, event: Event) -> None:
+    def _handle_event(self, event: EndpointEvent) -> None:
         grant = GrantId(event.window)
         epoch = Epoch(event.epoch)
         match _EVENT_KINDS[event.kind]:
@@ -314,22 +314,24 @@ class Receiver:
         log.log(level, "inbound link closed %s", shown(**peer_fields, status=status.name, why=why))
 
 
-def _merge_writes(events: Sequence[Event]) -> list[Event]:
+def _merge_writes(events: Sequence[EndpointEvent]) -> list[EndpointEvent]:
     """Merge each run of writes that continue one another's tokens or layers.
 
     They must have equal bytes per layer and token, so that the merged write has the right size only if each of them has.
     """
-    merged: list[Event] = []
+    merged: list[EndpointEvent] = []
     for event in events:
         is_same_writer = merged and event.kind == EventKind.ARRIVED and event[:4] == merged[-1][:4]  # kind, link, window, epoch
         if is_same_writer and (tag := _join_tags(merged[-1], event)):
-            merged[-1] = Event(event.kind, event.link, event.window, event.epoch, tag, merged[-1].nbytes + event.nbytes, 0, b"")
+            merged[-1] = EndpointEvent(
+                event.kind, event.link, event.window, event.epoch, tag, merged[-1].nbytes + event.nbytes, 0, b""
+            )
         else:
             merged.append(event)
     return merged
 
 
-def _join_tags(first: Event, second: Event) -> bytes | None:
+def _join_tags(first: EndpointEvent, second: EndpointEvent) -> bytes | None:
     layer, num_layers, token, num_tokens = _TAG.unpack(first.tag)
     span = _, more_layers, _, more_tokens = _TAG.unpack(second.tag)
     if not 0 < first.nbytes * more_layers * more_tokens == second.nbytes * num_layers * num_tokens:

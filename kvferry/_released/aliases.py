@@ -676,6 +676,9 @@ _Members = dict[str, dict[str, str]]
 # dotted path. The old spellings exist under every import path, because callers also get instances from other modules.
 RENAMED_MEMBERS: dict[str, _Members] = {
     "kvferry.kvstore.daemon.handoff.outgoing": {"OutgoingTransfers": {"relay": "copy"}},
+    "kvferry.router.backends.proxy.request": {
+        "ProxyRequest": {"journal": "recording.journal", "trail": "recording.trail", "transcript": "recording.transcript"},
+    },
     "kvferry.workers.vllm.handoff.agent": {
         "TransferAgent": {
             "__init__(parts)": "shards",

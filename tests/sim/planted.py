@@ -135,7 +135,7 @@ def _fifo_expiry() -> Iterator[Patch]:
     def expire(self: GrantTable, now: float) -> tuple[grants.Command, ...]:
         commands: tuple[grants.Command, ...] = ()
         while (entry := first(self)) is not None and entry.deadline <= now:
-            commands += self._end(entry, grants.Event.REVOKED, grants._expired(entry.grant))
+            commands += self._end(entry, grants.GrantEvent.REVOKED, grants._expired(entry.grant))
         return commands
 
     def next_deadline(self: GrantTable) -> float | None:

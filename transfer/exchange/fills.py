@@ -35,7 +35,7 @@ __all__ = [
     "Answered",
     "CancelCall",
     "Command",
-    "Event",
+    "FillEvent",
     "FillState",
     "FillTable",
     "GrantEnded",
@@ -62,7 +62,7 @@ class FillState(IntEnum):
     GONE = auto()
 
 
-class Event(IntEnum):
+class FillEvent(IntEnum):
     OPENED = auto()
     CLOSED = auto()
     """The grant has completed or failed, and no write to it can land."""
@@ -71,17 +71,17 @@ class Event(IntEnum):
 
 
 _F = FillState
-TRANSITIONS: dict[tuple[FillState, Event], FillState] = {
-    (_F.OPENING, Event.OPENED): _F.RECEIVING,
-    (_F.OPENING, Event.CLOSED): _F.CONFIRMING,
-    (_F.OPENING, Event.FAILED): _F.REVOKING,
-    (_F.RECEIVING, Event.CLOSED): _F.CONFIRMING,
-    (_F.RECEIVING, Event.FAILED): _F.REVOKING,
-    (_F.CONFIRMING, Event.CONFIRMED): _F.GONE,
-    (_F.CONFIRMING, Event.FAILED): _F.GONE,
-    (_F.REVOKING, Event.OPENED): _F.REVOKING,
-    (_F.REVOKING, Event.FAILED): _F.REVOKING,
-    (_F.REVOKING, Event.CLOSED): _F.GONE,
+TRANSITIONS: dict[tuple[FillState, FillEvent], FillState] = {
+    (_F.OPENING, FillEvent.OPENED): _F.RECEIVING,
+    (_F.OPENING, FillEvent.CLOSED): _F.CONFIRMING,
+    (_F.OPENING, FillEvent.FAILED): _F.REVOKING,
+    (_F.RECEIVING, FillEvent.CLOSED): _F.CONFIRMING,
+    (_F.RECEIVING, FillEvent.FAILED): _F.REVOKING,
+    (_F.CONFIRMING, FillEvent.CONFIRMED): _F.GONE,
+    (_F.CONFIRMING, FillEvent.FAILED): _F.GONE,
+    (_F.REVOKING, FillEvent.OPENED): _F.REVOKING,
+    (_F.REVOKING, FillEvent.FAILED): _F.REVOKING,
+    (_F.REVOKING, FillEvent.CLOSED): _F.GONE,
 }
 
 
@@ -212,7 +212,7 @@ class FillTable:
                 OpenGrant(order.id, order.receive, order.path, order.reports_progress, order.sources[0][1].view)
             )
         else:
-            self._move(fill, Event.CLOSED)
+            self._move(fill, FillEvent.CLOSED)
             self._call(fill, None)
 
     def _track(self, order: Fill, *, has_failed: bool = False) -> None:
@@ -228,7 +228,7 @@ class FillTable:
             del self._unfinished[next(iter(self._unfinished))]
 
     def _open(self, fill: _Fill, ticket: Ticket) -> None:
-        self._move(fill, Event.OPENED)
+        self._move(fill, FillEvent.OPENED)
         if fill.state is FillState.RECEIVING:
             self._call(fill, ticket)
             if fill.order.reports_grant:
@@ -251,7 +251,7 @@ class FillTable:
     def _end_grant(self, fill: _Fill, error: KvferryError | None) -> None:
         is_direct = fill.order.path is not DevicePath.STAGED
         fill.may_retry |= is_direct and fill.state is FillState.OPENING  # No source was asked.
-        self._move(fill, Event.CLOSED)
+        self._move(fill, FillEvent.CLOSED)
         if fill.state is FillState.GONE:
             self._report_failure(fill, fill.error)
         elif error is not None and is_direct and fill.pending:
@@ -306,11 +306,11 @@ class FillTable:
             hint = "List source ranks that together hold each of this rank's layers and KV heads once."
             self._fail(fill, LayoutMismatchError(what, where=WHERE, hint=hint))
         elif fill.state is FillState.CONFIRMING:
-            self._move(fill, Event.CONFIRMED)
+            self._move(fill, FillEvent.CONFIRMED)
             self._commands.append(Answer(order.id, None, reports, metadata, tokens=tokens, allows_offset=fill.allows_offset))
 
     def _fail(self, fill: _Fill, error: KvferryError) -> None:
-        self._move(fill, Event.FAILED)
+        self._move(fill, FillEvent.FAILED)
         self._track(fill.order, has_failed=True)
         self._commands += [CancelCall(fill.order.id, source) for source in fill.pending]
         fill.pending = {}
@@ -323,7 +323,7 @@ class FillTable:
     def _report_failure(self, fill: _Fill, error: KvferryError | None) -> None:
         self._commands.append(Answer(fill.order.id, error=error, may_retry=fill.may_retry, blames_path=fill.blames_path))
 
-    def _move(self, fill: _Fill, event: Event) -> None:
+    def _move(self, fill: _Fill, event: FillEvent) -> None:
         if (target := TRANSITIONS.get((fill.state, event))) is None:
             raise InternalError(f"a fill cannot handle event {event.name} in state {fill.state.name}")
         fill.state = target

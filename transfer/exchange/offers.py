@@ -48,11 +48,11 @@ from kvferry.transfer.exchange.sends import (
     AbortPush,
     Cancelled,
     Command,
-    Event,
     FeedPush,
     PushEnded,
     Record,
     Respond,
+    SendEvent,
     SendState,
     StartPush,
     Tick,
@@ -370,7 +370,7 @@ class OfferTable:
         if ticket is not None and (error := self._find_intrusion(offer, request)):
             self._fail(send, error)  # The offer's own readers are unaffected.
             return
-        self._move(send, Event.OFFERED)
+        self._move(send, SendEvent.OFFERED)
         send.offer, offer.sends[send.call] = offer, send
         if isinstance(send.action, AwaitStart):
             self._finish(send, Answer())
@@ -450,7 +450,7 @@ class OfferTable:
             send.job = ahead.job
             send.end = ahead.end
             if ahead.slots is None:
-                self._move(send, Event.NEEDS_SLOTS)
+                self._move(send, SendEvent.NEEDS_SLOTS)
             else:
                 self._push(send, ahead.slots)
         elif request.pieces:
@@ -565,7 +565,7 @@ class OfferTable:
         """Fail a direct request but keep its offer, so that the reader can try another path."""
         request = send.request
         ticket = send.ticket
-        self._move(send, Event.FAILED)
+        self._move(send, SendEvent.FAILED)
         self._commands.append(Respond(send.call, Answer(error=error, may_retry=True)))
         offer.requested.discard((request.reader, request.number))
         if offer.terms.key < 0:
@@ -574,7 +574,7 @@ class OfferTable:
             self._record(offer, ticket.target, send.tally, error)
 
     def _stage(self, send: _Send, offer: _Offer, runs: list[Run], *, is_computed: bool = False) -> None:
-        self._move(send, Event.NEEDS_SLOTS)
+        self._move(send, SendEvent.NEEDS_SLOTS)
         send.source, send.job = PageState.ON_DEMAND, next(self._jobs)
         self._staging[send.job] = send
         self._commands.append(m.Stage(offer.terms.key, send.job, tuple(runs), send.request.pieces, is_computed))
@@ -583,7 +583,7 @@ class OfferTable:
         offer = send.offer
         ticket = send.ticket
         assert offer is not None and ticket is not None  # noqa: S101, PT018 - only a matched request for KV gets here
-        self._move(send, Event.READABLE)
+        self._move(send, SendEvent.READABLE)
         if (tally := offer.tallies.get(ticket.target)) is None:
             tally = offer.tallies[ticket.target] = Tally(self._now, send.request.trace, send.request.detail)
         send.tally = tally
@@ -621,7 +621,7 @@ class OfferTable:
         is_direct = send.request.path is not DevicePath.STAGED
         if send.job:
             self._unstage(send, offer)
-        self._move(send, Event.PUSHED)
+        self._move(send, SendEvent.PUSHED)
         if send.state is SendState.GONE:
             self._commands.append(Respond(send.call, Answer(error=send.error, blames_path=has_stalled)))
             self._release_if_idle(offer)
@@ -697,7 +697,7 @@ class OfferTable:
         return HandoffReport(request, self._address, target, Path.TCP, 0, 0, 0, 0.0, 0.0)
 
     def _finish(self, send: _Send, answer: Answer) -> None:
-        self._move(send, Event.SERVED)
+        self._move(send, SendEvent.SERVED)
         self._commands.append(Respond(send.call, answer))
 
     def _abandon(self, send: _Send, error: KvferryError) -> None:
@@ -712,7 +712,7 @@ class OfferTable:
 
     def _fail(self, send: _Send, error: KvferryError) -> None:
         before = send.state
-        self._move(send, Event.FAILED)
+        self._move(send, SendEvent.FAILED)
         if before is SendState.PUSHING:
             send.error = error
             self._commands.append(AbortPush(send.call, error))
@@ -732,7 +732,7 @@ class OfferTable:
             self._commands.append(m.Unstage(offer.terms.key, send.job))
             send.job = 0
 
-    def _move(self, send: _Send, event: Event) -> None:
+    def _move(self, send: _Send, event: SendEvent) -> None:
         if (target := TRANSITIONS.get((send.state, event))) is None:
             raise InternalError(f"a hand-off request cannot handle event {event.name} in state {send.state.name}")
         if send.state is SendState.WAITING:

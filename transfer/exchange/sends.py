@@ -19,11 +19,11 @@ __all__ = [
     "AbortPush",
     "Cancelled",
     "Command",
-    "Event",
     "FeedPush",
     "PushEnded",
     "Record",
     "Respond",
+    "SendEvent",
     "SendState",
     "StartPush",
     "Tick",
@@ -44,7 +44,7 @@ class SendState(IntEnum):
     GONE = auto()
 
 
-class Event(IntEnum):
+class SendEvent(IntEnum):
     OFFERED = auto()
     NEEDS_SLOTS = auto()
     READABLE = auto()
@@ -54,19 +54,19 @@ class Event(IntEnum):
 
 
 _S = SendState
-TRANSITIONS: dict[tuple[SendState, Event], SendState] = {
-    (_S.WAITING, Event.OFFERED): _S.MATCHED,
-    (_S.WAITING, Event.FAILED): _S.GONE,
-    (_S.MATCHED, Event.NEEDS_SLOTS): _S.STAGING,
-    (_S.MATCHED, Event.READABLE): _S.PUSHING,
-    (_S.MATCHED, Event.FAILED): _S.GONE,
-    (_S.MATCHED, Event.SERVED): _S.GONE,
-    (_S.STAGING, Event.READABLE): _S.PUSHING,
-    (_S.STAGING, Event.FAILED): _S.GONE,
-    (_S.PUSHING, Event.PUSHED): _S.MATCHED,
-    (_S.PUSHING, Event.FAILED): _S.ABORTING,
-    (_S.ABORTING, Event.FAILED): _S.ABORTING,
-    (_S.ABORTING, Event.PUSHED): _S.GONE,
+TRANSITIONS: dict[tuple[SendState, SendEvent], SendState] = {
+    (_S.WAITING, SendEvent.OFFERED): _S.MATCHED,
+    (_S.WAITING, SendEvent.FAILED): _S.GONE,
+    (_S.MATCHED, SendEvent.NEEDS_SLOTS): _S.STAGING,
+    (_S.MATCHED, SendEvent.READABLE): _S.PUSHING,
+    (_S.MATCHED, SendEvent.FAILED): _S.GONE,
+    (_S.MATCHED, SendEvent.SERVED): _S.GONE,
+    (_S.STAGING, SendEvent.READABLE): _S.PUSHING,
+    (_S.STAGING, SendEvent.FAILED): _S.GONE,
+    (_S.PUSHING, SendEvent.PUSHED): _S.MATCHED,
+    (_S.PUSHING, SendEvent.FAILED): _S.ABORTING,
+    (_S.ABORTING, SendEvent.FAILED): _S.ABORTING,
+    (_S.ABORTING, SendEvent.PUSHED): _S.GONE,
 }
 
 

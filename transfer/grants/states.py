@@ -16,9 +16,9 @@ __all__ = [
     "CloseWindow",
     "Command",
     "Completed",
-    "Event",
     "Failed",
     "FreeBlocks",
+    "GrantEvent",
     "GrantState",
     "OpenWindow",
 ]
@@ -37,7 +37,7 @@ class GrantState(Enum):
     __hash__ = object.__hash__  # Enum.__hash__ runs in Python.
 
 
-class Event(Enum):
+class GrantEvent(Enum):
     """Input to the grant state machine."""
 
     PART_ARRIVED = auto()
@@ -67,28 +67,28 @@ class Event(Enum):
 
 
 _G = GrantState
-TRANSITIONS: dict[tuple[GrantState, Event], GrantState] = {
-    (_G.GRANTED, Event.PART_ARRIVED): _G.GRANTED,
-    (_G.GRANTED, Event.ALL_ARRIVED): _G.COMPLETING,
-    (_G.GRANTED, Event.PROTOCOL_ERROR): _G.REVOKING,
-    (_G.GRANTED, Event.PEER_FAILED): _G.REVOKING,
-    (_G.GRANTED, Event.REVOKED): _G.REVOKING,
-    (_G.COMPLETING, Event.PROTOCOL_ERROR): _G.REVOKING,
-    (_G.COMPLETING, Event.PEER_FAILED): _G.COMPLETING,  # All pages have arrived, so the writer is no longer needed.
-    (_G.COMPLETING, Event.REVOKED): _G.REVOKING,
-    (_G.COMPLETING, Event.QUIESCED): _G.CHECKING,
-    (_G.CHECKING, Event.PROTOCOL_ERROR): _G.GONE,
-    (_G.CHECKING, Event.PEER_FAILED): _G.CHECKING,
-    (_G.CHECKING, Event.REVOKED): _G.GONE,
-    (_G.CHECKING, Event.VERIFIED): _G.COMPLETE,
-    (_G.CHECKING, Event.CHECKSUM_MISMATCH): _G.GONE,
-    (_G.COMPLETE, Event.PROTOCOL_ERROR): _G.GONE,
-    (_G.COMPLETE, Event.PEER_FAILED): _G.COMPLETE,
-    (_G.COMPLETE, Event.REVOKED): _G.GONE,
-    (_G.COMPLETE, Event.ADOPTED): _G.GONE,
-    (_G.REVOKING, Event.PEER_FAILED): _G.REVOKING,
-    (_G.REVOKING, Event.REVOKED): _G.REVOKING,
-    (_G.REVOKING, Event.QUIESCED): _G.GONE,
+TRANSITIONS: dict[tuple[GrantState, GrantEvent], GrantState] = {
+    (_G.GRANTED, GrantEvent.PART_ARRIVED): _G.GRANTED,
+    (_G.GRANTED, GrantEvent.ALL_ARRIVED): _G.COMPLETING,
+    (_G.GRANTED, GrantEvent.PROTOCOL_ERROR): _G.REVOKING,
+    (_G.GRANTED, GrantEvent.PEER_FAILED): _G.REVOKING,
+    (_G.GRANTED, GrantEvent.REVOKED): _G.REVOKING,
+    (_G.COMPLETING, GrantEvent.PROTOCOL_ERROR): _G.REVOKING,
+    (_G.COMPLETING, GrantEvent.PEER_FAILED): _G.COMPLETING,  # All pages have arrived, so the writer is no longer needed.
+    (_G.COMPLETING, GrantEvent.REVOKED): _G.REVOKING,
+    (_G.COMPLETING, GrantEvent.QUIESCED): _G.CHECKING,
+    (_G.CHECKING, GrantEvent.PROTOCOL_ERROR): _G.GONE,
+    (_G.CHECKING, GrantEvent.PEER_FAILED): _G.CHECKING,
+    (_G.CHECKING, GrantEvent.REVOKED): _G.GONE,
+    (_G.CHECKING, GrantEvent.VERIFIED): _G.COMPLETE,
+    (_G.CHECKING, GrantEvent.CHECKSUM_MISMATCH): _G.GONE,
+    (_G.COMPLETE, GrantEvent.PROTOCOL_ERROR): _G.GONE,
+    (_G.COMPLETE, GrantEvent.PEER_FAILED): _G.COMPLETE,
+    (_G.COMPLETE, GrantEvent.REVOKED): _G.GONE,
+    (_G.COMPLETE, GrantEvent.ADOPTED): _G.GONE,
+    (_G.REVOKING, GrantEvent.PEER_FAILED): _G.REVOKING,
+    (_G.REVOKING, GrantEvent.REVOKED): _G.REVOKING,
+    (_G.REVOKING, GrantEvent.QUIESCED): _G.GONE,
 }
 
 

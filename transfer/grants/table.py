@@ -40,9 +40,9 @@ from kvferry.transfer.grants.states import (
     CloseWindow,
     Command,
     Completed,
-    Event,
     Failed,
     FreeBlocks,
+    GrantEvent,
     GrantState,
     OpenWindow,
 )
@@ -57,9 +57,9 @@ __all__ = [
     "CloseWindow",
     "Command",
     "Completed",
-    "Event",
     "Failed",
     "FreeBlocks",
+    "GrantEvent",
     "GrantState",
     "GrantTable",
     "OpenWindow",
@@ -187,11 +187,11 @@ class GrantTable:
         if entry is None or entry.grant.epoch != epoch or entry.state is GrantState.REVOKING:
             return ()
         if now >= entry.deadline:
-            return self._end(entry, Event.REVOKED, _expired(entry.grant))
+            return self._end(entry, GrantEvent.REVOKED, _expired(entry.grant))
         try:
             entry.arrivals.add_pages(span, nbytes, source)
         except ProtocolError as error:
-            return self._end(entry, Event.PROTOCOL_ERROR, error)
+            return self._end(entry, GrantEvent.PROTOCOL_ERROR, error)
         return self._advance(entry)
 
     def vouched(
@@ -212,17 +212,17 @@ class GrantTable:
         if entry is None or entry.grant.epoch != epoch or entry.state is GrantState.REVOKING:
             return ()
         if now >= entry.deadline:
-            return self._end(entry, Event.REVOKED, _expired(entry.grant))
+            return self._end(entry, GrantEvent.REVOKED, _expired(entry.grant))
         try:
             is_new = entry.arrivals.add_checksums(checksums, writer, source)
         except ProtocolError as error:
-            return self._end(entry, Event.PROTOCOL_ERROR, error)
+            return self._end(entry, GrantEvent.PROTOCOL_ERROR, error)
         return self._advance(entry) if is_new else ()
 
     def quiet(self, grant: GrantId, epoch: Epoch) -> tuple[Command, ...]:
         """Record that :class:`CloseWindow` has finished: the window is closed and no write is in progress."""
         entry = self._find(grant, epoch)
-        self._transition(entry, Event.QUIESCED)
+        self._transition(entry, GrantEvent.QUIESCED)
         if entry.state is GrantState.GONE:
             return (FreeBlocks(entry.owner),)
         sources = entry.arrivals.list_unverified()
@@ -240,7 +240,7 @@ class GrantTable:
         try:
             entry.arrivals.verify(checksums, source)
         except ChecksumMismatchError as error:
-            return self._end(entry, Event.CHECKSUM_MISMATCH, error)
+            return self._end(entry, GrantEvent.CHECKSUM_MISMATCH, error)
         return () if entry.arrivals.list_unverified() else self._complete(entry)
 
     def peer_failed(self, grant: GrantId, epoch: Epoch, error: KvferryError) -> tuple[Command, ...]:
@@ -248,11 +248,11 @@ class GrantTable:
         entry = self._entries.get(grant)
         if entry is None or entry.grant.epoch != epoch:
             return ()
-        return self._end(entry, Event.PEER_FAILED, error)
+        return self._end(entry, GrantEvent.PEER_FAILED, error)
 
     def revoke(self, grant: GrantId, epoch: Epoch, error: KvferryError) -> tuple[Command, ...]:
         """Revoke the grant and fail it with ``error``."""
-        return self._end(self._find(grant, epoch), Event.REVOKED, error)
+        return self._end(self._find(grant, epoch), GrantEvent.REVOKED, error)
 
     def adopt(self, grant: GrantId, epoch: Epoch) -> tuple[Grant, OwnerId]:
         """Remove a complete grant so that the decode side can use its blocks, and return the grant and the blocks' owner.
@@ -263,7 +263,7 @@ class GrantTable:
         entry = self._find(grant, epoch)
         if entry.state is GrantState.REVOKING:
             raise _stale(grant, "it was revoked")
-        self._transition(entry, Event.ADOPTED)
+        self._transition(entry, GrantEvent.ADOPTED)
         return entry.grant, entry.owner
 
     def expire(self, now: float) -> tuple[Command, ...]:
@@ -273,7 +273,7 @@ class GrantTable:
             deadline = heapq.heappop(self._deadlines)
             if self._is_live(deadline):
                 entry = self._entries[deadline[1]]
-                commands += self._end(entry, Event.REVOKED, _expired(entry.grant))
+                commands += self._end(entry, GrantEvent.REVOKED, _expired(entry.grant))
         return commands
 
     def next_deadline(self) -> float | None:
@@ -308,13 +308,13 @@ class GrantTable:
     def _advance(self, entry: _Entry) -> tuple[Command, ...]:
         """Advance the grant after pages or checksums arrive, and close its window if nothing is outstanding."""
         if entry.arrivals.num_missing:
-            self._transition(entry, Event.PART_ARRIVED)
+            self._transition(entry, GrantEvent.PART_ARRIVED)
             return ()
-        self._transition(entry, Event.ALL_ARRIVED)
+        self._transition(entry, GrantEvent.ALL_ARRIVED)
         return (CloseWindow(entry.grant),)
 
     def _complete(self, entry: _Entry) -> tuple[Command, ...]:
-        self._transition(entry, Event.VERIFIED)
+        self._transition(entry, GrantEvent.VERIFIED)
         return (Completed(entry.grant),)
 
     def _find_open_error(self, grant: Grant, uncached: int | None, writable: int) -> str:
@@ -335,7 +335,7 @@ class GrantTable:
             return "another grant may write its blocks"
         return ""
 
-    def _transition(self, entry: _Entry, event: Event) -> None:
+    def _transition(self, entry: _Entry, event: GrantEvent) -> None:
         """Apply ``event``. An invalid transition raises InternalError and changes nothing."""
         target = TRANSITIONS.get((entry.state, event))
         if target is None:
@@ -346,7 +346,7 @@ class GrantTable:
             self._writable ^= entry.writable
             self._compact_deadlines()
 
-    def _end(self, entry: _Entry, event: Event, error: KvferryError) -> tuple[Command, ...]:
+    def _end(self, entry: _Entry, event: GrantEvent, error: KvferryError) -> tuple[Command, ...]:
         """Apply a failure event, possibly to a grant that has already failed, and return the resulting commands."""
         before = entry.state
         self._transition(entry, event)

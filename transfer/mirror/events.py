@@ -16,7 +16,7 @@ from kvferry.common.protocol.cache_runs import UNKNOWN_SALT, digest_salt
 from kvferry.transfer.mirror.tree import BlockTree, Segment
 from kvferry.transfer.prefix_hashes import hash_blocks, shorten_hash
 
-Event = Mapping[str, Any]
+KvEvent = Mapping[str, Any]
 
 # SGLang's pages have one token by default. Routers get a hash for this many.
 _SINGLE_TOKEN_STRIDE = 16
@@ -58,7 +58,7 @@ class EventReader:
         self.is_complete = is_complete
         self._has_all_events = is_complete
 
-    def apply(self, events: Iterable[Event], now: float) -> None:
+    def apply(self, events: Iterable[KvEvent], now: float) -> None:
         removed: list[int | bytes] = []  # vLLM has an event for each block.
         for event in events:
             kind = event["type"]
@@ -76,7 +76,7 @@ class EventReader:
                 self._store(event, now)
         self._remove(removed)
 
-    def _follows(self, event: Event) -> bool:
+    def _follows(self, event: KvEvent) -> bool:
         if event.get("medium") not in ("GPU", None):  # Engines call their own cache "GPU" on every device.
             return False
         group = event.get("group_idx") or 0
@@ -90,7 +90,7 @@ class EventReader:
         if engine_hashes:
             self.tree.remove(_pack_names(engine_hashes))
 
-    def _store(self, event: Event, now: float) -> None:
+    def _store(self, event: KvEvent, now: float) -> None:
         size = event["block_size"]
         if size < max(self.page_tokens, 1):  # It is a part of a block.
             return
@@ -126,7 +126,7 @@ class EventReader:
         """Return the start of the hash chain of blocks whose parent is unknown, or None to ignore them."""
         return None
 
-    def _is_copy(self, event: Event) -> bool:
+    def _is_copy(self, event: KvEvent) -> bool:
         """Return whether the event's blocks that are already cached are further copies, as opposed to a repeated report."""
         return self._has_copies
 
@@ -138,7 +138,7 @@ def _pack_names(engine_hashes: Sequence[Any]) -> bytes:
     return array("Q", map(shorten_hash, engine_hashes)).tobytes()
 
 
-def _read_scope(event: Event) -> tuple[tuple[str, ...], str]:
+def _read_scope(event: KvEvent) -> tuple[tuple[str, ...], str]:
     """Return what starts the hash chain of a prompt, and its cache salt.
 
     vLLM's extra keys of a first block are the adapter's name, media and the salt. SGLang has fields for them.
@@ -149,7 +149,7 @@ def _read_scope(event: Event) -> tuple[tuple[str, ...], str]:
     return tuple(map(str, extra_keys)), salts[-1] if salts else ""
 
 
-def _read_tokens(event: Event) -> npt.NDArray[np.uint32]:
+def _read_tokens(event: KvEvent) -> npt.NDArray[np.uint32]:
     """Return the tokens to hash. All images have the same placeholders, so a digest of a block's media replaces one."""
     ids = event["token_ids"]
     if len(ids) and isinstance(ids[0], list | tuple):  # With EAGLE, SGLang pairs each with the next.

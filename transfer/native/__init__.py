@@ -17,7 +17,7 @@ import operator
 from typing import TYPE_CHECKING, Any
 
 from kvferry.common.options import native_allowed, native_required
-from kvferry.transfer.native.status import Event, EventKind, Status, TrafficNumber, Verb
+from kvferry.transfer.native.status import EndpointEvent, EventKind, Status, TrafficNumber, Verb
 
 __all__ = [
     "DETAIL",
@@ -25,7 +25,7 @@ __all__ = [
     "BlockRuns",
     "Doorbell",
     "Endpoint",
-    "Event",
+    "EndpointEvent",
     "EventKind",
     "HashWorkers",
     "Hasher",

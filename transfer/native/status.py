@@ -5,7 +5,7 @@ from __future__ import annotations
 from enum import IntEnum
 from typing import NamedTuple
 
-__all__ = ["Event", "EventKind", "Status", "TrafficNumber", "Verb"]
+__all__ = ["EndpointEvent", "EventKind", "Status", "TrafficNumber", "Verb"]
 
 
 class Status(IntEnum):
@@ -27,7 +27,7 @@ class Status(IntEnum):
 
 
 class EventKind(IntEnum):
-    """The type of an :class:`Event`."""
+    """The type of an :class:`EndpointEvent`."""
 
     ARRIVED = 1  # Every slice of a WRITE batch is in its window.
     QUIET = 2  # A closed window has quiesced: no write can reach it any more.
@@ -51,7 +51,7 @@ class TrafficNumber(IntEnum):
     BACKGROUND = 2
 
 
-class Event(NamedTuple):
+class EndpointEvent(NamedTuple):
     """Inbound activity reported by an endpoint. Fields that do not apply to ``kind`` are zero or empty."""
 
     kind: int
@@ -62,3 +62,7 @@ class Event(NamedTuple):
     nbytes: int
     status: int
     data: bytes
+
+
+Event = EndpointEvent
+"""The name under which the compiled core looks up :class:`EndpointEvent`. Earlier releases exported it too."""

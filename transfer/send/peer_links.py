@@ -39,7 +39,7 @@ class LinkState(Enum):
     """The peer was unreachable and is not retried until the backoff expires."""
 
 
-class Event(Enum):
+class LinkEvent(Enum):
     REQUESTED = auto()
     CONNECTED = auto()
     REFUSED = auto()
@@ -49,13 +49,13 @@ class Event(Enum):
 
 
 _L = LinkState
-TRANSITIONS: dict[tuple[LinkState, Event], LinkState] = {
-    (_L.ABSENT, Event.REQUESTED): _L.CONNECTING,
-    (_L.CONNECTING, Event.CONNECTED): _L.ESTABLISHED,
-    (_L.CONNECTING, Event.REFUSED): _L.ABSENT,
-    (_L.CONNECTING, Event.UNREACHABLE): _L.BACKOFF,
-    (_L.BACKOFF, Event.REQUESTED): _L.CONNECTING,
-    (_L.ESTABLISHED, Event.ENDED): _L.ABSENT,
+TRANSITIONS: dict[tuple[LinkState, LinkEvent], LinkState] = {
+    (_L.ABSENT, LinkEvent.REQUESTED): _L.CONNECTING,
+    (_L.CONNECTING, LinkEvent.CONNECTED): _L.ESTABLISHED,
+    (_L.CONNECTING, LinkEvent.REFUSED): _L.ABSENT,
+    (_L.CONNECTING, LinkEvent.UNREACHABLE): _L.BACKOFF,
+    (_L.BACKOFF, LinkEvent.REQUESTED): _L.CONNECTING,
+    (_L.ESTABLISHED, LinkEvent.ENDED): _L.ABSENT,
 }
 
 
@@ -97,22 +97,22 @@ class PeerLinks:
                 hint=f"Retry in {entry.retry_at - now:.1f} s.",
             )
         if before in (LinkState.ABSENT, LinkState.BACKOFF):
-            self._transition(peer, Event.REQUESTED)
+            self._transition(peer, LinkEvent.REQUESTED)
             return LinkState.ABSENT
         return before
 
     def reached(self, peer: NodeAddress) -> None:
         """Record a successful connection and reset the backoff."""
-        self._transition(peer, Event.CONNECTED)
+        self._transition(peer, LinkEvent.CONNECTED)
         self._peers[peer].num_failures = 0
 
     def refused(self, peer: NodeAddress) -> None:
         """Record a failed attempt that needs no backoff, such as a rejected handshake."""
-        self._transition(peer, Event.REFUSED)
+        self._transition(peer, LinkEvent.REFUSED)
 
     def unreached(self, peer: NodeAddress, error: KvferryError, now: float, chance: Chance) -> None:
         """Start a backoff that doubles with each failure. Jitter keeps the peer's many senders from retrying together."""
-        self._transition(peer, Event.UNREACHABLE)
+        self._transition(peer, LinkEvent.UNREACHABLE)
         entry = self._peers[peer]
         backoff = compute_delay(entry.num_failures + 1, _INITIAL_BACKOFF_SECONDS, _MAX_BACKOFF_SECONDS)
         entry.num_failures = min(entry.num_failures + 1, 10)
@@ -121,7 +121,7 @@ class PeerLinks:
 
     def ended(self, peer: NodeAddress) -> None:
         """Record that the link to ``peer`` has closed."""
-        self._transition(peer, Event.ENDED)
+        self._transition(peer, LinkEvent.ENDED)
 
     def check_invariants(self) -> None:
         """Raise AssertionError if the internal state is inconsistent."""
@@ -129,7 +129,7 @@ class PeerLinks:
             hold_true(entry.state is not LinkState.ABSENT, "absent peers have no entry")
             hold_true(entry.state is not LinkState.BACKOFF or entry.num_failures > 0, "backoff follows a failure")
 
-    def _transition(self, peer: NodeAddress, event: Event) -> None:
+    def _transition(self, peer: NodeAddress, event: LinkEvent) -> None:
         entry = self._peers.get(peer, _Peer())
         target = TRANSITIONS.get((entry.state, event))
         if target is None:

@@ -50,7 +50,7 @@ class SessionState(Enum):
 _ENDED = (SessionState.DONE, SessionState.FAILED)
 
 
-class Event(Enum):
+class SessionEvent(Enum):
     ANNOUNCED_ALL = auto()
     ALL_ARRIVED = auto()
     """All pages have arrived and any required checksums have been sent."""
@@ -63,15 +63,15 @@ class Event(Enum):
 
 
 _S = SessionState
-TRANSITIONS: dict[tuple[SessionState, Event], SessionState] = {
-    (_S.OPEN, Event.ANNOUNCED_ALL): _S.CLOSING,
-    (_S.OPEN, Event.FAILED_IN_FLIGHT): _S.FAILING,
-    (_S.OPEN, Event.FAILED_IDLE): _S.FAILED,
-    (_S.CLOSING, Event.ALL_ARRIVED): _S.DONE,
-    (_S.CLOSING, Event.FAILED_IN_FLIGHT): _S.FAILING,
-    (_S.CLOSING, Event.FAILED_IDLE): _S.FAILED,
-    (_S.FAILING, Event.FAILED_IN_FLIGHT): _S.FAILING,
-    (_S.FAILING, Event.FAILED_IDLE): _S.FAILED,
+TRANSITIONS: dict[tuple[SessionState, SessionEvent], SessionState] = {
+    (_S.OPEN, SessionEvent.ANNOUNCED_ALL): _S.CLOSING,
+    (_S.OPEN, SessionEvent.FAILED_IN_FLIGHT): _S.FAILING,
+    (_S.OPEN, SessionEvent.FAILED_IDLE): _S.FAILED,
+    (_S.CLOSING, SessionEvent.ALL_ARRIVED): _S.DONE,
+    (_S.CLOSING, SessionEvent.FAILED_IN_FLIGHT): _S.FAILING,
+    (_S.CLOSING, SessionEvent.FAILED_IDLE): _S.FAILED,
+    (_S.FAILING, SessionEvent.FAILED_IN_FLIGHT): _S.FAILING,
+    (_S.FAILING, SessionEvent.FAILED_IDLE): _S.FAILED,
 }
 
 
@@ -204,7 +204,7 @@ class Session:
             return
         if self._announced is not None:
             raise InternalError("some pages of the hand-off have already been announced")
-        self._transition(Event.ANNOUNCED_ALL)
+        self._transition(SessionEvent.ANNOUNCED_ALL)
         if not self._num_expected_cells:
             self._advance()
             return
@@ -278,7 +278,7 @@ class Session:
         """Mark the end of announcements. The session fails with ProtocolError if any expected page was not announced."""
         if self._error is not None:
             return
-        self._transition(Event.ANNOUNCED_ALL)
+        self._transition(SessionEvent.ANNOUNCED_ALL)
         if self._num_announced_cells != self._num_expected_cells:
             num_missing = self._num_expected_cells - self._num_announced_cells
             what = f"{num_missing} of {self._num_expected_cells} (layer, token) pairs were never announced"
@@ -398,15 +398,15 @@ class Session:
     def _advance(self) -> None:
         """Move to FAILING, FAILED or DONE if the recorded error and the outstanding work call for it."""
         if self._error is not None:
-            self._transition(Event.FAILED_IN_FLIGHT if self._in_flight else Event.FAILED_IDLE)
+            self._transition(SessionEvent.FAILED_IN_FLIGHT if self._in_flight else SessionEvent.FAILED_IDLE)
         elif (
             self._state is SessionState.CLOSING
             and self._arrived_cells == self._num_expected_cells
             and not self._checksums_pending
         ):
-            self._transition(Event.ALL_ARRIVED)
+            self._transition(SessionEvent.ALL_ARRIVED)
 
-    def _transition(self, event: Event) -> None:
+    def _transition(self, event: SessionEvent) -> None:
         target = TRANSITIONS.get((self._state, event))
         if target is None:
             raise InternalError(f"hand-off cannot handle event {event.name} in state {self._state.name}")

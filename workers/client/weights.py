@@ -40,7 +40,7 @@ from kvferry.workers.client.memory.arrays import (
 )
 from kvferry.workers.client.memory.stream import BlockStream
 from kvferry.workers.client.sidecar.session import Context, PoolSession
-from kvferry.workers.device.base import Event
+from kvferry.workers.device.base import DeviceEvent
 from kvferry.workers.device.pages import Bytes
 from kvferry.workers.session.attachment import Attachment, request_pool
 from kvferry.workers.session.holds import Hold
@@ -96,7 +96,7 @@ class Weights(Mapping[str, Array]):
     def _read_bytes(self, entry: Entry) -> Bytes:
         return self._get_stream().read(entry.offset, entry.nbytes)
 
-    def _copy_to(self, state_dict: Mapping[str, Array], events: Sequence[Event]) -> None:
+    def _copy_to(self, state_dict: Mapping[str, Array], events: Sequence[DeviceEvent]) -> None:
         require_same_tensors(self._entries, state_dict)
         require_no_conflicts(state_dict, self._entries, self._read_bytes)
         _for_each_tensor(self._copy_tensor, state_dict, events)
@@ -146,7 +146,7 @@ class WeightsSession(PoolSession):
         self._control = pool.control
         return socket_dir / pool.name
 
-    async def publish(self, version: str, state_dict: Mapping[str, Array], events: Sequence[Event]) -> str:
+    async def publish(self, version: str, state_dict: Mapping[str, Array], events: Sequence[DeviceEvent]) -> str:
         entries, end = build_manifest(state_dict)
         manifest = np.frombuffer(json.dumps(entries).encode(), np.uint8)
         handle = Handle(version, secrets.token_hex(16), end, end + len(manifest), ())
@@ -171,7 +171,7 @@ class WeightsSession(PoolSession):
         async with self._lock:
             return await self._open(handle, stack)
 
-    async def fetch(self, handle: Handle, state_dict: Mapping[str, Array], events: Sequence[Event]) -> str:
+    async def fetch(self, handle: Handle, state_dict: Mapping[str, Array], events: Sequence[DeviceEvent]) -> str:
         async with self._lock:
             with ExitStack() as stack:
                 weights = await self._open(handle, stack)
@@ -225,7 +225,7 @@ def _write(stream: BlockStream, offset: int, tensor: Array) -> None:
     stream.copy(offset, to_bytes(tensor), to_stream=True)
 
 
-def _for_each_tensor(copy: Callable[[K, Array], None], tensors: Mapping[K, Array], events: Sequence[Event]) -> None:
+def _for_each_tensor(copy: Callable[[K, Array], None], tensors: Mapping[K, Array], events: Sequence[DeviceEvent]) -> None:
     """Wait for ``events``, then copy the tensors on several threads."""
 
     def copy_on_device(key: K, tensor: Array) -> None:

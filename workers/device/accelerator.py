@@ -14,7 +14,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import torch
 
-from kvferry.workers.device.base import Device, Event
+from kvferry.workers.device.base import Device, DeviceEvent
 from kvferry.workers.device.cuda_calls import copy_rows, relax_capture_mode
 from kvferry.workers.device.cuda_driver import allocate_virtual, call_driver, find_handle_types, load_driver
 from kvferry.workers.device.pages import Bytes, DevicePages, Geometry, Indices, PageCopy, Rows, Spans, find_rows, view_host_memory
@@ -46,10 +46,10 @@ class TorchDevice(Device):
     def bind_thread(self) -> None:
         torch.accelerator.set_device_index(self._device)
 
-    def record_event(self) -> Event:
+    def record_event(self) -> DeviceEvent:
         return torch.accelerator.current_stream(self._device).record_event()
 
-    def start_copy(self, copy: PageCopy, *, to_host: bool) -> Event:
+    def start_copy(self, copy: PageCopy, *, to_host: bool) -> DeviceEvent:
         # The device and the stream are per thread. A stream context would switch back to device 0 and create a context there.
         self.bind_thread()
         if to_host not in self._streams:
@@ -115,11 +115,11 @@ class CudaDevice(TorchDevice):
     def bind_thread(self) -> None:
         self._cuda.set_device(self._device)  # Unlike torch.accelerator, this makes the context current on device 0 too.
 
-    def record_event(self) -> Event:
+    def record_event(self) -> DeviceEvent:
         # Waiters for a torch.Event spin on a core, and freeing one opens a context on the freeing thread's device.
         event = self._cuda.Event(blocking=True)
         event.record(self._cuda.current_stream(self._device))
-        recorded: Event = event
+        recorded: DeviceEvent = event
         return recorded
 
     def enqueue(self, copy: PageCopy, *, to_host: bool) -> None:

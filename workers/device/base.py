@@ -11,12 +11,12 @@ from kvferry.transfer import native
 from kvferry.workers.device.page_tables import PageTableBudget
 from kvferry.workers.device.pages import Bytes, DevicePages, PageCopy, view_host_memory
 
-__all__ = ["Device", "Event", "HostDevice"]
+__all__ = ["Device", "DeviceEvent", "HostDevice"]
 
 _MIN_THREAD_BYTES = 2 << 20
 
 
-class Event(Protocol):
+class DeviceEvent(Protocol):
     """A point in a stream, such as a ``torch.Event``."""
 
     def query(self) -> bool:
@@ -42,11 +42,11 @@ class Device(ABC):
         """
 
     @abstractmethod
-    def record_event(self) -> Event:
+    def record_event(self) -> DeviceEvent:
         """Return an event behind the work that the calling thread has queued on its current stream."""
 
     @abstractmethod
-    def start_copy(self, copy: PageCopy, *, to_host: bool) -> Event:
+    def start_copy(self, copy: PageCopy, *, to_host: bool) -> DeviceEvent:
         """Queue a validated, non-empty copy on a side stream and return the event of its end.
 
         Each direction is called from one thread. If this raises, no part of the copy may still be running.
@@ -92,10 +92,10 @@ class HostDevice(Device):
 
     max_upload_threads = 1
 
-    def record_event(self) -> Event:
+    def record_event(self) -> DeviceEvent:
         return _FinishedEvent()
 
-    def start_copy(self, copy: PageCopy, *, to_host: bool) -> Event:
+    def start_copy(self, copy: PageCopy, *, to_host: bool) -> DeviceEvent:
         device, host, sizes = copy.build_extents()
         if len(sizes):
             target, source = (host, device) if to_host else (device, host)

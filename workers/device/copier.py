@@ -13,7 +13,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
 
 from kvferry.errors import InternalError
-from kvferry.workers.device.base import Device, Event
+from kvferry.workers.device.base import Device, DeviceEvent
 from kvferry.workers.device.pages import Bytes, PageCopy
 from kvferry.workers.device.pinning import PinnedRange
 from kvferry.workers.session.tasks import await_or_stop
@@ -37,15 +37,15 @@ class Copier:
         self._pinned: dict[int, PinnedRange] = {}  # by address
         self._released: list[PinnedRange] = []  # includes all that are still being unpinned
 
-    def download(self, copy: PageCopy, after: Event) -> Future[None]:
+    def download(self, copy: PageCopy, after: DeviceEvent) -> Future[None]:
         """Copy pages to the host. ``after`` must follow the kernels that write the blocks."""
         return self._submit(copy, after, to_host=True)
 
-    def upload(self, copy: PageCopy, after: Event) -> Future[None]:
+    def upload(self, copy: PageCopy, after: DeviceEvent) -> Future[None]:
         """Copy pages to the device. ``after`` must follow every kernel that uses the blocks for their previous owner."""
         return self._submit(copy, after, to_host=False)
 
-    def wait(self, event: Event) -> Future[None]:
+    def wait(self, event: DeviceEvent) -> Future[None]:
         """Return a future that is done when ``event`` has completed."""
         with suppress(RuntimeError):  # The download reports it.
             self.device.bind_thread()
@@ -98,7 +98,7 @@ class Copier:
         with self._copying[True], self._copying[False]:
             yield
 
-    def _submit(self, copy: PageCopy, after: Event, *, to_host: bool) -> Future[None]:
+    def _submit(self, copy: PageCopy, after: DeviceEvent, *, to_host: bool) -> Future[None]:
         future: Future[None] = Future()
 
         def run() -> None:

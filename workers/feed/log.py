@@ -13,7 +13,7 @@ import msgspec
 
 from kvferry.common.protocol.cache_runs import Update
 from kvferry.common.protocol.features import OptionalFeature
-from kvferry.transfer.mirror.events import Event, EventReader
+from kvferry.transfer.mirror.events import EventReader, KvEvent
 from kvferry.workers.features import report_off
 
 log = logging.getLogger(__name__)
@@ -111,7 +111,7 @@ class FeedLog:
         reply(b"" if self._has_failed else msgspec.msgpack.encode(update))
 
 
-def _to_dict(event: Any) -> Event:
+def _to_dict(event: Any) -> KvEvent:
     if isinstance(event, dict):
         return event
     fields = msgspec.structs.asdict(event)

@@ -18,7 +18,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from kvferry.transfer.exchange.messages import MAX_BLOCKS, Kind, Request
-from kvferry.workers.handoff.memory import Blocks, Cargo, Memory
+from kvferry.workers.handoff.memory import Blocks, Memory, Payload
 
 __all__ = ["MAX_CREDITS", "BlockCredits", "Credit", "Credits", "PartlyDirectCredits", "Sources", "choose_segment"]
 
@@ -36,7 +36,7 @@ class Credit(Struct, frozen=True):
     ``on_metadata`` gets the metadata of the answer, if it has any.
     """
 
-    cargo: Cargo
+    cargo: Payload
     num_slots: int
     sources: Sources
     before: Blocks = ()

@@ -14,12 +14,12 @@ from kvferry.errors import KvferryError, PeerUnavailableError
 from kvferry.layout import Layout
 from kvferry.transfer.exchange.messages import PageState
 from kvferry.transfer.exchange.reading import WHERE
-from kvferry.workers.device.base import Event, HostDevice
+from kvferry.workers.device.base import DeviceEvent, HostDevice
 from kvferry.workers.device.copier import Copier
 from kvferry.workers.device.pages import Bytes, DevicePages, Indices, PageCopy, view_slots
 from kvferry.workers.device.slots import Lease, Purpose, SlotTable
 
-__all__ = ["ArenaMemory", "Blocks", "Cargo", "Copies", "Memory", "StagedMemory", "cut_blocks", "is_on_device", "when_copied"]
+__all__ = ["ArenaMemory", "Blocks", "Copies", "Memory", "Payload", "StagedMemory", "cut_blocks", "is_on_device", "when_copied"]
 
 log = logging.getLogger(__name__)
 
@@ -28,7 +28,7 @@ _MAX_SEGMENT_BYTES = 128 << 20
 
 Blocks: TypeAlias = Sequence[int] | Indices
 """Block IDs. An array may have a row of them for each layer."""
-Cargo: TypeAlias = Blocks | Callable[[Bytes, Sequence[int]], list[PageCopy]]
+Payload: TypeAlias = Blocks | Callable[[Bytes, Sequence[int]], list[PageCopy]]
 """What a lease's slots hold: whole blocks, or whatever a function of the pool's memory and the slots packs into them."""
 Copies: TypeAlias = list[Future[None]]
 
@@ -53,12 +53,12 @@ class Memory(Protocol):
     def count_receivable(self) -> int:
         """Return the number of slots that a receive can lease without waiting. It may exceed ``max_lease``."""
 
-    def lease(self, purpose: Purpose, cargo: Cargo, num_slots: int, on_granted: Callable[[], None]) -> Lease:
+    def lease(self, purpose: Purpose, cargo: Payload, num_slots: int, on_granted: Callable[[], None]) -> Lease:
         """Return a lease, and call ``on_granted`` now or from a later :meth:`release`. A prefetch is granted now or never."""
 
     def release(self, lease: Lease) -> None: ...
 
-    def copy(self, cargo: Cargo, slots: Sequence[int], after: Event | None, *, to_host: bool) -> Copies:
+    def copy(self, cargo: Payload, slots: Sequence[int], after: DeviceEvent | None, *, to_host: bool) -> Copies:
         """Start copying between the cache and ``slots`` once ``after`` has completed. Without slots, only wait for it."""
 
 
@@ -74,14 +74,14 @@ class ArenaMemory:
     def count_receivable(self) -> int:
         return 0
 
-    def lease(self, purpose: Purpose, cargo: Cargo, num_slots: int, on_granted: Callable[[], None]) -> Lease:
+    def lease(self, purpose: Purpose, cargo: Payload, num_slots: int, on_granted: Callable[[], None]) -> Lease:
         on_granted()
         return Lease(purpose, num_slots, () if callable(cargo) else tuple(cargo))
 
     def release(self, lease: Lease) -> None:
         pass
 
-    def copy(self, cargo: Cargo, slots: Sequence[int], after: Event | None, *, to_host: bool) -> Copies:
+    def copy(self, cargo: Payload, slots: Sequence[int], after: DeviceEvent | None, *, to_host: bool) -> Copies:
         return []
 
 
@@ -155,7 +155,7 @@ class StagedMemory:
     def count_receivable(self) -> int:
         return self.slots.count_receivable()
 
-    def lease(self, purpose: Purpose, cargo: Cargo, num_slots: int, on_granted: Callable[[], None]) -> Lease:
+    def lease(self, purpose: Purpose, cargo: Payload, num_slots: int, on_granted: Callable[[], None]) -> Lease:
         lease = self.slots.request(purpose, num_slots)
         if lease.slots:
             on_granted()
@@ -168,7 +168,7 @@ class StagedMemory:
         for granted in self.slots.release(lease):
             self._waiting.pop(granted)()
 
-    def copy(self, cargo: Cargo, slots: Sequence[int], after: Event | None, *, to_host: bool) -> Copies:
+    def copy(self, cargo: Payload, slots: Sequence[int], after: DeviceEvent | None, *, to_host: bool) -> Copies:
         pool = self.pool
         host = self._host
         if pool is None or after is None:
@@ -187,7 +187,7 @@ class StagedMemory:
         copies = [PageCopy(self._pages[layer], row, host[layer], slots) for layer, row in zip(layers, rows, strict=True)]
         return [self._submit(copy, after, to_host) for copy in copies]
 
-    def _submit(self, copy: PageCopy, after: Event, to_host: bool) -> Future[None]:
+    def _submit(self, copy: PageCopy, after: DeviceEvent, to_host: bool) -> Future[None]:
         copier = self._host_copier if self._host_copier and not is_on_device(copy.device[0]) else self._copier
         return (copier.download if to_host else copier.upload)(copy, after)
 

@@ -16,7 +16,7 @@ from kvferry.layout import Layout
 from kvferry.transfer.exchange import messages as m
 from kvferry.transfer.exchange.reading import WHERE
 from kvferry.types import BlockId, RequestId
-from kvferry.workers.device.base import Event
+from kvferry.workers.device.base import DeviceEvent
 from kvferry.workers.device.slots import Lease, Purpose
 from kvferry.workers.handoff.credits import MAX_CREDITS, Credit, Credits, Sources
 from kvferry.workers.handoff.link import Outbox
@@ -45,7 +45,7 @@ class Incoming(Struct, eq=False):
     name: RequestId
     plan: Credits | None
     watched: Sources
-    after: Event | None
+    after: DeviceEvent | None
     on_end: Callable[[Incoming], None]
     on_opened: Callable[[m.Opened], None] | None = None
     checks_size: bool = False
@@ -211,17 +211,17 @@ class Receiver:
     def _upload(self, segment: _Segment, end: int) -> None:
         """Upload the slots before ``end`` that are new. The load still fails if the fill does, so they need no confirmation."""
         first = segment.num_uploaded
-        cargo = segment.credit.cargo
+        payload = segment.credit.cargo
         slots = segment.lease.slots
         if end <= first:
             return
         segment.num_uploaded = end
         if end - first < len(slots):
-            assert not callable(cargo)  # noqa: S101 - a packed credit is one segment
-            cargo = cut_blocks(cargo, first, end)
+            assert not callable(payload)  # noqa: S101 - a packed credit is one segment
+            payload = cut_blocks(payload, first, end)
             slots = slots[first:end]
         try:
-            copies = self._memory.copy(cargo, slots, segment.load.after, to_host=False)
+            copies = self._memory.copy(payload, slots, segment.load.after, to_host=False)
         except KvferryError as error:
             self.abort(segment.load, error)
         else:

@@ -16,11 +16,11 @@ from kvferry.handoff import HandoffReport
 from kvferry.transfer.exchange import messages as m
 from kvferry.transfer.exchange.messages import PageState
 from kvferry.transfer.exchange.reading import WHERE, make_refusal
-from kvferry.workers.device.base import Event
+from kvferry.workers.device.base import DeviceEvent
 from kvferry.workers.device.slots import Lease, Purpose
 from kvferry.workers.handoff.credits import choose_segment
 from kvferry.workers.handoff.link import Outbox
-from kvferry.workers.handoff.memory import Blocks, Cargo, Copies, Memory, cut_blocks, when_copied
+from kvferry.workers.handoff.memory import Blocks, Copies, Memory, Payload, cut_blocks, when_copied
 
 __all__ = ["Outgoing", "Sender", "join_events", "new_key"]
 
@@ -35,11 +35,11 @@ _UNWANTED = b"\2"  # The readers have the block.
 class _Held(Struct, frozen=True):
     first: int
     blocks: Blocks
-    after: Event | None
+    after: DeviceEvent | None
 
 
 class _AllOf(NamedTuple):
-    events: Sequence[Event]
+    events: Sequence[DeviceEvent]
 
     def query(self) -> bool:
         return all(event.query() for event in self.events)
@@ -63,12 +63,12 @@ class Outgoing(Struct, eq=False):
 
     Attributes:
         on_end: Called once, under the engine's lock, when nothing reads the offered blocks any more.
-        pack: Returns the cargo for a packed request's pieces, from the given slot of its grant on.
+        pack: Returns the payload for a packed request's pieces, from the given slot of its grant on.
     """
 
     terms: m.Offer
     on_end: Callable[[Sequence[HandoffReport], KvferryError | None], None]
-    pack: Callable[[Sequence[Piece], int], Cargo] | None = None
+    pack: Callable[[Sequence[Piece], int], Payload] | None = None
     exposed: bytearray = field(default_factory=bytearray)  # 0 at each position that is neither prefetched nor unwanted
     held: list[_Held] = field(default_factory=list)
     prefetches: dict[int, _Staging] = field(default_factory=dict)  # by first position
@@ -118,7 +118,7 @@ class Sender:
             out.exposed = bytearray(sum(out.terms.lengths))
             self._outbox.post(out.terms)
 
-    def prefetch(self, out: Outgoing, first: int, blocks: Blocks, after: Event | None, copies: Copies) -> None:
+    def prefetch(self, out: Outgoing, first: int, blocks: Blocks, after: DeviceEvent | None, copies: Copies) -> None:
         """Make blocks readable once ``after`` has completed, as far as spare slots allow. Keep them until ``copies`` end.
 
         Readers proceed in order, so slots behind a gap would not drain until :meth:`hold` has closed it, and would cause a gap
@@ -154,7 +154,7 @@ class Sender:
         out: Outgoing,
         first: int,
         blocks: Blocks,
-        after: Event | None,
+        after: DeviceEvent | None,
         metadata: bytes = b"",
         other_groups: Sequence[Blocks] = (),
         *,
@@ -251,21 +251,21 @@ class Sender:
         ]
         try:
             if order.pieces and out.pack is not None:
-                cargo = out.pack(order.pieces, order.runs[0][0])
+                payload = out.pack(order.pieces, order.runs[0][0])
             elif sum(_count(part.blocks) for part in parts) == staging.lease.num_slots:
-                cargo = np.concatenate([part.blocks for part in parts], axis=-1)
+                payload = np.concatenate([part.blocks for part in parts], axis=-1)
             else:
                 raise make_refusal(out.terms.name, "its blocks have already been sent to other readers")
         except KvferryError as error:
             self.withdraw(out, error)
             return
         after = join_events([part.after for part in parts if part.after is not None and not order.is_computed])
-        self._download(out, staging, cargo, after, m.Staged(order.job, staging.lease.slots))
+        self._download(out, staging, payload, after, m.Staged(order.job, staging.lease.slots))
 
-    def _download(self, out: Outgoing, staging: _Staging, cargo: Cargo, after: Event | None, ready: _Ready) -> None:
+    def _download(self, out: Outgoing, staging: _Staging, payload: Payload, after: DeviceEvent | None, ready: _Ready) -> None:
         """Start a download, and post ``ready`` after it."""
         try:
-            staging.copies = self._memory.copy(cargo, staging.lease.slots if staging.lease else (), after, to_host=True)
+            staging.copies = self._memory.copy(payload, staging.lease.slots if staging.lease else (), after, to_host=True)
         except KvferryError as error:
             self.withdraw(out, error)
             return
@@ -328,7 +328,7 @@ class Sender:
             out.on_end(out.reports, out.error)
 
 
-def join_events(events: Sequence[Event]) -> Event:
+def join_events(events: Sequence[DeviceEvent]) -> DeviceEvent:
     """Return an event that completes when all of ``events`` have."""
     distinct = list({id(event): event for event in events}.values())
     return distinct[0] if len(distinct) == 1 else _AllOf(distinct)

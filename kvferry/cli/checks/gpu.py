@@ -23,7 +23,7 @@ from kvferry.transfer.verbs.connection import Adapter
 from kvferry.transfer.verbs.device import discover
 from kvferry.transfer.verbs.selection import select_ports
 from kvferry.workers.device.adapters import open_device
-from kvferry.workers.device.base import Device, Event
+from kvferry.workers.device.base import Device, DeviceEvent
 from kvferry.workers.device.copier import Copier
 from kvferry.workers.device.pages import Bytes, PageCopy
 
@@ -141,7 +141,7 @@ def _measure_rates(copier: Copier, memory: torch.Tensor, arena: Bytes) -> Iterat
             yield Row(what, State.OK, why)
 
 
-def _measure_rate(start: Callable[[Event], Future[None]], device: Device, nbytes: int) -> float:
+def _measure_rate(start: Callable[[DeviceEvent], Future[None]], device: Device, nbytes: int) -> float:
     began = time.perf_counter()
     for _ in range(_NUM_ROUNDS):
         start(device.record_event()).result()

@@ -254,8 +254,8 @@ def no_wait_for_the_last_use(original, receiver, load, *arguments):
 
 
 @_replaces(Sender, "_download", "wrong KV")
-def no_wait_for_the_compute_event(original, sender, out, staging, cargo, after, ready):
-    original(sender, out, staging, cargo, _AT_ONCE if isinstance(ready, Resident) else after, ready)
+def no_wait_for_the_compute_event(original, sender, out, staging, payload, after, ready):
+    original(sender, out, staging, payload, _AT_ONCE if isinstance(ready, Resident) else after, ready)
 
 
 @_replaces(Copier, "flush_remote_writes", "RDMA write writes blocks .* whose load has ended")

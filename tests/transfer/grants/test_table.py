@@ -29,9 +29,9 @@ from kvferry.transfer.grants import (
     CloseWindow,
     Command,
     Completed,
-    Event,
     Failed,
     FreeBlocks,
+    GrantEvent,
     GrantState,
     GrantTable,
     OpenWindow,
@@ -483,7 +483,7 @@ def test_what_ended_grants_leave_behind_is_bounded() -> None:
 
 def test_no_state_or_event_is_missing_from_the_table() -> None:
     assert {state for state, _ in TRANSITIONS} == set(GrantState) - {GrantState.GONE}
-    assert {event for _, event in TRANSITIONS} == set(Event)
+    assert {event for _, event in TRANSITIONS} == set(GrantEvent)
     assert set(TRANSITIONS.values()) == set(GrantState)
 
 

@@ -14,7 +14,7 @@ from typing import Any
 
 import numpy as np
 
-from kvferry.transfer.native.status import Event, Status, Verb
+from kvferry.transfer.native.status import EndpointEvent, Status, Verb
 from tests.transfer.native.native_rig import EPOCH, NO_TAG, implementation, mapped, words
 
 
@@ -32,7 +32,7 @@ def run(role: str, name: str, path: str, fds: list[int], sizes: list[int]) -> No
                 link = endpoint.serve_tcp(link, fd)
         print("ready", flush=True)
         for _ in sys.stdin:
-            events = [Event(*event) for event in endpoint.events(0.2)]
+            events = [EndpointEvent(*event) for event in endpoint.events(0.2)]
             rows = [[int(e.kind), e.window, e.tag.hex(), e.nbytes, int(e.status), e.data.decode()] for e in events]
             print(json.dumps(rows), flush=True)
         return

@@ -22,7 +22,7 @@ import numpy as np
 import numpy.typing as npt
 import pytest
 
-from kvferry.transfer.native.status import Event, EventKind, Status, TrafficNumber, Verb
+from kvferry.transfer.native.status import EndpointEvent, EventKind, Status, TrafficNumber, Verb
 
 PATIENCE = 30.0
 """Timeout in seconds for anything that is expected to happen."""
@@ -129,7 +129,7 @@ class Side:
     fd: int = field(init=False)
     memory: Bytes = field(init=False)
     region: int = field(init=False)
-    seen: list[Event] = field(default_factory=list)
+    seen: list[EndpointEvent] = field(default_factory=list)
 
     def __post_init__(self) -> None:
         self.endpoint = self.module.Endpoint(self.copy_threads)
@@ -145,7 +145,7 @@ class Side:
         pairs = np.array(extents or [(0, self.size)], dtype=np.uint64)
         self.endpoint.open_window(window, epoch, self.region, pairs[:, 0].copy(), pairs[:, 1].copy())
 
-    def wait(self, kind: EventKind, **fields: Any) -> Event:
+    def wait(self, kind: EventKind, **fields: Any) -> EndpointEvent:
         """Wait for the first matching event and consume it. Other events stay in ``seen``."""
         end = time.monotonic() + PATIENCE
         while True:
@@ -156,8 +156,8 @@ class Side:
             assert time.monotonic() < end, f"no {kind.name} {fields}, but {self.seen}"
             self.look(0.5)
 
-    def look(self, seconds: float = 0.0) -> list[Event]:
-        self.seen += [Event(*event) for event in self.endpoint.events(seconds)]
+    def look(self, seconds: float = 0.0) -> list[EndpointEvent]:
+        self.seen += [EndpointEvent(*event) for event in self.endpoint.events(seconds)]
         return self.seen
 
     def close_window(self, window: int) -> None:

@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from kvferry.transfer.native.status import Event, EventKind, Status, Verb
+from kvferry.transfer.native.status import EndpointEvent, EventKind, Status, Verb
 from tests.transfer.native.native_rig import (
     ACK,
     ANSWER,
@@ -290,7 +290,7 @@ class TestStreams:
             told = threads.submit(side.endpoint.events, PATIENCE)
             raw.say(frames.getvalue()[:-1000])
             (event,) = told.result(SOON)
-        assert Event(*event).kind == EventKind.ARRIVED
+        assert EndpointEvent(*event).kind == EventKind.ARRIVED
         assert raw.answer()[:3] == (ACK, Status.OK, 1)
 
     def test_a_batch_that_comes_again_is_known_until_its_slot_is_another_s(self, side: Side, make_raw: MakeRaw) -> None:

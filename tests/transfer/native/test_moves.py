@@ -7,7 +7,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from kvferry.transfer.native.status import Event, EventKind, Status, TrafficNumber, Verb
+from kvferry.transfer.native.status import EndpointEvent, EventKind, Status, TrafficNumber, Verb
 from tests.transfer.conftest import MakePair
 from tests.transfer.native.native_rig import EPOCH, Pair, Words, fill, words
 
@@ -199,7 +199,7 @@ def test_notes_come_in_order_and_after_what_had_completed(filled: Pair) -> None:
 
 
 def test_the_order_of_notes_and_arrivals(filled: Pair) -> None:
-    order: list[Event] = []
+    order: list[EndpointEvent] = []
     for number in range(40):
         assert filled.move(Verb.WRITE, [number], [number], [1]) is Status.OK
         assert filled.link.note(b"%d" % number) == Status.OK

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from kvferry.handoff import Grant, PagesReady
 from kvferry.transfer import native
-from kvferry.transfer.native.status import Event, EventKind
+from kvferry.transfer.native.status import EndpointEvent, EventKind
 from kvferry.transfer.receive.windows import WindowOpener
 from kvferry.transfer.receiver import _TAG, _merge_writes
 from tests.transfer.layouts import byte_offsets, sides
@@ -36,7 +36,9 @@ def test_a_window_of_whole_blocks_has_exactly_their_bytes(made, data):
 
 
 def write(*span, nbytes=None):
-    return Event(EventKind.ARRIVED, 1, 2, 3, _TAG.pack(*span), span[1] * span[3] * 8 if nbytes is None else nbytes, 0, b"")
+    return EndpointEvent(
+        EventKind.ARRIVED, 1, 2, 3, _TAG.pack(*span), span[1] * span[3] * 8 if nbytes is None else nbytes, 0, b""
+    )
 
 
 def test_writes_merge_along_tokens_and_layers():

@@ -22,7 +22,7 @@ from kvferry.handoff import DataEndpoint, Grant, PagesReady, Ticket
 from kvferry.keys import Fingerprint
 from kvferry.layout import DType, Layout
 from kvferry.transfer.plan import span_bytes
-from kvferry.transfer.send.session import FRAME_BYTES, MAX_WAITING_FRAMES, TRANSITIONS, Event, Session, SessionState
+from kvferry.transfer.send.session import FRAME_BYTES, MAX_WAITING_FRAMES, TRANSITIONS, Session, SessionEvent, SessionState
 from kvferry.types import BlockId, Epoch, GrantId, Incarnation, NodeAddress, NodeId, Path, RequestId
 from tests.transfer.layouts import cells, spans
 
@@ -188,7 +188,7 @@ def test_finishing_twice_is_a_defect_that_changes_nothing() -> None:
 
 def test_no_state_or_event_is_missing_from_the_table() -> None:
     assert {state for state, _ in TRANSITIONS} == {state for state in SessionState if not state.ended}
-    assert {event for _, event in TRANSITIONS} == set(Event)
+    assert {event for _, event in TRANSITIONS} == set(SessionEvent)
 
 
 class SessionMachine(RuleBasedStateMachine):

@@ -15,7 +15,7 @@ from kvferry.transfer.native.fallback.link_tcp import TcpLink
 from kvferry.transfer.native.fallback.memory import PeerMemory, Region
 from kvferry.transfer.native.fallback.target_shm import ServedShm
 from kvferry.transfer.native.fallback.target_tcp import ServedTcp
-from kvferry.transfer.native.status import Event, Status
+from kvferry.transfer.native.status import EndpointEvent, Status
 
 __all__ = ["Endpoint", "PeerMemory"]
 
@@ -152,7 +152,7 @@ class Endpoint:
             if target is not None:
                 target.end(Status.CANCELLED, "the link was dropped")
 
-    def events(self, seconds: float) -> list[Event]:
+    def events(self, seconds: float) -> list[EndpointEvent]:
         """Return the pending events in order, waiting up to ``seconds`` if there are none."""
         with self._hub.lock:
             if not self._hub.events and not self._hub.woken:

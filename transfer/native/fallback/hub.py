@@ -16,7 +16,7 @@ from typing import Protocol, TypeVar
 from kvferry.transfer.native.fallback.frames import NO_TAG
 from kvferry.transfer.native.fallback.memory import Region
 from kvferry.transfer.native.fallback.windows import Windows
-from kvferry.transfer.native.status import Event, EventKind, Status
+from kvferry.transfer.native.status import EndpointEvent, EventKind, Status
 
 __all__ = ["FairLock", "Hub", "Member", "event"]
 
@@ -34,8 +34,8 @@ def event(
     nbytes: int = 0,
     status: Status = Status.OK,
     data: bytes = b"",
-) -> Event:
-    return Event(kind, link, window, epoch, tag, nbytes, status, data)
+) -> EndpointEvent:
+    return EndpointEvent(kind, link, window, epoch, tag, nbytes, status, data)
 
 
 class FairLock:
@@ -86,7 +86,7 @@ class Hub:
         self.users_changed = threading.Condition(self.lock)  # type: ignore[arg-type]
         self.regions: dict[int, Region] = {}
         self.windows = Windows()
-        self.events: list[Event] = []
+        self.events: list[EndpointEvent] = []
         self.closed_regions: set[int] = set()
         self.refused = [0] * len(Status)
         self.woken = False
@@ -103,7 +103,7 @@ class Hub:
     def now(self) -> float:
         return time.monotonic()
 
-    def tell(self, event: Event) -> None:
+    def tell(self, event: EndpointEvent) -> None:
         self.events.append(event)
         self.events_changed.notify_all()
 

@@ -29,10 +29,10 @@ from kvferry.workers.client.handoff.groups import GroupedCache, GroupRank
 from kvferry.workers.client.handoff.transfer import CacheJob, TransferSession
 from kvferry.workers.client.memory.tensors import Integers, KVTensors
 from kvferry.workers.client.sidecar.jobs import Job
-from kvferry.workers.device.base import Event
+from kvferry.workers.device.base import DeviceEvent
 from kvferry.workers.device.pages import Indices
 from kvferry.workers.handoff.credits import BlockCredits, Credits, Sources, choose_segment
-from kvferry.workers.handoff.memory import Cargo
+from kvferry.workers.handoff.memory import Payload
 from kvferry.workers.handoff.receiver import Incoming, to_watches
 from kvferry.workers.handoff.sender import Outgoing, join_events, new_key
 from kvferry.workers.session.tasks import await_or_stop
@@ -65,7 +65,7 @@ class _Receiver(NamedTuple):
     what: str
     watched: Sources
     plan: Credits | None = None
-    after: Event | None = None
+    after: DeviceEvent | None = None
     timeout: float | None = None
     is_staged: bool = False
 
@@ -115,7 +115,7 @@ class PagedCache:
         *,
         other_blocks: Sequence[Integers] = (),
         note: bytes = b"",
-        after: Event | None = None,
+        after: DeviceEvent | None = None,
         staged: bool = False,
         timeout: float | None = None,
     ) -> IncomingHandoff:
@@ -251,7 +251,7 @@ class OutgoingHandoff(_Handoff):
         self._num_blocks = num_blocks
         self._num_written = [0] * session.worker.layout.layers
         self._table = np.empty((len(self._num_written), self._num_blocks), np.int64)
-        self._events: list[tuple[int, Event]] = []  # of the writes that are not fully posted, with their ends
+        self._events: list[tuple[int, DeviceEvent]] = []  # of the writes that are not fully posted, with their ends
         self._metadata = b""
         self._out = Outgoing(terms, lambda reports, error: self._verdict.set_result((reports, error)))
         super().__init__(session, f"sending {terms.name}", timeout)
@@ -264,7 +264,7 @@ class OutgoingHandoff(_Handoff):
         *,
         other_blocks: Sequence[Integers] = (),
         metadata: bytes = b"",
-        after: Event | None = None,
+        after: DeviceEvent | None = None,
     ) -> None:
         """Send the next ``blocks`` of one layer, or of all layers. Call it from one thread. After a failure it has no effect.
 
@@ -382,7 +382,7 @@ def _check_others(cache: KVTensors | GroupedCache, other_blocks: Sequence[Intege
     return []
 
 
-def _pack(cache: GroupedCache, tables: Sequence[Indices], num_written: int, pieces: Sequence[Piece], first_slot: int) -> Cargo:
+def _pack(cache: GroupedCache, tables: Sequence[Indices], num_written: int, pieces: Sequence[Piece], first_slot: int) -> Payload:
     return partial(cache.pack(pieces, tables, num_written).build_copies, first=first_slot)
 
 

@@ -17,7 +17,7 @@ from kvferry.transfer import native
 from kvferry.workers.client.memory.dlpack import view_tensor
 from kvferry.workers.client.spec import get_numpy_dtype
 from kvferry.workers.device.adapters import open_device
-from kvferry.workers.device.base import Device, Event
+from kvferry.workers.device.base import Device, DeviceEvent
 from kvferry.workers.device.pages import Bytes, Indices
 
 __all__ = [
@@ -130,7 +130,7 @@ class _DeviceEvent:
     """An event that binds the thread that uses it, because a client's threads serve all devices."""
 
     device: Device
-    event: Event
+    event: DeviceEvent
 
     def query(self) -> bool:
         self.device.bind_thread()
@@ -146,13 +146,13 @@ def bind_thread(array: Array) -> None:
     open_device(array).bind_thread()
 
 
-def record_events(arrays: Iterable[Array]) -> list[Event]:
+def record_events(arrays: Iterable[Array]) -> list[DeviceEvent]:
     """Return events behind the work that this thread has queued on the devices of ``arrays``."""
     by_device = {array.device: array for array in arrays if not isinstance(array, np.ndarray) and not array.is_cpu}
     return [_DeviceEvent(device, device.record_event()) for device in map(open_device, by_device.values())]
 
 
-def wait_for(events: Iterable[Event]) -> None:
+def wait_for(events: Iterable[DeviceEvent]) -> None:
     for event in events:
         event.synchronize()
 

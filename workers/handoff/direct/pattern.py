@@ -11,7 +11,7 @@ import numpy as np
 import numpy.typing as npt
 
 from kvferry.layout import Axis, Layout
-from kvferry.workers.device.base import Event
+from kvferry.workers.device.base import DeviceEvent
 from kvferry.workers.device.cache_map import CacheMap
 from kvferry.workers.device.copier import Copier
 from kvferry.workers.device.pages import Bytes, PageCopy, view_slots
@@ -53,11 +53,11 @@ class Pattern:
         copy = PageCopy([self._cache.allocations[-1][None]], [0], [self._expected.reshape(1, -1)], [0])
         return self._copier.upload(copy, self._copier.device.record_event())
 
-    def clear(self, block: int, after: Event) -> Future[None]:
+    def clear(self, block: int, after: DeviceEvent) -> Future[None]:
         """Zero a block, which may still have the pattern of an earlier test."""
         return self._copier.upload(self._pair(block, np.zeros_like(self._expected)), after)
 
-    def read(self, block: int, after: Event) -> tuple[Future[None], Callable[[], int]]:
+    def read(self, block: int, after: DeviceEvent) -> tuple[Future[None], Callable[[], int]]:
         """Download a block. Once that is done, the function returns how many of its bytes are wrong."""
         found = np.zeros_like(self._expected)
         return self._copier.download(self._pair(block, found), after), lambda: int(np.count_nonzero(found != self._expected))

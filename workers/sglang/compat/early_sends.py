@@ -10,7 +10,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from kvferry.workers.device.base import Event
+from kvferry.workers.device.base import DeviceEvent
 from kvferry.workers.engine_check import intercept
 
 
@@ -19,7 +19,7 @@ def send_loaded_prefixes(scheduler: Any) -> None:
     intercept(scheduler, "maybe_send_cached_prefix", partial(_send_prefix, scheduler))
 
 
-def list_load_events(tree: Any) -> list[Event] | None:
+def list_load_events(tree: Any) -> list[DeviceEvent] | None:
     """Return the ends of all loads that may still write the device's pages, or None if they are not all known."""
     controller = getattr(tree, "cache_controller", None)
     if controller is None or controller.load_queue or getattr(tree, "linker", None) is not None:

@@ -14,7 +14,7 @@ from kvferry.common.protocol.features import OptionalFeature
 from kvferry.errors import InvalidRequestError, KvferryError
 from kvferry.types import Role
 from kvferry.workers.client import OutgoingHandoff
-from kvferry.workers.device.base import Event
+from kvferry.workers.device.base import DeviceEvent
 from kvferry.workers.device.pages import Indices
 from kvferry.workers.features import check_needs
 from kvferry.workers.handoff.sender import join_events
@@ -128,8 +128,8 @@ class Sender(Transfer, BaseKVSender):
     ) -> None:
         super().__init__(bootstrap_room)
         self.kv_mgr = mgr
-        self._next_send_wait_event: Event | None = None  # SGLang sets it if another stream computes the next chunk.
-        self.load_events: Sequence[Event] = ()  # Set during a send whose pages HiCache may still be loading.
+        self._next_send_wait_event: DeviceEvent | None = None  # SGLang sets it if another stream computes the next chunk.
+        self.load_events: Sequence[DeviceEvent] = ()  # Set during a send whose pages HiCache may still be loading.
         self._note: Note | None = None
         self._outgoing: OutgoingHandoff | None = None
         self._publishing: Future[bytes] | None = None

@@ -14,7 +14,7 @@ from kvferry.errors import ConfigError, LayoutMismatchError, Stage, Where
 from kvferry.kvstore.device_export import export_to_sidecar
 from kvferry.layout import Layout
 from kvferry.transfer.exchange.messages import PageState
-from kvferry.workers.device.base import Device, Event
+from kvferry.workers.device.base import Device, DeviceEvent
 from kvferry.workers.device.copier import Copier
 from kvferry.workers.device.pages import DevicePages, choose_pool_layout
 from kvferry.workers.device.slots import MIN_SLOTS
@@ -54,7 +54,7 @@ class DeviceCache:
     """
 
     direct: DirectPaths | None = None
-    step_start: Event | None = None
+    step_start: DeviceEvent | None = None
 
     def __init__(
         self,

@@ -20,9 +20,9 @@ from kvferry.transfer.exchange.driver import name_shard
 from kvferry.transfer.exchange.messages import MAX_NAME, Offer, Pages, PageState
 from kvferry.transfer.exchange.reading import make_refusal
 from kvferry.types import BlockId, RequestId
-from kvferry.workers.device.base import Event
+from kvferry.workers.device.base import DeviceEvent
 from kvferry.workers.handoff.engine import HandoffEngine
-from kvferry.workers.handoff.memory import Cargo, Copies
+from kvferry.workers.handoff.memory import Copies, Payload
 from kvferry.workers.handoff.sender import Outgoing, new_key
 from kvferry.workers.vllm.handoff.checksums import ChecksumOffer
 from kvferry.workers.vllm.handoff.device_cache import DeviceCache
@@ -164,12 +164,12 @@ class Offers:
         self._completed -= sent
         return sent
 
-    def _record_event(self) -> Event | None:
+    def _record_event(self) -> DeviceEvent | None:
         return self._cache.copier.device.record_event() if self._cache is not None else None
 
     # --- steps of the hand-off engine ---------------------------------------------------------------------------------
 
-    def _begin(self, plan: StepPlan, queued: Event | None) -> None:
+    def _begin(self, plan: StepPlan, queued: DeviceEvent | None) -> None:
         # A decode instance that kept its blocks for a preempted prefill could block the hand-offs that let it resume.
         for request in plan.abandoned:
             self._withdraw(self._prefills.get(request), may_return=True)
@@ -197,7 +197,12 @@ class Offers:
             self._engine.defer_offers()
 
     def _end(
-        self, prefixes: Sequence[Prefix], chunks: Sequence[Chunk], ending: Sequence[_Prefill], after: Event | None, copies: Copies
+        self,
+        prefixes: Sequence[Prefix],
+        chunks: Sequence[Chunk],
+        ending: Sequence[_Prefill],
+        after: DeviceEvent | None,
+        copies: Copies,
     ) -> None:
         for prefix in prefixes:
             self._promise(prefix.chunk, after)
@@ -209,7 +214,7 @@ class Offers:
         for prefill in ending:
             self._promise_rest(prefill, after)
 
-    def _prefetch(self, prefill: _Prefill, chunk: Chunk, after: Event | None, copies: Copies) -> None:
+    def _prefetch(self, prefill: _Prefill, chunk: Chunk, after: DeviceEvent | None, copies: Copies) -> None:
         """Download a chunk's new blocks without waiting for a request."""
         offset = len(prefill.promised) - len(chunk.blocks) if chunk.first is None else chunk.first
         for first, end in prefill.list_unpromised(offset):
@@ -217,7 +222,7 @@ class Offers:
             for shard, out in enumerate(prefill.offers if blocks else ()):
                 self._sender.prefetch(out, first, self._shards.blocks(blocks, shard), after, copies)
 
-    def _promise(self, chunk: Chunk, after: Event | None) -> None:
+    def _promise(self, chunk: Chunk, after: DeviceEvent | None) -> None:
         """Let readers request some blocks of an unfinished prompt once ``after`` has completed."""
         prefill = self._prefills.get(chunk.request)
         if prefill is None or chunk.first is None:
@@ -231,7 +236,7 @@ class Offers:
             else:
                 self._sender.hold(out, chunk.first, blocks, after, is_deferred=True, end_token=chunk.end_token)
 
-    def _promise_rest(self, prefill: _Prefill, after: Event | None) -> None:
+    def _promise_rest(self, prefill: _Prefill, after: DeviceEvent | None) -> None:
         """Let readers request the blocks that the last step completes."""
         offered: tuple[BlockId, ...] = tuple(chain(*prefill.prompt.blocks))
         has_earlier = 1 in prefill.promised
@@ -303,7 +308,7 @@ class Offers:
             if prefill.checksums is not None:
                 prefill.checksums.withdraw()
 
-    def _pack(self, prefill: _Prefill, pieces: Sequence[Piece], first_slot: int) -> Cargo:
+    def _pack(self, prefill: _Prefill, pieces: Sequence[Piece], first_slot: int) -> Payload:
         assert self._cache is not None  # noqa: S101 - other offers have a packing obstacle
         tables = [*map(BlockTable, prefill.list_tables(), prefill.prompt.ends)]
         return partial(self._cache.get_packer().pack(pieces, tables).build_copies, first=first_slot)

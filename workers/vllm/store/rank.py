@@ -22,7 +22,7 @@ from kvferry.errors import KvferryError, PeerUnavailableError
 from kvferry.layout import Layout
 from kvferry.node import WorkerInfo
 from kvferry.types import RequestId
-from kvferry.workers.device.base import Event, HostDevice
+from kvferry.workers.device.base import DeviceEvent, HostDevice
 from kvferry.workers.device.copier import Copier
 from kvferry.workers.device.pages import Bytes, DevicePages, PageCopy
 from kvferry.workers.features import report_off, report_on
@@ -134,7 +134,7 @@ class RankStore(Session):
         """Block until no copy is running. The caller must hold ``copying``."""
         wait([copy for copy in self._copies if not copy.done()])
 
-    def read(self, copies: Iterable[Copy], step_start: Event | None = None) -> None:
+    def read(self, copies: Iterable[Copy], step_start: DeviceEvent | None = None) -> None:
         """Start copying stored blocks into the engine's cache. ``step_start`` precedes the last step that computes."""
         queued = self._copier.device.record_event()
         for copy in copies:
@@ -220,7 +220,7 @@ class RankStore(Session):
         if not await self.wait(seconds) and seconds and self.access is None:
             report_off(OptionalFeature.STORE, "the engines that share it do not all have the same weights")
 
-    async def _read(self, copy: Copy, after: Event) -> None:
+    async def _read(self, copy: Copy, after: DeviceEvent) -> None:
         is_complete = False
         max_blocks = max(1, _MAX_READ_BYTES // self.share.layout.block_bytes)
         try:
@@ -255,7 +255,7 @@ class RankStore(Session):
     def _with_order(self, worker: WorkerInfo) -> WorkerInfo:
         return replace(worker, pool_order=self.share.pool_order)
 
-    def _start(self, copy: Copy, part: slice, after: Event, *, to_engine: bool) -> Future[None] | None:
+    def _start(self, copy: Copy, part: slice, after: DeviceEvent, *, to_engine: bool) -> Future[None] | None:
         """Start copying a part of the slots in this rank's pool, or return None if the pool no longer holds them."""
         with self._copying:
             slots = copy.slots.get(self.access.pool) if self.access and self._engine else None

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Iterable, Mapping
 from dataclasses import replace
 
-from kvferry.workers.device.base import Event
+from kvferry.workers.device.base import DeviceEvent
 from kvferry.workers.vllm.identity.inputs import AdapterFiles, Adapters
 from kvferry.workers.vllm.store.chains import Chains
 from kvferry.workers.vllm.store.index import Indexes
@@ -44,7 +44,7 @@ class StoreWorker:
         if not self._loop.is_closed():
             asyncio.run_coroutine_threadsafe(self._indexes.close(), self._loop).result()
 
-    def begin(self, plan: StorePlan, step_start: Event | None = None) -> None:
+    def begin(self, plan: StorePlan, step_start: DeviceEvent | None = None) -> None:
         if (access := plan.relays.get(self._rank)) is not None:
             self._indexes.submit([access], plan.orders)
         if plan.reads:

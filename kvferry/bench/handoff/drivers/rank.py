@@ -19,7 +19,7 @@ from kvferry.keys import Fingerprint
 from kvferry.layout import Layout
 from kvferry.node import WorkerInfo
 from kvferry.types import BlockId, RequestId, Role
-from kvferry.workers.device.base import Event, HostDevice
+from kvferry.workers.device.base import DeviceEvent, HostDevice
 from kvferry.workers.vllm.handoff.agent import TransferAgent
 from kvferry.workers.vllm.handoff.params import Source
 from kvferry.workers.vllm.metadata import Chunk, Load, Prompt, StepPlan
@@ -60,7 +60,7 @@ class RankSpec(NamedTuple):
 
 
 class _NoopDevice(HostDevice):
-    def start_copy(self, *_: object, **__: object) -> Event:
+    def start_copy(self, *_: object, **__: object) -> DeviceEvent:
         return self.record_event()
 
     def export_dma_buf(self, memory: object) -> tuple[int, int]:

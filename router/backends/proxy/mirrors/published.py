@@ -15,7 +15,7 @@ import numpy.typing as npt
 from kvferry.common.protocol.cache_runs import RUN_BLOCKS
 from kvferry.router.fleet.cached_runs import CachedRuns, remember_salt
 from kvferry.router.request.tokens import Tokens
-from kvferry.transfer.mirror.events import Event, EventReader
+from kvferry.transfer.mirror.events import EventReader, KvEvent
 from kvferry.transfer.prefix_hashes import hash_blocks
 
 # No adapter or salt is empty, so no prompt has this seed.
@@ -66,7 +66,7 @@ class PublishedEvents(EventReader):
         super().clear(is_complete=is_complete)
         self._anchors = self._anchors[:0]
 
-    def apply(self, events: Iterable[Event], now: float) -> None:
+    def apply(self, events: Iterable[KvEvent], now: float) -> None:
         batch = list(events)
         self._parents = {each.get("parent_block_hash") for each in batch}
         super().apply(batch, now)
@@ -92,7 +92,7 @@ class PublishedEvents(EventReader):
         self._anchors = np.append(self._anchors[-_MAX_ANCHORS:], _digest_windows(tokens[:_WINDOW_TOKENS]))
         return _ORPHAN_SEED
 
-    def _is_copy(self, event: Event) -> bool:
+    def _is_copy(self, event: KvEvent) -> bool:
         """With ``kv_cache_report_mode=full``, vLLM repeats a request's hit, and has another event for its new blocks."""
         is_repeated = event["parent_block_hash"] is None and not self._parents.isdisjoint(event["block_hashes"][-1:])
         return super()._is_copy(event) and not is_repeated
