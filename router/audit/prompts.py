@@ -108,7 +108,7 @@ class Rehearsal:
         return await moving if moving else None
 
     def _count_output(self) -> int:
-        if self._request.journal and not self._request.journal.is_started:
+        if self._request.recording.lacks_token_ids:
             raise NoTokenIdsError("the decode instance streams no token IDs")
         return len(self._request.list_output())
 

@@ -13,7 +13,7 @@ from typing import Any, Generic, TypeVar
 
 from kvferry.common import tracing
 from kvferry.common.protocol.timing import TOKENIZE_HEADER, TokenizeTime
-from kvferry.common.protocol.trails import ACTION_HEADER, REFUSAL_STATUS, Action, Withheld
+from kvferry.common.protocol.trails import REFUSAL_STATUS, Action, Withheld
 from kvferry.errors import InvalidRequestError, KvferryError, PeerUnavailableError, Stage, Where
 from kvferry.handoff import HandoffReport
 from kvferry.router.api import sse
@@ -24,16 +24,13 @@ from kvferry.router.backends.proxy.backend import ProxyBackend
 from kvferry.router.backends.proxy.bodies import find_message, find_stream_error, has_final_event, is_json, is_set
 from kvferry.router.backends.proxy.client import quote_response
 from kvferry.router.backends.proxy.endings import EndDetector, ends_generation, split_opening
-from kvferry.router.backends.proxy.failover.continuation import Continuation
-from kvferry.router.backends.proxy.failover.journal import Journal
 from kvferry.router.backends.proxy.http.response import Response, Source
 from kvferry.router.backends.proxy.monitor import ProxyMonitor
 from kvferry.router.backends.proxy.openings import has_token
+from kvferry.router.backends.proxy.recording import Recorder
 from kvferry.router.backends.proxy.request import ProxyRequest
-from kvferry.router.backends.proxy.resume import trail as trails
 from kvferry.router.backends.proxy.resume.backlog import Backlog
 from kvferry.router.backends.proxy.resume.moves import Movable
-from kvferry.router.backends.proxy.resume.trail import Trail
 from kvferry.router.backends.proxy.stream import read_events
 from kvferry.router.fleet.blame import EngineError, RefusedError, RolloutError
 from kvferry.router.fleet.instances import Pair
@@ -62,17 +59,15 @@ class ProxyAttempt(ABC, Generic[M]):
         self._mover = backend.mover
         self._monitors = {name: backend.monitors[name] for name in pair.key}
         self._body = request.call.body
-        self._encoded = {} if request.transcript else request.encoded  # A continuation has other messages.
-        self._journal = request.journal
-        self._trail = request.trail
+        self._recorder = request.recording.create_recorder()
+        self._encoded = {} if self._recorder.rewrites_stream else request.encoded
         self._is_resumed = request.is_resumed
         self._prefills_output = self._is_resumed and pair.prefill.can_resume  # Otherwise the decode instance computes its KV.
         self._offer = self._run.offer
         self._backlog = Backlog(self._run, self._call.path)
         self._movable: Movable | None = None
         self._decoding = backend.decoding
-        self._continuation: Continuation | None = None
-        has_finished = self._is_resumed and self._trail is not None and self._trail.read_last().has_finished
+        has_finished = self._is_resumed and request.recording.has_finished_sequence()
         self._end = EndDetector(self._call.path, has_finished=has_finished)
         self._refusals: dict[str, tuple[bytes, int, Mapping[str, str]]] = {}  # Body, status and headers, by instance.
         self._is_decoding = self._has_output = False
@@ -83,11 +78,8 @@ class ProxyAttempt(ABC, Generic[M]):
 
     async def reserve(self) -> None:
         """Build the body that continues the stream after a failover. The engine allocates its own blocks."""
-        if (transcript := self._request.transcript) and not self._continuation:
-            fields = {name: self._body[name] for name in ("model", "skip_special_tokens") if name in self._body}
-            detokenize = partial(self._monitors[self._decode].client.detokenize, self._call.headers, fields)
-            self._continuation = Continuation(transcript, self._body, self._request.dialect, detokenize)
-            self._body = await self._continuation.build_body()
+        detokenize = partial(self._monitors[self._decode].client.detokenize, self._call.headers)
+        self._body = await self._recorder.build_body(self._body, detokenize)
 
     def progressed_at(self) -> float:
         """A non-streaming response has no output until it is complete, so the engine's progress counts instead."""
@@ -118,9 +110,7 @@ class ProxyAttempt(ABC, Generic[M]):
 
     def _get_decode_fields(self) -> dict[str, Any]:
         """Return the fields that the router adds to the decode request only."""
-        if self._trail:
-            return self._trail.get_fields()
-        return {"return_token_ids": True} if self._journal or self._continuation else {}
+        return {"return_token_ids": True} if self._recorder.needs_token_ids else {}
 
     def _get_headers(self, name: str) -> dict[str, str]:
         """Return the headers that the router adds for one instance of the pair."""
@@ -134,10 +124,11 @@ class ProxyAttempt(ABC, Generic[M]):
         self._decoding[self] = self._decode
         try:
             with await self._open(self._decode, body) as response:
-                if self._trail and ACTION_HEADER not in response.headers:
-                    self._drop_trail()
+                if self._recorder.is_ignored(response.headers):
+                    self._stop_recording()
                 if not (self._is_resumed and request.is_stream):
-                    request.status, request.headers = response.status, filter_headers(response.headers)
+                    request.status = response.status
+                    request.headers = filter_headers(response.headers)
                     request.is_stream = request.headers.get("content-type", "").lower().startswith("text/event-stream")
                     request.is_chunked = "transfer-encoding" in response.headers
                 output = await (self._relay_events(response) if request.is_stream else self._read_body(response))
@@ -155,9 +146,10 @@ class ProxyAttempt(ABC, Generic[M]):
     def _allow_moves(self) -> None:
         request = self._request
         call = self._call
-        if not (self._trail and request.is_movable):
+        trail = self._recorder.trail
+        if not (trail and request.is_movable):
             return
-        known = self._decode, self._run, self._trail, request.model, request.move_targets
+        known = self._decode, self._run, trail, request.model, request.move_targets
         self._movable = Movable(*known, call.body, call.path, call.headers, request.num_samples)
         self._mover.add(self._movable)
 
@@ -183,11 +175,11 @@ class ProxyAttempt(ABC, Generic[M]):
     def _build_abort_error(self) -> PeerUnavailableError:
         return PeerUnavailableError("the instance aborted the request", where=Where(peer=self._decode))
 
-    def _drop_trail(self) -> None:
+    def _stop_recording(self) -> None:
         """Go on without a trail, which the instance has ignored. If it was to resume a request, it has started over."""
         if self._is_resumed:
             raise _build_refusal(self._decode, "it cannot resume streams, or a proxy before it drops x-kvferry-* headers")
-        self._trail = None
+        self._recorder = Recorder()
 
     async def _read_body(self, response: Response) -> bytes:
         """Return the body, folded if it is large. Raises PeerUnavailableError if it was cut."""
@@ -201,7 +193,7 @@ class ProxyAttempt(ABC, Generic[M]):
 
     async def _relay_events(self, response: Response) -> bytes:
         """Emit a stream's events, and return the output that ends it. Raises PeerUnavailableError if it was cut."""
-        batches = read_events(response, self._forward, None if self._continuation else self._lend)
+        batches = read_events(response, self._forward, None if self._recorder.rewrites_stream else self._lend)
         has_sent_all = False
         try:
             async with contextlib.aclosing(batches), contextlib.aclosing(self._backlog):
@@ -213,15 +205,14 @@ class ProxyAttempt(ABC, Generic[M]):
                     if is_keep_alive:
                         self._run.keep_alive(events)
                         continue
-                    if self._trail:
-                        events = await self._settle_withheld(response, events)
-                    elif self._journal:
-                        events = self._journal.take_prompt(events)
-                    elif self._call.folds and not self._continuation:
+                    events, withheld = self._recorder.split_batch(events)
+                    if withheld is not None:
+                        events = await self._settle_withheld(response, events, withheld)
+                    if self._call.folds and not self._recorder.reads_events:
                         events = await self._call.folds.fold_events(events)
                     if accepted := self._end.check(events):
                         await self._emit_events(response, accepted)
-                    if self._continuation and self._continuation.has_stopped:
+                    if self._recorder.has_stopped:
                         return self._request.build_ending() or b""
                     if len(accepted) < len(events):
                         break
@@ -233,18 +224,14 @@ class ProxyAttempt(ABC, Generic[M]):
             raise response.create_error("the stream ended before the response was complete")
         return b""
 
-    async def _settle_withheld(self, response: Response, events: bytes) -> bytes:
+    async def _settle_withheld(self, response: Response, events: bytes, withheld: Withheld) -> bytes:
         """Return a batch with the events that the engine has withheld from it, or raise the failure that they stand for."""
-        events, withheld = trails.split_withheld(events)
-        if withheld is None:
-            return events
         self._finish_here()
         if failure := await self._judge(withheld):
             if events:
                 await self._emit_events(response, events)
             raise failure
-        if self._trail:
-            self._trail.obstacle = "the engine has ended the stream"
+        self._recorder.note_engine_ending()
         return events + withheld.events.encode()
 
     async def _judge(self, withheld: Withheld) -> Exception | None:
@@ -280,45 +267,21 @@ class ProxyAttempt(ABC, Generic[M]):
         is_first = not self._has_output
         self._has_output = True
         self._has_token = self._has_token or has_token(events)
-        if self._continuation:
-            await self._emit_spliced(self._continuation, events)
-            if self._continuation.has_stopped:
-                return
-        elif journal := self._trail or self._journal:
-            await self._emit_recorded(journal, events, is_first=is_first)
-        else:
-            await self._run.emit(steps.Decoded(last=False, has_token=self._has_token), events)
-        if failure:
-            raise failure
-
-    async def _emit_recorded(self, journal: Journal | Trail, events: bytes, *, is_first: bool) -> None:
-        """Record and emit events with no suspension in between, so that the journal has exactly what the client gets.
-
-        A resumed stream may start with silent events. They are emitted as empty output, which completes its move or failover.
-        So is a silent first token of a stream that has opened, for the run to time it.
-        """
-        if self._run.find_hold():  # A move has started since these were read. Only the end of a response waits in between.
+        # A move can start while the last events of a response wait for the hand-off report. The request then finishes here.
+        if self._run.find_hold():
             self._run.stay()
-        output = []
-        failure = None
-        for event in sse.split_events(events):
-            if journal.is_started and (failure := self._find_failure(event)):
-                break
-            output.append(journal.record(event))
-        is_awaited = (is_first and self._is_resumed) or (self._run.has_output and self._run.first_token_at is None)
-        if any(output) or (output and is_awaited):
-            await self._run.emit(steps.Decoded(last=False, has_token=self._has_token), b"".join(output))
-        if failure:
+        await self._recorder.relay(events, self._find_failure, partial(self._emit_output, is_first=is_first))
+        if failure and not self._recorder.has_stopped:
             raise failure
 
-    async def _emit_spliced(self, continuation: Continuation, events: bytes) -> None:
-        for event in sse.split_events(events):
-            if failure := self._find_failure(event):
-                raise failure
-            if output := await continuation.splice(event):
-                await self._run.emit(steps.Decoded(last=False, has_token=self._has_token), output)
-            if continuation.has_stopped:
-                return
+    async def _emit_output(self, output: bytes, *, is_first: bool) -> None:
+        """Queue output for the client. Empty output stands for tokens that produced no visible event, and is usually dropped.
+
+        Empty output is still reported if it completes a move or a failover, or if it marks the time of the first token.
+        """
+        is_awaited = (is_first and self._is_resumed) or (self._run.has_output and self._run.first_token_at is None)
+        if output or is_awaited:
+            await self._run.emit(steps.Decoded(last=False, has_token=self._has_token), output)
 
     def _find_failure(self, event: bytes) -> Exception | None:
         message = find_stream_error(event) if _ERROR_EVENT.match(event) else None
@@ -331,17 +294,18 @@ class ProxyAttempt(ABC, Generic[M]):
 
     def _forward(self, chunk: bytes) -> bool:
         """Send a framed chunk straight to the client, unless its events need rewriting or end the response."""
-        if (journal := self._journal) and (journal.prompt_ids or b'token_ids":[' in chunk):
-            return journal.forward(self._send, chunk)
+        return self._recorder.forward(chunk, self._is_ordinary, self._send)
+
+    def _is_ordinary(self, chunk: bytes) -> bool:
+        """Return whether an HTTP chunk is mid-stream output that needs no decision, and may go straight to the client."""
         if self._run.current_move or not self._backlog.is_empty:  # Not even a silent event may extend a moving trail.
             return False
-        is_ordinary = self._has_token and not (self._continuation or self._end.must_see(chunk) or has_final_event(chunk))
-        return is_ordinary and (self._trail.forward(self._send, chunk) if self._trail else self._send(chunk))
+        return self._has_token and not (self._end.must_see(chunk) or has_final_event(chunk))
 
     def _lend(self, connection: Source) -> bool:
         if self._request.native is None or not self._has_token or not self._backlog.is_empty:
             return True
-        return self._request.native.lend(connection, self._trail or self._journal)
+        return self._request.native.lend(connection, self._recorder)
 
     def _send(self, chunk: bytes) -> bool:
         return self._run.bypass(self._request.forward, chunk)
@@ -361,9 +325,9 @@ class ProxyAttempt(ABC, Generic[M]):
     async def _open(self, name: str, body: Outgoing | None) -> Response:
         """Send the call to an instance. Return a successful response, which the caller must close, or raise its failure."""
         headers = {**self._call.headers, **self._get_headers(name), **tracing.get_headers()}
-        if self._trail and (name == self._decode or self._prefills_output):
+        if name == self._decode or self._prefills_output:
             action = None if name == self._decode else Action.PREFILL
-            headers |= self._trail.get_headers(action, self._offer, is_move=self._run.origin is not None)
+            headers |= self._recorder.get_headers(action, self._offer, is_move=self._run.origin is not None)
         client = self._monitors[name].client
         sent_at = self._now()
         response = await client.open(self._call.path, headers, body, allowed=(500, 501))

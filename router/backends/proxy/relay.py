@@ -120,7 +120,7 @@ async def _relay(request: ProxyRequest[Any], exchange: Exchange, edited: AsyncGe
                 if transport := None if edited or not request.is_chunked else exchange.get_chunk_transport():
                     request.forward = partial(_forward, transport, note_sent if is_typed else None)
                 request.native = NativeStream(exchange.request.app[NATIVE_RELAY], request.run, None if is_typed else transport)
-            if request.trail:  # Its records had to be read whole.
+            if request.recording.defers_folding:
                 output = await exchange.folds.fold_events(output)  # noqa: PLW2901
             note_sent(output)
             if has_last_event(request.call.path, output):

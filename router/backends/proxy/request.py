@@ -8,7 +8,6 @@ from dataclasses import dataclass, replace
 from typing import Any, ClassVar, Generic, TypeVar
 
 import msgspec
-import numpy as np
 
 from kvferry.router.api.bulk import Outgoing, offload
 from kvferry.router.api.folds import Folds
@@ -17,13 +16,14 @@ from kvferry.router.backends.base import Attempt
 from kvferry.router.backends.proxy.backend import ProxyBackend
 from kvferry.router.backends.proxy.bodies import is_batch, is_set, measure_prompt
 from kvferry.router.backends.proxy.failover.dialect import Dialect
-from kvferry.router.backends.proxy.failover.journal import Journal
-from kvferry.router.backends.proxy.failover.transcript import Transcript
+from kvferry.router.backends.proxy.failover.recording import TextRecording
 from kvferry.router.backends.proxy.miss_tracking import MissTracker
 from kvferry.router.backends.proxy.native import NativeStream
 from kvferry.router.backends.proxy.prefixes.homes import Conversation, identify_conversation
 from kvferry.router.backends.proxy.raw import outline
+from kvferry.router.backends.proxy.recording import Recording
 from kvferry.router.backends.proxy.resume import trail as trails
+from kvferry.router.backends.proxy.resume.recording import TrailRecording
 from kvferry.router.backends.proxy.resume.trail import Trail
 from kvferry.router.fleet.instances import SGLANG, Pair
 from kvferry.router.misses.prompts import split
@@ -84,9 +84,8 @@ class ProxyRequest(ABC, Generic[B]):
         aggregation_reason: Why the last attempt had no hand-off, if it had none.
         forward: Sends a framed HTTP chunk straight to the client, or returns False to receive it as output of the run.
         native: Lends the stream to the native relay, once the response has started.
-        trail: The record of the request, if its engine has kvferry's plug-in.
-        journal: Otherwise, the record of the stream until its first failover, if it is eligible for one.
-        transcript: The record of the stream from then on.
+        recording: The output so far, from which another instance can continue the request.
+        response_id: On vLLM's Responses API, the ID of the response that the client is receiving.
         is_movable: Whether it may be moved off a leaving instance, if it has a trail. ``move_targets`` counts its failed moves.
         num_samples: The sequences that its engine generates for the prompt, if it is movable.
         sampler: The continuous audit, if it is on.
@@ -96,6 +95,7 @@ class ProxyRequest(ABC, Generic[B]):
 
     max_attempts = MAX_ATTEMPTS
     dialect: ClassVar[Dialect]
+    recording: Recording
 
     def __init__(self, id_: str, call: Call, backend: B, arrived: float, deadline: float, idle_seconds: float) -> None:
         rules = Rules(
@@ -117,16 +117,14 @@ class ProxyRequest(ABC, Generic[B]):
         self.aggregation_reason: str | None = None
         self.forward: Callable[[bytes], bool] = lambda _: False
         self.native: NativeStream | None = None
-        self.trail: Trail | None = None
-        self.journal: Journal | None = None
-        self.transcript: Transcript | None = None
+        self.recording = Recording()
+        self.response_id = ""
         self.is_movable = True
         self.num_samples = 1
         self.move_targets: dict[str, int] = {}
         self.misses: MissTracker | None = None
         self.encoded: Mapping[str, msgspec.Raw] = {}
         self._ranks: Mapping[str, int] = {}  # Those of the latest attempt.
-        self._obstacle: str | None = None
         self._backend = backend
         self.sampler = backend.sampler
         adapter = call.body.get("lora_path")  # SGLang's own routes name the adapter here.
@@ -139,8 +137,7 @@ class ProxyRequest(ABC, Generic[B]):
     @property
     def is_resumed(self) -> bool:
         """Whether attempts continue the output of earlier ones. After a failure, a request that does not stream starts over."""
-        has_trail = self.trail is not None and self.trail.is_resumed
-        return self.transcript is not None or (has_trail and (self.is_stream or self.run.is_moving))
+        return self.recording.is_resumed and (self.is_stream or self.run.is_moving)
 
     @abstractmethod
     async def prepare(self) -> Demand: ...
@@ -161,9 +158,9 @@ class ProxyRequest(ABC, Generic[B]):
             self._backend.history.record(self._prefixes, pair.key)
         self.refusal = None
         if not self.is_resumed:
-            self.prefill_usage = self.trail = self.journal = None
+            self.prefill_usage = None
             if self._backend.max_failovers:
-                self._start_recording(pair)
+                self.recording = self._create_recording(pair)
         attempt = self._create_attempt(pair)
         cluster = self._backend.cluster
         if cluster.scheduler.outbox is not None:
@@ -174,55 +171,37 @@ class ProxyRequest(ABC, Generic[B]):
         return attempt
 
     def find_failover_obstacle(self) -> str | None:
-        if self.trail:
-            return self.trail.obstacle or (None if self.trail.is_started else "the engine did not record the stream")
-        return transcript.obstacle if (transcript := self._read_transcript()) else self._obstacle
+        return self.recording.find_obstacle()
 
     def build_ending(self) -> bytes | None:
-        return transcript.build_ending() if (transcript := self._read_transcript()) and transcript.is_finished else None
+        return self.recording.build_ending()
 
     def resume(self) -> None:
-        self.transcript = self._read_transcript()
-        self.journal = None
-        if self.trail:
-            self.trail.is_resumed = True
+        self.recording.resume()
 
     def list_output(self) -> list[int]:
-        """Return the recorded tokens of a stream with one sequence."""
-        if self.trail:
-            return self.trail.list_tokens()
-        transcript = self._read_transcript()
-        return transcript.tokens if transcript else []
+        """Return the recorded output token IDs of a stream with one sequence."""
+        return self.recording.list_output()
 
     def count_tokens(self) -> None:
-        """Fill in the run's token counts from the token IDs, for streams that report no usage."""
-        run = self.run
-        if self.transcript:
-            run.prompt_tokens = len(self.transcript.prompt)
-            run.completion_tokens = len(self.transcript.tokens)
-        elif self.trail and not run.prompt_tokens:
-            last = self.trail.read_last()
-            run.prompt_tokens = last.num_prompt_tokens
-            run.completion_tokens = last.num_output_tokens
-        elif self.journal and not run.prompt_tokens:
-            # NumPy counts the commas of a long prompt many times faster than bytearray.count.
-            run.prompt_tokens = int(np.count_nonzero(np.frombuffer(self.journal.prompt_ids, np.uint8) == ord(",")))
-            run.completion_tokens = self.journal.output_ids.count(b",")
+        """Fill in the request's token counts from the recorded token IDs, for streams that report no usage."""
+        if self.run.prompt_tokens and not self.recording.overrides_usage:
+            return
+        if counts := self.recording.count_tokens():
+            self.run.prompt_tokens = counts.num_prompt_tokens
+            self.run.completion_tokens = counts.num_output_tokens
 
-    def _start_recording(self, pair: Pair) -> None:
+    def _create_recording(self, pair: Pair) -> Recording:
+        """Choose how to record the request for a failover: by trail if its instance has kvferry's plug-in, otherwise by text."""
         call = self.call
         if pair.decode.can_resume:
-            self._obstacle = self._find_trail_obstacle()
-            self.trail = None if self._obstacle else Trail(self._backend.cluster.ids.draw(16))
-        else:
-            self._obstacle = self.dialect.find_obstacle(call.path, outline(call.body))
-            self.journal = None if self._obstacle else Journal(call.body, self.dialect)
+            obstacle = self._find_trail_obstacle()
+            return Recording(obstacle) if obstacle else TrailRecording(Trail(self._backend.cluster.ids.draw(16)))
+        obstacle = self.dialect.find_obstacle(call.path, outline(call.body))
+        return Recording(obstacle) if obstacle else TextRecording(call.body, self.dialect)
 
     def _find_trail_obstacle(self) -> str | None:
         return trails.find_obstacle(self.call.path, self.call.body)
-
-    def _read_transcript(self) -> Transcript | None:
-        return Transcript(self.journal, self.call.body, self.dialect) if self.journal else self.transcript
 
     @abstractmethod
     def _create_attempt(self, pair: Pair) -> Attempt: ...
@@ -258,13 +237,12 @@ class ProxyRequest(ABC, Generic[B]):
         engine = self._backend.engine
         owner = self.call.owner
         num_tokens, num_bytes = (self._prompt_size or measure_prompt(self.call.body)) if self.call.needs_prefill else (0, 0)
-        if self.transcript:
-            num_tokens = len(self.transcript.prompt) + len(self.transcript.tokens)
+        counts = self.recording.count_tokens() if self.is_resumed else None
+        if counts and counts.num_prompt_tokens:
+            num_tokens = counts.num_prompt_tokens + counts.num_output_tokens
             num_bytes = 0
-        elif self.trail and self.is_resumed and (last := self.trail.read_last()).num_prompt_tokens:
-            num_tokens = last.num_prompt_tokens + last.num_output_tokens
-            num_bytes = 0
-            aggregated |= last.has_finished and engine != SGLANG  # vLLM may then never ask for the KV.
+            # vLLM may never fetch the KV of a sequence that already has its last token, so such a request gets no hand-off.
+            aggregated |= self.recording.has_finished_sequence() and engine != SGLANG
         return Demand(
             self._model,
             hit_ratios=hits,

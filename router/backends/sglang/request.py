@@ -208,14 +208,14 @@ class _Attempt(ProxyAttempt[Monitor]):
         return await super()._judge(withheld)
 
     def _get_headers(self, name: str) -> dict[str, str]:
-        asks_for_ids = name == self._decode and self._call.path == _CHAT_PATH and (self._journal or self._continuation)
+        asks_for_ids = name == self._decode and self._call.path == _CHAT_PATH and self._recorder.needs_token_ids
         headers = {_CHAT_IDS_HEADER: "1"} if asks_for_ids else {}
         if name in self._revisited:
             headers[RETRY_HEADER] = "1"
         return headers
 
     def _get_decode_fields(self) -> dict[str, Any]:
-        return {} if self._trail or self._call.path == _CHAT_PATH else super()._get_decode_fields()
+        return {} if self._call.path == _CHAT_PATH else super()._get_decode_fields()
 
     def _build_bodies(self) -> tuple[Outgoing, Outgoing]:
         """Return the prefill and decode bodies. With an offer, the bootstrap server is needed only after a retraction."""
@@ -235,7 +235,7 @@ class _Attempt(ProxyAttempt[Monitor]):
     def _name_ranks(self) -> tuple[Mapping[str, Any], dict[str, Any]]:
         """Return the body for both instances, and the fields for decode only."""
         body = {name: value for name, value in self._body.items() if name not in (RANK, PREFILL_RANK)}
-        body |= {**token_outputs.adapt(self._call.path, body), **(self._trail.get_fields() if self._trail else {})}
+        body |= {**token_outputs.adapt(self._call.path, body), **self._recorder.get_fields()}
         fields = self._get_decode_fields()
         ranks = {**self.named, **self.ranks.ranks}
         prefill = None if self._pair.is_aggregated else ranks[self._prefill]
@@ -265,7 +265,8 @@ class _Attempt(ProxyAttempt[Monitor]):
         # A stream that has started cannot take a new response, and the Anthropic API has no stop reason for an abort.
         if self._is_resumed or self._call.path == "/v1/messages":
             raise InvalidRequestError("the request was aborted on the prefill instance", where=Where(peer=self._prefill))
-        request.status, request.is_stream = 200, is_set(self._call.body, "stream")
+        request.status = 200
+        request.is_stream = is_set(self._call.body, "stream")
         request.headers = {"content-type": "text/event-stream; charset=utf-8" if request.is_stream else "application/json"}
         await self._run.emit(steps.Decoded(last=True), build_aborted(self._call.path, self._call.body, answer))
 

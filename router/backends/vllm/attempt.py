@@ -7,7 +7,7 @@ import contextlib
 import math
 import secrets
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from kvferry.common.protocol.audits import PARAM
 from kvferry.common.protocol.trails import AFTER_SAMPLE, DISCARDS_OUTPUT, OTHER_SAMPLES, Action, Feature
@@ -22,6 +22,7 @@ from kvferry.router.backends.proxy.client import EngineCrashedError
 from kvferry.router.backends.proxy.endings import ends_generation
 from kvferry.router.backends.proxy.openings import starts_with_error
 from kvferry.router.backends.proxy.ranks import RankAssignment
+from kvferry.router.backends.proxy.request import ProxyRequest
 from kvferry.router.backends.proxy.usage import has_cache_counts
 from kvferry.router.backends.vllm import bodies
 from kvferry.router.backends.vllm.aborts import HIDES_ABORTS, find_abort
@@ -33,10 +34,8 @@ from kvferry.router.fleet.blame import RolloutError, Scope, StoppingError, find_
 from kvferry.router.fleet.instances import Pair
 from kvferry.router.fleet.lag import running_timeout
 from kvferry.router.request import steps
+from kvferry.router.request.move import Move
 from kvferry.router.request.steps import Part
-
-if TYPE_CHECKING:
-    from kvferry.router.backends.vllm.request import VllmRequest
 
 # Under concurrent dispatch, decode's usage can overtake the prefill response that carries the number of cached tokens.
 # An API server that renders other long prompts can delay that response by seconds.
@@ -52,10 +51,9 @@ _FETCH_SHARE = 0.5
 class VllmAttempt(ProxyAttempt[Monitor]):
     """One try at serving a request on a pair, or on a decode instance alone."""
 
-    def __init__(self, request: VllmRequest, backend: VllmBackend, pair: Pair) -> None:
+    def __init__(self, request: ProxyRequest[VllmBackend], backend: VllmBackend, pair: Pair) -> None:
         super().__init__(request, backend, pair)
         self._backend = backend
-        self._vllm_request = request
         self._source = self._monitors[self._prefill]  # The instance that hands the KV off.
         self.ranks = RankAssignment(backend.cluster, self._monitors)
         self._params: dict[str, Any] | None = None  # The decode request's kv_transfer_params.
@@ -150,9 +148,10 @@ class VllmAttempt(ProxyAttempt[Monitor]):
 
         If that fails or takes more than ``seconds``, the target computes the KV again.
         """
-        assert self._trail is not None  # noqa: S101 - only a request with a trail moves
-        headers = {**self._call.headers, **self._vllm_request.origin_headers, **self._trail.get_headers(Action.PREFILL)}
-        samples = self._trail.split_samples(self._request.num_samples)
+        trail = self._recorder.trail
+        assert trail is not None  # noqa: S101 - only a request with a trail moves
+        headers = {**self._call.headers, **get_origin_headers(self._run.current_move), **trail.get_headers(Action.PREFILL)}
+        samples = trail.split_samples(self._request.num_samples)
         claims = {sample: _name_transfer(origin) for sample in samples}
         self._moving |= claims
         tasks = {
@@ -164,7 +163,8 @@ class VllmAttempt(ProxyAttempt[Monitor]):
                 async with running_timeout(seconds):
                     fetched = {sample: await asyncio.shield(sending) for sample, sending in tasks.items()}
                 first = min(fetched, default=0)
-                self._source, self._params = origin, fetched.pop(first, None)
+                self._source = origin
+                self._params = fetched.pop(first, None)
                 common = {**self._get_prompt_params(), AFTER_SAMPLE: first}
                 self._other_samples = {str(sample): params | common for sample, params in fetched.items()}
         finally:
@@ -230,10 +230,10 @@ class VllmAttempt(ProxyAttempt[Monitor]):
 
     def _build_decode_body(self) -> Outgoing | None:
         call = self._call
-        body = {**self._body, **self._encoded, **self._get_decode_fields()}
+        body = {**self._body, **self._encoded, **self._recorder.get_fields(), **self._get_decode_fields()}
         if call.path == "/v1/responses":
             # vLLM uses this as the response's ID. The tag lets any router find the instance again, without keeping state.
-            request = self._vllm_request
+            request = self._request
             if not self._is_resumed:
                 request.response_id = build_id(secrets.token_hex(16), call.tenant, self._monitors[self._decode].client.tag)
             body = {"request_id": request.response_id, **body}
@@ -249,7 +249,9 @@ class VllmAttempt(ProxyAttempt[Monitor]):
         if self._call.retention_seconds is not None:
             params["retention_seconds"] = self._call.retention_seconds
         params |= self._get_order()
-        return {**params, "prompt_token_ids": self._continuation.prompt} if self._continuation and is_chat else params
+        if is_chat and self._recorder.prompt_ids is not None:
+            params["prompt_token_ids"] = self._recorder.prompt_ids
+        return params
 
     def _get_order(self) -> dict[str, Any]:
         mark = self._call.audit
@@ -298,7 +300,7 @@ class VllmAttempt(ProxyAttempt[Monitor]):
 
     async def _send_prefill(self, claim: Mapping[str, Any] | None) -> dict[str, Any]:
         """Run the prefill request and return its transfer parameters, which are empty if the instance kept no KV."""
-        fields = {**self._body, **self._encoded, **(self._trail.get_fields() if self._trail and self._prefills_output else {})}
+        fields = {**self._body, **self._encoded, **(self._recorder.get_fields() if self._prefills_output else {})}
         prompt_params = self._get_prompt_params()
         if claim:  # The instance is known to have kvferry's connector.
             prompt_params[DISCARDS_OUTPUT] = True
@@ -366,8 +368,8 @@ class VllmAttempt(ProxyAttempt[Monitor]):
         if not self._has_output and starts_with_error(output):
             return output  # vLLM checks sampling settings after status 200, and its connector then never sees the request.
         self._has_decoded = True
-        if self._is_resumed and not self._has_output and self._vllm_request.response_id:
-            self._backend.note_response_owner(self._vllm_request.response_id, self._decode)
+        if self._is_resumed and not self._has_output and self._request.response_id:
+            self._backend.note_response_owner(self._request.response_id, self._decode)
         if not self._has_output and self._params:
             self._report = self._backend.fetch_report(self._source, self._params)
             self._feedback.expect_report(self._report)
@@ -398,6 +400,13 @@ class VllmAttempt(ProxyAttempt[Monitor]):
             self._backend.overlap.forget(self._prefill)
         await self._run.emit(steps.Failed(part, error, crashed=True, has_run=part is Part.DECODE and self._has_run()))
         return error
+
+
+def get_origin_headers(move: Move | None) -> dict[str, str]:
+    """Return the headers that select the data-parallel rank which a moving request is leaving."""
+    if move is None or not isinstance(move.attempt, VllmAttempt):
+        return {}
+    return move.attempt.ranks.get_headers(move.pair.decode.name)
 
 
 def _name_transfer(monitor: Monitor) -> dict[str, Any] | None:

@@ -10,7 +10,7 @@ from kvferry.router.backends.proxy.prefixes.prompt_fields import drop_billing_he
 from kvferry.router.backends.proxy.ranks import RANK_HEADER
 from kvferry.router.backends.proxy.request import COMPLETION_PATHS, Call, ProxyRequest
 from kvferry.router.backends.vllm import bodies
-from kvferry.router.backends.vllm.attempt import VllmAttempt
+from kvferry.router.backends.vllm.attempt import VllmAttempt, get_origin_headers
 from kvferry.router.backends.vllm.backend import VllmBackend
 from kvferry.router.backends.vllm.prefetch import QueuedPrefetch
 from kvferry.router.fleet.instances import Pair
@@ -38,15 +38,11 @@ class VllmRequest(ProxyRequest[VllmBackend]):
         self.is_movable = self._unsplittable != "several_prompts"
         if self._has_samples and call.path in COMPLETION_PATHS and type(n := call.body.get("n")) is int:
             self.num_samples = n
-        self.response_id = ""  # On the Responses API, that of the response which the client is receiving.
 
     @property
     def origin_headers(self) -> dict[str, str]:
         """The headers that select the rank on which a moving request runs."""
-        move = self.run.current_move
-        if move is None or not isinstance(move.attempt, VllmAttempt):
-            return {}
-        return move.attempt.ranks.get_headers(move.pair.decode.name)
+        return get_origin_headers(self.run.current_move)
 
     async def prepare(self) -> Demand:
         if self._backend.history is not None and self.call.path in SPLIT_PATHS and self._prompt_size is None:
