@@ -6,7 +6,6 @@ import asyncio
 import contextlib
 import logging
 import math
-from collections import deque
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Sequence
 from functools import partial
 from typing import Any, Generic, TypeVar, assert_never
@@ -20,15 +19,18 @@ from kvferry.errors import KvferryError, NoWorkersError, PeerUnavailableError, R
 from kvferry.handoff import HandoffReport
 from kvferry.router.admission.permit import Permit
 from kvferry.router.backends.base import Attempt, Ending, Request
-from kvferry.router.fleet.blame import LagError, RouterError, Scope, StoppingError, find_scope, may_be_lag
+from kvferry.router.fleet.blame import RouterError, StoppingError
 from kvferry.router.fleet.cluster import Cluster
 from kvferry.router.fleet.instances import Pair
 from kvferry.router.misses.causes import Miss
 from kvferry.router.request import steps
+from kvferry.router.request.diagnosis import diagnose_step
 from kvferry.router.request.failover import explain_failure
 from kvferry.router.request.feedback import Feedback
 from kvferry.router.request.lifecycle import Attempts, Rules, State
-from kvferry.router.request.move import Move, place_move
+from kvferry.router.request.move import Move
+from kvferry.router.request.outputs import OutputQueue
+from kvferry.router.request.placement import place_attempt, place_move
 from kvferry.router.request.request_failures import RequestFailures, locate_error
 from kvferry.router.request.step_tasks import Step, StepTasks
 from kvferry.router.request.steps import Part
@@ -41,13 +43,8 @@ log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-# Outputs buffered for a slow client. At this limit the router stops reading from the engine.
-_MAX_BUFFERED = 64
 # A stream counts as lost after this much silence if its instance is also down. One that still flows is left to finish.
 _LOST_SECONDS = 2.0
-_FAILOVER_RETRY_SECONDS = 2.0
-# The run's own timeout must come before that of its wait for instances, although timers are only accurate to milliseconds.
-_TIMER_SLACK_SECONDS = 0.05
 # Replaces an ended run's request and attempt. They refer to the run, so only the garbage collector could free their bodies.
 _ENDED: Any = None
 # These only start the next step, before an attempt has output.
@@ -106,11 +103,7 @@ class Run(Generic[T]):
         self._only = only
         self._machine = Attempts(rules)
         self._steps = StepTasks()
-        self._outputs: deque[T] = deque()
-        self._readable = asyncio.Event()
-        self._drained = asyncio.Event()
-        self._drained.set()  # It is clear only while the attempt waits for the consumer.
-        self._consumed_at = -math.inf  # When the consumer last finished with an output during such a wait.
+        self._outputs: OutputQueue[T] = OutputQueue()
         self.feedback = Feedback(None, self._now)
         self._failures = RequestFailures(cluster)
         self._has_left_stalled = self._may_bypass = self._has_decoded = False
@@ -154,7 +147,7 @@ class Run(Generic[T]):
     @property
     def may_bypass(self) -> bool:
         """Whether the attempt has started its output, and the consumer has finished with all of it."""
-        return self._may_bypass and not self._readable.is_set()
+        return self._may_bypass and not self._outputs.readable.is_set()
 
     @property
     def ttft_seconds(self) -> float | None:
@@ -195,13 +188,12 @@ class Run(Generic[T]):
         try:
             self._execute(self._machine.start())
             while self._end is None:
-                await self._readable.wait()
-                while self._outputs:
-                    yield self._outputs.popleft()
-                    if not self._drained.is_set():
-                        self._consumed_at = self._now()
-                self._readable.clear()
-                self._drained.set()
+                await self._outputs.readable.wait()
+                while self._outputs.items:
+                    yield self._outputs.items.popleft()
+                    if self._outputs.is_producer_blocked:
+                        self._outputs.consumed_at = self._now()
+                self._outputs.note_drained()
             if self._end.error is not None:
                 raise self._end.error.after(self._now() - self._arrived)
         finally:
@@ -219,15 +211,14 @@ class Run(Generic[T]):
             self._report(event, output)
         if not self._steps.is_in_step():
             await asyncio.sleep(0)  # Delivers the pending cancellation.
-        elif self._rules.streams and len(self._outputs) >= _MAX_BUFFERED:
-            self._drained.clear()
-            await self._drained.wait()
+        elif self._rules.streams and self._outputs.is_full:
+            await self._outputs.wait_until_drained()
 
     def keep_alive(self, output: T) -> None:
         """Pass on output that is not progress. It is dropped before any other, so that the request can still be retried."""
-        if self.has_output and len(self._outputs) < _MAX_BUFFERED and self._steps.is_in_step():
-            self._outputs.append(output)
-            self._readable.set()
+        if self.has_output and not self._outputs.is_full and self._steps.is_in_step():
+            self._outputs.items.append(output)
+            self._outputs.readable.set()
 
     def bypass(self, send: Callable[[T], bool], output: T) -> bool:
         """Offer mid-stream output to ``send`` instead of queueing it, and return whether it was sent.
@@ -366,9 +357,9 @@ class Run(Generic[T]):
             match command:
                 case steps.Emit():
                     assert output is not None  # noqa: S101 - Emit follows an event with output
-                    self._outputs.append(output)
+                    self._outputs.items.append(output)
                     if self._rules.streams:
-                        self._readable.set()
+                        self._outputs.readable.set()
                 case steps.Choose():
                     self._start(Part.CHOICE, self._choose)
                 case steps.OpenGrant():
@@ -384,7 +375,7 @@ class Run(Generic[T]):
                     self.permit.release()
                     self._timer.cancel()
                     del self._cluster.stall_listeners[self]
-                    self._readable.set()
+                    self._outputs.readable.set()
                     self._request = self._attempt = _ENDED
                 case steps.StartTimer(seconds):
                     self._start(Part.CHOICE, partial(asyncio.sleep, seconds), steps.TimerFired())
@@ -423,13 +414,18 @@ class Run(Generic[T]):
                     if move := self.find_hold():
                         move.has_lost_source = True
                     await self._wait_while_held()  # The failure of a source matters only if the request stays.
-                    raise error if part is Part.CHOICE or self._end else await self._diagnose(part, error, started) from None
+                    if part is Part.CHOICE or self._end:
+                        raise error from None
+                    has_stalled = self._now() < self._rules.deadline and self._cluster.running.has_just_stalled(started)
+                    raise await diagnose_step(self._attempt, self.pair, part, error, has_router_stalled=has_stalled) from None
         except KvferryError as error:
-            ending, done = None, steps.Failed(part, locate_error(error, part, self.pair))
+            ending = None
+            done = steps.Failed(part, locate_error(error, part, self.pair))
         except Exception as error:
             log.exception("internal error during %s", part.value)
             failure = RouterError(f"{part.value} failed", why=type(error).__name__)
-            ending, done = None, steps.Failed(part, locate_error(failure, part, self.pair))
+            ending = None
+            done = steps.Failed(part, locate_error(failure, part, self.pair))
         finally:
             if span is not None:
                 span.end = self._now()
@@ -443,17 +439,6 @@ class Run(Generic[T]):
         with tracing.start_child(part.value, is_call=part is not Part.CHOICE):
             tracing.annotate(attempt=self._machine.attempt)
             yield
-
-    async def _diagnose(self, part: Part, error: KvferryError, started: float) -> KvferryError:
-        """Return the failure of a step that began at ``started``, as the kind of error that says whose fault it is."""
-        has_stalled = self._now() < self._rules.deadline and self._cluster.running.has_just_stalled(started)
-        error = await self._attempt.diagnose(part, error)
-        # The diagnosis blames a standalone instance only if that has failed a health check.
-        is_down = self.pair and self.pair.decode.standalone and find_scope(error) is Scope.INSTANCE
-        if is_down or not (has_stalled and may_be_lag(error)):
-            return error
-        hint = "Check the router's CPU limit and the load on its host."
-        return LagError(f"the router stalled during {part.value}", where=error.where, why=error.why or error.what, hint=hint)
 
     async def _choose(self) -> Ending:
         pair = self._only
@@ -476,24 +461,14 @@ class Run(Generic[T]):
         return steps.Chosen(pair.is_aggregated), None
 
     async def _place(self) -> Pair:
-        """Choose the instances of the next attempt. A client cannot retry half a stream, so a failover has two last resorts."""
-        while True:
-            avoided = self._failures.find_avoided(self._demand)
-            try:
-                flight = await self._cluster.acquire(self._demand, avoided, self._expires_at() + _TIMER_SLACK_SECONDS)
-            except NoWorkersError:
-                if pair := self._failures.take_drained_pair():
-                    self.feedback = Feedback(None, self._now)
-                    return pair
-                if self.current_move or not self._failures.may_wait():
-                    raise
-            else:
-                self.feedback = Feedback(flight, self._now)
-                self.timeline.note_choice(self._cluster.registry, flight)
-                self._failures.check_weights(flight.pair.decode)
-                return flight.pair
-            await asyncio.sleep(_FAILOVER_RETRY_SECONDS)
-            self._failures.forget_recovered()
+        pair, flight = await place_attempt(
+            self._cluster, self._demand, self._failures, self._expires_at, is_moving=self.is_moving
+        )
+        self.feedback = Feedback(flight, self._now)
+        if flight is not None:
+            self.timeline.note_choice(self._cluster.registry, flight)
+            self._failures.check_weights(pair.decode)
+        return pair
 
     def _expires_at(self) -> float:
         if self.pair is None:
@@ -501,7 +476,9 @@ class Run(Generic[T]):
         progressed_at = self.last_token_at if self._end else max(self.last_token_at, self._attempt.progressed_at())
         if self.current_move:
             progressed_at = max(progressed_at, self.current_move.attempt.progressed_at())
-        progressed_at = max(progressed_at, self._consumed_at, -math.inf if self._drained.is_set() else self.client_read_at())
+        progressed_at = max(progressed_at, self._outputs.consumed_at)
+        if self._outputs.is_producer_blocked:
+            progressed_at = max(progressed_at, self.client_read_at())
         return min(self._rules.deadline, progressed_at + self._idle_seconds + self._cluster.running.count_lost(progressed_at))
 
     def _start_timer(self, expires_at: float) -> None:
@@ -526,7 +503,7 @@ class Run(Generic[T]):
             return
         self.recall()
         if is_down and part is Part.DECODE and self._machine.is_mid_stream:
-            if self._cluster.running.count_running(self.last_token_at) >= _LOST_SECONDS and not self._outputs:
+            if self._cluster.running.count_running(self.last_token_at) >= _LOST_SECONDS and not self._outputs.items:
                 self._handle(steps.Failed(part, locate_error(error, part, self.pair)))
             return
         streaming_from = None
@@ -569,7 +546,7 @@ class Run(Generic[T]):
         flight = self.feedback.flight
         if flight is None or Progress.FINISHED in flight.times:
             return
-        is_client_behind = self._rules.streams and self._outputs
+        is_client_behind = self._rules.streams and self._outputs.items
         if error is None:
             self._failures.report_outliers(flight.pair, self._demand.model)
         elif error.reason is Reason.DEADLINE_EXCEEDED and not is_client_behind:
@@ -596,7 +573,7 @@ class Run(Generic[T]):
         if not self._rules.streams:  # A streaming client keeps its first token.
             self.has_output = False
             self.first_token_at = None
-            self._outputs.clear()
+            self._outputs.items.clear()
 
     def _end_attempt(self) -> None:
         self._may_bypass = self._has_decoded = False

@@ -7,15 +7,13 @@ the target has produced its next token, the source's attempt ends. After any fai
 from __future__ import annotations
 
 import asyncio
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 
 from kvferry.common.protocol.trails import Offer
-from kvferry.errors import KvferryError, NoWorkersError
+from kvferry.errors import KvferryError
 from kvferry.router.backends.base import Attempt
-from kvferry.router.fleet.cluster import Cluster
 from kvferry.router.fleet.instances import Pair
 from kvferry.router.request.feedback import Feedback
-from kvferry.router.scheduling.policy import Demand, Failures, Flight
 
 
 @dataclass(slots=True, eq=False)
@@ -42,23 +40,3 @@ class Move:
     has_lost_source: bool = False
     has_stayed: bool = False
     error: KvferryError | None = None
-
-
-def place_move(cluster: Cluster, demand: Demand, move: Move, excluded: set[str]) -> Flight:
-    """Place a request on its move's target, with a prefill instance that is not ``excluded`` if its engine uses one.
-
-    Raises:
-        NoWorkersError: The target has left, or it needs a prefill instance and there is none.
-    """
-    now = cluster.clock.now()
-    flight = None
-    if demand.needs_handoff:  # Even with an offer, the target needs a prefill instance if it later retracts the request.
-        decodes = {name for name, record in cluster.registry.records.items() if record.instance.role.decodes}
-        avoided = Failures(excluded=(decodes | excluded) - {move.target})
-        flight = cluster.scheduler.place(demand, avoided, now, cluster.rng)
-    if flight is None and (move.offer or not demand.needs_handoff):
-        alone = replace(demand, only=move.target, aggregated=True)
-        flight = cluster.scheduler.place(alone, Failures(), now, cluster.rng)
-    if flight is None:
-        raise NoWorkersError("the target has left, or no prefill instance can compute the request's KV for it")
-    return flight

@@ -1,0 +1,64 @@
+"""Chooses the instances for a request's next attempt: a first try, a retry, a failover or a planned move."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from dataclasses import replace
+
+from kvferry.errors import NoWorkersError
+from kvferry.router.fleet.cluster import Cluster
+from kvferry.router.fleet.instances import Pair
+from kvferry.router.request.move import Move
+from kvferry.router.request.request_failures import RequestFailures
+from kvferry.router.scheduling.policy import Demand, Failures, Flight
+
+_FAILOVER_RETRY_SECONDS = 2.0
+# The wait for instances outlasts the request's timeout by this margin, so that the timeout fires first despite timer inaccuracy.
+_TIMER_SLACK_SECONDS = 0.05
+
+
+async def place_attempt(
+    cluster: Cluster, demand: Demand, failures: RequestFailures, expires_at: Callable[[], float], *, is_moving: bool
+) -> tuple[Pair, Flight | None]:
+    """Return the instances of the next attempt, and the scheduler's record of the attempt if the scheduler chose them.
+
+    A client cannot retry half a stream, so a failover that finds no instance has two last resorts: it returns to its own
+    instance although that is draining, or it waits briefly for an instance to become ready.
+
+    Raises:
+        NoWorkersError: No instance can serve the request.
+    """
+    while True:
+        avoided = failures.find_avoided(demand)
+        try:
+            flight = await cluster.acquire(demand, avoided, expires_at() + _TIMER_SLACK_SECONDS)
+        except NoWorkersError:
+            if pair := failures.take_drained_pair():
+                return pair, None
+            if is_moving or not failures.may_wait():
+                raise
+        else:
+            return flight.pair, flight
+        await asyncio.sleep(_FAILOVER_RETRY_SECONDS)
+        failures.forget_recovered()
+
+
+def place_move(cluster: Cluster, demand: Demand, move: Move, excluded: set[str]) -> Flight:
+    """Place a request on its move's target, with a prefill instance that is not ``excluded`` if its engine uses one.
+
+    Raises:
+        NoWorkersError: The target has left, or it needs a prefill instance and there is none.
+    """
+    now = cluster.clock.now()
+    flight = None
+    if demand.needs_handoff:  # Even with an offer, the target needs a prefill instance if it later retracts the request.
+        decodes = {name for name, record in cluster.registry.records.items() if record.instance.role.decodes}
+        avoided = Failures(excluded=(decodes | excluded) - {move.target})
+        flight = cluster.scheduler.place(demand, avoided, now, cluster.rng)
+    if flight is None and (move.offer or not demand.needs_handoff):
+        alone = replace(demand, only=move.target, aggregated=True)
+        flight = cluster.scheduler.place(alone, Failures(), now, cluster.rng)
+    if flight is None:
+        raise NoWorkersError("the target has left, or no prefill instance can compute the request's KV for it")
+    return flight
