@@ -46,7 +46,8 @@ from kvferry.router.scheduling.ranks import RankHistory
 from kvferry.router.scheduling.scheduler import Scheduler
 from kvferry.router.shared.flights import FlightExchange, open_stream
 from kvferry.router.shared.peers import Peers
-from kvferry.router.shared.state import SharedState, open_store
+from kvferry.router.shared.state import SharedState
+from kvferry.router.shared.stores import open_store
 from kvferry.router.shared.suspensions import Suspensions
 
 __all__ = ["Cluster"]

@@ -168,12 +168,3 @@ def _call_each(callbacks: Sequence[Callable[[], None]]) -> None:
             callback()
         except Exception:  # The other topics are still shared.
             log.exception("internal error while sharing state")
-
-
-def open_store(directory: object) -> Store | None:
-    """Return the store in a Redis directory. An embedded directory has only one router."""
-    if (link := getattr(directory, "link", None)) is None:
-        return None
-    from kvferry.router.shared.redis_store import RedisStore  # The Redis client is an optional dependency.
-
-    return RedisStore(link)

@@ -22,7 +22,8 @@ from kvferry.router.links.matrix import LinkMatrix
 from kvferry.router.links.polish import End, Scope
 from kvferry.router.links.sharing import IncidentSharing
 from kvferry.router.misses.causes import Cause, Miss
-from kvferry.router.shared.state import SharedState, open_store
+from kvferry.router.shared.state import SharedState
+from kvferry.router.shared.stores import open_store
 from tests.fakes.cluster import eventually
 from tests.support.redis_server import RedisServer
 
