@@ -179,6 +179,7 @@ MOVED_MODULES: dict[str, str] = {
     "kvferry.kvstore.daemon.tiers.fill": "kvferry.kvstore.daemon.tiers.slots",
     "kvferry.kvstore.daemon.tiers.slot_buffer": "kvferry.kvstore.daemon.tiers.slots",
     # kvferry.router
+    "kvferry.router.backends.vllm.cache_feed": "kvferry._released.router.cache_feed",
     "kvferry.router.backends.vllm.known_prompts": "kvferry.router.backends.proxy.prefixes.known_prompts",
     "kvferry.router.backends.vllm.prefixes": "kvferry.router.backends.proxy.prefixes.finder",
     "kvferry.router.backends.vllm.tokenizing": "kvferry.router.backends.proxy.prefixes.tokenizing",
@@ -581,6 +582,8 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "PairStatus": "kvferry.router.fleet.registry:PairStatus",
     },
     "kvferry.router.replies": {"usage": "kvferry.router.backends.reference.endpoints:usage"},
+    "kvferry.router.steps": {"Event": "kvferry.router.request.steps:RequestEvent"},
+    "kvferry.router.request.steps": {"Event": "kvferry.router.request.steps:RequestEvent"},
     # kvferry.transfer
     "kvferry.transfer.checksummer": {"Told": "kvferry.transfer.integrity.checksummer:ChecksumCallback"},
     "kvferry.transfer.exchange.fills": {"Event": "kvferry.transfer.exchange.fills:FillEvent"},

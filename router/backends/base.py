@@ -9,12 +9,12 @@ from kvferry.errors import KvferryError
 from kvferry.handoff import HandoffReport
 from kvferry.node import NodeInfo
 from kvferry.router.fleet.instances import Instance, Pair
-from kvferry.router.request.steps import Event, Part
+from kvferry.router.request.steps import RequestEvent, Part
 from kvferry.router.scheduling.policy import Demand
 
 __all__ = ["Attempt", "Backend", "Ending", "Request"]
 
-Ending = tuple[Event, Any]
+Ending = tuple[RequestEvent, Any]
 """The last event of a step, and its output or None."""
 
 

@@ -200,7 +200,7 @@ class Run(Generic[T]):
             if self._end is None:
                 self._handle(steps.CallerLeft())
 
-    async def emit(self, event: steps.Event, output: T | None = None) -> None:
+    async def emit(self, event: steps.RequestEvent, output: T | None = None) -> None:
         """Report an event from one of the attempt's tasks. Blocks while the client is behind.
 
         Raises CancelledError if the state machine has cancelled the calling task, possibly in response to this event.
@@ -281,7 +281,7 @@ class Run(Generic[T]):
         while move := self.find_hold():
             await asyncio.wait((move.ended,))
 
-    def _report(self, event: steps.Event, output: T | None = None) -> None:
+    def _report(self, event: steps.RequestEvent, output: T | None = None) -> None:
         if type(event) in _HAND_OVERS:
             self._execute(self._machine.handle(event, self._now()))
             return
@@ -301,7 +301,7 @@ class Run(Generic[T]):
             self._account(event)
         self._handle(event, output)
 
-    def _handle(self, event: steps.Event, output: T | None = None) -> None:
+    def _handle(self, event: steps.RequestEvent, output: T | None = None) -> None:
         self.recall()
         if isinstance(event, steps.Failed) and self._machine.is_mid_stream and self._rules.max_failovers:
             self._fail_over(event)
@@ -399,10 +399,10 @@ class Run(Generic[T]):
                 case _:
                     assert_never(command)
 
-    def _start(self, part: Part, work: Callable[[], Awaitable[Ending | None]], done: steps.Event | None = None) -> None:
+    def _start(self, part: Part, work: Callable[[], Awaitable[Ending | None]], done: steps.RequestEvent | None = None) -> None:
         self._steps.start(Step(part, partial(self._run_step, part, work, done), self._report))
 
-    async def _run_step(self, part: Part, work: Callable[[], Awaitable[Ending | None]], done: steps.Event | None) -> list[Ending]:
+    async def _run_step(self, part: Part, work: Callable[[], Awaitable[Ending | None]], done: steps.RequestEvent | None) -> list[Ending]:
         """Return the event that ``work`` returns, if any, and then ``done``. If it fails, return only that."""
         started = self._now()
         span = self.timeline.begin(_SPANS[part], started) if part in _SPANS else None
@@ -524,7 +524,7 @@ class Run(Generic[T]):
         else:
             self._handle(steps.Failed(part, error))
 
-    def _account(self, event: steps.Event) -> None:
+    def _account(self, event: steps.RequestEvent) -> None:
         if isinstance(event, steps.Reported) and self.report:
             self._cluster.count_handoff(self.report)
         if isinstance(event, steps.Failed) and event.error.where.stage is Stage.HANDOFF:

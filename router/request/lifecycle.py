@@ -43,7 +43,7 @@ from kvferry.router.request.steps import (
     DecodeReady,
     Emit,
     End,
-    Event,
+    RequestEvent,
     Failed,
     FirstToken,
     Granted,
@@ -176,7 +176,7 @@ class Attempts:
         """Return the initial commands."""
         return [Choose()]
 
-    def handle(self, event: Event, now: float) -> list[Command]:
+    def handle(self, event: RequestEvent, now: float) -> list[Command]:
         """Apply an event and return the commands to run. An invalid event raises InternalError and changes nothing."""
         act = _TRANSITIONS.get((self.state, type(event)))
         if act is None:
@@ -196,7 +196,7 @@ class Attempts:
         if self._source and (self._has_decoded or self.state is State.ENDED):
             raise AssertionError("the source of a move is still held")
 
-    def _chosen(self, event: Event, now: float) -> Sequence[Command]:
+    def _chosen(self, event: RequestEvent, now: float) -> Sequence[Command]:
         if isinstance(event, Chosen) and event.aggregated:
             return self._start_decode(event, now)
         if self._rules.needs_decode and (self._rules.needs_grant or self.num_failovers):
@@ -204,7 +204,7 @@ class Attempts:
             return [OpenGrant()]
         return self._start_prefill()
 
-    def _granted(self, _: Event, __: float) -> Sequence[Command]:
+    def _granted(self, _: RequestEvent, __: float) -> Sequence[Command]:
         self._grant_open = True
         if self._full is Part.GRANT:
             self._full_since = None
@@ -215,12 +215,12 @@ class Attempts:
         self._running.add(Part.PREFILL)
         return [StartPrefill()]
 
-    def _start_decode(self, _: Event, __: float) -> Sequence[Command]:
+    def _start_decode(self, _: RequestEvent, __: float) -> Sequence[Command]:
         self.state = State.DECODING
         self._running.add(Part.DECODE)
         return [StartDecode()]
 
-    def _first_token(self, event: Event, _: float) -> Sequence[Command]:
+    def _first_token(self, event: RequestEvent, _: float) -> Sequence[Command]:
         assert isinstance(event, FirstToken)  # noqa: S101 - guaranteed by the transition table
         self._has_token = True
         if self._seen is not None and (event.last or event.token != self._seen):
@@ -235,7 +235,7 @@ class Attempts:
             self._seen = event.token
         return [StartDecode(), Emit()]
 
-    def _decoded(self, event: Event, _: float) -> Sequence[Command]:
+    def _decoded(self, event: RequestEvent, _: float) -> Sequence[Command]:
         assert isinstance(event, Decoded)  # noqa: S101 - guaranteed by the transition table
         self._has_token = self._has_decoded = True
         self._grant_open = False  # decode holds the blocks now
@@ -247,24 +247,24 @@ class Attempts:
         self.state = State.CLOSING
         return [Emit(), Cancel(Part.DECODE), StartTimer(_REPORT_SECONDS)]
 
-    def _stream_ended(self, event: Event, now: float) -> Sequence[Command]:
+    def _stream_ended(self, event: RequestEvent, now: float) -> Sequence[Command]:
         """Handle the end of prefill, or a premature end of the decode stream."""
         if isinstance(event, Closed) and event.part is Part.DECODE:
             return self._fail(Failed(Part.DECODE, _ended_early(Part.DECODE)), now)
         self._running.discard(Part.PREFILL)
         return []
 
-    def _closed_before_token(self, event: Event, now: float) -> Sequence[Command]:
+    def _closed_before_token(self, event: RequestEvent, now: float) -> Sequence[Command]:
         assert isinstance(event, Closed)  # noqa: S101 - guaranteed by the transition table
         return self._fail(Failed(event.part, _ended_early(event.part)), now)
 
-    def _close(self, event: Event, _: float) -> Sequence[Command]:
+    def _close(self, event: RequestEvent, _: float) -> Sequence[Command]:
         """Finish successfully on any prefill or timer event, because the response is already complete."""
         if isinstance(event, Decoded) or (isinstance(event, (Closed, Failed)) and event.part is not Part.PREFILL):
             return []
         return [*self._stop("the response is complete"), *self._end(None)]
 
-    def _failed(self, event: Event, now: float) -> Sequence[Command]:
+    def _failed(self, event: RequestEvent, now: float) -> Sequence[Command]:
         assert isinstance(event, Failed)  # noqa: S101 - guaranteed by the transition table
         if event.part is Part.PREFILL and self._has_decoded:
             self._running.discard(Part.PREFILL)
@@ -309,7 +309,7 @@ class Attempts:
         self._full_since = None
         self._rollout_since = None
 
-    def _move(self, event: Event, _: float) -> Sequence[Command]:
+    def _move(self, event: RequestEvent, _: float) -> Sequence[Command]:
         """Hold the decode step, and start another attempt at once."""
         assert isinstance(event, Moved)  # noqa: S101 - guaranteed by the transition table
         if self._source is not None:
@@ -324,7 +324,7 @@ class Attempts:
         self.state = State.WAITING
         return commands
 
-    def _take_over(self, _: Event, __: float) -> Sequence[Command]:
+    def _take_over(self, _: RequestEvent, __: float) -> Sequence[Command]:
         return self._release_source()
 
     def _release_source(self) -> list[Command]:
@@ -333,7 +333,7 @@ class Attempts:
         self._source = None
         return [ReleaseSource()]
 
-    def _call_off_move(self, event: Event, _: float) -> Sequence[Command]:
+    def _call_off_move(self, event: RequestEvent, _: float) -> Sequence[Command]:
         assert isinstance(event, Stayed)  # noqa: S101 - guaranteed by the transition table
         if self._source is None:
             raise InternalError("the request is not moving")
@@ -391,11 +391,11 @@ class Attempts:
         """Return whether the KV was corrupt before any decoding, so that a retry only repeats the first token."""
         return reason is Reason.CHECKSUM_MISMATCH and not self._has_decoded
 
-    def _retry(self, _: Event, __: float) -> Sequence[Command]:
+    def _retry(self, _: RequestEvent, __: float) -> Sequence[Command]:
         self.state = State.CHOOSING
         return [Choose()]
 
-    def _expire(self, _: Event, __: float) -> Sequence[Command]:
+    def _expire(self, _: RequestEvent, __: float) -> Sequence[Command]:
         if self._full_since is not None and self.state in (State.WAITING, State.CHOOSING, State.GRANTING):
             return self._end(self._last_error)  # It never got capacity, so report overload instead of a timeout.
         before = f"; the previous attempt failed: {self._last_error}" if self._last_error else ""
@@ -415,7 +415,7 @@ class Attempts:
         )
         return [*self._stop("the request timed out"), *self._end(error)]
 
-    def _leave(self, _: Event, __: float) -> Sequence[Command]:
+    def _leave(self, _: RequestEvent, __: float) -> Sequence[Command]:
         return [*self._stop("the client disconnected"), *self._end(CancelledByCallerError("the client disconnected"))]
 
     def _stop(self, why: str) -> list[Command]:
@@ -454,7 +454,7 @@ def _diverged_error() -> KvferryError:
     )
 
 
-_Act = Callable[[Attempts, Event, float], Sequence[Command]]
+_Act = Callable[[Attempts, RequestEvent, float], Sequence[Command]]
 
 _STAGE_OF_STATE = {
     State.CHOOSING: Stage.ADMISSION,
@@ -474,7 +474,7 @@ _AWAITED = {
     State.WAITING: "its next attempt",
 }
 
-_TRANSITIONS: dict[tuple[State, type[Event]], _Act] = {
+_TRANSITIONS: dict[tuple[State, type[RequestEvent]], _Act] = {
     (State.CHOOSING, Chosen): Attempts._chosen,
     (State.CHOOSING, Failed): Attempts._failed,
     (State.GRANTING, Granted): Attempts._granted,

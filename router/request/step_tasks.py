@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 
 from kvferry.router.backends.base import Ending
-from kvferry.router.request.steps import Event, Part
+from kvferry.router.request.steps import RequestEvent, Part
 
 __all__ = ["Step", "StepTasks"]
 
@@ -20,7 +20,7 @@ class Step(msgspec.Struct):
 
     part: Part
     work: Callable[[], Awaitable[Sequence[Ending]]]
-    report: Callable[[Event, Any], None]
+    report: Callable[[RequestEvent, Any], None]
 
 
 class StepTasks:

@@ -21,7 +21,7 @@ __all__ = [
     "Decoded",
     "Emit",
     "End",
-    "Event",
+    "RequestEvent",
     "Failed",
     "FirstToken",
     "Granted",
@@ -145,7 +145,7 @@ class CallerLeft(msgspec.Struct, frozen=True):
     """The client disconnected or stopped reading."""
 
 
-Event = (
+RequestEvent = (
     Chosen
     | Granted
     | DecodeReady

@@ -106,7 +106,7 @@ def _render_diagram(initial: Enum, edges: Iterable[_Edge]) -> Iterator[str]:
 def _explore_request_edges() -> list[_Edge]:
     """Find the request machine's edges by breadth-first search, because its table holds handlers instead of target states."""
     errors = PeerUnavailableError("lost"), InternalError("bug"), ChecksumMismatchError("corrupt"), CancelledByCallerError("left")
-    events: list[steps.Event] = [
+    events: list[steps.RequestEvent] = [
         steps.Chosen(aggregated=True), steps.DecodeReady(),
         steps.Chosen(), steps.Granted(), steps.FirstToken(last=False, token=7), steps.FirstToken(last=False, token=8),
         steps.FirstToken(last=True, token=7), steps.Decoded(last=False), steps.Decoded(last=True), steps.Reported(),

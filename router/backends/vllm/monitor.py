@@ -26,7 +26,6 @@ from kvferry.router.backends.proxy.client import Client
 from kvferry.router.backends.proxy.kv_events import resolve_endpoint
 from kvferry.router.backends.proxy.monitor import DIAGNOSIS_SECONDS, ProxyMonitor
 from kvferry.router.backends.vllm.aborts import find_abort
-from kvferry.router.backends.vllm.cache_feed import PolledMirror, list_endpoints
 from kvferry.router.backends.vllm.handoffs import HandoffHealth
 from kvferry.router.backends.vllm.scraping import Scraper
 from kvferry.router.fleet.blame import HungError, StoppingError, recast
@@ -261,6 +260,9 @@ class Monitor(ProxyMonitor):
             return
         is_outdated = self.mirror is not None and (len(self.mirror.ranks) != num_ranks or self.mirror.ranks[0].is_delayed)
         if Feature.CACHE in self.features and not self.requires_key:
+            # Only engines with an earlier release of kvferry must be polled.
+            from kvferry._released.router.cache_feed import PolledMirror, list_endpoints
+
             self._follow_events(list_endpoints(num_ranks), partial(PolledMirror, self.client))
         elif may_have_restarted or is_outdated:
             with contextlib.suppress(PeerUnavailableError):

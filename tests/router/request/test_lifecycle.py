@@ -267,7 +267,7 @@ class World:
         self.chance = chance
         self.streams = streams
         self.now = 0.0
-        self.possible: list[steps.Event] = []
+        self.possible: list[steps.RequestEvent] = []
         self.running: set[Part] = set()
         self.grant_open = False
         self.tokens = 0
@@ -291,13 +291,13 @@ class World:
         with pytest.raises(InternalError):
             self.attempts.handle(steps.CallerLeft(), self.now)
 
-    def next_event(self) -> steps.Event:
+    def next_event(self) -> steps.RequestEvent:
         if self.chance.random() < 0.02:
             return steps.CallerLeft() if self.chance.random() < 0.5 else steps.DeadlinePassed()
-        choices: list[steps.Event] = list(self.possible)
+        choices: list[steps.RequestEvent] = list(self.possible)
         if Part.PREFILL in self.running:
             if not self.tokens:
-                first: list[steps.Event] = [steps.FirstToken(last=False, token=7), steps.FirstToken(last=False, token=7)]
+                first: list[steps.RequestEvent] = [steps.FirstToken(last=False, token=7), steps.FirstToken(last=False, token=7)]
                 choices += [*first, steps.FirstToken(last=True, token=7), steps.Closed(Part.PREFILL)]
             else:
                 choices += [steps.Reported(), steps.Closed(Part.PREFILL)]
@@ -312,7 +312,7 @@ class World:
     def error(self) -> KvferryError:
         return self.chance.choice(ERRORS)
 
-    def happened(self, event: steps.Event) -> None:
+    def happened(self, event: steps.RequestEvent) -> None:
         self.possible = []
         match event:
             case steps.Granted():

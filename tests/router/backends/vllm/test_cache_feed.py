@@ -92,7 +92,7 @@ def test_hashes_are_the_same_in_every_process_with_or_without_the_core(monkeypat
 
 async def test_a_new_router_routes_by_blocks_from_before_its_start_and_sees_evictions(monkeypatch):
     monkeypatch.setattr("kvferry.router.backends.proxy.prefixes.finder._TOKENIZE_SECONDS", 30)
-    monkeypatch.setattr("kvferry.router.backends.vllm.cache_feed._POLL_SECONDS", 0.02)
+    monkeypatch.setattr("kvferry._released.router.cache_feed._POLL_SECONDS", 0.02)
     monkeypatch.setattr("kvferry.router.backends.proxy.prefixes.recent_blocks._RECENT_SECONDS", 1e-6)
     logs = [CacheLog(64), CacheLog(64)]
     events = [store(PROMPT, index) for index in range(8)]
