@@ -30,7 +30,9 @@ class Cooldown:
         if self.is_failing and started_at <= self._failed_at:
             return
         self._limit_seconds = double_delay(self._limit_seconds, _MIN_SECONDS, _MAX_SECONDS)
-        self._failed_at, self.ends_at = now, now + self._limit_seconds * self._random.uniform(0.5, 1.0)
+        self._failed_at = now
+        self.ends_at = now + self._limit_seconds * self._random.uniform(0.5, 1.0)
 
     def record_success(self) -> None:
-        self._limit_seconds, self.ends_at = 0.0, float("-inf")
+        self._limit_seconds = 0.0
+        self.ends_at = float("-inf")

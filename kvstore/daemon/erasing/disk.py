@@ -1,106 +1,28 @@
-"""Applies floors to a disk tier: hides dead records at once, and then removes them and their bytes."""
+"""Removes the records and bytes of erased blocks from a disk tier while that tier keeps serving."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from typing import TypeVar
 
 import numpy as np
 
-from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
-from kvferry.kvstore.daemon.erasing.eraser import Eraser
-from kvferry.kvstore.daemon.order.gate import hash_tenant
-from kvferry.kvstore.daemon.pools.store import Store
+from kvferry.kvstore.daemon.tiers.disk_blocks import DiskBlocks
 from kvferry.kvstore.daemon.tiers.disk_threads import DiskThreads
 from kvferry.kvstore.disk.closed_formats import Tally, sweep_formats
 from kvferry.kvstore.disk.dead_records import Cutoffs, select_erased, select_removed_values
 from kvferry.kvstore.disk.record_table import RecordTable
-from kvferry.kvstore.disk.records import Record
 from kvferry.kvstore.disk.rows import TENANT, TURN, Rows, Slots
 from kvferry.kvstore.disk.stripes import Drive, StripedFiles
 from kvferry.kvstore.disk.zeroing import count_zeroed_at_once
 from kvferry.kvstore.value_heads import VALUES_MODEL
 
-if TYPE_CHECKING:
-    from kvferry.kvstore.daemon.pools.cache import CachePool
-    from kvferry.kvstore.daemon.tiers.disk_blocks import DiskBlocks
-
 T = TypeVar("T")
 
 _SLICE = 256  # A few milliseconds on the event loop.
-
-
-class DiskFloors:
-    """The sidecar's floors as they apply to the records of ``store``. Event loop only.
-
-    Attributes:
-        stamp: Returns a new reading of the fleet's clock.
-    """
-
-    def __init__(self, node: CachePool, store: Store, eraser: Eraser) -> None:
-        self.stamp = node.order.clock.stamp
-        self._node = node
-        self._store = store
-        self._eraser = eraser
-        self._floors = node.order.floors
-        self._last_head: dict[BlockKey, BlockKey] = {}  # of the block that was checked last
-
-    def __bool__(self) -> bool:
-        return bool(self._floors)
-
-    def count_live(self, records: Sequence[Record], namespace: Namespace = NO_NAMESPACE) -> int:
-        """Return how many leading records of a chain are alive. A request's namespace stands in for a missing tenant."""
-        cutoffs: dict[int, int] = {}
-        for index, record in enumerate(records):
-            if record.tenant not in cutoffs:
-                root = None if record.parent else record.key
-                tenant = record.tenant or hash_tenant(namespace)
-                cutoffs[record.tenant] = self._floors.find_cutoff(self._store.weights, tenant, root)
-            if record.turn < cutoffs[record.tenant]:
-                return index
-        return len(records)
-
-    def is_dead_in_memory(self, key: BlockKey) -> bool:
-        if self._node.is_dead(key):
-            return True
-        return self._store.fingerprint.model.startswith(VALUES_MODEL) and self._node.is_dead(self._find_head(key))
-
-    def find_put_stamp(self, key: BlockKey, tenant: int) -> int:
-        """Return the stamp for the record of a live value's head, or 0 for another block.
-
-        It is that of the put, so that a floor or change that arrives after the write still applies to the record.
-        """
-        version = self._node.gate.read_version(key) if self._node.store_or_none is self._store else None
-        if version is None or not version.stamp:
-            return 0
-        return max(version.stamp, self._floors.find_cutoff(self._store.weights, tenant, key))
-
-    def note_removal(self, record: Record) -> None:
-        if not self.count_live((record,)):
-            self._eraser.count(self._store.weights, record.tenant, 1)
-
-    def sweep_again(self) -> None:
-        self._eraser.repeat()
-
-    def discard_unnamed(self, records: Sequence[Record]) -> None:
-        """Evict the blocks of dead records from memory if only the disk knows their tenant, as after the restore of a pin."""
-        keys = [each.key for each in records if each.tenant and (block := self._store.peek(each.key)) and not block.namespace]
-        if keys and self._node.store_or_none is self._store:
-            self._node.discard(keys)
-
-    def _find_head(self, key: BlockKey) -> BlockKey:
-        """Return the head of a value's block, which alone shows whether the value is dead."""
-        head = key
-        for _ in range(self._store.layout.blocks):
-            head = self._last_head.get(head, head)
-            if (block := self._store.peek(head)) is None or block.parent is None:
-                break
-            head = block.parent
-        self._last_head = {key: head}
-        return head
 
 
 class OpenSweep:

@@ -75,7 +75,8 @@ async def _serve_connection(routes: Routes, reader: asyncio.StreamReader, writer
                 head = (await reader.readuntil(b"\r\n\r\n")).decode("latin-1")
                 response = _route(routes, head)
             except asyncio.LimitOverrunError:
-                head, response = "", json_response(HTTPStatus(431), error=f"the headers exceed {_MAX_HEADER_BYTES} bytes")
+                head = ""
+                response = json_response(HTTPStatus(431), error=f"the headers exceed {_MAX_HEADER_BYTES} bytes")
             writer.write(_encode(response, has_body=not head.startswith("HEAD ")))
             await writer.drain()
     except (OSError, asyncio.IncompleteReadError):

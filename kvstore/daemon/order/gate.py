@@ -6,13 +6,16 @@ Every tier and peer delivers into memory, so checking a chain's first block ther
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from functools import lru_cache
-from typing import TYPE_CHECKING
+from pathlib import Path
+from typing import Protocol
 
 from kvferry.errors import PeerUnavailableError, Where
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace, get_tenant
-from kvferry.kvstore.daemon.pools.store import Store
+from kvferry.kvstore.daemon.order.state import Order
+from kvferry.kvstore.daemon.pools.store import PoolGeneration, Store
+from kvferry.kvstore.disk.index import DiskIndex
 from kvferry.kvstore.disk.records import tenant_of
 from kvferry.kvstore.objects.runs import folder_of
 from kvferry.kvstore.order.gaps import DiskGaps, may_be_outdated
@@ -20,12 +23,9 @@ from kvferry.kvstore.order.stamps import UNKNOWN_STAMP
 from kvferry.kvstore.pool.journal import Removal
 from kvferry.kvstore.value_heads import Version, read_header, read_version, write_stamp
 from kvferry.layout import CROSS_LAYER
-from kvferry.node import NodeInfo
+from kvferry.node import NodeInfo, WorkerInfo
 from kvferry.transfer.regions import Bytes
 from kvferry.types import BlockId, Pin, Role
-
-if TYPE_CHECKING:
-    from kvferry.kvstore.daemon.pools.cache import CachePool
 
 _ARENA_REGION = 0
 _ERASE_SECONDS = 1.0  # A put that ends this soon after an erase may have begun before it.
@@ -37,10 +37,39 @@ def hash_tenant(namespace: Namespace) -> int:
     return tenant_of(get_tenant(namespace))
 
 
+class GatedDisk(Protocol):
+    """The part of ``DiskTier`` that :class:`Gate` uses."""
+
+    @property
+    def directories(self) -> Sequence[Path]: ...
+    def index(self) -> DiskIndex | None: ...
+    def describe_failure(self) -> str: ...
+    def may_have(self, root: BlockKey, min_stamp: int = 0) -> bool: ...
+    async def bring(self, keys: Sequence[BlockKey], stored: int, namespace: Namespace = NO_NAMESPACE) -> int: ...
+
+
+class GatedPool(Protocol):
+    """The part of ``CachePool`` that :class:`Gate` uses."""
+
+    order: Order
+
+    @property
+    def disk(self) -> GatedDisk | None: ...
+    @property
+    def generation(self) -> PoolGeneration: ...
+    @property
+    def last_generation(self) -> PoolGeneration: ...
+    @property
+    def store_or_none(self) -> Store | None: ...
+    @property
+    def worker(self) -> WorkerInfo: ...
+    def discard(self, keys: Collection[BlockKey]) -> int: ...
+
+
 class Gate:
     """Applies the sidecar's order to ``node``. ``origin`` marks the pool's own changes. Event loop only."""
 
-    def __init__(self, node: CachePool) -> None:
+    def __init__(self, node: GatedPool) -> None:
         self._node = node
         self._order = node.order
         self.origin = next(node.order.origins)

@@ -6,7 +6,8 @@ import asyncio
 import time
 from collections.abc import Callable, Sequence
 from itertools import count
-from typing import TYPE_CHECKING
+from pathlib import Path
+from typing import Protocol
 
 from kvferry.clock import Clock
 from kvferry.keys import BlockKey
@@ -15,13 +16,33 @@ from kvferry.kvstore.order.floors import Floor, Floors, Scope
 from kvferry.kvstore.order.gaps import DiskGaps, PutLease
 from kvferry.kvstore.order.messages import TierErasure
 from kvferry.kvstore.order.stamps import SECOND, UNKNOWN_STAMP, FleetClock
-
-if TYPE_CHECKING:
-    from kvferry.kvstore.daemon.order.exchange import Exchange
-    from kvferry.kvstore.daemon.order.storage import Storage
+from kvferry.node import NodeInfo
 
 _LOG_CAPACITY = 1 << 19  # A full log takes 24 MiB.
 _MAX_DISK_FORMATS = 1024
+
+
+class OrderStorage(Protocol):
+    """Keeps the record of puts, deletes and erases across restarts. ``storage.Storage`` implements and documents it."""
+
+    started_at: float
+
+    @property
+    def is_complete(self) -> bool: ...
+    async def wait_until_loaded(self) -> None: ...
+    async def reopen(self, directories: Sequence[Path]) -> None: ...
+    def write_recent(self, head: BlockKey, stamp: int, *, is_delete: bool) -> None: ...
+    def hurry(self) -> None: ...
+    async def save(self) -> str: ...
+
+
+class OrderExchange(Protocol):
+    """Shares the record of puts, deletes and erases with other sidecars. ``exchange.Exchange`` implements and documents it."""
+
+    @property
+    def was_frozen(self) -> bool: ...
+    async def wait_until_current(self, *, for_values: bool) -> None: ...
+    async def prepare_source(self, info: NodeInfo) -> bool: ...
 
 
 class Order:
@@ -58,8 +79,8 @@ class Order:
         self.erased_at: dict[Scope, float] = {}
         self.on_floor: list[Callable[[], None]] = []
         self.reporters: list[Callable[[Floor], TierErasure]] = []
-        self.storage: Storage | None = None
-        self.exchange: Exchange | None = None
+        self.storage: OrderStorage | None = None
+        self.exchange: OrderExchange | None = None
         self.origins = count(FROM_EARLIER_RUN + 1)
         self._watchers: list[asyncio.Event] = []
         self._now = clock.now
@@ -98,7 +119,7 @@ class Order:
         log.append(head, stamp, origin)
         self.last_recorded = stamp
         if self.storage is not None:
-            self.storage.recent.add(head, stamp, is_delete=log is self.deletes)
+            self.storage.write_recent(head, stamp, is_delete=log is self.deletes)
         self.notify()
 
     def note_put(self, head: BlockKey, stamp: int) -> None:

@@ -163,6 +163,10 @@ class Storage:
             copy.changed.set()
         await self._wait_until(lambda: all(copy.is_read or copy.error for copy in copies), _WAIT_SECONDS)
 
+    def write_recent(self, head: BlockKey, stamp: int, *, is_delete: bool) -> None:
+        """Write a put or delete to the socket directory at once, so that its record survives a crash of the process."""
+        self.recent.add(head, stamp, is_delete=is_delete)
+
     def hurry(self) -> None:
         """Start to save without waiting for further changes."""
         for copy in (self._local, *self._copies.values()):

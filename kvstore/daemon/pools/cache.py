@@ -65,7 +65,8 @@ class CachePool(BasePool):
         self.links = KeyLinks(self._is_stored)
         self._deletions = Deletions()
         self._client_salts: tuple[str, ...] = ()
-        self.gate = Gate(self)
+        self.gate: Gate = Gate(self)
+        self.disk: DiskTier | None
         self.disk, self.objects = self.open_tiers(self)
 
     def describe(self) -> NodeInfo:

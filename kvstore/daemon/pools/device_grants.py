@@ -94,7 +94,8 @@ class DeviceGrants:
     def close(self, error: KvferryError) -> None:
         """Revoke all grants and refuse new ones."""
         with self._lock:
-            self._error, grants = error, list(self._writable.items())
+            self._error = error
+            grants = list(self._writable.items())
         for grant, epoch in grants:
             self.revoke(grant, epoch, error)
 

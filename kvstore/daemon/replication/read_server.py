@@ -108,7 +108,8 @@ class ReadServer:
                         if not taken:
                             return None
                         self._relayed += taken
-                        started, wanted = clock.now(), keys[: stored + taken]
+                        started = clock.now()
+                        wanted = keys[: stored + taken]
                         try:
                             await disk.bring_for(relay.owner, wanted, stored, relay.came, request.namespace)
                         finally:

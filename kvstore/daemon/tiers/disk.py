@@ -12,43 +12,41 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import logging
-from collections import deque
-from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from types import MappingProxyType
-from typing import TYPE_CHECKING, NamedTuple, TypeVar
+from typing import TypeVar
 
 from kvferry.common import logs
 from kvferry.common.backoff import double_delay
 from kvferry.common.waiting import wait_for_event
-from kvferry.errors import KvferryError, PeerUnavailableError, Where
+from kvferry.errors import PeerUnavailableError, Where
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
-from kvferry.kvstore.daemon.erasing.disk import DiskFloors, OpenSweep
+from kvferry.kvstore.daemon.erasing.disk import OpenSweep
+from kvferry.kvstore.daemon.erasing.disk_floors import DiskFloors
 from kvferry.kvstore.daemon.erasing.eraser import Eraser, wait_for_tier
 from kvferry.kvstore.daemon.pools.store import Store
 from kvferry.kvstore.daemon.threads import in_own_thread
 from kvferry.kvstore.daemon.tiers.disk_blocks import THREADS, DiskBlocks, IndexState
+from kvferry.kvstore.daemon.tiers.disk_owner import DiskOwner
+from kvferry.kvstore.daemon.tiers.disk_queue import Operation, OperationQueue, RunningOperations, abandon, reap
 from kvferry.kvstore.daemon.tiers.disk_roots import DiskRoots
+from kvferry.kvstore.daemon.tiers.disk_setup import create_index, open_files
 from kvferry.kvstore.daemon.tiers.disk_threads import DiskThreads
 from kvferry.kvstore.daemon.tiers.drives import Drives
-from kvferry.kvstore.daemon.tiers.slots import ProgressCallback, count_batch_slots, ignore_progress
+from kvferry.kvstore.daemon.tiers.slots import ProgressCallback, ignore_progress
 from kvferry.kvstore.disk.closed_formats import Tally, sweep_formats
 from kvferry.kvstore.disk.dead_records import Cutoffs
-from kvferry.kvstore.disk.files import DiskFolder, measure_slot
+from kvferry.kvstore.disk.files import DiskFolder
 from kvferry.kvstore.disk.index import DiskIndex, Keep
-from kvferry.kvstore.disk.lifetimes import Lifetimes
 from kvferry.kvstore.disk.loading import prepare_changes, read_keys
-from kvferry.kvstore.disk.records import describe, tenant_of
 from kvferry.kvstore.disk.stripes import DirectoryError, StripedFiles
 from kvferry.kvstore.disk.tiers import Tiers
 from kvferry.kvstore.pool import prompts
 from kvferry.node import DiskUse
 from kvferry.transfer.regions import Bytes
 from kvferry.types import DiskWrite, OwnerId
-
-if TYPE_CHECKING:
-    from kvferry.kvstore.daemon.pools.cache import CachePool
 
 __all__ = ["DiskTier"]
 
@@ -72,17 +70,6 @@ _MAX_OPEN_SECONDS = 20.0
 _MAX_READ_KEYS_SECONDS = 10.0
 
 
-class _Operation(NamedTuple):
-    """A call that waits for the tier. ``done`` gets its result, or None if the disk fails or the tier stops first."""
-
-    run: Callable[[DiskBlocks], Awaitable[int]]
-    done: asyncio.Future[int | None]
-    is_exclusive: bool
-    needs: IndexState
-    or_key: BlockKey | None = None  # It may run earlier, once the record of this key has been read.
-    is_background: bool = False  # Like a write, it delays no other operation.
-
-
 class DiskTier:
     """The disk tier of one pool, and a source for ``Restorer``. Event loop only.
 
@@ -92,7 +79,7 @@ class DiskTier:
 
     def __init__(
         self,
-        node: CachePool,
+        node: DiskOwner,
         arena: Bytes,
         folder: DiskFolder | None,
         nbytes: int,
@@ -115,8 +102,8 @@ class DiskTier:
         self._loading: DiskBlocks | None = None  # becomes _blocks once its index is open
         self._kept: dict[BlockKey, Keep] = {}
         self._kept_in: Store | None = None
-        self._queue: deque[_Operation] = deque()
         self._wakeup = asyncio.Event()
+        self._queue = OperationQueue(self._wakeup)
         self._roots: DiskRoots | None = None
         self._opening = asyncio.Lock()  # also held while a closed directory is changed
         self._opening_since: float | None = None
@@ -160,7 +147,7 @@ class DiskTier:
         async def do_nothing(_: DiskBlocks) -> int:
             return 0
 
-        is_open = not self._is_disabled and not self._is_stalled and await self._submit(do_nothing) is not None
+        is_open = not self._is_disabled and not self._is_stalled and await self._queue.submit(do_nothing) is not None
         return self._files.paths if is_open and self._files is not None else ()
 
     def run_on_drive(self, path: Path, work: Callable[[Path], T]) -> T:
@@ -206,7 +193,7 @@ class DiskTier:
         Raises PeerUnavailableError if a directory that may have it cannot be written.
         """
         if not self._is_disabled:
-            await self._submit(lambda blocks: blocks.delete((root,)), is_exclusive=True)
+            await self._queue.submit(lambda blocks: blocks.delete((root,)), is_exclusive=True)
         await self._opening.acquire()
         roots = self._get_roots()
         is_open = self.index() is not None and self._files is not None
@@ -294,15 +281,15 @@ class DiskTier:
         try:
             # A caller that follows the progress cannot handle a second start.
             is_early = came is ignore_progress
-            stored = await self._submit(restore, needs=IndexState.READING if is_early else IndexState.LINKING) or stored
+            stored = await self._queue.submit(restore, needs=IndexState.READING if is_early else IndexState.LINKING) or stored
             while not is_final and stored < len(keys) and self._measure_opening() < _MAX_READ_KEYS_SECONDS:
                 self._node.last_generation.store.release(owner, wanted=True)
                 # Each key is awaited once, because its block may be corrupt or the head of a value.
                 is_final = True
                 awaited = None if awaited == keys[stored] else keys[stored]
-                stored = await self._submit(restore, needs=IndexState.LINKING, or_key=awaited) or stored
+                stored = await self._queue.submit(restore, needs=IndexState.LINKING, or_key=awaited) or stored
             if stored < len(keys) and (blocks := self._blocks or self._loading) and blocks.damaged:
-                await self._submit(DiskBlocks.drop_damaged)
+                await self._queue.submit(DiskBlocks.drop_damaged)
             return stored
         except asyncio.CancelledError:
             # Cancellation alone does not imply a stall: the caller may have had a short deadline.
@@ -338,7 +325,7 @@ class DiskTier:
                 self._failure = f"{why}. It resumes once the disk is freed or repaired."
             finally:
                 self._is_disabled = True
-                self._drop_queue()
+                self._queue.drop_all()
             self._is_idle.set()
             has_recurred = loop.time() - started < _MAX_RETRY_SECONDS
             pause = double_delay(pause if has_recurred else 0, _MIN_RETRY_SECONDS, _MAX_RETRY_SECONDS)
@@ -387,7 +374,7 @@ class DiskTier:
                 if stays_closed and self.index() is None:
                     self._eraser.record(await in_own_thread(partial(sweep_closed, self._drives.usable)))
                     break
-            is_swept = await self._submit(sweep_open, is_background=True) is not None
+            is_swept = await self._queue.submit(sweep_open, is_background=True) is not None
         if why := self._drives.describe_failure():
             raise OSError(f"the disk has failed {why}")
 
@@ -405,21 +392,6 @@ class DiskTier:
         if (blocks := self._blocks or self._loading) is not None:
             blocks.abort(owner)
 
-    async def _submit(
-        self,
-        run: Callable[[DiskBlocks], Awaitable[int]],
-        *,
-        is_exclusive: bool = False,
-        needs: IndexState = IndexState.OPEN,
-        or_key: BlockKey | None = None,
-        is_background: bool = False,
-    ) -> int | None:
-        """Queue an operation, ahead of the others if it is exclusive, and return its result."""
-        operation = _Operation(run, asyncio.get_running_loop().create_future(), is_exclusive, needs, or_key, is_background)
-        self._queue.insert(0 if is_exclusive else len(self._queue), operation)
-        self._wakeup.set()
-        return await operation.done
-
     async def _remove(self, run: Callable[[DiskBlocks], Awaitable[int]]) -> int | None:
         """Run an eviction alone. Return its result if it has reached every directory, and otherwise None."""
         is_complete = False
@@ -429,81 +401,59 @@ class DiskTier:
             is_complete = self.is_whole
             return await run(blocks)
 
-        num_removed = await self._submit(remove, is_exclusive=True)
+        num_removed = await self._queue.submit(remove, is_exclusive=True)
         return num_removed if is_complete else None
-
-    def _drop_queue(self) -> None:
-        while self._queue:
-            _resolve(self._queue.popleft().done, None)
 
     async def _restore_while(self, blocks: DiskBlocks, work: Callable[[], None]) -> None:
         """Run a step of loading on a thread, and meanwhile the restores that need no later one. Raises the first error."""
         step = asyncio.get_running_loop().run_in_executor(self._threads, self._threads.run_untimed, work)
         step.add_done_callback(lambda _: self._wakeup.set())
         step.add_done_callback(lambda _: step.cancelled() or step.exception())
-        running: dict[asyncio.Task[None], _Operation] = {}
+        running: RunningOperations = {}
         try:
             while running or not step.done():
                 self._wakeup.clear()
-                _reap(running)
+                reap(running)
                 self._has_timed_out &= self._threads.measure_longest_wait() >= _STALL_SECONDS
-                queued = self._queue
-                self._queue = deque()
-                for operation in queued:
-                    is_ready = operation.needs <= blocks.state or operation.or_key in blocks.index
-                    if is_ready and not step.done() and self._node.store_or_none is blocks.store:
-                        running[self._start(_run_operation(operation, blocks), operation.done)] = operation
-                    elif not operation.done.done():
-                        self._queue.append(operation)
+                if not step.done() and self._node.store_or_none is blocks.store:
+                    self._queue.start_while_loading(blocks, running)
                 if running or not step.done():
                     await wait_for_event(self._wakeup, _POLL_SECONDS)
             step.result()
         finally:
-            _abandon(blocks, running)
+            abandon(blocks, running)
 
     async def _serve(self, blocks: DiskBlocks) -> None:
         """Start operations and writers until the generation changes or a directory returns. Raises the first error."""
-        running: dict[asyncio.Task[None], _Operation] = {}
-        background: dict[asyncio.Task[None], _Operation] = {}
-        writers: dict[asyncio.Task[None], _Operation | None] = {}
+        running: RunningOperations = {}
+        background: RunningOperations = {}
+        writers: dict[asyncio.Task[None], Operation | None] = {}
         try:
             while (store := self._node.store_or_none) in (None, self._store):
                 self._wakeup.clear()
-                _reap(running)
-                _reap(background)
-                _reap(writers)
+                reap(running)
+                reap(background)
+                reap(writers)
                 self._has_timed_out &= self._threads.measure_longest_wait() >= _STALL_SECONDS
                 in_service = self._drives.usable if self._files is None else self._files.directories
                 self._drives.require_responsive(in_service)
                 must_reopen = in_service != self._drives.usable
                 if must_reopen and not running:
                     return
-                while self._queue and not must_reopen:
-                    if running and any(each.is_exclusive for each in (self._queue[0], *running.values())):
-                        break
-                    operation = self._queue.popleft()
-                    tasks = background if operation.is_background else running
-                    tasks[self._start(_run_operation(operation, blocks), operation.done)] = operation
+                if not must_reopen:
+                    self._queue.start_in_order(blocks, running, background)
                 if self._is_flushing:
                     blocks.write_back_all()
                 num_writes = min(blocks.count_writes(), self._num_threads)
-                writers |= {self._start(self._keep_writing(blocks)): None for _ in range(num_writes - len(writers))}
+                for _ in range(num_writes - len(writers)):
+                    writers[self._queue.start_task(self._keep_writing(blocks))] = None
                 if not writers and not running:
                     self._is_idle.set()
                     self._clear_failure()
                 is_busy = store is not None and store.counts().owned
                 await wait_for_event(self._wakeup, _BUSY_POLL_SECONDS if is_busy else _POLL_SECONDS)
         finally:
-            _abandon(blocks, {**running, **background, **writers})
-
-    def _start(self, work: Coroutine[None, None, None], awaited: asyncio.Future[int | None] | None = None) -> asyncio.Task[None]:
-        """Start a task that wakes :meth:`_serve` when it ends, and that is cancelled once nothing waits for ``awaited``."""
-        task = asyncio.create_task(work)
-        task.add_done_callback(lambda _: self._wakeup.set())
-        task.add_done_callback(lambda _: task.cancelled() or task.exception())  # Only the first error is raised.
-        if awaited is not None:
-            awaited.add_done_callback(lambda _: task.cancel())
-        return task
+            abandon(blocks, {**running, **background, **writers})
 
     async def _keep_writing(self, blocks: DiskBlocks) -> None:
         while blocks.count_writes():
@@ -521,7 +471,7 @@ class DiskTier:
         self._store = None
         while True:
             if (store := self._node.store_or_none) is None or self._node.is_engine_managed:
-                self._drop_queue()
+                self._queue.drop_all()
                 self._wakeup.clear()
                 await wait_for_event(self._wakeup, _POLL_SECONDS)
                 continue
@@ -549,7 +499,8 @@ class DiskTier:
 
     async def _load(self, files: StripedFiles, blocks: DiskBlocks) -> None:
         """Load the index, unless the generation changes first."""
-        blocks.state, self._loading = IndexState.READING, blocks
+        blocks.state = IndexState.READING
+        self._loading = blocks
         is_wanted = True
 
         def check_wanted() -> bool:
@@ -577,13 +528,9 @@ class DiskTier:
         """Open the files for the layout and fingerprint of ``store``, with an empty index."""
         self._close_files()
         self._drives.lock(directories, afresh=self._is_disabled)  # A repair may have removed or replaced a directory.
-        layout = store.layout
-        files = self._files = self._open_files(store, directories)
-        limits = store.ask(lambda pool, _: pool.quotas.most)  # A namespace gets the same fraction of the disk as of memory.
-        quotas = {tenant_of(namespace): blocks * files.slots // layout.blocks for namespace, blocks in limits.items()}
-        shape = store.ask(lambda pool, _: pool.policy.class_shape)
-        lifetimes = Lifetimes(shape, files.slots, layout.blocks) if shape and files.slots else None
-        index = DiskIndex(files.slots, (), quotas, (), lifetimes)
+        files = open_files(store, self._drives, directories, self._nbytes)
+        self._files = files
+        index = create_index(store, files.slots)
 
         def has_arena() -> bool:
             return self._node.store_or_none is store
@@ -592,16 +539,10 @@ class DiskTier:
         blocks = DiskBlocks(store, self._arena, files, index, self._threads, has_arena, self._write, self._num_threads, floors)
         return files, blocks
 
-    def _open_files(self, store: Store, directories: Sequence[Path]) -> StripedFiles:
-        description = describe(store.stored_layout, store.fingerprint)
-        block_bytes = store.layout.block_bytes
-        stripe_slots = count_batch_slots(measure_slot(block_bytes))
-        return StripedFiles(directories, description, block_bytes, self._nbytes, stripe_slots, self._drives.by_directory)
-
     def _check(self, directory: Path) -> None:
         """Raise OSError unless a locked directory that is out of service could be used again."""
         if (store := self._node.store_or_none) is not None:
-            with contextlib.closing(self._open_files(store, [directory])) as files:
+            with contextlib.closing(open_files(store, self._drives, [directory], self._nbytes)) as files:
                 files.check()
 
     def _close_all(self) -> None:
@@ -614,33 +555,3 @@ class DiskTier:
         self._files = None
         if files is not None:
             files.close()
-
-
-def _reap(tasks: dict[asyncio.Task[None], T]) -> None:
-    """Remove the tasks that have ended, and raise the first one's error."""
-    for task in [task for task in tasks if task.done()]:
-        if not task.cancelled():
-            task.result()
-        del tasks[task]
-
-
-def _abandon(blocks: DiskBlocks, tasks: Mapping[asyncio.Task[None], _Operation | None]) -> None:
-    blocks.abort()
-    for task, operation in tasks.items():
-        task.cancel()
-        if operation is not None:
-            _resolve(operation.done, None)
-
-
-async def _run_operation(operation: _Operation, blocks: DiskBlocks) -> None:
-    try:
-        if not operation.done.done():
-            _resolve(operation.done, await operation.run(blocks))
-    except KvferryError as error:
-        if not operation.done.done():
-            operation.done.set_exception(error)
-
-
-def _resolve(done: asyncio.Future[int | None], result: int | None) -> None:
-    if not done.done():
-        done.set_result(result)

@@ -23,7 +23,7 @@ from itertools import islice, takewhile
 from kvferry.common import logs
 from kvferry.errors import OutOfBlocksError
 from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace, get_tenant
-from kvferry.kvstore.daemon.erasing.disk import DiskFloors
+from kvferry.kvstore.daemon.erasing.disk_floors import DiskFloors
 from kvferry.kvstore.daemon.pools.store import Store
 from kvferry.kvstore.daemon.rpc.catalog import Catalog
 from kvferry.kvstore.daemon.threads import in_own_thread

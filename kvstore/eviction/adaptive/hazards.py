@@ -96,7 +96,9 @@ class ReuseModel:
         self._unused[release % self._window] -= fraction
         if age is not None:
             slot = self._num_reuses % len(self._reused)
-            self._reused[slot], self._bins[slot], self._fractions[slot] = release, bisect(_INNER_EDGE_LIST, age), fraction
+            self._reused[slot] = release
+            self._bins[slot] = bisect(_INNER_EDGE_LIST, age)
+            self._fractions[slot] = fraction
             self._num_reuses += 1
 
     def refit(self, now: float) -> None:

@@ -44,7 +44,8 @@ class Meter:
 
     def discard_last(self) -> None:
         """Leave out the latest ``with`` block, such as a poll that found nothing."""
-        self._counted, self._last = self._counted.since(self._last), Usage()
+        self._counted = self._counted.since(self._last)
+        self._last = Usage()
 
     def read(self) -> Usage:
         """Return the total since the process started, including threads that have exited."""
