@@ -11,7 +11,7 @@ from enum import IntEnum, auto
 from kvferry.errors import InternalError, KvferryError, ProtocolError
 from kvferry.types import OwnerId
 
-__all__ = ["TRANSITIONS", "Event", "HoldState", "follow"]
+__all__ = ["TRANSITIONS", "HoldEvent", "HoldState", "follow"]
 
 
 # The pool hashes these on every call. IntEnum hashes in C, whereas Enum runs Python code.
@@ -23,7 +23,7 @@ class HoldState(IntEnum):
     QUARANTINE = auto()
 
 
-class Event(IntEnum):
+class HoldEvent(IntEnum):
     """An input to the hold state machine."""
 
     ACQUIRED_WITH_DEADLINE = auto()
@@ -50,21 +50,21 @@ class Event(IntEnum):
 
 
 _H = HoldState
-TRANSITIONS: dict[tuple[HoldState, Event], HoldState] = {
-    (_H.ABSENT, Event.ACQUIRED_WITH_DEADLINE): _H.TIMED,
-    (_H.ABSENT, Event.ACQUIRED): _H.BOUND,
-    (_H.ABSENT, Event.RELEASED): _H.ABSENT,
-    (_H.TIMED, Event.USED): _H.TIMED,
-    (_H.TIMED, Event.RENEWED): _H.TIMED,
-    (_H.TIMED, Event.ADOPTED): _H.BOUND,
-    (_H.TIMED, Event.RELEASED): _H.ABSENT,
-    (_H.TIMED, Event.EXPIRED): _H.ABSENT,
-    (_H.TIMED, Event.QUARANTINED): _H.QUARANTINE,
-    (_H.BOUND, Event.USED): _H.BOUND,
-    (_H.BOUND, Event.ADOPTED): _H.BOUND,
-    (_H.BOUND, Event.RELEASED): _H.ABSENT,
-    (_H.BOUND, Event.QUARANTINED): _H.QUARANTINE,
-    (_H.QUARANTINE, Event.QUIESCED): _H.ABSENT,
+TRANSITIONS: dict[tuple[HoldState, HoldEvent], HoldState] = {
+    (_H.ABSENT, HoldEvent.ACQUIRED_WITH_DEADLINE): _H.TIMED,
+    (_H.ABSENT, HoldEvent.ACQUIRED): _H.BOUND,
+    (_H.ABSENT, HoldEvent.RELEASED): _H.ABSENT,
+    (_H.TIMED, HoldEvent.USED): _H.TIMED,
+    (_H.TIMED, HoldEvent.RENEWED): _H.TIMED,
+    (_H.TIMED, HoldEvent.ADOPTED): _H.BOUND,
+    (_H.TIMED, HoldEvent.RELEASED): _H.ABSENT,
+    (_H.TIMED, HoldEvent.EXPIRED): _H.ABSENT,
+    (_H.TIMED, HoldEvent.QUARANTINED): _H.QUARANTINE,
+    (_H.BOUND, HoldEvent.USED): _H.BOUND,
+    (_H.BOUND, HoldEvent.ADOPTED): _H.BOUND,
+    (_H.BOUND, HoldEvent.RELEASED): _H.ABSENT,
+    (_H.BOUND, HoldEvent.QUARANTINED): _H.QUARANTINE,
+    (_H.QUARANTINE, HoldEvent.QUIESCED): _H.ABSENT,
 }
 
 _WHY = {
@@ -75,10 +75,10 @@ _WHY = {
 }
 
 
-def follow(owner: OwnerId, state: HoldState, event: Event) -> HoldState:
+def follow(owner: OwnerId, state: HoldState, event: HoldEvent) -> HoldState:
     """Return the state after ``event``. An invalid release raises InternalError, and any other invalid event ProtocolError."""
     after = TRANSITIONS.get((state, event))
     if after is None:
-        kind: type[KvferryError] = InternalError if event in (Event.RELEASED, Event.QUIESCED) else ProtocolError
+        kind: type[KvferryError] = InternalError if event in (HoldEvent.RELEASED, HoldEvent.QUIESCED) else ProtocolError
         raise kind(f"block owner {owner} cannot accept event {event.name} while it is {state.name}", why=_WHY[state])
     return after

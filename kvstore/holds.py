@@ -13,7 +13,7 @@ from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace, get_tenant
 from kvferry.kvstore.hold_steps import HoldState
 from kvferry.types import BlockId, BlockState, OwnerId, Pin
 
-__all__ = ["Block", "Hold", "check", "holds_true"]
+__all__ = ["Block", "Hold", "check", "check_invariant"]
 
 
 @dataclass(slots=True, eq=False)
@@ -60,7 +60,7 @@ class Block:
         """Return one field of blocks of this class."""
         return list(map(attrgetter(field), blocks))
 
-    def judged(self) -> BlockState:
+    def derive_state(self) -> BlockState:
         """Return the state that the writer and the reference counts imply."""
         if not self.holders:
             return BlockState.FREE
@@ -150,15 +150,15 @@ def check(blocks: Sequence[Block], holds: dict[OwnerId, Hold], counts: Counter[B
         or [entry.holders for entry in blocks] != held
         or [entry.quarantined for entry in blocks] != quarantined
         or [entry.writer is not None for entry in blocks] != written
-        or [entry.judged() for entry in blocks] != states
+        or [entry.derive_state() for entry in blocks] != states
         or [
             entry for entry in blocks if entry.holders > max(1, entry.quarantined) and entry.key is None and entry.id not in joint
         ]
     ):
         raise AssertionError(_describe_mismatch(blocks, holds))
     empty = [entry.id for entry in blocks if entry.key is None and entry.state is BlockState.FREE]
-    holds_true(sorted(plain) == empty, "the free list must contain each empty block once")
-    holds_true(all(counts[state] == states.count(state) for state in BlockState), "the state counts must match the blocks")
+    check_invariant(sorted(plain) == empty, "the free list must contain each empty block once")
+    check_invariant(all(counts[state] == states.count(state) for state in BlockState), "the state counts must match the blocks")
 
 
 def check_hold(owner: OwnerId, hold: Hold) -> None:
@@ -175,12 +175,12 @@ def _describe_mismatch(blocks: Sequence[Block], holds: dict[OwnerId, Hold]) -> s
         quarantined = sum(holds[owner].state is HoldState.QUARANTINE for owner in owners)
         valid = (index, len(owners), quarantined) == (entry.id, entry.holders, entry.quarantined)
         valid = valid and (entry.writer is None or entry.writer in owners) and (len(owners) < 2 or entry.key is not None)
-        if not valid or entry.state is not entry.judged():
+        if not valid or entry.state is not entry.derive_state():
             return f"block {index} is held by {owners}, but its record is {entry}"
     return "an unshared block of a hold has no writer"
 
 
-def holds_true(condition: bool, what: str) -> None:
+def check_invariant(condition: bool, what: str) -> None:
     """Raise AssertionError with the message ``what`` unless ``condition`` is true, even under ``python -O``."""
     if not condition:
         raise AssertionError(what)

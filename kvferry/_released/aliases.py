@@ -562,7 +562,25 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "lenders": "kvferry.kvstore.daemon.replication.peers:rank_sources",
         "takers": "kvferry.kvstore.daemon.replication.peers:find_replica_targets",
     },
-    "kvferry.kvstore.objects.runs": {"RunBacklog": "kvferry._released.run_backlog:RunBacklog"},
+    "kvferry.kvstore.daemon.membership.lifecycle": {"Event": "kvferry.kvstore.daemon.membership.lifecycle:NodeEvent"},
+    "kvferry.kvstore.disk.records": {"NOBODY": "kvferry.kvstore.disk.records:NO_TENANT"},
+    "kvferry.kvstore.hold_steps": {"Event": "kvferry.kvstore.hold_steps:HoldEvent"},
+    "kvferry.kvstore.holds": {"holds_true": "kvferry.kvstore.holds:check_invariant"},
+    "kvferry.kvstore.objects.bucket": {"Ask": "kvferry.kvstore.objects.bucket:BucketOperation"},
+    "kvferry.kvstore.objects.runs": {
+        "sound": "kvferry.kvstore.objects.runs:is_intact",
+        "checksummed": "kvferry.kvstore.objects.runs:build_trailer",
+        "RunBacklog": "kvferry._released.run_backlog:RunBacklog",
+    },
+    "kvferry.kvstore.pool.chains": {
+        "up_to": "kvferry.kvstore.pool.chains:find_with_ancestors",
+        "from_on": "kvferry.kvstore.pool.chains:find_with_descendants",
+        "loose": "kvferry.kvstore.pool.chains:walk_evictable",
+    },
+    "kvferry.kvstore.pool.idle": {
+        "about": "kvferry.kvstore.pool.idle:estimate_idle",
+        "give_way": "kvferry.kvstore.pool.idle:evict_idle",
+    },
     # kvferry.router
     "kvferry.router.admin": {"readiness": "kvferry.router.admin.views:readiness"},
     "kvferry.router.backends.proxy.client": {"open_session": "kvferry.router.backends.proxy.http.session:Session"},
@@ -679,6 +697,22 @@ _Members = dict[str, dict[str, str]]
 # dotted path. The old spellings exist under every import path, because callers also get instances from other modules.
 RENAMED_MEMBERS: dict[str, _Members] = {
     "kvferry.kvstore.daemon.handoff.outgoing": {"OutgoingTransfers": {"relay": "copy"}},
+    "kvferry.kvstore.daemon.pools.ledger": {"Quarantines": {"tell": "log_new"}},
+    "kvferry.kvstore.daemon.replication.read_server": {"Relay": {"came": "on_progress"}},
+    "kvferry.kvstore.daemon.tiers.restorer": {"Restorer": {"give_up": "cancel"}},
+    "kvferry.kvstore.directory.inventory": {"Inventory": {"is_told": "is_reported"}},
+    "kvferry.kvstore.holds": {"Block": {"judged": "derive_state"}},
+    "kvferry.kvstore.pool.allocator": {"BlockPool": {"give_way": "evict_matching"}},
+    "kvferry.kvstore.pool.cache": {
+        "Cache": {
+            "give_up": "evict_over_quota",
+            "give_up_retained": "evict_retained",
+            "give_way": "evict_matching",
+            "let_go": "add_released",
+        }
+    },
+    "kvferry.kvstore.pool.journal": {"Changes": {"__init__(anew)": "is_snapshot", "anew": "is_snapshot"}},
+    "kvferry.kvstore.pool.quotas": {"Quotas": {"let_go": "add_released", "most": "limits"}},
     "kvferry.router.backends.proxy.request": {
         "ProxyRequest": {"journal": "recording.journal", "trail": "recording.trail", "transcript": "recording.transcript"},
     },

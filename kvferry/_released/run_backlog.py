@@ -24,7 +24,7 @@ class RunBacklog:
 
     def follow(self, changes: Changes) -> None:
         """Apply the pool's changes since :attr:`position`."""
-        if changes.anew:
+        if changes.is_snapshot:
             self._stored.clear()
         for event in changes.events:
             if isinstance(event, Removed):

@@ -64,7 +64,7 @@ class Contents:
         """Update the inventory from the next changes, and from a scan if a journal does not reach back far enough."""
         changes = self._pool.read_changes(self._pool_position, _KEYS_PER_STEP)
         self._pool_position = changes.position
-        if changes.anew:
+        if changes.is_snapshot:
             self._doubt_all()
         self._refresh([event.key for event in changes.events])
         if self._disk is not None:

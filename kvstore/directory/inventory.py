@@ -38,7 +38,7 @@ class Inventory:
     def follow(self, changes: Changes) -> None:
         """Apply the pool's changes. O(events)."""
         self.position = changes.position
-        if changes.anew:
+        if changes.is_snapshot:
             for key in (*self._reported.unmarked, *self._unreported):
                 self.update(key, is_stored=False)
         for event in changes.events:
@@ -103,6 +103,6 @@ class Inventory:
         return len(self._unreported)
 
     @property
-    def is_told(self) -> bool:
+    def is_reported(self) -> bool:
         """Whether all changes have been reported."""
         return not self._unreported and not self._removed and not self._resync

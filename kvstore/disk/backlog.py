@@ -55,7 +55,7 @@ class Backlog:
     def follow(self, changes: Changes, written: Callable[[BlockKey], bool]) -> None:
         """Apply the pool's changes since :attr:`position`. ``written`` returns whether a key is already on disk."""
         self.position = changes.position
-        if changes.anew:
+        if changes.is_snapshot:
             self._waiting = create_key_map(0 if self._find_parent else KEY_BYTES)
             self._offered.clear()
         for event in changes.events:

@@ -17,7 +17,7 @@ from kvferry.keys import Fingerprint
 from kvferry.kvstore.disk.dead_records import Cutoffs, select_erased, select_removed_values
 from kvferry.kvstore.disk.files import lock_for_sweep, measure_slot, write_all
 from kvferry.kvstore.disk.formats import list_formats, read_header, scan_index
-from kvferry.kvstore.disk.records import DESCRIPTION_BYTES, NOBODY, RECORD_BYTES, find_newer_format, is_header
+from kvferry.kvstore.disk.records import DESCRIPTION_BYTES, NO_TENANT, RECORD_BYTES, find_newer_format, is_header
 from kvferry.kvstore.disk.rows import ROW_WORDS, TENANT, TURN, Rows, Slots, compute_seals
 from kvferry.kvstore.disk.stripes import DirectoryError, Drive
 from kvferry.kvstore.disk.zeroing import count_zeroed_at_once, find_runs, zero_slots
@@ -38,7 +38,7 @@ class Tally:
     left: Counter[tuple[str, bool]] = field(default_factory=Counter)
 
     def count_left(self, weights: str, tenants: Rows) -> None:
-        num_named = int(np.count_nonzero(tenants != NOBODY))
+        num_named = int(np.count_nonzero(tenants != NO_TENANT))
         self.left[weights, True] += num_named
         self.left[weights, False] += len(tenants) - num_named
 

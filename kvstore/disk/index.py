@@ -20,7 +20,7 @@ from kvferry.kvstore.disk.free_slots import FreeSlots
 from kvferry.kvstore.disk.key_table import NONE, Children
 from kvferry.kvstore.disk.lifetimes import Lifetimes
 from kvferry.kvstore.disk.record_table import RecordTable
-from kvferry.kvstore.disk.records import NOBODY, Record
+from kvferry.kvstore.disk.records import NO_TENANT, Record
 from kvferry.kvstore.disk.reported import ReportedKeys
 from kvferry.kvstore.disk.rows import CHECKSUM, PARENT, TENANT, TURN, Slots, has_parent, list_keys, make_rows
 from kvferry.kvstore.disk.victims import Victims
@@ -203,7 +203,7 @@ class DiskIndex:
             self._victims.set_level(slot, level)
 
     def place(
-        self, block: Stored, checksum: int, tenant: int = NOBODY, stamp: int = 0, *, is_backdated: bool = False
+        self, block: Stored, checksum: int, tenant: int = NO_TENANT, stamp: int = 0, *, is_backdated: bool = False
     ) -> Record | None:
         """Allocate a slot for a new block, evicting another block if the disk is full or the tenant is at its quota.
 
@@ -213,7 +213,7 @@ class DiskIndex:
         """
         parent = None if block.parent == _NO_PARENT else block.parent  # A record cannot tell the two apart.
         before = NONE if parent is None else self._find(parent)
-        if tenant == NOBODY and before != NONE:
+        if tenant == NO_TENANT and before != NONE:
             tenant = self._get_tenant(before)  # No request has used the block yet, but a whole prefix belongs to one tenant.
         at_quota = tenant in self._quotas and self._blocks[tenant] >= self._quotas[tenant]
         if (at_quota and parent is not None and before == NONE) or self._find(block.key) != NONE:

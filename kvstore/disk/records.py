@@ -20,8 +20,8 @@ from kvferry.layout import Axis, DType, FieldDifference, Kind, Layout, render_di
 
 __all__ = [
     "DESCRIPTION_BYTES",
-    "NOBODY",
     "NO_RECORD",
+    "NO_TENANT",
     "RECORD_BYTES",
     "Record",
     "describe",
@@ -41,7 +41,7 @@ _SEAL = Struct("<Q")
 RECORD_BYTES = _CONTENT.size + _SEAL.size
 NO_RECORD = bytes(RECORD_BYTES)
 _NO_PARENT = bytes(16)
-NOBODY = 0
+NO_TENANT = 0
 """Tenant ID of blocks without a namespace, and of records that predate tenant IDs."""
 
 
@@ -62,7 +62,7 @@ class Record:
     parent: BlockKey | None
     checksum: int
     turn: int
-    tenant: int = NOBODY
+    tenant: int = NO_TENANT
 
     def packed(self) -> bytes:
         """Serialize the record to RECORD_BYTES bytes. The slot is implied by the record's position in the file."""
@@ -94,7 +94,7 @@ def read_records(data: bytes) -> Iterator[Record]:
 
 def tenant_of(namespace: Namespace) -> int:
     """Hash a namespace to the tenant ID in records. The name itself is not stored, because it gives access to the cache."""
-    return int.from_bytes(hashlib.blake2b(namespace.encode(), digest_size=8).digest()) if namespace else NOBODY
+    return int.from_bytes(hashlib.blake2b(namespace.encode(), digest_size=8).digest()) if namespace else NO_TENANT
 
 
 def describe(layout: Layout, fingerprint: Fingerprint) -> bytes:

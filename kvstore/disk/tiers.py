@@ -77,7 +77,7 @@ class Tiers:
         disk = self.disk
         written = disk.journal.since(self._position, max_events)
         changes = read_pool(position if written is not None else -1)
-        if written is None or changes.anew:
+        if written is None or changes.is_snapshot:
             written = Changes(disk.journal.position, ())
             self._listing = list_by_value(disk, _MAX_LISTED)
         if self._num_resets not in (None, disk.reported.num_resets):
@@ -89,7 +89,7 @@ class Tiers:
         for key, block in zip(keys, self.pool.find(keys), strict=True):
             events.append(Stored(key, None) if block is not None or key in disk else Removed(key))
         events += (Stored(key, None) for key in self._list_batch())
-        return Changes(changes.position, tuple(events), changes.anew)
+        return Changes(changes.position, tuple(events), changes.is_snapshot)
 
     def _list_batch(self) -> list[BlockKey]:
         return next(self._listing, []) if self.is_listing else []

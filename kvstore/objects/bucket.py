@@ -36,7 +36,7 @@ if TYPE_CHECKING:
     from obstore import ObjectMeta
     from obstore.store import ObjectStore, RetryConfig
 
-__all__ = ["Ask", "Bucket"]
+__all__ = ["Bucket", "BucketOperation"]
 
 log = logging.getLogger(__name__)
 
@@ -51,7 +51,7 @@ _S3_VARIABLES = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKE
 _RETRIES: RetryConfig = {"max_retries": 5, "backoff": {"init_backoff": timedelta(milliseconds=40), "base": 2}}
 
 
-class Ask(Enum):
+class BucketOperation(Enum):
     """An object-store operation. Each needs its own permission, so failures are tracked separately."""
 
     HAS = "has"
@@ -82,7 +82,7 @@ class Bucket:
         """Create the client without connecting. Raises ConfigError if the URL or a credential is malformed."""
         self._url = redact(url)
         self._clock = clock
-        self._cooldowns = {ask: Cooldown(Random()) for ask in Ask}
+        self._cooldowns = {operation: Cooldown(Random()) for operation in BucketOperation}
         self._last_response_at = float("-inf")
         self._straggler: asyncio.Future[Any] | None = None
         try:
@@ -99,16 +99,16 @@ class Bucket:
         if self._straggler is not None:
             self._straggler.cancel()
 
-    def works(self, *asks: Ask) -> bool:
+    def works(self, *asks: BucketOperation) -> bool:
         """Return whether none of these operations is in a cooldown after a failure."""
-        return all(self._cooldowns[ask].ends_at <= self._clock.now() for ask in asks)
+        return all(self._cooldowns[operation].ends_at <= self._clock.now() for operation in asks)
 
     async def has(self, name: str) -> bool:
         """Return whether the object exists."""
         # A store that has not failed also gets time to renew its token.
-        seconds = _METADATA_SECONDS if self._cooldowns[Ask.HAS].is_failing else 2 * _METADATA_SECONDS
+        seconds = _METADATA_SECONDS if self._cooldowns[BucketOperation.HAS].is_failing else 2 * _METADATA_SECONDS
         try:
-            await self._request(Ask.HAS, _treat_denied_as_missing(obstore.head_async(self._store, name)), seconds)
+            await self._request(BucketOperation.HAS, _treat_denied_as_missing(obstore.head_async(self._store, name)), seconds)
         except FileNotFoundError:
             return False
         return True
@@ -117,14 +117,16 @@ class Bucket:
         """Return an object's metadata, or None if it does not exist."""
         call = _treat_denied_as_missing(obstore.head_async(self._store, name))
         try:
-            return _describe(await self._request(Ask.INSPECT, call, _BACKGROUND_SECONDS))
+            return _describe(await self._request(BucketOperation.INSPECT, call, _BACKGROUND_SECONDS))
         except FileNotFoundError:
             return None
 
     async def read_small(self, name: str) -> bytes:
         """Download an object for which no prompt waits, or return no bytes if it does not exist."""
         try:
-            return (await self._request(Ask.INSPECT, _treat_denied_as_missing(self._get(name)), _BACKGROUND_SECONDS)).tobytes()
+            return (
+                await self._request(BucketOperation.INSPECT, _treat_denied_as_missing(self._get(name)), _BACKGROUND_SECONDS)
+            ).tobytes()
         except FileNotFoundError:
             return b""
 
@@ -134,7 +136,7 @@ class Bucket:
             return b""
         call = obstore.get_range_async(self._store, found.name, start=max(0, found.nbytes - nbytes), end=found.nbytes)
         try:
-            return bytes(await self._request(Ask.INSPECT, call, _BACKGROUND_SECONDS))
+            return bytes(await self._request(BucketOperation.INSPECT, call, _BACKGROUND_SECONDS))
         except FileNotFoundError:
             return None
 
@@ -150,7 +152,7 @@ class Bucket:
     async def read(self, name: str, seconds: float) -> Bytes | None:
         """Download an object with a timeout of ``seconds``. Returns None if it does not exist."""
         try:
-            return await self._request(Ask.READ, _treat_denied_as_missing(self._get(name)), seconds)
+            return await self._request(BucketOperation.READ, _treat_denied_as_missing(self._get(name)), seconds)
         except FileNotFoundError:
             return None
 
@@ -159,15 +161,15 @@ class Bucket:
         started_at = self._clock.now()
         try:
             call = obstore.put_async(self._store, name, list(parts), use_multipart=False)
-            await self._request(Ask.WRITE, call, _BACKGROUND_SECONDS)
+            await self._request(BucketOperation.WRITE, call, _BACKGROUND_SECONDS)
         except FileNotFoundError as error:
             missing = PeerUnavailableError(f"the bucket of {self._url} does not exist", why=_summarize(error))
-            raise self._record_failure(Ask.WRITE, missing, started_at) from None
+            raise self._record_failure(BucketOperation.WRITE, missing, started_at) from None
 
     async def remove(self, name: str) -> None:
         """Delete the object if it exists."""
         try:
-            await self._request(Ask.REMOVE, obstore.delete_async(self._store, name), _BACKGROUND_SECONDS)
+            await self._request(BucketOperation.REMOVE, obstore.delete_async(self._store, name), _BACKGROUND_SECONDS)
         except FileNotFoundError:
             return
 
@@ -176,7 +178,7 @@ class Bucket:
         existed: bool | None = True
         call = _treat_denied_as_missing(obstore.head_async(self._store, name))
         try:
-            await self._request(Ask.INSPECT, call, _BACKGROUND_SECONDS)
+            await self._request(BucketOperation.INSPECT, call, _BACKGROUND_SECONDS)
         except FileNotFoundError as error:
             if not isinstance(error.__cause__, PermissionDeniedError):
                 return False
@@ -186,7 +188,7 @@ class Bucket:
 
     async def list_folders(self) -> list[str]:
         try:
-            found = await self._request(Ask.LIST, obstore.list_with_delimiter_async(self._store), _BACKGROUND_SECONDS)
+            found = await self._request(BucketOperation.LIST, obstore.list_with_delimiter_async(self._store), _BACKGROUND_SECONDS)
         except FileNotFoundError:
             return []
         return list(found["common_prefixes"])
@@ -196,7 +198,7 @@ class Bucket:
         pages = aiter(obstore.list(self._store, folder, chunk_size=_PAGE_OBJECTS))
         try:
             while True:
-                page = await self._request(Ask.LIST, anext(pages), _BACKGROUND_SECONDS)
+                page = await self._request(BucketOperation.LIST, anext(pages), _BACKGROUND_SECONDS)
                 yield [_describe(each) for each in page]
         except (StopAsyncIteration, FileNotFoundError):
             return
@@ -204,7 +206,9 @@ class Bucket:
     async def list_names(self, folder: str) -> list[str]:
         """Return the names of the objects in a small folder."""
         try:
-            found = await self._request(Ask.LIST, obstore.list(self._store, folder).collect_async(), _BACKGROUND_SECONDS)
+            found = await self._request(
+                BucketOperation.LIST, obstore.list(self._store, folder).collect_async(), _BACKGROUND_SECONDS
+            )
         except FileNotFoundError:
             return []
         return [each["path"] for each in found]
@@ -213,25 +217,25 @@ class Bucket:
         found = await obstore.get_async(self._store, name)
         return np.frombuffer(memoryview(await found.bytes_async()), np.uint8)
 
-    async def _request(self, ask: Ask, call: Awaitable[T], seconds: float) -> T:
+    async def _request(self, operation: BucketOperation, call: Awaitable[T], seconds: float) -> T:
         """Await a store operation with a timeout and track its health. Raises FileNotFoundError for a missing object."""
         started_at = self._clock.now()
         try:
             async with asyncio.timeout(seconds):
-                result = await (self._outlive_caller(call) if ask in (Ask.HAS, Ask.READ) else call)
+                result = await (self._outlive_caller(call) if operation in (BucketOperation.HAS, BucketOperation.READ) else call)
         except FileNotFoundError:
-            if ask is not Ask.WRITE:
-                self._record_success(ask)
+            if operation is not BucketOperation.WRITE:
+                self._record_success(operation)
             raise
         except TimeoutError:
             late = DeadlineExceededError(f"request to object store {self._url} timed out", where=Where(elapsed=seconds))
             # Start no cooldown if the store has served other requests in the meantime or the timeout was very short.
             slow = self._last_response_at > started_at or seconds < _METADATA_SECONDS
-            raise (late if slow else self._record_failure(ask, late, started_at)) from None
+            raise (late if slow else self._record_failure(operation, late, started_at)) from None
         except (BaseError, OSError, ValueError) as error:
             failure = PeerUnavailableError(f"object store {self._url} cannot be used", why=_summarize(error))
-            raise self._record_failure(ask, failure, started_at) from None
-        self._record_success(ask)
+            raise self._record_failure(operation, failure, started_at) from None
+        self._record_success(operation)
         return result
 
     async def _outlive_caller(self, call: Awaitable[T]) -> T:
@@ -249,14 +253,14 @@ class Bucket:
                 request.cancel()
             raise
 
-    def _record_success(self, ask: Ask) -> None:
+    def _record_success(self, operation: BucketOperation) -> None:
         self._last_response_at = self._clock.now()
-        if self._cooldowns[ask].is_failing:
-            log.info("the object store has recovered: %s", shown(url=self._url, operation=ask.value))
-        self._cooldowns[ask].record_success()
+        if self._cooldowns[operation].is_failing:
+            log.info("the object store has recovered: %s", shown(url=self._url, operation=operation.value))
+        self._cooldowns[operation].record_success()
 
-    def _record_failure(self, ask: Ask, error: KvferryError, started_at: float) -> KvferryError:
-        cooldown = self._cooldowns[ask]
+    def _record_failure(self, operation: BucketOperation, error: KvferryError, started_at: float) -> KvferryError:
+        cooldown = self._cooldowns[operation]
         now = self._clock.now()
         was_failing = cooldown.is_failing
         cooldown.record_failure(started_at, now)

@@ -17,11 +17,11 @@ import xxhash
 
 from kvferry.common.protocol.extra_keys import get_page_id, is_extra
 from kvferry.keys import BlockKey, Fingerprint
-from kvferry.kvstore.disk.records import NOBODY, RECORD_BYTES, Record, describe, read_records
+from kvferry.kvstore.disk.records import NO_TENANT, RECORD_BYTES, Record, describe, read_records
 from kvferry.kvstore.pool.journal import Stored
 from kvferry.layout import Layout
 
-__all__ = ["RUN_BLOCKS", "Run", "checksummed", "folder_of", "locate_extras", "name_of", "sound"]
+__all__ = ["RUN_BLOCKS", "Run", "build_trailer", "folder_of", "is_intact", "locate_extras", "name_of"]
 
 RUN_BLOCKS = 8
 """Blocks per object. Longer runs amortize request latency, but the incomplete last run of a prefix is never uploaded. With 16
@@ -44,7 +44,7 @@ class Origin(NamedTuple):
     stamp: int
 
 
-UNKNOWN_ORIGIN = Origin(NOBODY, 0)
+UNKNOWN_ORIGIN = Origin(NO_TENANT, 0)
 """That of the objects of earlier releases."""
 
 
@@ -65,7 +65,7 @@ def locate_extras(folder: str, page: BlockKey) -> str:
     return f"{folder}/{get_page_id(page).hex()}"
 
 
-def checksummed(run: Run, memory: Bytes, origin: Origin = UNKNOWN_ORIGIN) -> bytes:
+def build_trailer(run: Run, memory: Bytes, origin: Origin = UNKNOWN_ORIGIN) -> bytes:
     """Return the object's trailer of checksum records. ``memory`` holds the run's blocks back to back."""
     contents = np.split(memory, len(run))
     return b"".join(
@@ -79,7 +79,7 @@ def read_origin(trailer: bytes) -> Origin:
     return UNKNOWN_ORIGIN if record is None else Origin(record.tenant, record.turn)
 
 
-def sound(data: Bytes, keys: Sequence[BlockKey], block_bytes: int) -> bool:
+def is_intact(data: Bytes, keys: Sequence[BlockKey], block_bytes: int) -> bool:
     """Return whether a downloaded object has the expected size, keys and checksums."""
     size = len(keys) * block_bytes
     if len(data) != size + len(keys) * RECORD_BYTES:

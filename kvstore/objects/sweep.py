@@ -11,7 +11,7 @@ from functools import partial
 from typing import TypeVar
 
 from kvferry.keys import Fingerprint
-from kvferry.kvstore.disk.records import NOBODY
+from kvferry.kvstore.disk.records import NO_TENANT
 from kvferry.kvstore.objects.bucket import Bucket, ObjectInfo
 from kvferry.kvstore.objects.runs import RUN_BLOCKS, TRAILER_BYTES, Origin, read_origin
 from kvferry.kvstore.order.floors import Scope
@@ -92,7 +92,7 @@ class BucketSweep:
         elif min(origin.stamp, written_by) < self.find_stamp(found.name, origin.tenant):
             await self._remove(found, origin.tenant)
         else:
-            self.left[_get_weights(found.name), origin.tenant != NOBODY] += RUN_BLOCKS
+            self.left[_get_weights(found.name), origin.tenant != NO_TENANT] += RUN_BLOCKS
 
     async def _remove(self, found: ObjectInfo, tenant: int | None = None) -> None:
         await self._bucket.remove(found.name)

@@ -29,7 +29,7 @@ from kvferry.keys import NO_NAMESPACE, BlockKey, Namespace
 from kvferry.kvstore import native_pool
 from kvferry.kvstore.eviction import Policy
 from kvferry.kvstore.eviction.s3fifo import S3Fifo
-from kvferry.kvstore.hold_steps import Event, HoldState, follow
+from kvferry.kvstore.hold_steps import HoldEvent, HoldState, follow
 from kvferry.kvstore.holds import Block, Hold
 from kvferry.kvstore.pool.chains import stored_prefix
 from kvferry.kvstore.pool.changes import read_changes, take_snapshot
@@ -227,7 +227,7 @@ class BlockPool:
             ProtocolError: The owner already holds blocks, or ``first`` holds none.
         """
         state = self._get_initial_state(owner, None)
-        theirs = self._step(first, Event.USED)
+        theirs = self._step(first, HoldEvent.USED)
         hold = self._create_hold(owner, state, theirs.blocks, (), None, now, NO_NAMESPACE, counts=False)
         hold.keys = list(theirs.keys)
         hold.namespace = theirs.namespace
@@ -303,7 +303,7 @@ class BlockPool:
 
     def renew(self, owner: OwnerId, deadline: float) -> None:
         """Set a new deadline for the owner's hold. Raises ProtocolError unless it has a hold with a deadline."""
-        self._step(owner, Event.RENEWED)
+        self._step(owner, HoldEvent.RENEWED)
         self._deadlines.set(owner, deadline)
 
     def retain(self, owner: OwnerId, seconds: float) -> None:
@@ -317,7 +317,7 @@ class BlockPool:
 
     def extend(self, owner: OwnerId, blocks: int) -> tuple[BlockId, ...]:
         """Append ``blocks`` new blocks to the owner's hold and return them. Raises OutOfBlocksError or ProtocolError."""
-        hold = self._step(owner, Event.USED)
+        hold = self._step(owner, HoldEvent.USED)
         if blocks < 1:
             raise ProtocolError(f"{owner} requested {blocks} more blocks", why="an extension needs at least one block")
         self._require_free(owner, blocks, len(hold.blocks) + blocks)
@@ -335,7 +335,7 @@ class BlockPool:
         Raises:
             ProtocolError: A block is not the owner's, already has a different key, or is listed twice.
         """
-        hold = self._step(owner, Event.USED)
+        hold = self._step(owner, HoldEvent.USED)
         if len(blocks) != len(keys) or len(set(blocks)) != len(blocks) or len(set(keys)) != len(keys):
             raise ProtocolError(
                 f"{owner} cannot seal {len(blocks)} blocks with {len(keys)} keys", why="each block needs exactly one distinct key"
@@ -374,24 +374,24 @@ class BlockPool:
         if claim := self._claims.pop(owner, None):
             self._claimed ^= claim[-1]
         elif owner in self._holds:
-            hold = self._step(owner, Event.RELEASED)
+            hold = self._step(owner, HoldEvent.RELEASED)
             self._drop(owner, hold, wanted=wanted)
 
     def bind(self, owner: OwnerId) -> tuple[BlockId, ...]:
         """Remove the hold's deadline so that it lasts as long as the attached worker, and return its blocks."""
-        hold = self._step(owner, Event.ADOPTED)
+        hold = self._step(owner, HoldEvent.ADOPTED)
         self._deadlines.drop(owner)
         return tuple(hold.blocks)
 
     def quarantine(self, owner: OwnerId) -> None:
         """Keep the owner's blocks reserved until :meth:`release_quarantine`, because a peer may still access them."""
-        hold = self._step(owner, Event.QUARANTINED)
+        hold = self._step(owner, HoldEvent.QUARANTINED)
         self._deadlines.drop(owner)
         self._table.add_quarantined(hold.blocks, 1)
 
     def release_quarantine(self, owner: OwnerId) -> None:
         """Release quarantined blocks once no peer can access them. Raises InternalError if the owner is not quarantined."""
-        hold = self._step(owner, Event.QUIESCED)
+        hold = self._step(owner, HoldEvent.QUIESCED)
         self._table.add_quarantined(hold.blocks, -1)
         self._drop(owner, hold)
 
@@ -407,7 +407,7 @@ class BlockPool:
             if owner in touched:
                 self.quarantine(owner)
             else:
-                self._drop(owner, self._step(owner, Event.EXPIRED))
+                self._drop(owner, self._step(owner, HoldEvent.EXPIRED))
             removed.append(owner)
         self.pass_time(now)
         return tuple(removed)
@@ -473,12 +473,12 @@ class BlockPool:
         """Return how many of every ``step``-th block have been idle for ``seconds``. See :meth:`Block.is_idle`."""
         return self._table.count_idle(step, now, seconds)
 
-    def give_way(self, count: int, may_go: Callable[[Block], bool]) -> bool:
+    def evict_matching(self, count: int, may_go: Callable[[Block], bool]) -> bool:
         """Evict exactly ``count`` blocks that ``may_go`` accepts, or evict none and return False. O(prefixes + count).
 
         ``may_go`` must accept only cached blocks. Older prefixes are evicted first, each from its last block backwards.
         """
-        return self._table.give_way(count, may_go)
+        return self._table.evict_matching(count, may_go)
 
     def stored(self) -> Mapping[BlockKey, Block]:
         """Return the stored blocks by key. Do not modify the mapping; it is valid until the next call."""
@@ -507,7 +507,7 @@ class BlockPool:
     def read_changes(self, position: int, max_events: int) -> Changes:
         """Like :meth:`changes`, but in batches of about ``max_events``. The reader has caught up at :attr:`position`.
 
-        A large snapshot spans several batches, of which only the first is marked ``anew``. Until it ends, positions are negative,
+        A large snapshot spans several batches, and only the first sets ``is_snapshot``. Until it ends, positions are negative,
         blocks come in any order, and an event may repeat or remove a key that was not listed.
         """
         return read_changes(self._table, position, max_events)
@@ -559,10 +559,10 @@ class BlockPool:
     def _get_initial_state(self, owner: OwnerId, deadline: float | None) -> HoldState:
         """Return the initial state of a new hold. Raises ProtocolError if the owner already has one."""
         self._record_claims()
-        event = Event.ACQUIRED if deadline is None else Event.ACQUIRED_WITH_DEADLINE
+        event = HoldEvent.ACQUIRED if deadline is None else HoldEvent.ACQUIRED_WITH_DEADLINE
         return follow(owner, self._holds.get(owner, _NO_HOLD).state, event)
 
-    def _step(self, owner: OwnerId, event: Event) -> Hold:
+    def _step(self, owner: OwnerId, event: HoldEvent) -> Hold:
         """Apply ``event`` to the owner's hold and return the hold. Raises if the transition is invalid."""
         self._record_claims()
         hold = self._holds.get(owner, _NO_HOLD)

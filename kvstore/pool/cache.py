@@ -13,7 +13,7 @@ from operator import attrgetter
 from kvferry.errors import InternalError, OutOfBlocksError
 from kvferry.keys import BlockKey, Namespace
 from kvferry.kvstore.eviction import Policy
-from kvferry.kvstore.holds import Block, Hold, holds_true
+from kvferry.kvstore.holds import Block, Hold, check_invariant
 from kvferry.kvstore.pool import chains
 from kvferry.kvstore.pool.journal import Changes, Removal, Stored
 from kvferry.kvstore.pool.prediction import HitPredictor
@@ -151,7 +151,7 @@ class Cache:
             if block.pin is None and self._stored[child].pin is not None:
                 block.pin = Pin.SOFT  # The evicted original cannot have had a hard pin.
 
-    def let_go(self, blocks: Collection[Block], now: float) -> None:
+    def add_released(self, blocks: Collection[Block], now: float) -> None:
         """Mark released blocks as cached. ``blocks`` must list children before parents."""
         if not blocks:
             return
@@ -206,10 +206,10 @@ class Cache:
 
     def pin(self, keys: Collection[BlockKey], pin: Pin, now: float) -> int:
         """Pin the stored blocks among ``keys``, their tails and their ancestors, and return how many there are."""
-        wanted = chains.up_to(self._stored, keys, whole=True)
+        wanted = chains.find_with_ancestors(self._stored, keys, whole=True)
         ends = [key for key in keys if key in wanted]
         tails = {key: self.tree.tails[key] for key in ends if key in self.tree.tails}
-        wanted |= chains.up_to(self._stored, (key for tail in tails.values() for key in tail))
+        wanted |= chains.find_with_ancestors(self._stored, (key for tail in tails.values() for key in tail))
         changed = [block for block in reversed(wanted.values()) if block.pin is not Pin.HARD]
         if pin is Pin.HARD:
             require_room_for_pins(len(changed), self._hard_pins, self._size)
@@ -251,7 +251,7 @@ class Cache:
         """Remove held blocks from the cache, children before parents. They become empty when they are released."""
         self._remove(blocks, Removal.ASKED)
 
-    def give_up(self, blocks: list[Block]) -> list[Block]:
+    def evict_over_quota(self, blocks: list[Block]) -> list[Block]:
         """Evict and return cached blocks that exceed their namespace's quota, together with their descendants.
 
         ``blocks`` usually includes the descendants already. However, blocks received from a peer have no namespace until a
@@ -263,14 +263,14 @@ class Cache:
         self.dequeue(blocks)
         return self._remove(blocks, Removal.QUOTA)
 
-    def give_up_retained(self, count: int, tenant: Namespace) -> list[Block]:
+    def evict_retained(self, count: int, tenant: Namespace) -> list[Block]:
         """Evict and return up to ``count`` of a tenant's retained blocks, earliest deadline first."""
         return self._remove(self.retained.take_first(count, tenant), Removal.QUOTA)
 
-    def give_way(self, count: int, may_go: Callable[[Block], bool]) -> list[Block]:
+    def evict_matching(self, count: int, may_go: Callable[[Block], bool]) -> list[Block]:
         """Evict and return exactly ``count`` blocks that ``may_go`` accepts, or none if there are too few."""
         leaves = sorted(self.tree.leaves, key=attrgetter("let_go"))
-        found = list(islice(chains.loose(self._stored, self.num_children, may_go, leaves), count))
+        found = list(islice(chains.walk_evictable(self._stored, self.num_children, may_go, leaves), count))
         if len(found) < count:
             return []
         self.dequeue(found)
@@ -305,9 +305,9 @@ class Cache:
         changes = self._journal.since(position)
         if changes is not None:
             return changes
-        listed = chains.up_to(self._stored, self._stored)
+        listed = chains.find_with_ancestors(self._stored, self._stored)
         events = tuple(Stored(key, block.parent) for key, block in listed.items())
-        return Changes(self._journal.position, events, anew=True)
+        return Changes(self._journal.position, events, is_snapshot=True)
 
     def check_invariants(self, blocks: Sequence[Block]) -> None:
         """Raise AssertionError if the cache is inconsistent with the pool's ``blocks``. O(blocks)."""
@@ -318,16 +318,20 @@ class Cache:
         self._prefixes.check_invariants()
         for pin, queue in self._pinned.items():
             expected = {block for block in pinned if block.pin is pin and block.state is BlockState.FREE}
-            holds_true(queue.keys() == expected, "each pin queue must hold the cached blocks with that pin")
+            check_invariant(queue.keys() == expected, "each pin queue must hold the cached blocks with that pin")
             cached -= len(expected)
         retained = [block for block in keyed if block.retained_until and block.pin is None and block.state is _FREE]
-        holds_true(len(retained) == len(self.retained) and all(map(self.retained.__contains__, retained)), "retention must match")
-        holds_true(len(self._policy) == cached - len(retained), "the eviction policy must track all other cached blocks")
-        holds_true(self._hard_pins == sum(block.pin is Pin.HARD for block in pinned), "the hard pin count must match the blocks")
+        check_invariant(
+            len(retained) == len(self.retained) and all(map(self.retained.__contains__, retained)), "retention must match"
+        )
+        check_invariant(len(self._policy) == cached - len(retained), "the eviction policy must track all other cached blocks")
+        check_invariant(
+            self._hard_pins == sum(block.pin is Pin.HARD for block in pinned), "the hard pin count must match the blocks"
+        )
         rest = [block for block in blocks if block.key is None and (block.pin is not None or block.uses or block.retained_until)]
-        holds_true(not rest, "only stored blocks may have a pin or a hit count")
+        check_invariant(not rest, "only stored blocks may have a pin or a hit count")
         leaves = [self._stored.get(key) for key in self.pinned]
-        holds_true(
+        check_invariant(
             all(end is not None and end.pin is not None for end in leaves), "each pinned prefix must end in a pinned block"
         )
 
@@ -364,7 +368,7 @@ class Cache:
         self.dequeue(cached)
         for block in blocks:
             block.pin = pin
-        self.let_go(cached, now)
+        self.add_released(cached, now)
 
 
 def require_room_for_pins(more: int, num_pinned: int, num_blocks: int) -> None:

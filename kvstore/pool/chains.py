@@ -12,7 +12,7 @@ from typing import Protocol, TypeVar
 from kvferry.keys import BlockKey
 from kvferry.kvstore.holds import Block
 
-__all__ = ["from_on", "loose", "prompt", "stored_prefix", "up_to"]
+__all__ = ["find_with_ancestors", "find_with_descendants", "prompt", "stored_prefix", "walk_evictable"]
 
 
 class _Link(Protocol):
@@ -36,7 +36,7 @@ def stored_prefix(stored: Mapping[BlockKey, Block], keys: Iterable[BlockKey]) ->
     return found
 
 
-def up_to(stored: Mapping[BlockKey, L], keys: Iterable[BlockKey], *, whole: bool = False) -> dict[BlockKey, L]:
+def find_with_ancestors(stored: Mapping[BlockKey, L], keys: Iterable[BlockKey], *, whole: bool = False) -> dict[BlockKey, L]:
     """Return the stored blocks among ``keys`` and their ancestors, parents before children. O(blocks found).
 
     With ``whole``, omit chains that have a missing ancestor, because no lookup can reach them.
@@ -58,17 +58,17 @@ def up_to(stored: Mapping[BlockKey, L], keys: Iterable[BlockKey], *, whole: bool
     return found
 
 
-def from_on(stored: Mapping[BlockKey, Block], keys: Iterable[BlockKey]) -> dict[BlockKey, Block]:
+def find_with_descendants(stored: Mapping[BlockKey, Block], keys: Iterable[BlockKey]) -> dict[BlockKey, Block]:
     """Return the stored blocks among ``keys`` and their descendants, parents before children. O(stored blocks)."""
     wanted = set(keys)
     found: dict[BlockKey, Block] = {}
-    for key, block in up_to(stored, stored).items():
+    for key, block in find_with_ancestors(stored, stored).items():
         if key in wanted or block.parent in found:
             found[key] = block
     return found
 
 
-def loose(
+def walk_evictable(
     stored: Mapping[BlockKey, Block],
     continued: Mapping[BlockKey, int],
     may_go: Callable[[Block], bool],

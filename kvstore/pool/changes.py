@@ -16,7 +16,7 @@ def take_snapshot(table: BlockTable) -> Changes:
     """Return all stored blocks, parents before children."""
     tree = table.tree
     links = tree.list_links(tree.stored) if tree.stored else ()
-    return Changes(tree.journal.position, tuple(starmap(Stored, links)), anew=True)
+    return Changes(tree.journal.position, tuple(starmap(Stored, links)), is_snapshot=True)
 
 
 def read_changes(table: BlockTable, position: int, max_events: int) -> Changes:
@@ -28,7 +28,7 @@ def read_changes(table: BlockTable, position: int, max_events: int) -> Changes:
     if changes is None:
         if len(table.tree.stored) <= max_events and len(table.slots) <= _MAX_SCANNED_BATCHES * max_events:
             return take_snapshot(table)
-        changes = Changes(table.tree.journal.position, (), anew=True)
+        changes = Changes(table.tree.journal.position, (), is_snapshot=True)
         next_block = 0 if table.tree.stored else len(table.slots)
     events = list(changes.events)
     # Blocks are listed only behind the latest event, so that no older event can contradict the listing.
@@ -38,4 +38,4 @@ def read_changes(table: BlockTable, position: int, max_events: int) -> Changes:
         events += [Stored(key, table.tree.stored[key].parent) for key in table.list_keys(next_block, max_events)]
         next_block += max_events
     position = changes.position if next_block >= len(table.slots) else ~(changes.position << _ID_BITS | next_block)
-    return Changes(position, tuple(events), changes.anew)
+    return Changes(position, tuple(events), changes.is_snapshot)

@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterator
 from itertools import compress
 from typing import cast
 
-from kvferry.kvstore.holds import holds_true
+from kvferry.kvstore.holds import check_invariant
 from kvferry.types import BlockId
 
 __all__ = ["FreeRuns"]
@@ -97,9 +97,9 @@ class FreeRuns:
         """Raise AssertionError if the run index disagrees with the byte map. O(size)."""
         runs = {(end - first, first) for first, end in _find_runs(list(self))}
         indexed = {(length, first) for length, starts in self._run_starts.items() for first in starts}
-        holds_true(indexed == (runs if self._is_indexed else set()), "the run index must match the byte map")
-        holds_true(self._lengths == sorted(self._run_starts), "the list of lengths must match the run index")
-        holds_true(self._num_free == sum(length for length, _ in runs), "the free block count must match the runs")
+        check_invariant(indexed == (runs if self._is_indexed else set()), "the run index must match the byte map")
+        check_invariant(self._lengths == sorted(self._run_starts), "the list of lengths must match the run index")
+        check_invariant(self._num_free == sum(length for length, _ in runs), "the free block count must match the runs")
 
     def _mark(self, blocks: Collection[BlockId], *, is_free: bool) -> None:
         flags = self._is_free

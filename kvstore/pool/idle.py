@@ -12,7 +12,7 @@ from collections.abc import Collection
 from kvferry.keys import BlockKey
 from kvferry.kvstore.pool import BlockPool
 
-__all__ = ["IDLE_SECONDS", "ROOM", "about", "give_way"]
+__all__ = ["IDLE_SECONDS", "ROOM", "estimate_idle", "evict_idle"]
 
 IDLE_SECONDS = 60.0
 ROOM = 4
@@ -23,16 +23,16 @@ _SAMPLE_SIZE = 4096
 _MAX_SCANNED_BLOCKS = 1 << 17
 
 
-def about(pool: BlockPool, now: float) -> int:
+def estimate_idle(pool: BlockPool, now: float) -> int:
     """Return the number of idle blocks. For a large pool it is estimated from a sample."""
     is_exact = len(pool.stored()) < _SAMPLE_SIZE and len(pool.slots) <= _MAX_SCANNED_BLOCKS
     step = 1 if is_exact else len(pool.slots) // _SAMPLE_SIZE + 1
     return step * pool.count_idle(step, now, IDLE_SECONDS)
 
 
-def give_way(pool: BlockPool, blocks: int, kept: Collection[BlockKey], now: float) -> bool:
+def evict_idle(pool: BlockPool, blocks: int, kept: Collection[BlockKey], now: float) -> bool:
     """Evict ``blocks`` idle blocks outside ``kept``. Returns False and evicts none unless :data:`ROOM` times as many are idle."""
     kept = set(kept)
-    return about(pool, now) >= ROOM * blocks and pool.give_way(
-        blocks, lambda block: block.is_idle(now, IDLE_SECONDS, pool.quotas.most) and block.key not in kept
+    return estimate_idle(pool, now) >= ROOM * blocks and pool.evict_matching(
+        blocks, lambda block: block.is_idle(now, IDLE_SECONDS, pool.quotas.limits) and block.key not in kept
     )

@@ -51,11 +51,11 @@ class Removed:
 
 @dataclass(frozen=True, slots=True)
 class Changes:
-    """A batch of journal events, or a full snapshot if ``anew`` is set. The next batch starts at ``position``."""
+    """A batch of journal events, or a full snapshot if ``is_snapshot`` is set. The next batch starts at ``position``."""
 
     position: int
     events: tuple[Stored | Removed, ...]
-    anew: bool = False
+    is_snapshot: bool = False
 
 
 class Journal:

@@ -52,7 +52,7 @@ class ObjectTable(BlockTable):
 
     def count_idle(self, step: int, now: float, seconds: float) -> int:
         blocks = self.tree.stored.values() if step == 1 else self.slots[::step]
-        return sum(block.is_idle(now, seconds, self.quotas.most) for block in blocks)
+        return sum(block.is_idle(now, seconds, self.quotas.limits) for block in blocks)
 
     def count_prefix(self, keys: tuple[BlockKey, ...]) -> int:
         return len(self._cache.find_prefix(keys).ids)
@@ -126,7 +126,7 @@ class ObjectTable(BlockTable):
 
     def pass_time(self, now: float) -> None:
         if self._cache.retained:
-            self.quotas.let_go(self._cache.end_retention(now))
+            self.quotas.add_released(self._cache.end_retention(now))
         expiry = self._cache.next_expiry()
         if expiry is not None and expiry <= now:
             self._empty.add(self._uncharge(self._cache.expire(now)))
@@ -140,9 +140,9 @@ class ObjectTable(BlockTable):
     def enforce_quota(self, namespace: Namespace, more: int) -> None:
         excess = self.quotas.excess(namespace, more)
         if excess:
-            self._empty.add(self._uncharge(self._cache.give_up(excess)))
+            self._empty.add(self._uncharge(self._cache.evict_over_quota(excess)))
         if self._cache.retained and (count := self.quotas.count_excess(tenant := get_tenant(namespace), more)):
-            self._empty.add(self._uncharge(self._cache.give_up_retained(count, tenant)))
+            self._empty.add(self._uncharge(self._cache.evict_retained(count, tenant)))
 
     def pin(self, keys: Collection[BlockKey], pin: Pin, now: float) -> int:
         return self._cache.pin(keys, pin, now)
@@ -161,8 +161,8 @@ class ObjectTable(BlockTable):
     def unlink(self, blocks: list[Block]) -> None:
         self._cache.unlink(blocks)
 
-    def give_way(self, count: int, may_go: Callable[[Block], bool]) -> bool:
-        removed = self._cache.give_way(count, may_go)
+    def evict_matching(self, count: int, may_go: Callable[[Block], bool]) -> bool:
+        removed = self._cache.evict_matching(count, may_go)
         self._empty.add(self._uncharge(removed))
         return len(removed) == count
 
@@ -275,15 +275,15 @@ class ObjectTable(BlockTable):
             for entry in map(stored.__getitem__, filter(None, keys)):
                 entry.retained_until = max(entry.retained_until, deadline)
         self._empty.add(empty)
-        self._cache.let_go(released, now)
+        self._cache.add_released(released, now)
         self.quotas.give_back(hold.namespace, len(empty))
         self._requeue(released, now)
 
     def _requeue(self, blocks: Collection[Block], now: float) -> int:
         """Account for blocks that were released or unpinned, children before parents, and return their number."""
-        self.quotas.let_go(blocks)
+        self.quotas.add_released(blocks)
         if self._cache.retained:
-            self.quotas.let_go(self._cache.end_retention(now, self.quotas.most))
+            self.quotas.add_released(self._cache.end_retention(now, self.quotas.limits))
         return len(blocks)
 
     def _uncharge(self, blocks: Sequence[Block]) -> list[BlockId]:
@@ -292,7 +292,7 @@ class ObjectTable(BlockTable):
         return [entry.id for entry in blocks]
 
     def _update_state(self, entry: Block) -> None:
-        state = entry.judged()
+        state = entry.derive_state()
         if state is not entry.state:
             self._move_count(1, entry.state, state)
             entry.state = state

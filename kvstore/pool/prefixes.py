@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
 from kvferry.keys import BlockKey
-from kvferry.kvstore.holds import Block, holds_true
+from kvferry.kvstore.holds import Block, check_invariant
 from kvferry.kvstore.pool.chains import stored_prefix
 from kvferry.types import BlockId
 
@@ -60,7 +60,9 @@ class Prefixes:
     def check_invariants(self) -> None:
         """Raise AssertionError if a segment is stale."""
         for segment in {id(each): each for each in filter(None, self._segment_of)}.values():
-            holds_true(stored_prefix(self._stored, segment.keys) == segment.blocks, "a segment must list the blocks of its keys")
+            check_invariant(
+                stored_prefix(self._stored, segment.keys) == segment.blocks, "a segment must list the blocks of its keys"
+            )
 
     def _match(self, keys: tuple[BlockKey, ...]) -> Prefix:
         blocks: list[Block] = []

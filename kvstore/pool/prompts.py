@@ -136,7 +136,7 @@ def list_prompts(stored: Mapping[BlockKey, Entry], digits: str, most: int, now: 
     """
     depths: dict[BlockKey, int] = {}
     wanted: set[BlockKey] = set()
-    for key, block in chains.up_to(stored, stored, whole=True).items():
+    for key, block in chains.find_with_ancestors(stored, stored, whole=True).items():
         depths[key] = depths[block.parent] + 1 if block.parent is not None else 1
         if block.parent in wanted or key.hex().startswith(digits):
             wanted.add(key)

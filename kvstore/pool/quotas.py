@@ -8,7 +8,7 @@ from itertools import groupby
 from operator import attrgetter
 
 from kvferry.keys import Namespace, get_tenant
-from kvferry.kvstore.holds import Block, holds_true
+from kvferry.kvstore.holds import Block, check_invariant
 from kvferry.types import BlockState
 
 __all__ = ["Quotas"]
@@ -23,11 +23,11 @@ class Quotas:
     name and a cache salt is charged to the name.
 
     Attributes:
-        most: The block limit of each namespace that has one.
+        limits: The block limit of each namespace that has one.
     """
 
     def __init__(self, most: Mapping[Namespace, int]) -> None:
-        self.most = dict(most)
+        self.limits = dict(most)
         self._blocks: Counter[Namespace] = Counter()
         # Ordered by time of release or unpinning. excess() skips entries that were since acquired, protected or moved.
         self._cached: dict[Namespace, OrderedDict[Block, None]] = {namespace: OrderedDict() for namespace in most}
@@ -61,7 +61,7 @@ class Quotas:
         for namespace, count in Counter(map(_get_namespace, blocks)).items():
             self.give_back(namespace, count)
 
-    def let_go(self, blocks: Iterable[Block]) -> None:
+    def add_released(self, blocks: Iterable[Block]) -> None:
         """Record released blocks as eviction candidates. ``blocks`` must list children before parents."""
         if not self._cached:
             return
@@ -73,7 +73,7 @@ class Quotas:
 
     def count_excess(self, tenant: Namespace, more: int) -> int:
         """Return by how many blocks a tenant would exceed its quota with ``more`` new ones."""
-        return max(0, self.blocks(tenant) + more - self.most[tenant]) if tenant in self.most else 0
+        return max(0, self.blocks(tenant) + more - self.limits[tenant]) if tenant in self.limits else 0
 
     def excess(self, namespace: Namespace, more: int) -> list[Block]:
         """Select the least recently used blocks that a namespace must evict to allocate ``more`` within its quota."""
@@ -92,10 +92,10 @@ class Quotas:
     def check_invariants(self, blocks: Sequence[Block]) -> None:
         """Raise AssertionError if the accounting disagrees with the pool's ``blocks``. O(blocks)."""
         usage = Counter(get_tenant(each.namespace) for each in blocks if each.state is not BlockState.FREE or each.key)
-        holds_true(dict(self._blocks) == dict(usage), "namespace usage must match the blocks")
+        check_invariant(dict(self._blocks) == dict(usage), "namespace usage must match the blocks")
         for tenant, cached in self._cached.items():
             own = [block for block in blocks if _is_evictable(block, tenant)]
-            holds_true(all(block in cached for block in own), "unpinned cached blocks must be evictable")
+            check_invariant(all(block in cached for block in own), "unpinned cached blocks must be evictable")
 
 
 def _is_evictable(block: Block, tenant: Namespace) -> bool:

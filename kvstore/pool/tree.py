@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 
 from kvferry.keys import BlockKey
-from kvferry.kvstore.holds import Block, holds_true
+from kvferry.kvstore.holds import Block, check_invariant
 from kvferry.kvstore.pool import chains
 from kvferry.kvstore.pool.journal import Journal, Removal
 
@@ -126,7 +126,7 @@ class Tree:
 
     def list_links(self, keys: Iterable[BlockKey]) -> Iterable[tuple[BlockKey, BlockKey | None]]:
         """Return the key and parent of the stored blocks among ``keys`` and of their ancestors, parents before children."""
-        return [(key, block.parent) for key, block in chains.up_to(self.stored, keys).items()]
+        return [(key, block.parent) for key, block in chains.find_with_ancestors(self.stored, keys).items()]
 
     def scan_ends(self, *, with_forks: bool) -> Iterator[list[BlockKey]]:
         """Yield the keys of the leaves, and optionally of the forks, in short batches between which the tree may change."""
@@ -151,14 +151,16 @@ class Tree:
 
     def check_invariants(self, keyed: Sequence[Block]) -> None:
         """Raise AssertionError unless the indexes describe exactly the blocks ``keyed``."""
-        holds_true(self.stored == {block.key: block for block in keyed}, "each key must map to its block")
+        check_invariant(self.stored == {block.key: block for block in keyed}, "each key must map to its block")
         parents = Counter([block.parent for block in keyed if block.parent is not None])
         forks = {key: len(children) for key, children in self.forks.items()}
-        holds_true(dict.fromkeys(self._child, 1) | forks == parents, "child counts must match the parent links")
+        check_invariant(dict.fromkeys(self._child, 1) | forks == parents, "child counts must match the parent links")
         links = [*self._child.items(), *((key, block) for key, children in self.forks.items() for block in children)]
-        holds_true(not [key for key, block in links if block.parent != key], "child links must match the parent links")
-        holds_true(self.leaves.keys() == {block for block in keyed if block.key not in parents}, "leaves must have no children")
-        holds_true(all(keys[-1] in self.stored for keys in self.tails.values()), "each tail must end in a stored block")
+        check_invariant(not [key for key, block in links if block.parent != key], "child links must match the parent links")
+        check_invariant(
+            self.leaves.keys() == {block for block in keyed if block.key not in parents}, "leaves must have no children"
+        )
+        check_invariant(all(keys[-1] in self.stored for keys in self.tails.values()), "each tail must end in a stored block")
 
 
 class _ChildCounts(Mapping[BlockKey, int]):

@@ -118,13 +118,13 @@ def test_hot_prefixes_are_copied_whatever_goes_wrong(monkeypatch: pytest.MonkeyP
     copies = 0
     worlds = []
     replaced = list[bool]()
-    give_way = BlockPool.give_way
+    evict_matching = BlockPool.evict_matching
 
     def noted(pool: BlockPool, count: int, may_go: Callable[[Block], bool]) -> bool:
-        replaced.append(give_way(pool, count, may_go))
+        replaced.append(evict_matching(pool, count, may_go))
         return replaced[-1]
 
-    monkeypatch.setattr(BlockPool, "give_way", noted)
+    monkeypatch.setattr(BlockPool, "evict_matching", noted)
 
     def kept(plan: Plan) -> World:
         worlds.append(World(plan))

@@ -163,8 +163,8 @@ def _generate_keys(number: int, blocks: int) -> list[BlockKey]:
 async def _report(directory: Directory, address: NodeAddress, keys: list[BlockKey]) -> None:
     """Send a full inventory report for ``keys``, as a daemon does."""
     inventory = Inventory(address)
-    inventory.follow(Changes(0, tuple(Stored(key, None) for key in keys), anew=True))
-    while not inventory.is_told:
+    inventory.follow(Changes(0, tuple(Stored(key, None) for key in keys), is_snapshot=True))
+    while not inventory.is_reported:
         report = inventory.report()
         if not inventory.answered(report, await directory.report(report)):
             raise InternalError("the directory lost an inventory report", hint="Check that no other benchmark is using it.")

@@ -32,7 +32,7 @@ from kvferry.types import OwnerId
 
 try:
     from kvferry.kvstore.daemon.tiers.objects import ObjectTier
-    from kvferry.kvstore.objects.bucket import Ask, Bucket
+    from kvferry.kvstore.objects.bucket import Bucket, BucketOperation
 except ModuleNotFoundError as error:
     raise ConfigError(f"this benchmark needs the package {error.name}", hint="Install kvferry with the object extra.") from error
 
@@ -143,10 +143,10 @@ async def _put_raw(bucket: Bucket, names: Sequence[str], memory: Bytes) -> None:
 async def _upload(tier: ObjectTier, bucket: Bucket, num_blocks: int) -> None:
     async with asyncio.TaskGroup() as group:
         uploader = group.create_task(tier.run())
-        while bucket.works(*Ask) and ((use := tier.use()) is None or use.written < num_blocks):  # noqa: ASYNC110 - a counter
+        while bucket.works(*BucketOperation) and ((use := tier.use()) is None or use.written < num_blocks):  # noqa: ASYNC110 - a counter
             await asyncio.sleep(0.005)
         uploader.cancel()
-    if not bucket.works(*Ask):
+    if not bucket.works(*BucketOperation):
         raise PeerUnavailableError("the object store failed during the upload")
 
 

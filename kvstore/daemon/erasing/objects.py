@@ -18,7 +18,7 @@ from kvferry.errors import KvferryError, PeerUnavailableError
 from kvferry.kvstore.daemon.erasing.eraser import Eraser
 from kvferry.kvstore.daemon.order.state import Order
 from kvferry.kvstore.disk.dead_records import Cutoffs
-from kvferry.kvstore.objects.bucket import Ask, Bucket
+from kvferry.kvstore.objects.bucket import Bucket, BucketOperation
 from kvferry.kvstore.objects.ledger import LEDGER_NAME, Ledger
 from kvferry.kvstore.objects.runs import REFRESH_SECONDS, RUN_BLOCKS, Origin
 from kvferry.kvstore.objects.sweep import BucketSweep
@@ -143,7 +143,7 @@ class BucketFloors:
             if len(erases) < len(cutoffs):
                 await own.remove_values(self._folders_without_values)
         except PeerUnavailableError as error:
-            if self.bucket.works(Ask.LIST):
+            if self.bucket.works(BucketOperation.LIST):
                 raise
             raise PeerUnavailableError(error.what, why=f"it cannot be listed (s3:ListBucket): {error.why}") from None
 

@@ -125,7 +125,7 @@ class Reporter:
         if (num_joins := getattr(self._directory, "num_joins", 0)) != self._num_joins:  # Only Redis counts them.
             self._num_joins = num_joins
             self._check_at = now()
-        is_due = self._is_failing or now() >= self._check_at or not contents.inventory.is_told
+        is_due = self._is_failing or now() >= self._check_at or not contents.inventory.is_reported
         is_behind = contents.has_work  # Changes that arrive during the report wait for the next interval.
         if is_due and now() >= self._report_at and not contents.is_in_doubt:
             await asyncio.sleep(0)
@@ -135,7 +135,7 @@ class Reporter:
         if self._contents is contents:
             if is_behind:
                 return 0.0
-            if contents.inventory.is_told and not contents.is_listing:
+            if contents.inventory.is_reported and not contents.is_listing:
                 return _REPORT_SECONDS
         return min(_REPORT_SECONDS, max(_MIN_PAUSE_SECONDS, self._report_at - now())) if self._report_at > now() else 0.0
 

@@ -8,7 +8,7 @@ from enum import Enum, auto
 from kvferry.errors import InternalError
 from kvferry.node import NodeState
 
-__all__ = ["SETTLED_SECONDS", "TRANSITIONS", "Event", "Lifecycle"]
+__all__ = ["SETTLED_SECONDS", "TRANSITIONS", "Lifecycle", "NodeEvent"]
 
 SETTLED_SECONDS = 1.5
 """How long a draining node must be idle before it stops.
@@ -18,7 +18,7 @@ engine step later.
 """
 
 
-class Event(Enum):
+class NodeEvent(Enum):
     """An input to the node's state machine."""
 
     WORKER_ATTACHED = auto()
@@ -31,16 +31,16 @@ class Event(Enum):
 
 
 _S = NodeState
-TRANSITIONS: dict[tuple[NodeState, Event], NodeState] = {
-    (_S.STARTING, Event.WORKER_ATTACHED): _S.READY,
-    (_S.STARTING, Event.DRAIN_REQUESTED): _S.DRAINING,
-    (_S.READY, Event.WORKER_LEFT): _S.STARTING,
-    (_S.READY, Event.DRAIN_REQUESTED): _S.DRAINING,
-    (_S.DRAINING, Event.WORKER_LEFT): _S.DRAINING,
-    (_S.DRAINING, Event.DRAIN_REQUESTED): _S.DRAINING,
-    (_S.DRAINING, Event.FINISHED): _S.STOPPED,
-    (_S.STOPPED, Event.WORKER_LEFT): _S.STOPPED,
-    (_S.STOPPED, Event.DRAIN_REQUESTED): _S.STOPPED,
+TRANSITIONS: dict[tuple[NodeState, NodeEvent], NodeState] = {
+    (_S.STARTING, NodeEvent.WORKER_ATTACHED): _S.READY,
+    (_S.STARTING, NodeEvent.DRAIN_REQUESTED): _S.DRAINING,
+    (_S.READY, NodeEvent.WORKER_LEFT): _S.STARTING,
+    (_S.READY, NodeEvent.DRAIN_REQUESTED): _S.DRAINING,
+    (_S.DRAINING, NodeEvent.WORKER_LEFT): _S.DRAINING,
+    (_S.DRAINING, NodeEvent.DRAIN_REQUESTED): _S.DRAINING,
+    (_S.DRAINING, NodeEvent.FINISHED): _S.STOPPED,
+    (_S.STOPPED, NodeEvent.WORKER_LEFT): _S.STOPPED,
+    (_S.STOPPED, NodeEvent.DRAIN_REQUESTED): _S.STOPPED,
 }
 
 
@@ -62,14 +62,14 @@ class Lifecycle:
         return self._state in (NodeState.STARTING, NodeState.READY)
 
     def worker_attached(self) -> None:
-        self._transition(Event.WORKER_ATTACHED)
+        self._transition(NodeEvent.WORKER_ATTACHED)
 
     def worker_left(self) -> None:
-        self._transition(Event.WORKER_LEFT)
+        self._transition(NodeEvent.WORKER_LEFT)
 
     def drain(self, deadline: float) -> None:
         """Start draining, and stop by ``deadline``. A later call replaces the deadline."""
-        self._transition(Event.DRAIN_REQUESTED)
+        self._transition(NodeEvent.DRAIN_REQUESTED)
         self._deadline = deadline
 
     def look(self, *, busy: bool, now: float) -> NodeState:
@@ -81,10 +81,10 @@ class Lifecycle:
                 self._idle_since = now
             settled = self._idle_since is not None and now - self._idle_since >= SETTLED_SECONDS
             if settled or now >= self._deadline:
-                self._transition(Event.FINISHED)
+                self._transition(NodeEvent.FINISHED)
         return self._state
 
-    def _transition(self, event: Event) -> None:
+    def _transition(self, event: NodeEvent) -> None:
         target = TRANSITIONS.get((self._state, event))
         if target is None:
             raise InternalError(f"event {event.name} is invalid in node state {self._state.name}")

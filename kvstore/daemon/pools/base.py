@@ -435,4 +435,4 @@ def _arrange(layout: Layout, worker: WorkerInfo) -> Layout:
 
 
 def _count_blocks(pool: BlockPool, now: float) -> PoolCounts:
-    return replace(pool.counts(), idle=idle.about(pool, now))
+    return replace(pool.counts(), idle=idle.estimate_idle(pool, now))

@@ -96,7 +96,7 @@ class Quarantines:
         seconds = f"{now - ended.since:.3f}"
         log.info("blocks left quarantine: %s", logs.shown(owner=owner, blocks=ended.blocks, seconds=seconds, why=ended.why))
 
-    def tell(self) -> None:
+    def log_new(self) -> None:
         """Log the new quarantines that are still in effect."""
         for owner in self._unlogged:
             entered = self._all[owner]
@@ -176,7 +176,7 @@ class GrantLedger:
     def apply(self, commands: Iterable[Command]) -> list[GrantId]:
         """Execute the grant table's commands, and return the grants to notify after the lock is released."""
         changed = self._execute(commands)
-        self.quarantines.tell()
+        self.quarantines.log_new()
         return changed
 
     def _execute(self, commands: Iterable[Command]) -> list[GrantId]:

@@ -125,7 +125,7 @@ class Lookups:
 
     def uses(self) -> tuple[NamespaceUse, ...]:
         """Return the counters of each namespace that is active or has a quota, least recently used first."""
-        limited = self._store.ask(lambda pool, _: list(pool.quotas.most)) if self._store else []
+        limited = self._store.ask(lambda pool, _: list(pool.quotas.limits)) if self._store else []
         unused = {namespace: _Use() for namespace in limited if namespace not in self._uses}
         return tuple(self._summarize(namespace, use) for namespace, use in {**unused, **self._uses}.items())
 
@@ -160,7 +160,7 @@ class Lookups:
         missed = tuple(MissCount(reason, blocks) for reason, blocks in use.blocks.items() if reason is not None)
         if self._store is None:
             return NamespaceUse(namespace, use.blocks[None], missed, sent_bytes=use.sent_bytes)
-        blocks, quota = self._store.ask(lambda pool, _: (pool.quotas.blocks(namespace), pool.quotas.most.get(namespace)))
+        blocks, quota = self._store.ask(lambda pool, _: (pool.quotas.blocks(namespace), pool.quotas.limits.get(namespace)))
         return NamespaceUse(namespace, use.blocks[None], missed, blocks, quota, use.sent_bytes)
 
     def _apply_journal(self, store: Store) -> int:

@@ -220,7 +220,7 @@ class Store:
                 self._fences[owner] = True
             elif self._pool.blocks_of(owner) and not self._pool.is_quarantined(owner):
                 self._ledger.enter_quarantine(owner, why)
-                self._ledger.quarantines.tell()
+                self._ledger.quarantines.log_new()
 
     def release_quarantine(self, owner: OwnerId) -> None:
         """Free the owner's quarantined blocks, if any, once no peer can read them."""
@@ -237,7 +237,7 @@ class Store:
                 return False
             self._fences[owner] = False
             self._ledger.enter_quarantine(owner, why)
-            self._ledger.quarantines.tell()
+            self._ledger.quarantines.log_new()
             return True
 
     def lift_fence(self, owner: OwnerId) -> None:
@@ -445,7 +445,7 @@ class Store:
             expired = self._pool.expire(now, read)
             for owner in filter(self._pool.is_quarantined, expired):
                 self._ledger.quarantines.enter(owner, len(self._pool.blocks_of(owner)), _EXPIRED, now)
-            self._ledger.quarantines.tell()
+            self._ledger.quarantines.log_new()
             deadlines = [due for due in (self._grants.next_deadline(), self._pool.next_deadline()) if due is not None]
         self._notify(done)
         for owner in expired:

@@ -111,11 +111,11 @@ class ReadServer:
                         started = clock.now()
                         wanted = keys[: stored + taken]
                         try:
-                            await disk.bring_for(relay.owner, wanted, stored, relay.came, request.namespace)
+                            await disk.bring_for(relay.owner, wanted, stored, relay.on_progress, request.namespace)
                         finally:
-                            came = sum(block is not None for block in store.find(wanted[stored:]))
-                            if came or clock.now() >= started + left * _DISK_SHARE:
-                                self._disk_cost.took(max(1, came), clock.now() - started)
+                            num_restored = sum(block is not None for block in store.find(wanted[stored:]))
+                            if num_restored or clock.now() >= started + left * _DISK_SHARE:
+                                self._disk_cost.took(max(1, num_restored), clock.now() - started)
                 return await relay.sent()
             finally:
                 self._relayed -= taken
@@ -142,7 +142,7 @@ class Relay:
         self._send = partial(node.pushes.copy, pool, owner, request.ticket, seconds, traffic, self._written)
         self._sending: asyncio.Task[HandoffReport] | None = None
 
-    def came(self, held: int, there: int) -> None:
+    def on_progress(self, held: int, there: int) -> None:
         """Report that ``there`` of ``held`` blocks are ready. Sending starts only if all requested blocks are held."""
         if there and not self._node.gate.may_lend(self._first_key):
             return

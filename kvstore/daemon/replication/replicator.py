@@ -201,7 +201,7 @@ class Fetcher:
         num_missing = len(found) - next((place for place, block in enumerate(found) if block is None), len(found))
         counts = store.counts()
         more = num_missing - (counts.free - counts.cached)
-        if more > 0 and not store.ask(lambda pool, now: idle.give_way(pool, more, request.keys, now)):
+        if more > 0 and not store.ask(lambda pool, now: idle.evict_idle(pool, more, request.keys, now)):
             raise OutOfBlocksError(
                 f"{self._node.address} has no spare capacity",
                 why=f"{num_missing} blocks are needed, {counts.free - counts.cached} are empty, and too few others are idle",

@@ -131,7 +131,7 @@ class CacheServices:
         """Cancel the restore, joint write and cost measurement of an owner that is being released, and note its retention."""
         if self.keeper is not None:
             self.keeper.retain(owner)
-        self._restorer.give_up(owner)
+        self._restorer.cancel(owner)
         self._joint_writes.forget(owner)
         self._node.costs.forget(owner)
 

@@ -41,7 +41,7 @@ class EvictionFeed:
         yield ()
         while self._stored() is stored:
             changes = reader.read_changes(position, _MAX_EVENTS)
-            if changes.anew:
+            if changes.is_snapshot:
                 return
             position = changes.position
             latest = {event.key: event for event in changes.events}

@@ -464,7 +464,7 @@ class DiskBlocks:
         """Update the index and the backlog. Insertions and capacity evictions count as uses."""
         evicted = set[BlockKey]()
         expired = set[BlockKey]()
-        changed = set(self._unwritten if changes.anew else ())  # Their copies may hold another block's bytes.
+        changed = set(self._unwritten if changes.is_snapshot else ())  # Their copies may hold another block's bytes.
         on_disk = set[BlockKey]()
         find_class = self.store.ask(lambda pool, _: pool.policy.find_class)  # It only reads, and so needs no lock.
         for event in changes.events:

@@ -161,7 +161,7 @@ class Keeper:
             pool.pin((key,), Pin.SOFT)
 
     def _set_levels(self, store: Store, index: DiskIndex) -> None:
-        limits = store.ask(lambda pool, _: pool.quotas.most)
+        limits = store.ask(lambda pool, _: pool.quotas.limits)
         room = len(index.slots)
         quotas = {tenant: blocks * room // store.layout.blocks for tenant, blocks in limits.items()}
         retained = self._retained.trim(self._node.clock.now(), int(room * MAX_RETAINED_FRACTION), quotas)
@@ -189,7 +189,7 @@ class Keeper:
             pending.remove(key)
 
     async def _restore(self, store: Store, index: DiskIndex, keys: Sequence[BlockKey], saved: SavedPin) -> None:
-        limits, room = store.ask(lambda pool, _: (pool.quotas.most, pool.num_unprotected))
+        limits, room = store.ask(lambda pool, _: (pool.quotas.limits, pool.num_unprotected))
         if saved.pin is Pin.SOFT and len(keys) + len(saved.tail) - store.count_prefix(keys) > room:
             return
         # The disk knows only a hash of the tenant. Other blocks get their namespace from the first request that uses them.

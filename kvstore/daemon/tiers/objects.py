@@ -30,7 +30,7 @@ from kvferry.kvstore.daemon.threads import OwnThreads
 from kvferry.kvstore.daemon.tiers.costs import Cost, CostModel
 from kvferry.kvstore.daemon.tiers.pending_runs import PendingRuns
 from kvferry.kvstore.daemon.tiers.slots import BATCH_BYTES, SlotBuffer, fill
-from kvferry.kvstore.objects.bucket import Ask, Bucket
+from kvferry.kvstore.objects.bucket import Bucket, BucketOperation
 from kvferry.kvstore.objects.rechecks import Rechecks
 from kvferry.kvstore.objects.runs import (
     REFRESH_SECONDS,
@@ -39,12 +39,12 @@ from kvferry.kvstore.objects.runs import (
     UNKNOWN_ORIGIN,
     Origin,
     Run,
-    checksummed,
+    build_trailer,
     folder_of,
+    is_intact,
     locate_extras,
     name_of,
     read_origin,
-    sound,
 )
 from kvferry.kvstore.objects.sweep import fetch_origin, run_each
 from kvferry.kvstore.objects.window import MIN_UPLOADS, UploadWindow
@@ -175,7 +175,7 @@ class ObjectTier:
     def find_min_blocks(self, num_keys: int, stored: int) -> int | None:
         """Return how many of a prefix's blocks the bucket must have for a restore to pay off, or None if none can."""
         computing = self._node.costs.computing()
-        if not self._cost.pays(computing) or not self._bucket.works(Ask.HAS, Ask.READ):
+        if not self._cost.pays(computing) or not self._bucket.works(BucketOperation.HAS, BucketOperation.READ):
             return None
         break_even = max(1, math.ceil(_LATENCY_SECONDS / (computing - self._cost.seconds)))
         min_blocks = -(-(stored + break_even) // RUN_BLOCKS) * RUN_BLOCKS
@@ -204,8 +204,8 @@ class ObjectTier:
         name = name_of(folder, keys)
         seconds = started + _READ_SECONDS - self._clock.now()
         with contextlib.suppress(KvferryError):  # The bucket logs its errors.
-            data = await self._bucket.read(name, seconds) if seconds > 0 and self._bucket.works(Ask.READ) else None
-            if data is None or await self._in_thread(lambda: sound(data, keys, block_bytes)):
+            data = await self._bucket.read(name, seconds) if seconds > 0 and self._bucket.works(BucketOperation.READ) else None
+            if data is None or await self._in_thread(lambda: is_intact(data, keys, block_bytes)):
                 return data
             log.warning("skipping a corrupt object: %s", shown(name=name))
         return None
@@ -217,7 +217,7 @@ class ObjectTier:
         pool = self._current()
         with contextlib.suppress(KvferryError, TimeoutError):
             async with asyncio.timeout(_READ_SECONDS):
-                while pool is not None and low < high and self._bucket.works(Ask.HAS):
+                while pool is not None and low < high and self._bucket.works(BucketOperation.HAS):
                     middle = (low + high + 1) // 2
                     exists = await self._bucket.has(name_of(pool.folder, keys[: middle * RUN_BLOCKS]))
                     low, high = (middle, high) if exists else (low, middle - 1)
@@ -254,7 +254,7 @@ class ObjectTier:
 
     async def flush(self) -> None:
         """Wait until the pool's complete runs are uploaded, or until the bucket fails."""
-        while (pool := self._current()) is not None and self._bucket.works(Ask.INSPECT, Ask.WRITE):
+        while (pool := self._current()) is not None and self._bucket.works(BucketOperation.INSPECT, BucketOperation.WRITE):
             if not await self._find_due(pool, 1):
                 return
             await asyncio.sleep(_POLL_SECONDS)
@@ -310,7 +310,7 @@ class ObjectTier:
         """Keep the upload window full until the backlog is empty, the bucket fails or the pool generation ends."""
         uploads: dict[BlockKey, asyncio.Task[None]] = {}
         async with asyncio.TaskGroup() as group:
-            while self._node.store_or_none is pool.store and self._bucket.works(Ask.INSPECT, Ask.WRITE):
+            while self._node.store_or_none is pool.store and self._bucket.works(BucketOperation.INSPECT, BucketOperation.WRITE):
                 max_uploads = MIN_UPLOADS if pool.num_reads else pool.window.size  # A request waits for the restore.
                 for run in await self._find_due(pool, max_uploads - len(uploads), skip=uploads):
                     uploads[run[-1].key] = group.create_task(self._upload(pool, run))
@@ -425,7 +425,7 @@ class ObjectTier:
         with contextlib.suppress(KvferryError):  # The bucket logs its errors.
             if (data := await self._bucket.read(name, deadline - self._clock.now())) is None:
                 return None
-            if await self._in_thread(lambda: sound(data, keys, pool.store.layout.block_bytes)):
+            if await self._in_thread(lambda: is_intact(data, keys, pool.store.layout.block_bytes)):
                 origin = read_origin(data[-TRAILER_BYTES:].tobytes())
                 if origin.stamp >= self._find_floor(pool, origin.tenant or tenant):
                     return data
@@ -447,4 +447,4 @@ def _gather(arena: Bytes, run: Run, blocks: Sequence[BlockId], pool: _Pool, orig
     except IndexError:
         buffer = SlotBuffer(pool.store.layout, pool.store.layout.block_bytes, RUN_BLOCKS, pool.store.stored_layout)
     buffer.fill(arena, blocks)
-    return buffer, checksummed(run, buffer.memory, origin)
+    return buffer, build_trailer(run, buffer.memory, origin)

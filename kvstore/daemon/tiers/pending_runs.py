@@ -73,7 +73,7 @@ class PendingRuns:
     def _apply_batch(self, pool: BlockPool, _: float) -> None:
         changes = pool.read_changes(self._position, _MAX_EVENTS)
         self._position = changes.position
-        if changes.anew:
+        if changes.is_snapshot:
             self._ends = create_key_map()
             self._values = create_key_map()
         stored = pool.stored()
@@ -91,7 +91,7 @@ class PendingRuns:
             elif _ends_run(block.place):
                 self._ends.put(key)
         for keys in self._watched.values():
-            if changes.anew or not keys.isdisjoint(removed):
+            if changes.is_snapshot or not keys.isdisjoint(removed):
                 keys.clear()
 
     def _find_run(self, end: BlockKey) -> Run | None:

@@ -123,7 +123,7 @@ class Restorer:
             if self._leases.get(owner) == lease:
                 del self._leases[owner]
 
-    def give_up(self, owner: OwnerId) -> None:
+    def cancel(self, owner: OwnerId) -> None:
         """Cancel the owner's pending acquisition, if any."""
         timeout = self._timeouts.get(self._leases.pop(owner, owner))
         if timeout is not None and not timeout.expired():
@@ -132,7 +132,7 @@ class Restorer:
     def worker_left(self) -> None:
         """Cancel all pending acquisitions."""
         for owner in list(self._leases):
-            self.give_up(owner)
+            self.cancel(owner)
 
     async def _restore(self, lease: OwnerId, request: Acquire, named: Named | None, *, hits_only: bool) -> None:
         """Extend ``lease`` over all of the request's blocks that are cached or can be restored."""

@@ -10,7 +10,7 @@ from itertools import chain, islice
 from kvferry.keys import BlockKey, Namespace, get_tenant
 from kvferry.kvstore.eviction import Policy
 from kvferry.kvstore.hold_steps import HoldState
-from kvferry.kvstore.holds import Block, Hold, check_hold, holds_true
+from kvferry.kvstore.holds import Block, Hold, check_hold, check_invariant
 from kvferry.kvstore.native_pool import Match, Table
 from kvferry.kvstore.pool import chains
 from kvferry.kvstore.pool.cache import MAX_PREFIXES, require_room_for_pins
@@ -23,7 +23,7 @@ from kvferry.kvstore.pool.table import BlockTable
 from kvferry.node import BlockRange
 from kvferry.types import BlockId, OwnerId, Pin, PoolCounts
 
-# give_way() chooses among this many prefixes, plus two for each block that it needs.
+# evict_matching() chooses among this many prefixes, plus two for each block that it needs.
 _MIN_EXAMINED_LEAVES = 4096
 _MAX_LISTED_BLOCKS = 1 << 15  # A listing of prompts ends with the one that reaches this, to keep the event loop responsive.
 
@@ -155,11 +155,11 @@ class NativeTable(BlockTable):
         return None if expiry == math.inf else expiry
 
     def set_quotas(self, quotas: Quotas) -> None:
-        self._core.set_quotas(list(quotas.most))
-        self.quotas = QuotasView(self._core, quotas.most)
+        self._core.set_quotas(list(quotas.limits))
+        self.quotas = QuotasView(self._core, quotas.limits)
 
     def enforce_quota(self, namespace: Namespace, more: int) -> None:
-        limits = self.quotas.most
+        limits = self.quotas.limits
         if limits and self.quotas.count_excess(tenant := get_tenant(namespace), more):
             self._core.enforce_quota(tenant, limits[tenant] - more)
             self._follow_removals()
@@ -199,9 +199,9 @@ class NativeTable(BlockTable):
     def unlink(self, blocks: list[Block]) -> None:
         self._remove(blocks, Removal.ASKED)
 
-    def give_way(self, count: int, may_go: Callable[[Block], bool]) -> bool:
+    def evict_matching(self, count: int, may_go: Callable[[Block], bool]) -> bool:
         leaves = map(self.slots.__getitem__, self._core.sample_oldest_leaves(_MIN_EXAMINED_LEAVES + 2 * count))
-        found = list(islice(chains.loose(self.tree.stored, self.tree.num_children, may_go, leaves), count))
+        found = list(islice(chains.walk_evictable(self.tree.stored, self.tree.num_children, may_go, leaves), count))
         if len(found) == count:
             self._remove(found, Removal.NEEDED)
         return len(found) == count
@@ -221,13 +221,17 @@ class NativeTable(BlockTable):
             if hold.state is HoldState.QUARANTINE:
                 quarantined.update(hold.blocks)
         expected = {block: (count, quarantined.get(block, 0), writers.get(block, 0)) for block, count in holders.items()}
-        holds_true(self._core.list_held() == expected, "each block's holders and writer must match the holds")
+        check_invariant(self._core.list_held() == expected, "each block's holders and writer must match the holds")
         shared = {block for block, count in holders.items() if count > 1 and count > quarantined[block]}
         shared.difference_update(*(hold.blocks for hold in holds.values() if hold.is_joint))
-        holds_true(all(self.slots[block].key is not None for block in shared), "only a joint write may share unsealed blocks")
+        check_invariant(
+            all(self.slots[block].key is not None for block in shared), "only a joint write may share unsealed blocks"
+        )
         stored = self.tree.stored
-        holds_true(all(key in stored and stored[key].pin for key in self.pinned), "each pinned prefix must end in a pinned block")
-        holds_true(all(keys[-1] in stored for keys in self.tree.tails.values()), "each tail must end in a stored block")
+        check_invariant(
+            all(key in stored and stored[key].pin for key in self.pinned), "each pinned prefix must end in a pinned block"
+        )
+        check_invariant(all(keys[-1] in stored for keys in self.tree.tails.values()), "each tail must end in a stored block")
 
     def _find_match(self, keys: tuple[BlockKey, ...]) -> Match:
         if keys is not self._matched_keys or self._matched_at != self._core.position:

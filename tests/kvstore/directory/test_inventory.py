@@ -100,7 +100,7 @@ class InventoryMachine(RuleBasedStateMachine):
             for _ in range(1 + 12):  # one part at a time of what was on disk before
                 self.follow()
             reports = 0
-            while reports == 0 or not self.inventory.is_told or (self.contents and self.contents.has_work):
+            while reports == 0 or not self.inventory.is_reported or (self.contents and self.contents.has_work):
                 self.follow()
                 self.tell(reaches=True, answers=True)
                 reports += 1

@@ -15,7 +15,7 @@ from kvferry.keys import BlockKey
 from kvferry.kvstore.disk import record_table
 from kvferry.kvstore.disk.backlog import Backlog
 from kvferry.kvstore.disk.index import DiskIndex, Keep, SlotBusyError
-from kvferry.kvstore.disk.records import NOBODY, RECORD_BYTES, Record, read_records
+from kvferry.kvstore.disk.records import NO_TENANT, RECORD_BYTES, Record, read_records
 from kvferry.kvstore.disk.rows import make_rows, parse_rows
 from kvferry.kvstore.disk.slot_queues import SlotQueues
 from kvferry.kvstore.pool.journal import Changes, Removed, Stored
@@ -35,7 +35,7 @@ def block(text: str) -> Stored:
     return Stored(key(text), key(text[:-1]) if len(text) > 1 else None)
 
 
-def place(index: DiskIndex, *texts: str, tenant: int = NOBODY) -> list[int | None]:
+def place(index: DiskIndex, *texts: str, tenant: int = NO_TENANT) -> list[int | None]:
     return [record.slot if (record := index.place(block(text), 7, tenant)) else None for text in texts]
 
 
@@ -84,7 +84,7 @@ def test_what_continues_a_tenant_s_blocks_is_its_own_even_if_nobody_has_asked_fo
 
 
 def test_blocks_without_a_namespace_may_have_a_quota_too() -> None:
-    index = DiskIndex(6, quotas={NOBODY: 1})
+    index = DiskIndex(6, quotas={NO_TENANT: 1})
     place(index, "a", "p", tenant=A)
     place(index, "x", "y")
     assert there(index, "a", "p", "x", "y") == {"a", "p", "y"}
@@ -184,7 +184,7 @@ records = st.lists(
         parent=st.sampled_from([None, key("a"), key("ab")]),
         checksum=st.integers(0, (1 << 64) - 1),
         turn=st.integers(0, 100),
-        tenant=st.sampled_from([NOBODY, A, (1 << 64) - 1]),
+        tenant=st.sampled_from([NO_TENANT, A, (1 << 64) - 1]),
     ),
     unique_by=lambda record: record.slot,
 )
@@ -262,7 +262,7 @@ def test_records_are_read_as_they_were_written_and_damaged_ones_are_none(written
 def test_records_of_before_they_said_whose_they_are_are_read_as_nobody_s() -> None:
     content = struct.pack("<16s16sQQ8x", key("ab"), key("a"), 7, 3)
     packed = content + struct.pack("<Q", xxhash.xxh3_64_intdigest(content))
-    assert list(read_records(packed)) == [Record(0, key("ab"), key("a"), 7, 3, NOBODY)]
+    assert list(read_records(packed)) == [Record(0, key("ab"), key("a"), 7, 3, NO_TENANT)]
 
 
 def test_the_last_blocks_wait_until_others_come() -> None:
@@ -286,7 +286,7 @@ def test_what_leaves_the_pool_while_it_is_read_is_not_taken_for_whole() -> None:
     assert [each.key for each in backlog.next(5)] == [key("ab")]
     backlog.follow(Changes(7, (Removed(key("ab")),)), lambda _: False)
     assert (len(backlog), backlog.missed) == (0, 2)
-    backlog.follow(Changes(9, (block("q"),), anew=True), lambda _: False)
+    backlog.follow(Changes(9, (block("q"),), is_snapshot=True), lambda _: False)
     assert [each.key for each in backlog.next(5)] == [key("q")]
 
 

@@ -10,7 +10,7 @@ import pytest
 
 from kvferry.clock import ManualClock
 from kvferry.errors import ConfigError, KvferryError
-from kvferry.kvstore.objects.bucket import Ask, Bucket
+from kvferry.kvstore.objects.bucket import Bucket, BucketOperation
 from kvferry.kvstore.objects.cooldown import Cooldown
 
 
@@ -49,7 +49,7 @@ async def test_three_refusals_are_retried(server, method, arguments):
     server.num_refusals = 3
     await getattr(bucket, method)("name", *arguments)
     assert server.num_refusals == -1
-    assert bucket.works(*Ask)
+    assert bucket.works(*BucketOperation)
 
 
 async def test_burst_of_failed_requests_pauses_briefly_and_the_next_failure_longer(server):
@@ -60,9 +60,9 @@ async def test_burst_of_failed_requests_pauses_briefly_and_the_next_failure_long
         outcomes = await asyncio.gather(*(bucket.has(str(number)) for number in range(4)), return_exceptions=True)
         assert all(isinstance(outcome, KvferryError) for outcome in outcomes)
         clock.advance(0.49 * limit)
-        assert not bucket.works(Ask.HAS)
+        assert not bucket.works(BucketOperation.HAS)
         clock.advance(0.52 * limit)
-        assert bucket.works(*Ask)
+        assert bucket.works(*BucketOperation)
 
 
 @pytest.mark.parametrize(("name", "ending"), [("AWS_ACCESS_KEY_ID", "\r"), ("AWS_SESSION_TOKEN", "\n")])

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis.stateful import RuleBasedStateMachine, precondition, rule
 
 from kvferry.keys import BlockKey, Fingerprint, Namespace, block_keys
-from kvferry.kvstore.objects.runs import RUN_BLOCKS, Run, RunBacklog, checksummed, folder_of, sound
+from kvferry.kvstore.objects.runs import RUN_BLOCKS, Run, RunBacklog, build_trailer, folder_of, is_intact
 from kvferry.kvstore.pool import BlockPool
 from kvferry.kvstore.pool.journal import Stored
 from kvferry.layout import DType, Layout
@@ -93,19 +93,19 @@ def a_run() -> tuple[bytes, list[BlockKey]]:
     keys = CHAINS[0][:RUN_BLOCKS]
     run = tuple(Stored(key, keys[place - 1] if place else None) for place, key in enumerate(keys))
     memory = np.random.default_rng(1).integers(0, 256, RUN_BLOCKS * LAYOUT.block_bytes, dtype=np.uint8)
-    return memory.tobytes() + checksummed(run, memory), keys
+    return memory.tobytes() + build_trailer(run, memory), keys
 
 
 @given(data=st.data())
 def test_only_what_was_written_is_sound(data: st.DataObject) -> None:
     written, keys = a_run()
-    assert sound(np.frombuffer(written, np.uint8), keys, LAYOUT.block_bytes)
+    assert is_intact(np.frombuffer(written, np.uint8), keys, LAYOUT.block_bytes)
     changed = bytearray(written)
     changed[data.draw(st.integers(0, len(written) - 1))] ^= 1 << data.draw(st.integers(0, 7))
-    assert not sound(np.frombuffer(changed, np.uint8), keys, LAYOUT.block_bytes)
+    assert not is_intact(np.frombuffer(changed, np.uint8), keys, LAYOUT.block_bytes)
     cut = written[: data.draw(st.integers(0, len(written) - 1))]
-    assert not sound(np.frombuffer(cut, np.uint8), keys, LAYOUT.block_bytes)
-    assert not sound(np.frombuffer(written, np.uint8), CHAINS[1][:RUN_BLOCKS], LAYOUT.block_bytes)
+    assert not is_intact(np.frombuffer(cut, np.uint8), keys, LAYOUT.block_bytes)
+    assert not is_intact(np.frombuffer(written, np.uint8), CHAINS[1][:RUN_BLOCKS], LAYOUT.block_bytes)
 
 
 def test_blocks_of_another_model_or_form_lie_elsewhere() -> None:

@@ -34,7 +34,7 @@ OPERATIONS = {
     "find_evictable": (lambda pool: finish(Catalog(pool, None).find_evictable(LAST)), KEYS[0]),
     "list": (lambda pool: finish(Catalog(pool, None).list_prompts(ListPrompts("", 1), 9)).prompts[0].blocks, 8),
     "stored_prompts": (lambda pool: pool.stored_prompts({b"end1", b"end2"}), (tuple(KEYS),)),
-    "give_way": (lambda pool: pool.give_way(8, lambda block: block.key in KEYS), True),
+    "evict_matching": (lambda pool: pool.evict_matching(8, lambda block: block.key in KEYS), True),
 }
 
 

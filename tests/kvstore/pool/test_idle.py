@@ -36,12 +36,12 @@ def test_what_was_never_used_again_gives_way_the_first_stored_first_and_from_its
     store(pool, "abcd")
     store(pool, "pqrstuvw")
     position = pool.changes(-1).position
-    assert idle.about(pool, LATER) == 12
-    assert idle.give_way(pool, 2, (), LATER)
+    assert idle.estimate_idle(pool, LATER) == 12
+    assert idle.evict_idle(pool, 2, (), LATER)
     pool.check_invariants()
     assert pool.changes(position).events == tuple(Removed(key) for key in reversed(chain("abcd")[2:])), "the disk keeps them"
     assert pool.counts().free - pool.counts().cached == 2
-    assert idle.give_way(pool, 2, chain("ab"), LATER)
+    assert idle.evict_idle(pool, 2, chain("ab"), LATER)
     assert stored(pool) == {"a", "ab", *("pqrstuvw"[:end] for end in range(1, 7))}, "not what the copy itself begins with"
 
 
@@ -53,37 +53,37 @@ def test_what_is_worth_more_stays(kind: str) -> None:
         store(pool, "abcd")
     elif kind == "pinned":
         pool.pin(chain("abcd"), Pin.SOFT)
-    assert idle.about(pool, LATER) == 0
-    assert not idle.give_way(pool, 1, (), LATER)
+    assert idle.estimate_idle(pool, LATER) == 0
+    assert not idle.evict_idle(pool, 1, (), LATER)
     store(pool, "pqrs")
-    assert idle.give_way(pool, 1, (), LATER)
+    assert idle.evict_idle(pool, 1, (), LATER)
     assert {"a", "ab", "abc", "abcd", "pqr"} <= stored(pool)
 
 
 def test_what_was_stored_while_a_prefix_got_hot_stays() -> None:
     pool = BlockPool(12)
     store(pool, "abcdefgh", now=1.0)
-    assert (idle.about(pool, LATER), idle.about(pool, LATER + 1.0)) == (0, 8)
-    assert not idle.give_way(pool, 1, (), LATER)
-    assert idle.give_way(pool, 1, (), LATER + 1.0)
+    assert (idle.estimate_idle(pool, LATER), idle.estimate_idle(pool, LATER + 1.0)) == (0, 8)
+    assert not idle.evict_idle(pool, 1, (), LATER)
+    assert idle.evict_idle(pool, 1, (), LATER + 1.0)
 
 
 def test_what_a_block_that_stays_continues_stays_too() -> None:
     pool = BlockPool(12)
     store(pool, "abcd")
     store(pool, "abq")
-    assert not pool.give_way(3, lambda block: block.key != b"abq")
+    assert not pool.evict_matching(3, lambda block: block.key != b"abq")
     assert len(stored(pool)) == 5
-    assert pool.give_way(2, lambda block: block.key != b"abq")
+    assert pool.evict_matching(2, lambda block: block.key != b"abq")
     assert stored(pool) == {"a", "ab", "abq"}
 
 
 def test_a_copy_takes_a_fourth_of_what_is_idle_at_most() -> None:
     pool = BlockPool(12)
     store(pool, "abcdefghijk")
-    assert not idle.give_way(pool, 3, (), LATER)
+    assert not idle.evict_idle(pool, 3, (), LATER)
     assert len(stored(pool)) == 11
-    assert idle.give_way(pool, 2, (), LATER)
+    assert idle.evict_idle(pool, 2, (), LATER)
     assert len(stored(pool)) == 9
 
 
@@ -105,9 +105,9 @@ def test_whatever_gives_way_only_idle_blocks_go_and_none_before_what_continues_i
         key: block.uses or block.pin or block.namespace or block.state is not BlockState.FREE or now - block.used_at < LATER
         for key, block in pool.stored().items()
     }
-    there = idle.about(pool, now)
+    there = idle.estimate_idle(pool, now)
     assert there == sum(not worth for worth in before.values())
-    done = idle.give_way(pool, blocks, (), now)
+    done = idle.evict_idle(pool, blocks, (), now)
     pool.check_invariants()
     gone = before.keys() - pool.stored().keys()
     assert len(gone) == (blocks if done else 0)

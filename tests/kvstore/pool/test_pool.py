@@ -414,7 +414,7 @@ def test_who_follows_too_slowly_reads_the_whole_list(monkeypatch: pytest.MonkeyP
         pool.seal(owner, blocks, [BlockKey(b"%d" % turn)])
         pool.release(owner)
     late = pool.changes(position)
-    assert late.anew
+    assert late.is_snapshot
     assert [event.key for event in late.events] == [b"39"]
     assert pool.changes(late.position).events == ()
 
@@ -728,14 +728,14 @@ class PoolMachine(RuleBasedStateMachine):
     @rule(anew=st.booleans())
     def follow(self, anew: bool) -> None:
         changes = self.pool.changes(-1 if anew else self.position)
-        if changes.anew:
+        if changes.is_snapshot:
             self.listed.clear()
         for event in changes.events:
             if isinstance(event, Removed):
                 self.listed.remove(event.key)
                 continue
             assert event.key not in self.listed
-            if changes.anew:
+            if changes.is_snapshot:
                 assert event.parent in {None, *self.listed} or event.parent not in self.pool.stored(), "parents come first"
             self.listed.add(event.key)
         assert self.listed == set(self.pool.stored())

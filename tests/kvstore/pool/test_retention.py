@@ -52,7 +52,7 @@ def test_retention_starts_at_the_release():
     pool.pass_time(100)
     pool.release("o")
     churn(pool, 109)
-    assert (count(pool, "ab"), idle.about(pool, 1000)) == ([2], 0)
+    assert (count(pool, "ab"), idle.estimate_idle(pool, 1000)) == ([2], 0)
 
 
 def test_pressure_takes_the_earliest_deadline_first_and_soft_pins_last():

@@ -36,7 +36,7 @@ class Operations:
         self.now = 0.0
         self.prompts = [(namespace, []) for namespace in NAMESPACES]
         self.writers = {}
-        optional = [self.lease, self.pin, self.unpin, self.evict, self.retain, self.claim, self.quarantine, self.give_way]
+        optional = [self.lease, self.pin, self.unpin, self.evict, self.retain, self.claim, self.quarantine, self.evict_matching]
         optional += [self.extend, self.join, self.expire]
         # Where a held block has a cached parent, the core keeps that parent and the Python objects do not.
         if eviction is not Eviction.ADAPTIVE:
@@ -68,7 +68,7 @@ class Operations:
             "holds": (pool.holdings(self.now), pool.next_deadline()),
             "tree": (dict(pool.num_children), {leaf.id for leaf in pool.tree.leaves}, set(pool.tree.forks)),
             "ends": (set(pool.pinned), dict(pool.tree.tails), set(pool.stored_prompts())),
-            "usage": (list(map(pool.quotas.blocks, NAMESPACES)), idle.about(pool, self.now)),
+            "usage": (list(map(pool.quotas.blocks, NAMESPACES)), idle.estimate_idle(pool, self.now)),
             "map": build_map("host", pool.slots, lambda blocks: describe_blocks(blocks, self.now), MapBlocks(with_keys=True)),
             "snapshot": set(pool.changes(-1).events),
             "prediction": pool.predictor.predict(),
@@ -154,6 +154,6 @@ class Operations:
     def expire(self, _):
         return self.pool.expire(self.now)
 
-    def give_way(self, _):
+    def evict_matching(self, _):
         wanted = self.draw_prompt()[1]  # One prefix, because leaves that were released together have no defined order.
-        return self.pool.give_way(2, lambda block: block.key in wanted and not block.holders and not block.pin)
+        return self.pool.evict_matching(2, lambda block: block.key in wanted and not block.holders and not block.pin)

@@ -41,7 +41,7 @@ def test_a_reader_in_batches_catches_up_with_a_changing_pool(seed, monkeypatch):
             changes = pool.read_changes(position, 4)
             assert len(changes.events) < 8
             position = changes.position
-            if changes.anew:
+            if changes.is_snapshot:
                 keys.clear()
             for event in changes.events:
                 (keys.add if isinstance(event, Stored) else keys.discard)(event.key)

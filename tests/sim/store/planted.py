@@ -207,7 +207,7 @@ def pools_share_request_ids(_, kind, node, number):
 
 @_replaces("kvstore.daemon.membership.announcer.Reporter._report", "needless miss")
 async def empty_directory_is_not_refilled(report, reporter, contents):
-    return 0.0 if contents.inventory.is_told else await report(reporter, contents)
+    return 0.0 if contents.inventory.is_reported else await report(reporter, contents)
 
 
 @_replaces("kvstore.daemon.replication.peer_reader.PeerReader._refresh_listing", "needless miss")

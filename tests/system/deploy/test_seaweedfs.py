@@ -6,7 +6,7 @@ import pytest
 from kvferry.clock import SystemClock
 from kvferry.errors import PeerUnavailableError
 from kvferry.kvstore.objects import bucket as bucket_module
-from kvferry.kvstore.objects.bucket import Ask, Bucket
+from kvferry.kvstore.objects.bucket import Bucket, BucketOperation
 from kvferry.kvstore.objects.runs import RUN_BLOCKS
 from tests.kvstore.daemon.tiers.test_shared_bucket import KEYS, daemon, found, store
 from tests.support.daemons import LAYOUT, eventually
@@ -47,7 +47,7 @@ async def test_large_object_is_written_read_and_removed():
     assert np.array_equal(await bucket.read("large", 60), np.frombuffer(content + b"trailer", np.uint8))
     await bucket.remove("large")
     assert await bucket.read("large", 60) is None
-    assert bucket.works(*Ask)
+    assert bucket.works(*BucketOperation)
 
 
 async def test_wrong_secret_is_reported_but_not_logged(monkeypatch, caplog):
@@ -55,6 +55,6 @@ async def test_wrong_secret_is_reported_but_not_logged(monkeypatch, caplog):
     bucket = Bucket(URL, SystemClock())
     with pytest.raises(PeerUnavailableError, match="403"):
         await bucket.write("denied", [b"content"])
-    assert not bucket.works(Ask.WRITE)
+    assert not bucket.works(BucketOperation.WRITE)
     assert "403" in caplog.text
     assert "mistyped-secret" not in caplog.text

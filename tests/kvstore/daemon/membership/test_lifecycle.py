@@ -15,7 +15,7 @@ from kvferry.clock import ManualClock
 from kvferry.errors import InternalError, PeerUnavailableError
 from kvferry.handoff import DataEndpoint
 from kvferry.keys import Fingerprint
-from kvferry.kvstore.daemon.membership.lifecycle import SETTLED_SECONDS, TRANSITIONS, Event, Lifecycle
+from kvferry.kvstore.daemon.membership.lifecycle import SETTLED_SECONDS, TRANSITIONS, Lifecycle, NodeEvent
 from kvferry.kvstore.daemon.pools.cache import CachePool
 from kvferry.kvstore.daemon.pools.store import PoolGeneration
 from kvferry.layout import DType, Layout
@@ -63,8 +63,8 @@ def test_it_leaves_once_it_had_nothing_to_do_for_a_while_or_its_time_is_over(ste
         assert life.takes_work == (asked is None)
 
 
-@given(st.lists(st.sampled_from(Event), max_size=12))
-def test_what_the_table_does_not_have_is_refused_and_changes_nothing(events: list[Event]) -> None:
+@given(st.lists(st.sampled_from(NodeEvent), max_size=12))
+def test_what_the_table_does_not_have_is_refused_and_changes_nothing(events: list[NodeEvent]) -> None:
     life: Any = Lifecycle()
     for event in events:
         before = life.state
@@ -85,7 +85,7 @@ def test_nobody_comes_back_from_leaving() -> None:
 
 async def test_a_worker_is_refused_that_was_still_being_attached_when_the_node_left() -> None:
     layout = Layout(layers=1, tensors=2, heads=1, head_dim=1, dtype=DType.FLOAT32, block_tokens=1)
-    ending = threading.Event()
+    ending = threading.NodeEvent()
 
     def new_generation(layout: Layout, fingerprint: Fingerprint, settled: object) -> PoolGeneration:
         """One that takes its time to end."""

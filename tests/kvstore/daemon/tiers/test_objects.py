@@ -26,7 +26,7 @@ from kvferry.kvstore.daemon.tiers import objects as tier_module
 from kvferry.kvstore.daemon.tiers.objects import ObjectTier
 from kvferry.kvstore.daemon.tiers.slots import SlotBuffer
 from kvferry.kvstore.objects import bucket as bucket_module
-from kvferry.kvstore.objects.bucket import Ask, Bucket
+from kvferry.kvstore.objects.bucket import Bucket, BucketOperation
 from kvferry.kvstore.objects.runs import RUN_BLOCKS
 from kvferry.layout import DType, Layout
 from kvferry.node import TierUse, WorkerInfo
@@ -329,7 +329,7 @@ async def test_what_may_not_be_listed_is_denied_where_it_is_not_there(monkeypatc
         bucket = Bucket("s3://bucket", ManualClock())
         assert not await bucket.has("a")
         assert await bucket.read("a", 60.0) is None
-        assert bucket.works(*Ask)
+        assert bucket.works(*BucketOperation)
         await bucket.write("a", [b"content"])
         assert await bucket.has("a")
         found = await bucket.read("a", 60.0)

@@ -176,7 +176,7 @@ async def test_who_lets_go_while_it_is_asked_for_is_told_at_once_and_gets_no_blo
     asking = asyncio.create_task(restoring.acquire(request()))
     await source.reached.wait()
     if leaves == "owner":
-        restoring.give_up(OwnerId("r/prefill"))
+        restoring.cancel(OwnerId("r/prefill"))
     else:
         restoring.worker_left()
     if answers:
