@@ -1,7 +1,21 @@
 """The vLLM KV connector, which hands KV off between instances and shares it through the KV store.
 
-vLLM loads ``connector``, which delegates to ``scheduler_side`` in the scheduler process and to ``worker_side`` in each rank.
-There, ``agent`` adapts the hand-off engine: ``offers`` follows the ``chunks`` of prefills, and ``loads`` receives.
-``runtime`` keeps the rank attached to its sidecar. ``store`` uses the KV store, and ``legacy`` has released extras.
-Only ``compat`` imports from vLLM.
+Read ``connector`` first. vLLM loads it, and it delegates to ``scheduler_side`` in the scheduler process and to ``worker_side`` in
+each rank. For each engine step, the scheduler sends the ranks a *plan* (``metadata``), and each rank replies with a *report*.
+``settings``, ``topology`` and ``constraints`` read and check the configuration. ``records`` has the scheduler's state of each
+request, and ``extras`` loads the features that only users of earlier releases need.
+
+The folders have the same names as those of the SGLang adapter where they do the same job:
+
+- ``handoff`` sends KV from prefill to decode instances, with ``packing`` where their blocks do not line up.
+- ``first_token`` sends the prefill instance's sampled token along with the KV.
+- ``store`` reads and writes the KV store.
+- ``cache`` describes the KV cache's memory, and ``identity`` decides whether two engines compute the same KV.
+- ``sidecar`` starts the sidecar and keeps each rank attached to it.
+- ``resume`` continues a request that began on another instance, and ``server`` extends vLLM's API servers.
+- ``audit`` lets routers check the KV, and ``metrics`` has the counters.
+- ``compat`` is the only folder that imports vLLM.
+
+The *arena* is the sidecar's shared memory, into which a KV cache on a CPU can move. A *sibling* is another child of the same
+MultiConnector. An *obstacle* is the reason why a feature cannot be used.
 """

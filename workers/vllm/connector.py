@@ -89,7 +89,7 @@ class StepMetadata(api.KVConnectorMetadata):
         traces: The trace headers of the requests that arrived since the last step.
         may_block: Whether the rank should block instead of spinning for the next step.
         sketches: The audits' tasks that start or are cancelled in the step.
-        number: Counts the steps, so that a rank can say from which one it has other weights.
+        number: The step's sequence number, with which a rank reports the step at which its weights changed.
     """
 
     plan: StepPlan | None
@@ -138,10 +138,11 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
         self._settings = resolve_device_path(
             settings, find_direct_obstacle(vllm_config, topology, cache_groups, settings, sibling)
         )
-        # Other connectors keep pointers into the KV cache, so beside them it cannot move into the arena.
+        # Other connectors keep pointers into the KV cache, so beside them the cache cannot move into the sidecar's shared memory.
         self._is_staged = self.is_on_gpu(vllm_config) or self._has_siblings or needs_staging(vllm_config, groups, self._settings)
         require_supported(vllm_config, cache_groups, self._settings)
-        # vLLM keeps one handshake per stage and tensor-parallel rank, and MultiConnector gives one child's to all children.
+        # vLLM's handshake is unusable in two cases. It keeps only one entry per pipeline stage and tensor-parallel rank, which
+        # loses context-parallel ranks, and MultiConnector gives one child's handshake to all children.
         self._has_handshake = not self._has_siblings and topology.pcp_size == 1
         self._store_obstacle = why = find_store_obstacle(vllm_config, groups)
         if why:
@@ -153,7 +154,7 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
         self._writes: StepWrites
         self._worker: WorkerSide
         self._deferred_start: Callable[[], None] | None = None  # Starts the worker side after a process snapshot.
-        self._plan = EMPTY_PLAN  # the current step's plan, on the worker side
+        self._plan = EMPTY_PLAN  # On the worker side, this holds the transfers of the current step.
         self._has_work = False
         self._postponed = PostponedRequests()
         self._audits: AuditScheduler
@@ -178,7 +179,7 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
                 log.info("%s performs the hand-offs, so kvferry provides only the KV store", sibling)
             if loses_experts := loses_routed_experts(vllm_config):
                 report_off(OptionalFeature.KV_LOADS, "this vLLM cannot return the routed experts of external KV")
-            if os.environ.get("VLLM_USE_RUST_FRONTEND") == "1":  # vLLM has resolved "auto" by now.
+            if os.environ.get("VLLM_USE_RUST_FRONTEND") == "1":  # vLLM has already resolved this variable's value "auto".
                 report_off(OptionalFeature.FAILOVER, "vLLM's Rust frontend cannot load kvferry's plug-in")
             self._scheduler = SchedulerSide(
                 transfer.engine_id,
@@ -198,16 +199,18 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
             )
             self._resumed = ResumedRequests(vllm_config, groups, self._scheduler.weights, hands_off=sibling is None)
             self._first_tokens = FirstTokens(vllm_config, groups, self._scheduler.weights, self._resumed)
-            # Ranks report new weights only with a step. A request in that step would lose its hand-off, so new ones wait.
+            # Ranks report new weights only with a step, and a request in that step would lose its hand-off. After a weight
+            # update, new requests therefore wait for the ranks' reports.
             watch_weight_rpcs(self._scheduler.weights.request_check)
             if not self._has_handshake:
                 self._scheduler.weights.expect(topology.num_ranks)
             if self.is_on_gpu(vllm_config):
                 log.warning("the connector is untested on GPUs; run kvferry doctor --gpu, and then kvferry verify")
-            else:  # Polling takes cores from the engines that compute on this host.
+            else:  # On CPUs, polling would take cores from the other engines on this host.
                 pause_between_steps(self._idle.take_pause)
             if transfer.kv_connector_module_path is None and parent is None:
-                # vLLM's default, "fail", looks the same as an explicit choice. The scheduler reads the policy after this call.
+                # The load failure policy is overridden, because vLLM's default of "fail" cannot be told from an explicit choice.
+                # The scheduler reads the policy after it has created the connector.
                 transfer.kv_load_failure_policy = "recompute"
                 log.info("prompts whose hand-off fails will be recomputed")
             elif (parent or transfer).kv_load_failure_policy != "recompute":
@@ -220,7 +223,7 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
 
     @property
     def has_unordered_loads(self) -> bool:
-        """Have a prefill instance, too, keep the blocks of its running step, so that a store read can overlap with that step."""
+        """Make vLLM defer freeing a running step's blocks, also on a prefill instance, so that store reads can overlap the step."""
         may_overlap = self._is_staged and not (self._has_siblings or self._store_obstacle)
         return may_overlap or bool(self._vllm_config.kv_transfer_config.is_kv_consumer)
 
@@ -265,7 +268,10 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
             log.warning("this rank has attached to its sidecar, so it can be restored in place but not from a new snapshot")
 
     def checkpoint_restore(self) -> None:
-        """The ranks start later, in :meth:`restore_kv_caches`, because their cache has no memory yet."""
+        """Adopt the engine's new ID after a process snapshot is restored.
+
+        The ranks start later, in :meth:`restore_kv_caches`, because their cache has no memory yet.
+        """
         if hasattr(self, "_scheduler"):
             self._scheduler.rename_engine(self._vllm_config.kv_transfer_config.engine_id)
 
@@ -295,7 +301,8 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
             is_staged=self._is_staged,
             count_written=self._writes.count_written,
         )
-        # Another connector may still read freed blocks, and orders that only with the compute stream.
+        # Beside another connector, loads never overlap the previous step. That connector may still read freed blocks, and it
+        # synchronizes those reads only with the compute stream.
         self._overlaps = OverlapPlanner(watch_fenced_steps()) if self._is_staged and not self._has_siblings else None
         self._audits = AuditScheduler(
             self._vllm_config,
@@ -314,7 +321,8 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
     def on_new_request(self, request: Request) -> None:
         if tracing.is_enabled() and request.trace_headers:
             self._traces[request.request_id] = dict(request.trace_headers)
-            tracing.remember(request.request_id, self._traces[request.request_id])  # Store lookups run in this process.
+            # The scheduler also needs the trace context, because it runs the store lookups.
+            tracing.remember(request.request_id, self._traces[request.request_id])
         self._idle.note_change()
         num_outputs = self._resumed.add_request(request)
         self._audits.add_request(request)
@@ -333,7 +341,7 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
         return self._scheduler.count_external_tokens(request, num_computed_tokens)
 
     def get_loaded_kv_cache_group_ids(self, request: Request) -> tuple[int, ...]:
-        """Return the groups that vLLM must neither zero nor recompute."""
+        """Return the KV cache groups that a request's load fills, which vLLM must neither zero nor recompute."""
         return self._scheduler.list_loaded_groups(request)
 
     def update_state_after_alloc(self, request: Request, blocks: KVCacheBlocks, num_external_tokens: int) -> None:
@@ -364,7 +372,7 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
         self._scheduler.meter.start_step(scheduled, scheduler_output.total_num_scheduled_tokens, time.monotonic())
         work = None if plan is EMPTY_PLAN or plan == EMPTY_PLAN else plan
         sketches = self._audits.plan(scheduler_output)
-        if is_idle and self._audits.is_busy:  # The ranks work in such a step, so the next one must not be delayed.
+        if is_idle and self._audits.is_busy:  # The ranks do audit work during empty steps, so the next step must not be delayed.
             self._idle.note_change()
         number = self._resumed.plan_step(scheduler_output)
         first_tokens = self._first_tokens.plan_step(plan, scheduler_output)
@@ -416,7 +424,8 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
         self._resumed.finish_request(request)
         self._first_tokens.finish_request(request.request_id)
         is_kept, params = self._scheduler.finish_request(request, block_ids)
-        if params and self._has_checksums:  # Routers need this for concurrent dispatch. A rank's own listener cannot send them.
+        # Routers need this flag for concurrent dispatch. A rank with the `listen` setting cannot send checksums.
+        if params and self._has_checksums:
             params["sends_checksums"] = not self._settings.has_listener
         return is_kept, self._audits.finish_request(request, block_ids) or params
 
@@ -464,13 +473,14 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
             self._deferred_start = None
 
     def get_handshake_metadata(self) -> RankHandshake | None:
-        """Return the rank's first report, or None to send it with the first step."""
-        if not self._has_handshake or self._deferred_start is not None:  # vLLM asks again after a restore.
+        """Return the rank's sidecar status and weight identity, or None if they must be sent with the first step instead."""
+        # vLLM requests the handshake again after it restores a process snapshot.
+        if not self._has_handshake or self._deferred_start is not None:
             return None
         return RankHandshake(self._worker.take_status(), (self._worker.weights.start(),))
 
     def handle_preemptions(self, kv_connector_metadata: StepMetadata) -> None:
-        """Pass first tokens to the model runner. No other hook runs before that takes in the step's new requests."""
+        """Pass first tokens to the model runner. This is the only hook that runs before the runner adds a step's new requests."""
         self._worker.first_tokens.prepare_batch(kv_connector_metadata.first_tokens)
 
     def bind_connector_metadata(self, connector_metadata: StepMetadata) -> None:
@@ -486,12 +496,14 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
         if connector_metadata.sketches or self._sketcher.tasks:
             self._sketcher.begin_step(connector_metadata.sketches, is_idle=connector_metadata.is_idle)
         worker.agent.num_requests = connector_metadata.num_requests
-        if not (self._has_work or had_work):  # The step after one with work also clears what that has left.
+        # The fast path is not taken right after a step with transfers, whose state must be cleared first.
+        if not (self._has_work or had_work):
             worker.begin_plain(is_idle=connector_metadata.is_idle)
             return
         worker.begin(self._plan, is_idle=connector_metadata.is_idle)
         worker.first_tokens.begin_step(connector_metadata.first_tokens, worker.agent.list_token_senders())
-        if connector_metadata.is_idle and self._plan.stored.writes:  # Not every model runner calls wait_for_save in such a step.
+        # Not every model runner calls wait_for_save in an empty step.
+        if connector_metadata.is_idle and self._plan.stored.writes:
             worker.end(self._plan)
             self._plan = EMPTY_PLAN
 

@@ -23,8 +23,8 @@ from kvferry.workers.vllm.topology import read_topology
 def needs_staging(engine: VllmConfig, groups: Groups, settings: Settings) -> bool:
     """Return whether even a cache in host memory must stay where it is, instead of moving into the sidecar's arena.
 
-    vLLM maps the extensible cache itself. And packing needs staging slots, which a model with several groups must have in case
-    its peer has pipeline parallelism. A direct path registers the cache where it is.
+    vLLM maps the extensible cache itself. Packed hand-offs need staging slots, which a model with several groups must have in
+    case its peer has pipeline parallelism. A direct path registers the cache where it is.
     """
     topology = read_topology(engine)
     # With several steps in flight, vLLM may reuse blocks that are still being sent, unless the engine also consumes KV. Staged

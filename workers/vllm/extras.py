@@ -1,4 +1,4 @@
-"""Loads the released extras in ``legacy`` when a setting or a request first needs them. No other module imports them."""
+"""Loads the features in ``kvferry._released.vllm`` when a setting or a request first needs them."""
 
 from __future__ import annotations
 
@@ -18,7 +18,10 @@ __all__ = ["choose_shards", "localize_listener", "start_split_points", "start_sp
 
 
 def choose_shards(rank: int, num_ranks: int, settings: Settings) -> Shards:
-    """Return the parts in which a tensor-parallel rank hands off its KV. Raises ConfigError if ``max_tp_size`` does not fit."""
+    """Return the head shards in which a tensor-parallel rank hands off its KV.
+
+    Raises ConfigError if ``max_tp_size`` does not fit.
+    """
     if not settings.most_ranks:
         return Shards(rank, num_ranks)
     from kvferry._released.vllm.shards import assign_shards

@@ -39,7 +39,8 @@ class CacheLog:
                 self._note(names := [*map(shorten_hash, event.block_hashes)])
                 for name in names:
                     self._remove(name)
-            elif kind == "BlockStored" and event.block_size >= self._block_tokens:  # A smaller one is part of a block.
+            elif kind == "BlockStored" and event.block_size >= self._block_tokens:
+                # An event with a smaller block size describes only part of a block.
                 self._store(event)
 
     def read(self, after: str) -> bytes:
@@ -64,7 +65,7 @@ class CacheLog:
         self._is_complete = True
         self._stored: dict[int, int] = {}
         self._salted: dict[int, int] = {}
-        self._num_copies = Counter[int]()  # By name: the copies besides the first.
+        self._num_copies = Counter[int]()  # For each block hash, this counts the cached copies besides the first.
         self._changed.clear()
 
     def _remove(self, name: int) -> None:

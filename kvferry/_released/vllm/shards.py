@@ -19,7 +19,7 @@ __all__ = ["HeadShards", "assign_shards"]
 
 @dataclass(frozen=True, slots=True)
 class HeadShards(Shards):
-    """The head shards of one rank."""
+    """The equal shards into which ``max_tp_size`` divides one rank's KV heads."""
 
     def fit(self, ranks: int) -> bool:
         return ranks == self.ranks or (self.is_cut and ranks > 0 and self.ranks * self.own % ranks == 0)

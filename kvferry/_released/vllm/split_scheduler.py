@@ -39,7 +39,7 @@ def choose_split_point(tokens: int, known: int, step: int, block: int) -> int:
 
 
 class SplitPoints:
-    """The split points of an instance's requests."""
+    """Tracks the split point of each request: the number of prompt tokens that its prefill instance computes."""
 
     choose = staticmethod(choose_split_point)
 
@@ -57,16 +57,16 @@ class SplitPoints:
         return self._tokens[request]
 
     def told(self, tokens: Mapping[RequestId, int]) -> None:
-        """Record query results, ignoring requests that have ended."""
+        """Record the split points that prefill instances have reported, ignoring requests that have ended."""
         self._tokens.update((request, count) for request, count in tokens.items() if request in self._tokens)
 
     def ended(self, request: RequestId) -> None:
-        """Remove a request and its unsent query."""
+        """Forget a request's split point, and drop its query if that has not been sent."""
         self._tokens.pop(request, None)
         self._queries = [asked for asked in self._queries if asked.request != request]
 
     def take_asked(self) -> tuple[SplitQuery, ...]:
-        """Return and clear the queries to send."""
+        """Return and clear the split-point queries that must be sent to prefill instances."""
         asked = self._queries
         self._queries = []
         return tuple(asked)

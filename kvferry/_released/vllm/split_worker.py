@@ -32,22 +32,23 @@ class SplitQueries:
             self._runtime.tasks.submit(self._ask(query))
 
     def take(self) -> dict[RequestId, int]:
-        return dict(self.results.popitem() for _ in range(len(self.results))) if self.results else {}  # The loop may add more.
+        # Items are popped one at a time, because the event loop may add results meanwhile.
+        return dict(self.results.popitem() for _ in range(len(self.results))) if self.results else {}
 
     async def _ask(self, query: SplitQuery) -> None:
         tokens = 0
         source = query.source
         try:
-            with suppress(KvferryError):  # The whole prompt is then requested, and that hand-off reports the cause.
+            with suppress(KvferryError):  # After an error the whole prompt is requested, and that hand-off reports the cause.
                 tokens = await self._runtime.call(source.addresses[0], api.AWAIT_PROMPT, source.name, CONCURRENT_SECONDS)
-        finally:  # The request cannot be scheduled without a result.
+        finally:  # A result is recorded even after a failure, because the request cannot be scheduled without one.
             self.pending.discard(query.request)
             self.results[query.request] = tokens
             self._on_result()
 
 
 class IncomingPrefix:
-    """The one prefix in flight, if any; the object is truthy until its transfer ends.
+    """Tracks the prefix KV that a split prefill is receiving. The object is truthy while that transfer is in flight.
 
     The engine thread waits and the event loop reports progress. After a failure the step continues on incomplete KV, and
     :meth:`take_lost` reports it so that vLLM discards the result.
@@ -107,7 +108,7 @@ class IncomingPrefix:
             self.ended(load.request, failed=True)
 
     def follow(self, runtime: Runtime, request: RequestId, opened: Opened) -> None:
-        """Follow a grant's progress. Errors are ignored here because the hand-off itself reports them."""
+        """Track how many layers of the prefix have arrived. Errors are ignored here, because the hand-off reports them."""
         runtime.tasks.submit(self._follow(runtime, request, AwaitGrant(opened.grant, opened.epoch)))
 
     async def _follow(self, runtime: Runtime, request: RequestId, wanted: AwaitGrant) -> None:

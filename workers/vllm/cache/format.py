@@ -116,7 +116,7 @@ class LayerCache:
 
     @property
     def num_kernel_blocks(self) -> int:
-        """The number of rows of ``view`` per scheduler block."""
+        """The number of attention-kernel blocks, which are the rows of ``view``, in one scheduler block."""
         return self.block_stride // self.view.strides[0]
 
     @property
@@ -143,7 +143,7 @@ class CacheFormat:
 
 
 def choose_format(stages: Sequence[Sequence[LayerCache]], topology: Topology, total_heads: int) -> CacheFormat:
-    """Return a rank's format.
+    """Choose the format in which a rank presents its KV cache to the sidecar.
 
     Args:
         stages: The layers of every pipeline stage, in model order. The choice depends on all of them, so that engines with
@@ -168,7 +168,7 @@ def describe_scales(layers: Sequence[LayerCache]) -> tuple[str, ...]:
 
 
 def describe_placement(stages: Sequence[Sequence[LayerCache]], found: CacheFormat) -> tuple[str, ...]:
-    """Return a clause for the fingerprint if the layout relies on an order in memory that the encodings do not imply.
+    """Return a fingerprint clause that records the layers' order in memory, if their page encodings do not imply that order.
 
     vLLM places layers with equal specs next to each other, and what a spec includes changes between its releases.
     """
@@ -199,7 +199,7 @@ def merge_stages(stages: Sequence[Sequence[LayerCache]], is_block_major: bool) -
 
 
 def _cluster(layers: Sequence[LayerCache], key: Callable[[LayerCache], str]) -> list[LayerCache]:
-    """Move each layer up to the earlier ones with the same key."""
+    """Reorder the layers so that those with the same key are adjacent, with the keys in order of first appearance."""
     keys = [key(layer) for layer in layers]
     return sorted(layers, key=lambda layer: keys.index(key(layer)))
 
@@ -211,7 +211,8 @@ def _describe_uniform(stages: Sequence[Sequence[LayerCache]], topology: Topology
     if first.dtype is None or len({(layer.dtype, layer.view.shape, layer.is_replicated) for layer in layers}) > 1:
         return None
     specs = [spec for spec, _ in groupby(layer.spec for layer in layers)]
-    if len(stages) > 1 and len(set(specs)) < len(specs):  # The memory order would depend on the partition.
+    # The layers' order in memory would depend on how they are divided among pipeline stages.
+    if len(stages) > 1 and len(set(specs)) < len(specs):
         return None
     groups = [[layer.view for layer in group] for _, group in groupby(local, lambda layer: layer.group)]
     in_memory = [sorted(views, key=lambda view: view.offset) for views in groups]
@@ -234,7 +235,7 @@ def _describe_opaque(stages: Sequence[Sequence[LayerCache]], topology: Topology)
     is_replicated = all(layer.is_replicated for layer in layers)
     can_split = all(layer.has_contiguous_heads and not layer.is_replicated for layer in layers)
     heads = gcd(*(layer.view.shape[1] for layer in layers)) if can_split else 1
-    # Only whole blocks move, so a "token" is merely an equal fraction of a page.
+    # Only whole blocks are transferred, so a "token" of an opaque layout is merely an equal fraction of a page.
     tokens = gcd(*(layer.block_tokens for layer in layers), *(layer.block_stride // heads for layer in layers))
     dims = tuple(stride // heads // tokens for stride in strides)
     layout = Layout(len(dims), 1, heads, max(dims), DType.UINT8, tokens, num_blocks, FUSED)
@@ -258,7 +259,7 @@ def _find_arrays(layers: Sequence[LayerCache], num_blocks: int) -> list[tuple[in
     if is_dense and all(layer.page_bytes <= layer.block_stride for layer in layers):
         return arrays
     if len(set(strides)) == 1 and all(layer.view.offset + layer.page_bytes <= strides[0] for layer in layers):
-        return [(0, strides[0])]  # Each block holds all its layers.
+        return [(0, strides[0])]  # The cache is block-major, so it is one array whose blocks each hold all layers.
     raise _unsupported("its pages are not contiguous", "Unset VLLM_KV_CACHE_LAYOUT.")
 
 

@@ -18,7 +18,10 @@ __all__ = ["Group", "Groups", "TransferOrder", "order_blocks"]
 
 @dataclass(frozen=True, slots=True)
 class Group:
-    """One KV cache group. A token needs the last ``window`` tokens including itself, those of its ``chunk``, or else all.
+    """One KV cache group.
+
+    A token attends to the last ``window`` tokens including itself, or to the tokens of its ``chunk``. If neither is set, it
+    attends to all earlier tokens.
 
     Attributes:
         is_ring: Whether a request has one block, whose rows are reused in turn.
@@ -37,7 +40,7 @@ class Group:
 
     @property
     def has_all_tokens(self) -> bool:
-        """Whether a prompt keeps a block for every token, which is final as soon as it is full."""
+        """Whether the group keeps the KV of every token, as full attention does. Its blocks are then final once they are full."""
         return not (self.window or self.chunk or self.is_ring)
 
     def find_needed(self, num_tokens: int) -> range:
@@ -55,7 +58,7 @@ class Groups:
     """The engine's KV cache groups.
 
     Attributes:
-        block_tokens: The smallest block size, rings aside.
+        block_tokens: The smallest block size, not counting circular buffers.
         windows: How many tokens each group looks back at most, or None for full attention.
         members: The groups. By default they have ``block_tokens`` and sliding ``windows``.
         num_held_back: Number of trailing prompt tokens that a prefill instance must not compute.
@@ -105,7 +108,8 @@ class Groups:
     def count_provisional(self) -> int:
         """Return how many of a hand-off's last tokens the receiver recomputes, because their draft KV rests on guessed tokens.
 
-        That takes multi-module MTP, for which vLLM lengthens sliding windows by as much. Other local caches cannot go back.
+        This happens only with multi-module MTP, for which vLLM lengthens sliding windows by as many tokens. Recurrent states,
+        circular buffers and chunked attention cannot be rewound, so the result is 0 for them.
         """
         if self.lookahead <= 1:
             return 0
@@ -120,7 +124,7 @@ class Groups:
         return tuple(tuple(blocks[span.start : span.stop]) for blocks, span in zip(tables, needed, strict=True))
 
     def count_blocks(self, prompt_tokens: int) -> tuple[int, ...]:
-        """Return the length of each group's :meth:`blocks`."""
+        """Return the number of blocks that each KV cache group transfers for a prompt."""
         return tuple(len(group.find_needed(self.tokens(prompt_tokens))) for group in self.members)
 
     def count_missing(self, prompt_tokens: int, num_cached: int) -> tuple[int, ...]:
@@ -135,7 +139,7 @@ class Groups:
         return sum(-(-num_tokens // group.block_tokens) + 1 for group in windows)
 
     def find_ends(self, prompt_tokens: int) -> tuple[int, ...]:
-        """Return the position in each group's block table behind the last of its :meth:`blocks`."""
+        """Return, for each group, the position in its block table just after the last block that is transferred."""
         return tuple(group.find_needed(self.tokens(prompt_tokens)).stop for group in self.members)
 
 

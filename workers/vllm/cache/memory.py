@@ -22,7 +22,10 @@ __all__ = ["CacheMemory", "as_cache_memory"]
 
 
 class CacheMemory:
-    """``buffers`` are flat uint8 tensors or arrays, in address order. ``order`` is that of the cache, if it is known."""
+    """The allocations of a KV cache, addressed as one range of bytes.
+
+    ``buffers`` are flat uint8 tensors or arrays, in address order. ``order`` is the cache's axis order, if it is known.
+    """
 
     def __init__(self, buffers: Sequence[DevicePages], order: tuple[Axis, ...] | None = None) -> None:
         self.buffers = buffers
@@ -53,7 +56,7 @@ class CacheMemory:
         return PageArray(offset - self._starts[index], stride, nbytes).view(self.buffers[index], num_rows)
 
     def view_pages(self, layout: Layout) -> list[DevicePages]:
-        """Return each layer's pages. ``layout`` may be the store's, whose order need not be that of the cache."""
+        """Return each layer's pages. ``layout`` may be the store's layout, whose axis order can differ from the cache's."""
         layout = replace(layout, order=self.order or layout.order)
         return [self.view(*location, layout.blocks) for location in layout.locate_pages()]
 

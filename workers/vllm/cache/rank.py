@@ -52,13 +52,17 @@ T = TypeVar("T")
 
 _FLOAT_TYPES = {f"torch.{dtype.value}": dtype for dtype in DType if dtype is not DType.UINT8}
 
-# A slot of this size costs the sidecars little, and a batch leaves at most one partly empty.
+# Staging slots of this size keep the sidecars' overhead per slot small. Little is wasted, because only the last slot of a batch
+# can be partly empty.
 _MIN_SLOT_BYTES = 256 << 10
 _TOKENS_PER_SLOT = 16
 
 
 class _Stage(NamedTuple):
-    """What the pipeline stages exchange. ``names`` lists the layers of each group, also those that share another's KV."""
+    """A pipeline stage's description of its KV cache, which all stages exchange at start-up.
+
+    ``names`` lists the layers of each group, including those that share another layer's KV.
+    """
 
     layers: list[LayerCache]
     names: list[list[str]]
@@ -117,7 +121,7 @@ class RankCache:
         return layout if is_layout_forced() else replace(layout, order=(Axis.LAYER, Axis.BLOCK, *layout.order[2:]))
 
     def describe_store(self, base: Fingerprint, share: Share) -> tuple[Fingerprint, tuple[ShardFormat, ...]]:
-        """Return the fingerprint of the pool of ``share``, and the formats in which released versions stored its ranks' parts.
+        """Return the fingerprint of this rank's store pool, and the per-rank formats in which earlier releases stored its blocks.
 
         Call it after :meth:`build_fingerprint`, which reads the quantization scales.
         """
@@ -169,18 +173,22 @@ class RankCache:
         return [list(chain.from_iterable(group)) for group in zip(*(each.names for each in self._stages), strict=True)]
 
     def _find_storable_layout(self) -> Layout | None:
-        """Return the layout of the rank's own blocks, or None if it has none and can only pack them."""
+        """Return the layout in which the rank's blocks can be stored, or None if no supported layout describes them."""
         if is_rearranged(self._groups):
             return None
         try:
             layout = self._choose_stored_format().layout
         except LayoutMismatchError:
             return None
-        # Ranks with the same heads hold different tokens.
+        # With decode context parallelism, ranks with the same heads hold different tokens, so they are not copies of each other.
         return replace(layout, kind=Kind.HEADS, head_copies=1) if self._topology.dcp_size > 1 else layout
 
     def _choose_stored_format(self) -> CacheFormat:
-        """Return the format of the rank's own blocks. With several groups, a pipeline stage's are no range of the model's."""
+        """Return the format in which this rank stores its blocks.
+
+        With several KV cache groups, a pipeline stage's blocks do not hold a consecutive range of the model's layers, so the
+        stage is described as a model of its own.
+        """
         if len(self._stages) == 1 or len(self._groups) == 1:
             return self._choose_format(self._topology)
         layers = self._stages[self._topology.pp_rank].layers
@@ -202,7 +210,7 @@ class RankCache:
     def _choose_format(self, topology: Topology, merged: list[LayerCache] | None = None) -> CacheFormat:
         stages = [merged] if merged else [stage.layers for stage in self._stages]
         found = choose_format(stages, topology, self._engine.model_config.get_total_num_kv_heads())
-        # The releases before did not record this, and the keys of their stored blocks must stay.
+        # The layers' placement is not recorded with vLLM before 0.35, because the keys of blocks already stored must not change.
         placement = describe_placement(stages, found) if has_manager_configs(self._config) else ()
         return replace(found, traits=found.traits + placement)
 
@@ -220,7 +228,7 @@ class RankCache:
         return replace(found, traits=found.traits + self._describe_interleaving())
 
     def _describe_interleaving(self) -> tuple[str, ...]:
-        """Return a clause for the fingerprint unless context parallelism deals out whole blocks."""
+        """Return a fingerprint clause if decode context parallelism interleaves tokens among ranks within a block."""
         parallel = self._engine.parallel_config
         size = self._topology.dcp_size
         blocks = {group.blocks.block_tokens for group in self._groups if group.is_dcp_sharded}
@@ -308,7 +316,8 @@ def _read_layer(name: str, number: int, group: CacheGroup, cache: torch.Tensor, 
         is_replicated = is_latent(spec) or (group.blocks.is_ring and spec.max_tp_shards == 1)
         is_token_major = view.shape[1] > 1 and view.strides[1] < view.strides[2]
         details = f"{spec.kv_quant_mode.name} {is_token_major}"
-        if view.shape[2] == spec.block_size and not group.blocks.is_ring:  # The "heads" of a ring need not be sharded.
+        # A circular buffer stays opaque, because its head axis is not always sharded across ranks.
+        if view.shape[2] == spec.block_size and not group.blocks.is_ring:
             dtype = _FLOAT_TYPES.get(str(cache.dtype), DType.UINT8 if _is_plain_fp8(spec) else None)
     return LayerCache(
         name=name,
@@ -340,7 +349,7 @@ def _read_scales(module: Any) -> tuple[float, ...]:
 
 @dataclass(frozen=True, slots=True)
 class LayerShards:
-    """The ``parts`` of a layer's kernel block.
+    """How tensor parallelism shards one kernel block of a layer. Each of the ``parts`` is a byte range with equal shards.
 
     Attributes:
         encoding: What the bytes mean, in terms that are the same for all parallel sizes.
@@ -358,7 +367,9 @@ def read_shards(engine: VllmConfig, group: CacheGroup, layer: LayerCache, module
     tp_size = engine.parallel_config.tensor_parallel_size
     nbytes = layer.page_bytes // layer.num_kernel_blocks
     num_heads = layer.view.shape[1]
-    if layer.is_replicated or group.blocks.is_ring:  # A ring that is sharded after all has another size at another TP size.
+    # A circular buffer is assumed to be replicated. If it is in fact sharded, its size differs between TP sizes, so the
+    # fingerprints will not match.
+    if layer.is_replicated or group.blocks.is_ring:
         return LayerShards((Part(0, 1, nbytes),), layer.encoding)
     if is_state(spec):
         if parts := _split_state(spec, module, tp_size):
@@ -380,14 +391,16 @@ def _split_state(spec: Any, module: Any, tp_size: int) -> tuple[Part, ...]:
         [dtype.itemsize for dtype in spec.dtypes],
         tp_size,
         values_first=is_mamba,
-        # The mixer's own n_groups counts the copies too.
+        # The norm's n_groups is read, because the Mamba mixer's own n_groups also counts replicated groups.
         has_one_group=is_mamba and getattr(getattr(module, "norm", None), "n_groups", None) == 1,
         alignment=get_state_alignment(spec),
     )
 
 
 def _group_by_head(slices: Sequence[StateSlice], shape: Sequence[int], tp_size: int, *, values_first: bool) -> tuple[Part, ...]:
-    """Return the parts of three projections and a recurrent state of ``shape``, or none if the slices are something else.
+    """Convert the slices of a Mamba-2 or GDN state into parts that are sharded by head.
+
+    The slices must be three projections and a recurrent state of ``shape``. Otherwise the result is empty.
 
     vLLM shards a projection by channel. The fingerprint counts heads, and must equal that of releases without slices.
     """
@@ -412,12 +425,13 @@ def _has_contiguous_heads(spec: Any, layer: LayerCache, module: Any) -> bool:
 
 
 def _count_heads(engine: VllmConfig, spec: Any, module: Any) -> int:
-    """Return the KV heads of a whole layer, of which this rank has one.
+    """Return a layer's total number of KV heads, for a rank that holds a single head.
 
     A wrong count is harmless. Instances that count differently refuse each other, and among ranks that seem to hold the same
     head, a decode rank asks the one at its own relative position.
     """
-    if spec.max_tp_shards or not hasattr(module, "num_kv_heads"):  # An indexer, for example
+    # Some layers, such as a sparse-attention indexer, do not have the model's number of KV heads.
+    if spec.max_tp_shards or not hasattr(module, "num_kv_heads"):
         return int(spec.max_tp_shards or 1)
     draft = engine.speculative_config and engine.speculative_config.draft_model_config
     return int((draft if draft and engine.model_config.use_mla else engine.model_config).get_total_num_kv_heads())
@@ -426,7 +440,10 @@ def _count_heads(engine: VllmConfig, spec: Any, module: Any) -> int:
 def choose_resharded_format(
     layers: Sequence[LayerCache], shards: Mapping[str, LayerShards], topology: Topology, cache_bytes: int
 ) -> CacheFormat:
-    """Return the format for ``reshard``, from all stages' ``layers``. Its slots and traits depend on no parallel size."""
+    """Return the hand-off format for the setting ``reshard``, which is the same for all parallel sizes.
+
+    ``layers`` has the layers of all pipeline stages.
+    """
     layers = sorted(layers, key=lambda layer: layer.name)
     parts = {layer.name: [(part.num_shards, part.shard_bytes) for part in shards[layer.name].parts] for layer in layers}
     slot_bytes = max(_MIN_SLOT_BYTES, *(count * size for each in parts.values() for count, size in each))

@@ -1,11 +1,11 @@
 """Everything that the connector imports from vLLM, and all that differs between vLLM's releases.
 
-- ``check`` lists what the connector uses, and looks it up at start-up.
+- ``check`` lists what the connector uses, and looks it up at start-up. Read it first.
 - ``api`` imports the connector API. The other modules can be imported without vLLM.
-- ``caches`` reads KV cache groups, which are spec classes up to 0.34 and manager configurations from 0.35 on. It also
-  chooses between a block-major and a layer-major cache.
+- ``caches`` reads KV cache groups, which are spec classes up to 0.34 and manager configurations from 0.35 on. It also chooses
+  between a block-major and a layer-major cache.
 - ``checksums`` reads and suppresses the checksums of ``enable_kv_checksum``.
-- ``polling`` makes an engine that only waits for KV block instead of spinning.
+- ``polling`` stops an engine from spinning while it only waits for KV.
 - ``postponing`` keeps a request waiting even if it may not load external KV.
 - ``requests`` reads and changes requests and steps.
 - ``runtime`` finds a rank's worker, process groups and address, and wraps the methods that change weights and adapters.

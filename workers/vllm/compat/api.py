@@ -41,7 +41,7 @@ __all__ = [
 
 
 def can_load_replayed_windows() -> bool:
-    """Return whether a connector can tell vLLM that a load includes the windows that it would otherwise replay."""
+    """Return whether a connector can tell vLLM that a load includes sliding-window KV, which vLLM would otherwise recompute."""
     return hasattr(KVConnectorBase_V1, "get_loaded_kv_cache_group_ids")
 
 

@@ -56,7 +56,8 @@ def evict_prompt(pool: BlockPool, request: Request, num_groups: int) -> None:
     for block_hash in request.block_hashes:
         for group in range(num_groups):
             evicted = None
-            while (found := pool.get_cached_block(block_hash, [group])) and found[0] is not evicted:  # There may be duplicates.
+            # Several cached blocks can have the same hash.
+            while (found := pool.get_cached_block(block_hash, [group])) and found[0] is not evicted:
                 evicted = found[0]
                 pool.evict_blocks({evicted.block_id})
 
@@ -92,7 +93,7 @@ def locate_states(spec: Any) -> list[range]:
 
 
 def view_states(engine: VllmConfig, spec: Any, page: torch.Tensor) -> dict[int, torch.Tensor]:
-    """Return what depends only on the tokens so far of the recurrent states in a page, by their numbers.
+    """Return the recurrent states in a page by index, limited to the values that depend only on the tokens so far.
 
     ReplaySSM defers its updates. A convolution's state ends with a column for each draft token, which a prefill does not write.
     """
@@ -112,7 +113,7 @@ def view_states(engine: VllmConfig, spec: Any, page: torch.Tensor) -> dict[int, 
 
 
 def is_draft_layer(engine: VllmConfig, name: str) -> bool:
-    """Ask the model runner of the calling worker. If that does not tell, go by the names that vLLM gives a drafter's layers."""
+    """Return whether a layer belongs to the draft model. If the model runner does not list those, the layer's name decides."""
     if engine.speculative_config is None:
         return False
     runner = getattr(find_on_stack("WorkerBase"), "model_runner", None)
@@ -125,7 +126,7 @@ def is_draft_layer(engine: VllmConfig, name: str) -> bool:
 
 
 def is_replaying(request: Request) -> bool:
-    """Return whether vLLM has moved a request back from the end of its hit, to rebuild a window."""
+    """Return whether vLLM is recomputing the last tokens of a request's cache hit, to rebuild a sliding window."""
     return bool(getattr(request, "replay_start", 0))
 
 
@@ -134,7 +135,10 @@ def is_packed_for_cpu(layer: Any) -> bool:
 
 
 def mask_cpu_page(layer: Any, block: torch.Tensor, tokens: Sequence[int]) -> torch.Tensor:
-    """Return which elements of a page like ``block`` belong to ``tokens``. Only the CPU's kernel knows, so it writes ones."""
+    """Return a mask of the elements that belong to ``tokens`` in a page shaped like ``block``.
+
+    Only the CPU attention kernel knows its packing, so the kernel is made to write ones into an empty page.
+    """
     page = torch.zeros(block.shape, dtype=block.dtype)
     ones = torch.ones(len(tokens), block.shape[1], block.shape[3] // 2, dtype=layer.dtype)
     layer.impl.do_kv_cache_update(layer, ones, ones, page, torch.tensor(tokens))
@@ -152,7 +156,7 @@ def order_cpu_page(layer: Any, block: torch.Tensor) -> torch.Tensor:
 
 
 def describe_settings(engine: VllmConfig) -> dict[str, str]:
-    """Return the settings that bear on KV. None of them can hold a path, an address or a secret."""
+    """Return the engine settings that affect KV. None of them can hold a path, an address or a secret."""
     settings = {
         name: str(value)
         for section, names in _SETTINGS.items()

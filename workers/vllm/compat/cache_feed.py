@@ -36,7 +36,10 @@ def has_feed(engine: VllmConfig) -> bool:
 
 
 def follow_pool(pool: BlockPool, windows: Sequence[int | None], *, is_polled: bool = True) -> None:
-    """Turn on the pool's KV events for the engine core that is being created. vLLM publishes them only if it was told to."""
+    """Enable the block pool's KV events, and let API servers read them from the engine core that is being created.
+
+    vLLM's own publisher still gets the events only if the operator has enabled them.
+    """
     if (core := find_on_stack("EngineCore")) is None:
         report_off(OptionalFeature.CACHE_FEED, "the scheduler was not created by an EngineCore")
         return
@@ -51,7 +54,7 @@ def follow_pool(pool: BlockPool, windows: Sequence[int | None], *, is_polled: bo
 
 
 class _PoolFollower:
-    """Reads a pool's events before vLLM does."""
+    """Intercepts the block pool's KV events, and logs them for routers before passing them on to vLLM."""
 
     def __init__(self, pool: BlockPool, windows: Sequence[int | None], *, is_polled: bool) -> None:
         self._log = FeedLog(has_copies=True, group=windows.index(None) if None in windows else 0)
@@ -67,7 +70,7 @@ class _PoolFollower:
             intercept(pool, "emit_cached_block_events", self._skip_repeats)
 
     def request_update(self, name: str) -> Future[bytes]:
-        """vLLM replies to the API server once the future is done, and runs on meanwhile."""
+        """Return a future of a subscriber's next cache update. The engine core keeps running, and replies when it is done."""
         update: Future[bytes] = Future()
         self._collect()
         self._log.request(name, update.set_result)
@@ -94,18 +97,21 @@ class _PoolFollower:
 
     def _reset(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
         result = original(*args, **kwargs)
-        self._collect()  # An idle engine has no step that would take the event.
+        self._collect()  # The reset's event is collected now, because an idle engine runs no step that would collect it.
         return result
 
     def _skip_repeats(self, original: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
-        """With ``kv_cache_report_mode=full``, vLLM reports a request's hits as stored. They are no further copies."""
+        """Ignore the events that ``kv_cache_report_mode=full`` emits for cache hits, which would be counted as new blocks."""
         self._collect()
         original(*args, **kwargs)
         self._collect(is_new=False)
 
 
 class _EngineCores:
-    """The :class:`~kvferry.workers.feed.route.Schedulers` of the FastAPI application with this ``state``."""
+    """Gives the cache feed's route access to vLLM's engine cores.
+
+    This implements :class:`~kvferry.workers.feed.route.Schedulers` for the FastAPI application with ``state``.
+    """
 
     def __init__(self, state: Any) -> None:
         self._state = state
@@ -137,8 +143,8 @@ class _EngineCores:
 
 
 def add_route(app: Any) -> None:
-    """Serve the cache of each data-parallel engine from vLLM's FastAPI application."""
-    from starlette.responses import Response  # type: ignore[import-not-found, unused-ignore]  # vLLM depends on it.
+    """Add the routes that report each data-parallel engine's prefix cache to vLLM's FastAPI application."""
+    from starlette.responses import Response  # type: ignore[import-not-found, unused-ignore]  # vLLM installs Starlette.
 
     cores = _EngineCores(app.state)
 

@@ -33,7 +33,7 @@ __all__ = [
     "refuse_cache",
 ]
 
-# For each policy, the spec classes and then the manager classes that have it.
+# Each block allocation policy maps to the names of vLLM's spec classes and manager classes that follow it.
 _POLICIES = {
     "full": "FullAttentionSpec MLAAttentionSpec HiddenStateCacheSpec RSWASpec SinkFullAttentionSpec "
     "FullAttentionManager RSWAManager SinkFullAttentionManager HiSparseSourceManager HiSparseHostManager",
@@ -44,14 +44,15 @@ _POLICIES = {
     "rebuilt": "HiSparseHotSpec HiSparseResidentSpec HiSparseHotManager HiSparseResidentManager HiSparseDeviceManager",
 }
 KINDS = {name: policy for policy, names in _POLICIES.items() for name in names.split()}
-"""The allocation policy of each known class."""
+"""The block allocation policy of each known spec or manager class, by class name."""
 
-# The members by which a manager decides which tokens its block table holds.
+# A KV cache manager that overrides any of these members may keep other tokens in its block table than its base class does.
 _ALLOCATION_MEMBERS = frozenset(
     {"get_num_skipped_tokens", "remove_skipped_blocks", "max_num_blocks_per_req", "uses_slot_mapping"}
 )
 
-# vLLM cannot split the blocks of a block-major cache into kernel blocks. No backend splits these sizes, or its own default.
+# vLLM cannot split the blocks of a block-major cache into kernel blocks. No attention backend needs to split blocks of these
+# sizes, or of its own default size.
 _UNSPLIT_BLOCK_TOKENS = (16, 32, 64)
 
 
@@ -128,7 +129,7 @@ def get_state_alignment(spec: Any) -> int:
 
 
 def read_state_slices(spec: Any) -> list[StateSlice]:
-    """Return what ``slice_for_tp_transfer`` cuts a state into, or nothing if the release or the layer does not declare that."""
+    """Return the tensor-parallel slices of a recurrent state, or an empty list if vLLM does not declare them for the layer."""
     if not getattr(spec, "component_specs", ()):
         return []
     import torch
@@ -190,7 +191,7 @@ def choose_cache_layout(engine: VllmConfig) -> str:
 
 
 def is_layout_forced() -> bool:
-    """Return whether the operator has chosen the layout."""
+    """Return whether the operator has chosen the KV cache layout with ``VLLM_KV_CACHE_LAYOUT``."""
     return "VLLM_KV_CACHE_LAYOUT" in os.environ
 
 
@@ -201,7 +202,7 @@ def _is_plain(spec: Any) -> bool:
         packing = (spec.page_size_padded, spec.state_content_bytes, spec.num_head_slots)
         is_float = mode == "NONE" and spec.dtype.is_floating_point and spec.dtype.itemsize > 1
         is_dense = not any(packing) and spec.tokens_per_state == 1 and not isinstance(spec.block_stride_alignment, int)
-    except AttributeError:  # a recurrent state, for example
+    except AttributeError:  # Some specs, such as that of a recurrent state, lack these attributes.
         return False
     return is_dense and (is_float or mode == "FP8_PER_TENSOR")
 
@@ -221,12 +222,14 @@ def _read_group(config: KVCacheConfig, group: Any) -> CacheGroup:
     blocks = Group(traits.block_size, is_cached=traits.prefix_cacheable)
     num_held_back = 0
     match policy:
-        case "window":  # Multi-module MTP recomputes the extra tokens.
+        case "window":  # The window includes the extra tokens that vLLM retains for multi-module MTP to recompute.
             blocks = replace(blocks, window=params.sliding_window + params.extra_retained_tokens)
             num_held_back = max(params.extra_retained_tokens, not blocks.is_cached)
         case "chunk":
             blocks = replace(blocks, chunk=params.attention_chunk_size)
-        case "state":  # The next token needs only the state after the previous one, which cannot be rewound.
+        case "state":
+            # The next token needs only the latest recurrent state. A state cannot be rewound, so the prefill stops one token
+            # early.
             blocks = replace(blocks, window=2, is_state=True)
             num_held_back = 1
         case "ring":

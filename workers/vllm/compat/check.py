@@ -87,7 +87,8 @@ _WORKER = (
     *_need("vllm.config:ParallelConfig.", "cp_kv_cache_interleave_size worker_extension_cls enable_eplb", _FINGERPRINT),
     *_need("vllm.lora.worker_manager:", "WorkerLoRAManager._load_adapter(lora_request)", "to identify LoRA adapters"),
 )
-# Workers of other platforms may lack some of these hooks, and then have no such updates either.
+# The weight-update hooks are required only of GPU workers. A worker of another platform that lacks a hook cannot update its
+# weights that way.
 _GPU_WORKER = "vllm.v1.worker.gpu_worker"
 _RELOAD = f"{_GPU_WORKER}:Worker.reload_weights"
 _WEIGHTS = (
@@ -108,7 +109,10 @@ _ROUTED_EXPERTS = _need(
 
 
 def check_api() -> None:
-    """Warn if this vLLM is untested. Raises ConfigError, as do the other checks, naming whatever it lacks."""
+    """Warn if this vLLM release is untested.
+
+    Raises ConfigError, naming what is missing, if it lacks part of the connector API.
+    """
     _check(_API, warns=True)
 
 

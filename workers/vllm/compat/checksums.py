@@ -1,4 +1,4 @@
-"""Where vLLM keeps the checksums of ``enable_kv_checksum``, which it has from 0.36 on."""
+"""Reads and suppresses the KV checksums that vLLM 0.36 and later compute with ``enable_kv_checksum``."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ _PARAM = "kv_checksums"
 
 
 def has_checksums(transfer: Any) -> bool:
-    """Return whether the engine's ``KVTransferConfig`` enables them. That of a MultiConnector's child does not say."""
+    """Return whether the engine enables KV checksums. Under a MultiConnector, pass the parent's ``KVTransferConfig``."""
     return bool(getattr(transfer, "enable_kv_checksum", False))
 
 
@@ -25,7 +25,8 @@ def drop_checksums(request: Request) -> None:
 
 def skip_checksums(request: Request) -> None:
     """Keep vLLM from computing checksums for a prefill request and adding them to its response."""
-    request.kv_transfer_params = request.kv_transfer_params | {"do_remote_decode": False}  # Samples may share the dict.
+    # The dict is replaced, because the samples of one request may share it.
+    request.kv_transfer_params = request.kv_transfer_params | {"do_remote_decode": False}
 
 
 def get_checksums(step: Step, request_id: str) -> bytes:

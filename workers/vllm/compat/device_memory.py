@@ -6,13 +6,14 @@ from typing import Any
 
 from kvferry.workers.device.page_tables import PageTableBudget
 
-# The margin that vLLM's extensible cache keeps beyond the peak of its activations. Unrequested memory counts toward it.
+# vLLM's extensible KV cache keeps this much device memory free beyond the peak of its activations. Memory that vLLM has not
+# requested counts toward that margin.
 _MIN_MARGIN_BYTES = 1 << 30
 _MARGIN_FRACTION = 0.75
 
 
 def read_page_table_budget(worker: Any) -> PageTableBudget:
-    """Return the budget of a GPU worker, or the smallest one if it lacks any of the figures."""
+    """Return the device memory that a worker can spare for page tables, or the minimum if vLLM lacks the needed figures."""
     cache = getattr(worker.model_runner, "extensible_kv_cache", None)
     peak_bytes = getattr(cache, "reserved_headroom_bytes", 0)
     margin_bytes = max(_MIN_MARGIN_BYTES, int(_MARGIN_FRACTION * peak_bytes))

@@ -1,4 +1,4 @@
-"""Spares vLLM's API server the work on a prefill response of which the router reads only the usage and transfer parameters."""
+"""Makes vLLM's API server skip building the text of a prefill response, which kvferry's router would discard."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ _NAMES = (
 
 
 def skip_discarded_output(client: Any) -> None:
-    """Patch an ``AsyncLLM``. Only marked requests change, because other routers may use a prefill response's text."""
+    """Patch an ``AsyncLLM`` to skip the text of prefills that kvferry's router has marked. Other routers may need that text."""
     if check_needs(OptionalFeature.BARE_PREFILLS, (Need(name, "to skip a prefill's output") for name in _NAMES)):
         intercept(client, "generate", _generate)
 
@@ -34,7 +34,7 @@ def _generate(original: Callable[..., Any], /, prompt: Any, sampling_params: Any
 
 
 def _drop_echoes(request: Any) -> None:
-    """Remove what the Responses API would repeat. The prompt and the sampling parameters have already been built."""
+    """Clear the instructions and tools that a Responses API reply would echo. The prompt has already been built from them."""
     if hasattr(request, "instructions") and hasattr(request, "tools"):
         request.instructions = None
         request.tools = []

@@ -1,4 +1,4 @@
-"""What passing a first token between instances needs of vLLM's sampler, scheduler and model runner. vLLM has no API for it."""
+"""Patches vLLM's sampler, scheduler and model runner, so that a decode instance can use the prefill instance's first token."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ OnSampled = Callable[[Mapping[str, int]], None]
 
 
 def find_obstacle(engine: VllmConfig) -> str | None:
-    """Return why a token's ID is not all that this engine's first step contributes to a response, or None."""
+    """Return why this engine must sample each first token itself, or None if a prefill instance's token ID is enough."""
     model = engine.model_config
     if model.runner_type != "generate" or model.is_encoder_decoder or getattr(model, "is_diffusion", False):
         return "the model does not generate token by token from a prompt"
@@ -66,7 +66,8 @@ def describe_sampler(engine: VllmConfig, request: Request) -> list[object]:
     from vllm import __version__
 
     traits: list[object] = [__version__, sorted(getattr(engine.model_config, "masked_token_ids", None) or ())]
-    if (structured := request.structured_output_request) is not None:  # A grammar starts where the reasoning ends.
+    # The reasoning state matters, because a grammar applies only after the reasoning ends.
+    if (structured := request.structured_output_request) is not None:
         traits += [engine.structured_outputs_config, structured.reasoning_ended, structured.reasoning_parser_kwargs]
     if getattr(request.sampling_params, "thinking_token_budget", None) is not None:
         reasoning = getattr(engine, "reasoning_config", None)
@@ -87,10 +88,11 @@ def emit_token(scheduler: Any, outputs: dict[int, Any], req_id: str, token: int,
     request = scheduler.requests[req_id]
     request.append_output_token_ids(token)
     if (status := _find_final_status(scheduler, request, token)) is not None:
-        scheduler.kv_cache_manager.cache_blocks(request, request.num_computed_tokens)  # vLLM does that when a request starts.
+        # vLLM caches loaded blocks when their request starts to run, which this request never will.
+        scheduler.kv_cache_manager.cache_blocks(request, request.num_computed_tokens)
         scheduler.finish_requests(req_id, status)
     of_client = outputs.setdefault(request.client_index, EngineCoreOutputs())
-    if request.events:  # vLLM's metrics assume that this event precedes the first token.
+    if request.events:  # vLLM's metrics assume that the SCHEDULED event precedes the first token.
         request.record_event(EngineCoreEventType.SCHEDULED, of_client.timestamp)
     output = EngineCoreOutput(
         req_id,
@@ -106,7 +108,7 @@ def emit_token(scheduler: Any, outputs: dict[int, Any], req_id: str, token: int,
 
 
 def _find_final_status(scheduler: Any, request: Request, token: int) -> Any:
-    """Advance a request's grammar by its new token. Return the status with which that ends the request, or None."""
+    """Advance a request's grammar by its new token. Return the request's final status if the token ends it, or else None."""
     from vllm.v1.core.sched.utils import check_stop
 
     waiting = request.status
@@ -125,7 +127,7 @@ def has_legacy_runner(engine: VllmConfig) -> bool:
 
 
 def check_runner(engine: VllmConfig, runner: Any) -> bool:
-    """Return whether the patches below fit a model runner. If they do not, report that the feature is off."""
+    """Return whether the first-token patches fit a model runner. If they do not, report that the feature is off."""
     has_batch = hasattr(getattr(runner, "input_batch", None), "add_request")
     fits = hasattr(runner, "sample_tokens") and (has_batch or not has_legacy_runner(engine))
     if not fits:
@@ -134,9 +136,10 @@ def check_runner(engine: VllmConfig, runner: Any) -> bool:
 
 
 def watch_sampling(runner: Any, take_callback: Callable[[], OnSampled | None]) -> None:
-    """Call ``take_callback`` when a step samples. Its result gets each request's token once that is in host memory.
+    """Patch the model runner to report sampled tokens.
 
-    With asynchronous scheduling, that happens on another thread. It adds no wait for the device.
+    ``take_callback`` is called when a step samples. The callback that it returns gets each request's token once that is in host
+    memory, which with asynchronous scheduling happens on another thread. This adds no wait for the device.
     """
 
     def sample(original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
@@ -178,7 +181,7 @@ class LegacyBatch:
         self._tokens: dict[str, int] = {}
 
     def expect(self, tokens: Mapping[str, int]) -> None:
-        """Set the tokens of the requests that the runner is about to add."""
+        """Set the first tokens of the requests that the runner is about to add."""
         import torch
 
         self._tokens = dict(tokens)
@@ -186,8 +189,9 @@ class LegacyBatch:
             return
         self._batch = self._runner.input_batch
         intercept(self._batch, "add_request", self._add_request)
-        # All instances start with the same generator, and this runner's noise does not depend on the position. A new pair would
-        # therefore draw its second token with the noise of the first.
+        # Reseed the sampler. All instances start with the same seed, and the V1 runner's sampling noise does not depend on the
+        # position. A fresh decode instance would otherwise sample the second token with the noise that the prefill instance used
+        # for the first.
         torch.manual_seed(torch.initial_seed() ^ 0x5EED0000)
 
     def _add_request(self, original: Callable[[Any], Any], /, request: Any) -> Any:

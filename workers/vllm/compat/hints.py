@@ -9,13 +9,13 @@ from kvferry.workers.vllm.compat.types import Request
 
 __all__ = ["read_retention_seconds"]
 
-# For a hint that names no time. vLLM's own offloading has the same default.
+# A retention hint without a duration lasts this long. vLLM's own offloading has the same default.
 _DEFAULT_SECONDS = 300.0
 _MAX_SECONDS = 365 * 86400.0
 
 
 def read_retention_seconds(request: Request) -> float:
-    """Return the longest time that the request's hints ask for, or 0. Malformed hints are ignored.
+    """Return the longest time for which the request's hints ask to keep its prefix, or 0. Malformed hints are ignored.
 
     The hints are ``retention_seconds`` in ``kv_transfer_params``, and ``cpu.retain`` actions in ``kv_hints``. A ``session_id``
     counts only if there is neither, nor a ``cpu.release``.
@@ -39,11 +39,12 @@ def _read_leases(envelope: Any) -> dict[str, float]:
                 leases[lease] = 0.0
             elif action.action_type == "cpu.retain" and (seconds := _DEFAULT_SECONDS if ttl is None else _read_seconds(ttl)):
                 leases[lease] = max(seconds, leases.get(lease, 0.0))
-    except (AttributeError, TypeError):  # An engine core in the caller's process gets the envelope without validation.
+    except (AttributeError, TypeError):
+        # The hints can be malformed, because vLLM does not validate them for an engine core in the caller's process.
         return {}
     return leases
 
 
 def _read_seconds(value: Any) -> float | None:
-    """Return None unless ``value`` is a duration. It is limited before the conversion, which a huge integer would overflow."""
+    """Return ``value`` as seconds, or None if it is no duration. It is capped first, because a huge integer overflows a float."""
     return float(min(value, _MAX_SECONDS)) if type(value) in (int, float) and value >= 0 else None

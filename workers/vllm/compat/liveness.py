@@ -22,7 +22,10 @@ _NAMES = (
 
 
 def add_liveness(app: App, client: Any, servers: ServerGroup) -> App:
-    """Wrap the application of an ``AsyncLLM``. The limit is vLLM's own for a step, which it applies only to worker processes."""
+    """Wrap the API server's application so that it notices a hung engine core.
+
+    The timeout is vLLM's own limit for a step, which vLLM applies only to worker processes.
+    """
     if not check_needs(OptionalFeature.LIVENESS, [Need(name, "to notice a hung engine") for name in _NAMES]):
         return app
     from vllm import envs

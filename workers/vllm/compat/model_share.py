@@ -1,4 +1,4 @@
-"""Sends a text along with the weights that ``--load-format model_share`` copies from one engine's rank to another's."""
+"""Attaches an identity label to the weights that ``--load-format model_share`` copies from one engine to another."""
 
 from __future__ import annotations
 

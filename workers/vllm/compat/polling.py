@@ -25,7 +25,7 @@ class StepReaders:
     """
 
     def __init__(self) -> None:
-        self._queues: list[tuple[Any, float]] | None = None  # each with its seconds of spinning
+        self._queues: list[tuple[Any, float]] | None = None  # Each queue is listed with its original spin time in seconds.
         self._is_blocking = False
 
     def set_blocking(self, is_blocking: bool) -> None:
@@ -54,7 +54,7 @@ class IdleAffinity:
     """
 
     def __init__(self) -> None:
-        self._original: set[int] | None = None  # the original affinity, while confined
+        self._original: set[int] | None = None  # This holds the original CPU affinity while the thread is confined to one core.
 
     def rest(self) -> None:
         """Confine the thread to its last core."""
@@ -75,7 +75,7 @@ class IdleAffinity:
 
 
 def is_worker_process() -> bool:
-    """Return whether the calling rank polls for its steps. Otherwise it shares its thread with the scheduler, which blocks."""
+    """Return whether the calling rank has its own worker process, which polls for steps, or shares the scheduler's thread."""
     return find_on_stack("WorkerProc") is not None
 
 
@@ -86,7 +86,8 @@ def pause_between_steps(take_pause: Callable[[], float]) -> None:
         if core is not None:
             report_off(OptionalFeature.IDLE_WAITS, "this release of vLLM lacks EngineCoreProc._process_input_queue or its queue")
         return
-    if core.vllm_config.parallel_config.data_parallel_size > 1:  # Its steps may be collective.
+    # A data-parallel engine must not pause, because its steps may be collective.
+    if core.vllm_config.parallel_config.data_parallel_size > 1:
         return
     inputs = core.input_queue
 
@@ -110,13 +111,16 @@ def _find_queues() -> list[Any]:
         condition = getattr(queue, "_spin_condition", object())
         if all(hasattr(condition, name) for name in names):
             found.append(queue)
-        elif condition is not None:  # The reader of a queue from another host has none.
+        elif condition is not None:  # The reader of a queue from another host has no spin condition, which is not a fault.
             report_off(OptionalFeature.IDLE_WAITS, "this release of vLLM lacks MessageQueue._spin_condition or its fields")
     return found
 
 
 def _block(condition: Any, timeout_ms: float | None = None) -> None:
-    """Wait no longer than the last message is old, because ZeroMQ can drop a notification that closely follows another."""
+    """Block until the queue's writer sends a notification.
+
+    ZeroMQ can drop a notification that closely follows another, so the wait is limited to the age of the last message.
+    """
     age_ms = 1e3 * (time.monotonic() - condition.last_read)
     type(condition).wait(condition, math.ceil(max(0, age_ms if timeout_ms is None else min(age_ms, timeout_ms))))
 

@@ -1,4 +1,4 @@
-"""Makes vLLM's scheduler honor a lookup that the connector leaves unanswered.
+"""Makes vLLM's scheduler keep a request waiting whenever ``get_num_new_matched_tokens`` returns None.
 
 The connector postpones a request that way, for example until new weights have been checked and the prefix cache cleared. vLLM
 ignores the answer for a request that may not load external KV: one with prompt logprobs, or from 0.36 on one whose load has
@@ -14,7 +14,10 @@ _UNRESTRICTED = {"has_failed_kv_load": False, "prefix_cache_hit_limit": None}
 
 
 class PostponedRequests:
-    """The requests whose restrictions are hidden from the step that is being scheduled. They must not become part of it."""
+    """The postponed requests whose ``skip_reading_external_kv`` is cleared while one step is scheduled.
+
+    These requests must not become part of that step.
+    """
 
     def __init__(self) -> None:
         self._restrictions: dict[str, tuple[Request, dict[str, object]]] = {}
@@ -31,7 +34,7 @@ class PostponedRequests:
             setattr(request, name, _UNRESTRICTED[name])
 
     def restore(self) -> None:
-        """Give the requests their restrictions back, once the step has been scheduled."""
+        """Restore ``skip_reading_external_kv`` on the postponed requests, once the step has been scheduled."""
         for request, restrictions in self._restrictions.values():
             for name, value in restrictions.items():
                 setattr(request, name, value)

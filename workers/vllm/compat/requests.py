@@ -79,7 +79,10 @@ def rehash_blocks(request: Request) -> None:
 
 
 def disable_cascade_attention(step: Step) -> None:
-    """Hide the common prefix from a step. Cascade attention derives it from reference counts, which holds inflate."""
+    """Turn off cascade attention for a step.
+
+    vLLM derives the common prefix from the blocks' reference counts, which the connector raises while it holds blocks.
+    """
     if hasattr(step, "num_common_prefix_blocks"):
         step.num_common_prefix_blocks = [0] * len(step.num_common_prefix_blocks)
 
@@ -90,7 +93,7 @@ def may_load_in_step(step: Step, *, has_siblings: bool) -> bool:
 
 
 def may_chain_block_copies(pool: BlockPool) -> bool:
-    """Return whether :func:`unchain_block_copies` is needed. Newer releases allow no partial hit on a block that a step fills."""
+    """Return whether one copy-on-write of a step can read another's destination. Newer vLLM releases rule that out."""
     return not hasattr(pool, "is_block_unmaterialized")
 
 
@@ -119,7 +122,7 @@ def has_plain_prompt(request: Request) -> bool:
         and request.prompt_embeds is None
         and not request.mm_features
         and request.lora_request is None
-        and "prefix_lm_len" not in (extra_args or ())  # Its prefix attends in both directions.
+        and "prefix_lm_len" not in (extra_args or ())  # A prefix LM attends in both directions within its prefix.
     )
 
 
@@ -142,7 +145,7 @@ def mark_junction(request: Request, num_tokens: int) -> None:
 
 
 def mark_checkpoint(request: Request, num_tokens: int, num_computed: int) -> None:
-    """Like :func:`mark_junction`, unless vLLM already has to save a state after the first ``num_computed`` tokens."""
+    """Have vLLM save the recurrent state after ``num_tokens`` tokens, unless a save beyond ``num_computed`` is pending."""
     if getattr(request, "shared_prefix_boundary", 0) <= num_computed < num_tokens:
         mark_junction(request, num_tokens)
 

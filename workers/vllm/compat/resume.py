@@ -1,4 +1,4 @@
-"""What resuming a stream needs of vLLM's requests and of its API server. vLLM has no API for any of it."""
+"""Accesses the internals of vLLM's requests and API server to resume a stream, for which vLLM has no API."""
 
 from __future__ import annotations
 
@@ -90,11 +90,14 @@ def list_connectors(engine: VllmConfig) -> list[type]:
 
 def restore_outputs(request: Request, tokens: list[int]) -> None:
     request.append_output_token_ids(tokens)
-    request.prefill_stats = None  # as after the first token; vLLM asserts that they cover only the prompt
+    request.prefill_stats = None  # vLLM also clears these after the first token, and asserts that they cover only the prompt.
 
 
 def can_extend_prompt(engine: VllmConfig, request: Request) -> bool:
-    """Return whether output has the same KV as part of the prompt. Under R-SWA, only the prompt stays visible."""
+    """Return whether output tokens get the same KV when they are appended to the prompt.
+
+    They do not under R-SWA, where only prompt tokens stay visible outside the sliding window.
+    """
     return request.prompt_embeds is None and not getattr(engine.model_config, "rswa_window", None)
 
 
@@ -106,7 +109,7 @@ def extend_prompt(request: Request, tokens: list[int]) -> None:
 
 
 def advance_grammar(manager: Any, request: Request) -> bool:
-    """Give a request's output to its grammar. If that refuses it, have vLLM fail the request, and return False."""
+    """Advance a request's grammar over its output. If the grammar rejects it, have vLLM fail the request and return False."""
     if manager.accept_tokens(request, list(request.output_token_ids)):
         return True
     request.structured_output_request.grammar = ValueError("the grammar refuses the earlier output")
@@ -139,7 +142,7 @@ def add_extra_args(request: Any, values: dict[str, Any]) -> None:
 
 
 def find_api_request() -> Any:
-    """Return the parsed HTTP request for which the caller is being called, or None. vLLM's engine client never sees it."""
+    """Find the parsed HTTP request on the call stack, or return None. vLLM does not pass it to its engine client."""
     candidates = (frame.f_locals.get("request") for frame, _ in walk_stack(inspect.currentframe()))
     return next((each for each in candidates if hasattr(each, "model_fields_set")), None)
 
@@ -173,7 +176,7 @@ def forget_media(client: Any, prompt: Any) -> None:
 
 
 def build_refusal(difference: str) -> Exception:
-    """Return an error that ends a refused request. Only the ``MESSAGES_LOGGERS`` get a traceback for its class."""
+    """Return the error that ends a request which cannot resume here. Only ``MESSAGES_LOGGERS`` log a traceback for its class."""
     from vllm.exceptions import GenerationError
 
     error: Exception = GenerationError(f"the response cannot continue on this instance, which differs in: {difference}")
@@ -182,7 +185,7 @@ def build_refusal(difference: str) -> Exception:
 
 
 def find_refusal(error: Exception) -> str | None:
-    """Return the difference if an exception of ``generate`` is from :func:`build_refusal`. Older releases wrap that."""
+    """Return why a resumed request was refused, if ``error`` is from :func:`build_refusal`. Older vLLM releases wrap it."""
     return getattr(error, REFUSAL_KEY, None) or getattr(error.__cause__, REFUSAL_KEY, None)
 
 
@@ -199,14 +202,15 @@ def replay(processor: Any, state: Any, output: Output) -> Any:
     has_stop_string = output.finish_reason == "stop" and isinstance(output.stop_reason, str)
     finish_reason = FinishReason[output.finish_reason.upper()] if output.finish_reason and not has_stop_string else None
     produced = EngineCoreOutput(state.request_id, [*output.tokens], finish_reason=finish_reason, stop_reason=output.stop_reason)
-    # A queue would merge the results.
+    # The output queue is detached, because it would merge the replayed results.
     queue = state.queue
     state.queue = None
-    # A span needs the engine's timestamps.
+    # Tracing is turned off, because a span needs the engine's timestamps, which a replayed output lacks.
     is_traced = processor.tracing_enabled
     processor.tracing_enabled = False
     stream_interval = state.stream_interval
-    state.stream_interval = 1  # The output was one result on its instance, whose interval may differ.
+    # The replayed output must stay one result, even if the original instance had another stream interval.
+    state.stream_interval = 1
     try:
         return next(iter(processor.process_outputs([produced]).request_outputs), None)
     finally:
@@ -224,7 +228,7 @@ def find_final_output(state: Any) -> Any:
 
 
 def end_results(state: Any) -> None:
-    """End the results of a request whose last sequence has finished in :func:`replay`."""
+    """Close the output stream of a request whose last sequence has finished while its earlier output was replayed."""
     from vllm.outputs import STREAM_FINISHED
 
     state.queue.put(STREAM_FINISHED)

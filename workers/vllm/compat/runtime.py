@@ -132,8 +132,8 @@ def find_handoff_sibling(parent: Any) -> str | None:
 def reserve_for_loads(count_blocks: Callable[[], int]) -> None:
     """Make the scheduler that is being created keep ``count_blocks()`` more blocks free when it admits a load.
 
-    vLLM reserves what earlier loads need to run, but counts the blocks that have left a window as if they were still to come.
-    A cache full of such loads would be a deadlock, because only running requests can be preempted.
+    vLLM reserves what earlier loads need to run, but miscounts the blocks that have left a sliding window. A cache full of such
+    loads would be a deadlock, because only running requests can be preempted.
     """
     if hasattr(scheduler := find_on_stack("Scheduler"), "_inflight_prefill_reserved_blocks"):
         intercept(scheduler, "_inflight_prefill_reserved_blocks", lambda original: original() + count_blocks())
@@ -142,7 +142,10 @@ def reserve_for_loads(count_blocks: Callable[[], int]) -> None:
 
 
 def watch_fenced_steps() -> Callable[[], bool]:
-    """Return a test of whether the scheduler that is being created has a step in flight, and frees none of its blocks."""
+    """Return a function that says whether a step is in flight whose blocks the scheduler will not free until it ends.
+
+    Call this while vLLM creates its scheduler.
+    """
     scheduler = find_on_stack("Scheduler")
     if not getattr(scheduler, "defer_block_free", False) or getattr(scheduler, "defer_async_loads", False):
         return lambda: False
@@ -245,7 +248,10 @@ def watch_adapter_loads(manager: Any, handler: Handler) -> None:
 
 
 def watch_prefix_cache_resets(pool: BlockPool, handler: Handler) -> None:
-    """The connector's own ``reset_cache`` is called only if the operator asks for an external reset too."""
+    """Intercept every reset of vLLM's prefix cache.
+
+    vLLM calls the connector's own ``reset_cache`` only if the operator also requests an external reset.
+    """
     intercept(pool, "reset_prefix_cache", handler)
 
 

@@ -9,7 +9,7 @@ import msgspec
 
 
 class _Sampling(msgspec.Struct):
-    """The keys of ``Computation.sampling``. Peers of other releases compare them."""
+    """The sampling settings that a resumed request carries along. Peers of other releases compare these field names."""
 
     temperature: float
     top_p: float
@@ -28,7 +28,7 @@ _SCALARS = tuple(name for name in _Sampling.__struct_fields__ if "token_id" not 
 
 
 def read_sampling(params: Any) -> dict[str, Any]:
-    """Return the values in the ``SamplingParams`` of an ``EngineCoreRequest``."""
+    """Return the resolved sampling settings in the ``SamplingParams`` of an ``EngineCoreRequest``."""
     return {name: getattr(params, name) for name in _SCALARS} | {
         "stop_token_ids": sorted(params.stop_token_ids or ()),
         "eos_token_id": params.eos_token_id,
@@ -37,14 +37,15 @@ def read_sampling(params: Any) -> dict[str, Any]:
 
 
 def adopt_sampling(params: Any, values: Mapping[str, Any], max_tokens: int, vocab_size: int) -> None:
-    """Write another instance's ``values`` and limit into ``params``, unless they are invalid."""
+    """Write another instance's sampling ``values`` and ``max_tokens`` into ``params``, unless they are invalid."""
     from vllm import SamplingParams
     from vllm.exceptions import VLLMClientError
 
     try:
         sampling = msgspec.convert({**read_sampling(params), **values}, _Sampling)
         scalars = {name: getattr(sampling, name) for name in _SCALARS}
-        # The engine core validates them when it decodes the request, where an error cannot reach the client.
+        # Validate the settings here. The engine core would do so when it decodes the request, where an error cannot reach the
+        # client.
         SamplingParams(
             n=params.n, min_tokens=params.min_tokens, max_tokens=max_tokens, stop_token_ids=sampling.stop_token_ids, **scalars
         )

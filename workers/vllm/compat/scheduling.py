@@ -1,4 +1,4 @@
-"""What moving and resuming requests needs of vLLM's scheduler, beyond the connector API."""
+"""Accesses the internals of vLLM's scheduler to move and resume requests, which the connector API does not allow."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ class Queues:
 
     @property
     def has_loaded_requests(self) -> bool:
-        """Whether requests wait that load or have loaded their KV. vLLM schedules them before all others."""
+        """Whether any waiting request is loading or has loaded external KV. vLLM schedules such requests first."""
         return bool(getattr(self._scheduler, "kv_holding_waiting", None))
 
     def count_free_blocks(self) -> int:
@@ -134,7 +134,7 @@ class Queues:
 
 
 def _cache_window(manager: Any, request: Request) -> None:
-    """Cache the full blocks with a request's output that vLLM has passed over, and that are still in its window."""
+    """Add a request's full output blocks to the prefix cache, if vLLM has skipped them and they are still in the sliding window."""
     blocks = manager.req_to_blocks[request.request_id]
     start = request.num_prompt_tokens // manager.block_size
     num_written = (request.num_tokens - 1) // manager.block_size

@@ -20,7 +20,7 @@ _SERVER_MODULE = re.compile(r"vllm/entrypoints/.*api_server")
 
 
 def find_api_server(argv: Sequence[str], dp_index: int = 0) -> ApiServer | None:
-    """Return where the command ``argv`` serves the data-parallel engine ``dp_index`` over HTTP, if it is vLLM's and does."""
+    """Return the HTTP address at which the command ``argv`` serves the engine ``dp_index``, or None if it serves no HTTP."""
     if "serve" not in argv[1:2] and not (argv and _SERVER_MODULE.search(argv[0])):
         return None
     parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False, exit_on_error=False)
@@ -48,7 +48,7 @@ def find_api_server(argv: Sequence[str], dp_index: int = 0) -> ApiServer | None:
 
 
 def find_served_name(configured: str, argv: Sequence[str]) -> str:
-    """Return the model's name in the API, given that in the engine's configuration.
+    """Return the name under which the API serves the model, given the ``configured`` name in the engine's configuration.
 
     With HF_HUB_OFFLINE, vLLM puts the path of a Hub model's snapshot there, while its API keeps the name on the command line.
     """
@@ -76,6 +76,6 @@ def _normalize(word: str) -> str:
 
 
 def _read_config(path: Path) -> dict[str, object]:
-    import yaml  # type: ignore[import-untyped, unused-ignore]  # vLLM depends on it.
+    import yaml  # type: ignore[import-untyped, unused-ignore]  # vLLM installs PyYAML.
 
     return {name.replace("-", "_"): value for name, value in (yaml.safe_load(path.read_text()) or {}).items()}

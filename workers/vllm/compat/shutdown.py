@@ -1,4 +1,8 @@
-"""Puts each of vLLM's processes behind the :mod:`~kvferry.workers.shutdown_gate`. vLLM has no hook that runs before it stops."""
+"""Delays SIGTERM in each of vLLM's processes while routers still need the instance.
+
+To *guard* a process is to make its SIGTERM wait for the :mod:`~kvferry.workers.shutdown_gate`. That takes patches, because vLLM
+has no hook that runs before it stops.
+"""
 
 from __future__ import annotations
 
@@ -21,14 +25,14 @@ _FEATURE = OptionalFeature.MOVES_AT_SHUTDOWN
 _COORDINATOR = Need("vllm.v1.engine.coordinator:DPCoordinatorProc.run_coordinator", "to delay a shutdown")
 _PLANNER = Need("vllm.distributed.eplb.policy_process:EplbPolicyProcess", "to delay a shutdown")
 _HAS_HANDOFFS = "kvferry_has_handoffs"  # The API server can call any method of an engine core by its name.
-# An engine core responds between two steps. One that takes longer without any router's request is taken to be hung.
+# An engine core responds between two steps. If it takes longer than this while it runs no router's request, it counts as hung.
 _CORE_SECONDS = 10.0
 
 _coordinator_mains: list[Callable[..., None]] = []
 
 
 def guard_launchers() -> None:
-    """Have the first process of ``vllm serve`` create the gate before it starts the others."""
+    """Have the first process of ``vllm serve`` create the shutdown gate before it starts the others."""
     single = sys.modules.get("vllm.entrypoints.launchers.api_server.entry")
     if hasattr(single, "setup_server"):
         intercept(single, "setup_server", _set_up_single_server)
@@ -43,7 +47,7 @@ def guard_launchers() -> None:
 
 
 def guard_api_server(num_servers: int) -> ShutdownGate:
-    """Guard this API server, once vLLM has installed its signal handlers, and close the gate."""
+    """Delay this API server's SIGTERM, and close the shutdown gate. Call this after vLLM has installed its signal handlers."""
     gate = _ensure_gate()
     if num_servers > 1 and gate.owner == os.getpid():
         report_off(_FEATURE, "kvferry cannot delay the process that has started the API servers")
@@ -54,7 +58,7 @@ def guard_api_server(num_servers: int) -> ShutdownGate:
 
 
 def guard_engine_core() -> None:
-    """Guard the engine core that is being created, if it has its own process."""
+    """Delay SIGTERM in the engine core that is being created, if it has its own process."""
     core = find_on_stack("EngineCoreProc")
     if core is None:
         return
@@ -74,13 +78,13 @@ def guard_engine_core() -> None:
 
 
 def guard_worker() -> None:
-    """Guard the worker that is being created, if it has its own process."""
+    """Delay SIGTERM in the worker that is being created, if it has its own process."""
     if find_on_stack("WorkerProc") is not None:
         _guard_child()
 
 
 async def has_handoffs(client: Any) -> bool:
-    """Return whether any engine of an ``AsyncLLM`` keeps the KV of a finished request, for kvferry or for a sibling."""
+    """Return whether any engine of an ``AsyncLLM`` keeps the KV of a finished request, for kvferry or for another connector."""
     cores = client.engine_core
     if not hasattr(cores, "_call_utility_async"):
         return False
@@ -97,13 +101,14 @@ def ends_requests_at_shutdown(client: Any) -> bool:
 
 
 def _ensure_gate() -> ShutdownGate:
-    """Return the gate of this API server or of its parent, after creating one if neither has."""
+    """Return the shutdown gate of this API server or of its parent, after creating one if neither has."""
     gate = find_gate()
     return gate if gate is not None and gate.owner in (os.getpid(), os.getppid()) else create_gate()
 
 
 def _guard_child() -> None:
-    is_ray_actor = multiprocessing.parent_process() is None  # Those get no signals from a terminal, and may be scaled down.
+    # Ray actors are not guarded, because they get no signals from a terminal and may be scaled down.
+    is_ray_actor = multiprocessing.parent_process() is None
     if not is_ray_actor and (gate := find_gate()) is not None:
         gate.guard_process()
 
@@ -117,7 +122,7 @@ def _set_up_single_server(original: Callable[..., Any], /, args: Any, *rest: Any
 
 
 def _set_up_parent(original: Callable[..., Any], /, args: Any, *rest: Any, **options: Any) -> Any:
-    """Guard the parent of several API servers, which has just installed its signal handlers."""
+    """Delay SIGTERM in the parent of several API servers, which has just installed its signal handlers."""
     if args.kv_transfer_config is not None:
         gate = create_gate()
         gate.guard_process()
@@ -128,7 +133,7 @@ def _set_up_parent(original: Callable[..., Any], /, args: Any, *rest: Any, **opt
 
 
 def _start_supervised_servers(original: Callable[..., None], /, supervisor: Any) -> None:
-    """Guard the parent of the servers of ``--data-parallel-multi-port-external-lb``."""
+    """Delay SIGTERM in the parent of the servers of ``--data-parallel-multi-port-external-lb``."""
     if supervisor.args.kv_transfer_config is not None:
         gate = create_gate()
         gate.guard_loop()

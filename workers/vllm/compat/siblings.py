@@ -13,16 +13,16 @@ from types import CodeType, FunctionType, ModuleType
 from typing import Any
 
 _CONNECTORS = "vllm.distributed.kv_transfer.kv_connector"
-# vLLM's shared code mentions the parameters for every connector.
+# These modules are not searched, because they mention the hand-off parameters on behalf of every connector.
 _SHARED_MODULES = (f"{_CONNECTORS}.v1.base", f"{_CONNECTORS}.utils")
 _ROLES = frozenset({"do_remote_prefill", "do_remote_decode"})
 _PEER_FIELDS = frozenset({"remote_engine_id", "remote_block_ids", "remote_request_id", "remote_host", "transfer_id"})
-# For a process that cannot import the class.
+# A process that cannot import a connector's class recognizes hand-off connectors by these name prefixes.
 _KNOWN_PREFIXES = ("Nixl", "MooncakeConnector", "MooncakePull", "MoRIIO", "P2p")
 
 
 def find_handoff_child(settings: Mapping[str, Any]) -> str | None:
-    """Return the first connector but kvferry's that hands off, at any depth of a ``kv_connector_extra_config``."""
+    """Return the name of the first other connector that hands off KV, searching nested MultiConnector settings too."""
     for child in settings.get("connectors", ()):
         child_settings = child.get("kv_connector_extra_config") or {}
         if "connectors" in child_settings:
@@ -62,7 +62,8 @@ def _load_class(child: Mapping[str, Any]) -> type | None:
         from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
 
         connector: type = KVConnectorFactory.get_connector_class(KVTransferConfig(**{"kv_role": "kv_both", **child}))
-    except (ImportError, AttributeError, ValueError):  # The engine reports this when it creates the connector.
+    except (ImportError, AttributeError, ValueError):
+        # The engine reports an invalid connector class when it creates the connector.
         return None
     return connector
 
@@ -82,7 +83,7 @@ def _list_functions(connector: type) -> Iterator[FunctionType]:
         seen.add(value)
         if value.__module__ in _SHARED_MODULES or not f"{value.__module__}.".startswith(prefixes):
             continue
-        pending += vars(value).values()  # For a decorated function, this has the original.
+        pending += vars(value).values()  # The attributes of a decorated function include the function that it wraps.
         if isinstance(value, type):
             pending += value.__bases__
         else:

@@ -1,4 +1,4 @@
-"""What the instances, and their schedulers and ranks, exchange about first tokens. Pure."""
+"""The messages about first tokens that pass between instances, and between a scheduler and its ranks. Pure."""
 
 from __future__ import annotations
 
@@ -42,8 +42,8 @@ class StepTokens(NamedTuple):
     """The scheduler's message to the ranks. Both fields are indexed by request.
 
     Attributes:
-        settings: The digests for the prefills whose tokens this step samples.
-        adopted: The tokens of the requests that run for the first time, and have output already.
+        settings: The digests of the sampling settings of the prefills whose tokens this step samples.
+        adopted: The first tokens that hand-offs have supplied, for the requests that run for the first time in this step.
     """
 
     settings: dict[str, str]

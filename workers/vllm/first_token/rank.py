@@ -1,6 +1,6 @@
-"""A rank's part: sends the tokens that it samples for prefills, and reports those that arrive with its loads.
+"""Sends the first tokens that a rank samples for prefills, and reports the tokens that arrive with its loads.
 
-A token leaves from the rank, as soon as it is in host memory. By way of the scheduler, it would wait for a later step.
+The rank sends a token as soon as it is in host memory. Sending it through the scheduler would delay it until a later step.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ Senders = Mapping[str, Callable[[bytes], None]]
 
 
 class RankTokens:
-    """The first tokens of the rank with vLLM's model ``runner``. The engine thread calls its methods.
+    """Sends and receives the first tokens of the rank with vLLM's model ``runner``. The engine thread calls its methods.
 
     Attributes:
         is_sender: Whether this rank's hand-offs carry the tokens. It is the rank whose output vLLM uses.
@@ -43,23 +43,25 @@ class RankTokens:
             compat.watch_sampling(runner, self._take_callback)
 
     def prepare_batch(self, tokens: StepTokens | None) -> None:
-        """Call this before the model runner takes in a step's new requests."""
+        """Pass received first tokens to the V1 model runner. Call this before the runner adds a step's new requests."""
         if self._batch is not None and tokens is not None and tokens.adopted:
             self._batch.expect(tokens.adopted)
 
     def begin_step(self, tokens: StepTokens | None, senders: Senders) -> None:
         """Start a step that completes the prefills in ``senders``."""
-        _send_tokens(self._senders, {}, {})  # Any that are left belong to a step that has not sampled.
+        # If the previous step sampled nothing, its hand-offs still wait, and are ended without a token.
+        _send_tokens(self._senders, {}, {})
         self._senders = senders
         self._settings = {} if tokens is None else tokens.settings
 
     def receive(self, arrivals: Iterable[tuple[Load, bytes]], adapters: Adapters | None) -> None:
-        """Take in the metadata of loads that have succeeded."""
+        """Record the first tokens in the metadata of loads that have succeeded."""
         for load, metadata in arrivals:
             if not self._is_enabled:
                 self._received[load.request] = TokenOutcome.ENGINE
             elif load.adapter is not None and (adapters is None or load.adapter.id not in adapters.list_loaded()):
-                self._received[load.request] = TokenOutcome.ADAPTER  # Its files may change before the first step reads them.
+                # The adapter is not loaded yet, and its files may change before the first step reads them.
+                self._received[load.request] = TokenOutcome.ADAPTER
             else:
                 self._received[load.request] = decode(metadata, self._vocab_size) or TokenOutcome.NOT_SENT
 

@@ -1,4 +1,4 @@
-"""The scheduler's part: decides whether a request adopts the token of its hand-off, and adds that to a step's outputs.
+"""Decides whether a request uses the first token that came with its hand-off, and adds that token to a step's outputs.
 
 It decides once all ranks have the KV. By then the hand-off has proved that both instances have the same weights, adapter and
 prompt, and no load can fail after the client has seen a token.
@@ -27,7 +27,7 @@ from kvferry.workers.vllm.resume.core import ResumedRequests
 
 @dataclass(slots=True)
 class _Candidate:
-    """A request whose load may bring its first token. ``weights`` is the view with which that load was planned."""
+    """A request whose load may bring its first token. ``weights`` identifies the engine's weights when the load was planned."""
 
     request: Request
     settings: str
@@ -36,7 +36,10 @@ class _Candidate:
 
 
 class FirstTokens:
-    """Create it while vLLM creates its scheduler. The connector API cannot add output, so this wraps ``update_from_output``."""
+    """Emits the first tokens that hand-offs supply.
+
+    Create it while vLLM creates its scheduler. The connector API cannot add output, so this wraps ``update_from_output``.
+    """
 
     def __init__(self, engine: VllmConfig, groups: Groups, weights: EngineWeights, trails: ResumedRequests) -> None:
         self._engine = engine
@@ -44,15 +47,15 @@ class FirstTokens:
         self._trails = trails
         self._scheduler = find_on_stack("SchedulerInterface")
         self._candidates: dict[str, _Candidate] = {}
-        self._due: dict[str, int] = {}  # the tokens to add to the current step's outputs
-        self._adopted: dict[str, int] = {}  # the tokens of requests that have not run yet
+        self._due: dict[str, int] = {}  # These first tokens will be added to the current step's outputs.
+        self._adopted: dict[str, int] = {}  # These first tokens have been emitted, but their requests have not run yet.
         self._counts = Counter[TokenOutcome]()
         self._obstacle = self._check_engine(groups)
         if self._obstacle is None:
             intercept(self._scheduler, "update_from_output", self._finish_step)
 
     def plan_step(self, plan: StepPlan, step: Step) -> StepTokens | None:
-        """Follow the loads that a step starts, and return what its ranks need, if anything."""
+        """Track the loads that a step starts, and return the step's message to the ranks about first tokens, if it needs one."""
         for load in plan.loads:
             self._follow(load)
         if self._obstacle is not None or not (plan.prompts or self._adopted):
@@ -67,13 +70,13 @@ class FirstTokens:
         return tokens
 
     def receive(self, received: Mapping[str, Sampled | TokenOutcome]) -> None:
-        """Take in what some ranks have received. Others may still be loading."""
+        """Record the first tokens that ranks have received. Other ranks may still be loading the same requests."""
         for req_id, each in received.items():
             if (candidate := self._candidates.get(req_id)) is not None:
                 candidate.received = each
 
     def end_loads(self, output: ConnectorOutput) -> None:
-        """Decide for the loads that have ended on all ranks. Call this after applying the ranks' reports."""
+        """Decide whether to use the first token of each load that has ended. Call this after applying the ranks' reports."""
         for req_id in output.finished_recving or ():
             if (candidate := self._candidates.pop(req_id, None)) is None:
                 continue
@@ -89,7 +92,7 @@ class FirstTokens:
         self._adopted.pop(req_id, None)
 
     def take_counts(self) -> dict[str, int]:
-        """Return and clear the increments of the metric."""
+        """Return and clear the counts of first tokens by outcome, for the metrics."""
         if not self._counts:
             return {}
         counts = {f"first_tokens:{outcome}": count for outcome, count in self._counts.items()}
@@ -124,7 +127,7 @@ class FirstTokens:
 
     def _decide(self, candidate: _Candidate) -> Sampled | TokenOutcome:
         request = candidate.request
-        if request.num_computed_tokens < request.num_prompt_tokens:  # vLLM has rewound it.
+        if request.num_computed_tokens < request.num_prompt_tokens:  # vLLM has rewound the request, because its load failed.
             return TokenOutcome.FAILED_LOAD
         if isinstance(candidate.received, TokenOutcome):
             return candidate.received

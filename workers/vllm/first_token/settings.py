@@ -11,8 +11,8 @@ from kvferry.workers.vllm.compat import first_token as compat
 from kvferry.workers.vllm.compat.types import Request, VllmConfig
 from kvferry.workers.vllm.first_token.messages import TokenOutcome
 
-# The fields of ``SamplingParams`` that cannot change the first token of a request without an obstacle. All others are compared,
-# including those that a later vLLM adds.
+# The fields of ``SamplingParams`` that cannot change the first token of a request that passes ``find_obstacle``. All others are
+# compared, including those that a later vLLM adds.
 _IGNORED = frozenset(
     {"n", "seed", "max_tokens", "repetition_detection", "skip_clone", "skip_reading_prefix_cache"}
     | {"stop", "include_stop_str_in_output", "output_text_buffer_length", "output_kind", "stream_interval"}
@@ -29,18 +29,20 @@ def find_obstacle(request: Request) -> TokenOutcome | None:
         return TokenOutcome.RESUMED
     if params.logprobs is not None or getattr(params, "logprob_token_ids", None):
         return TokenOutcome.LOGPROBS
-    if params.seed is not None and params.temperature:  # A generator's state would have to follow the token.
+    # A seeded request would also need the state of the prefill instance's random generator.
+    if params.seed is not None and params.temperature:
         return TokenOutcome.SEED
-    if params.min_tokens:  # Routers remove it from a request for one token.
+    if params.min_tokens:  # Routers remove min_tokens from a prefill request, which asks for only one token.
         return TokenOutcome.MIN_TOKENS
     order = read_order(request.kv_transfer_params)
-    if order is not None and not order.wants_digests:  # Its router could not check the token.
+    # The router that ordered this audit could not check a token from the prefill instance.
+    if order is not None and not order.wants_digests:
         return TokenOutcome.AUDIT
     return None
 
 
 def digest_settings(engine: VllmConfig, request: Request) -> str:
-    """Identify how an engine turns the logits of a request without an obstacle into its first token."""
+    """Return a digest of the settings with which this engine samples a request's first token from its logits."""
     fields = {name: value for name, value in compat.read_params(request).items() if name not in _IGNORED}
     extra_args = fields["extra_args"] or {}
     fields["extra_args"] = {name: value for name, value in extra_args.items() if not _is_for_connectors(name)}

@@ -1,7 +1,8 @@
 """Adapts one vLLM rank to the hand-off engine.
 
 The engine thread calls these methods a few times per step. During steps, only split prefill and idle steps block. vLLM owns the
-blocks and keeps them until a hand-off is reported as finished, which happens only after no peer can access them, or with a hold.
+blocks and keeps them until a hand-off is reported as finished, which happens once no peer can access them, or once the scheduler
+is asked to keep them allocated.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ _LAYER_SECONDS = 10.0
 
 
 class StoreRequest(NamedTuple):
-    """The fields of :class:`OpenRank` that describe the store."""
+    """Describes the store pool that a rank requests from its sidecar. These fields become part of :class:`OpenRank`."""
 
     num_ranks: int = 0
     first_rank: int = 0
@@ -95,8 +96,8 @@ class TransferAgent(Runtime):
             worker.pci_address,
             store.is_block_major,
         )
-        self.num_requests = 0  # unfinished requests in the engine, updated with each step
-        self.split: SplitWorker | None = None  # from the first split prefill on
+        self.num_requests = 0  # Each step updates this count of the engine's unfinished requests.
+        self.split: SplitWorker | None = None  # This state is created when the first split prefill starts.
         memory, direct = (ArenaMemory(), None) if device_cache is None else (device_cache.memory, device_cache.direct)
         if device_cache is not None:
             device_cache.memory.slots.expects_receives = worker.role is not Role.PREFILL
@@ -127,12 +128,12 @@ class TransferAgent(Runtime):
         for request in plan.failed:
             self._loads.abort(request, CancelledByCallerError("the load has failed on another rank"))
         for method, sources in ((api.DECLINE, plan.declined), (api.RENEW, plan.renewed)):
-            for source in sources:  # The engine's ranks share the calls.
+            for source in sources:  # Each rank notifies its share of the prefill instance's sidecars.
                 addresses = list(dict.fromkeys(source.addresses))[self._topology.rank :: self._topology.num_ranks]
                 self.notify(method, source.name, addresses)
 
     def send_first_tokens(self) -> None:
-        """Make all later hand-offs of whole prompts wait for a call of their function in :meth:`list_token_senders`."""
+        """Make later hand-offs of whole prompts wait for their first token, which :meth:`list_token_senders` lets a step send."""
         self._offers.sends_tokens = True
 
     def list_token_senders(self) -> dict[str, Callable[[bytes], None]]:
@@ -147,7 +148,8 @@ class TransferAgent(Runtime):
         """Start receiving KV from prefill instances."""
         prefix = self.prefix if any(load.in_step for load in loads) else None
         self._loads.start(loads, prefix)
-        if prefix and self.connection.is_lost:  # The load would wait for the next step, while this step waits for the load.
+        # Without a sidecar, the load would wait for the next step, while this step waits for the load.
+        if prefix and self.connection.is_lost:
             prefix.give_up()
 
     def note_step(self) -> None:
@@ -210,7 +212,10 @@ class TransferAgent(Runtime):
             self.split.prefix.give_up()
 
     def _connect(self, attachment: Attachment) -> Link:
-        """Tell a new session of the offers that it has missed. Under concurrent dispatch, readers would wait for them."""
+        """Connect to a new sidecar session, and cancel the offers that were lost with the previous one.
+
+        Under concurrent dispatch, decode instances would otherwise keep waiting for those offers.
+        """
         link = super()._connect(attachment)
         endpoint = self.endpoint
         is_relayed = not self.endpoint.is_direct

@@ -22,17 +22,17 @@ from kvferry.workers.vllm.metadata import Load, Prompt
 
 
 class ChecksumOffer:
-    """Offers the checksums of a prompt whose prefill starts. Create and call it in steps of the hand-off engine."""
+    """Offers the KV checksums of a prompt whose prefill is starting. Use it only within ``HandoffEngine.run``."""
 
     def __init__(self, engine: HandoffEngine, prompt: Prompt, num_shards: int) -> None:
         self._engine = engine
         name = name_shard(_name_offer(prompt.name), 0, num_shards)
-        # A reader is answered once the offer's only position has been promised.
+        # The offer has one placeholder block, so a reader waits until `publish` marks that block as ready.
         self._out = Outgoing(Offer(new_key(), name, (1,), prompt.digest), lambda *_: None)
         engine.sender.offer(self._out)
 
     def publish(self, checksums: bytes) -> None:
-        """Answer the reader. ``checksums`` is empty if vLLM could not compute them."""
+        """Send the checksums to the decode rank. ``checksums`` is empty if vLLM could not compute them."""
         if not self._out.is_closed:
             self._engine.post(Pages(self._out.terms.key, 0, 1, PageState.ON_DEMAND, metadata=checksums))
 
@@ -40,7 +40,7 @@ class ChecksumOffer:
         self._engine.sender.withdraw(self._out)
 
     def withdraw_after(self, seconds: float) -> None:
-        """Limit the wait for a reader. A decode instance that has the checksums, or does not verify them, never asks."""
+        """Withdraw the offer after ``seconds``. A decode instance that has the checksums, or ignores them, never requests it."""
         loop = self._engine.loop
         loop.call_soon_threadsafe(loop.call_later, seconds, self._engine.run, self.withdraw)
 
@@ -68,7 +68,7 @@ def explain_missing_checksums(error: KvferryError | None) -> KvferryError:
 
 
 class _MetadataCredit:
-    """The plan of a load that makes one request and needs no slots."""
+    """The plan of a load that fetches only metadata, with one request and no staging slots."""
 
     def __init__(self, sources: Sources) -> None:
         self.is_spent = False

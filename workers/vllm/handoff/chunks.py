@@ -31,21 +31,23 @@ __all__ = ["StagingPlanner"]
 @dataclass(slots=True)
 class _Hold:
     blocks: list[KVCacheBlock]
-    num_ranks: int  # that have not released it
+    num_ranks: int  # This many ranks have not released the held blocks yet.
 
 
 class _Attempt(NamedTuple):
-    """A prefill since its last preemption. ``is_offered`` is set from its last step on."""
+    """One attempt at a prefill, which a preemption ends. ``is_offered`` is set once its last step is scheduled."""
 
     request: Request
     num_preemptions: int
     is_offered: bool
-    lengths: tuple[int, ...]  # the number of offered blocks in each group
-    num_scheduled: int  # the tokens up to the end of its latest step
+    lengths: tuple[int, ...]  # This has the number of offered blocks in each KV cache group.
+    num_scheduled: int  # This counts the prompt's tokens up to the end of its latest scheduled step.
 
 
 class StagingPlanner:
-    """The scheduler's part, for an engine with ``num_ranks`` ranks. A cache in the arena needs chunks but no holds.
+    """Plans in the scheduler which blocks each prefill step offers, and holds them until all ``num_ranks`` ranks are done.
+
+    A KV cache in the sidecar's shared memory needs no holds.
 
     ``count_written`` returns how much of a starting request's prefix is final. By default, all of it waits for the step.
     """
@@ -66,7 +68,7 @@ class StagingPlanner:
         self._num_ranks = num_ranks
         self._ids = count(1)
         self._holds: dict[int | LoadHold, _Hold] = {}
-        self._failed: set[RequestId] = set()  # loads that were held since the last step
+        self._failed: set[RequestId] = set()  # These loads have failed since the last step, and their blocks are being held.
         self._started: dict[RequestId, _Attempt] = {}
 
     @property
@@ -74,7 +76,10 @@ class StagingPlanner:
         return bool(self._holds)
 
     def extend(self, plan: StepPlan, step: Step, prefills: Mapping[RequestId, tuple[RequestId, Request]]) -> StepPlan:
-        """Add chunks and holds to a step's plan. ``prefills`` has the unfinished requests that will be handed off."""
+        """Add to a step's plan the prefill blocks that become readable, and the holds that keep vLLM from reusing them.
+
+        ``prefills`` has the unfinished requests that will be handed off.
+        """
         if self._holds:
             disable_cascade_attention(step)
         if self._failed:
@@ -112,18 +117,19 @@ class StagingPlanner:
         return replace(plan, chunks=tuple(chunks), prefixes=tuple(prefixes), abandoned=abandoned, hold=hold)
 
     def hold_loads(self, holds: Iterable[LoadHold]) -> None:
-        """Keep the blocks of failed loads out of the allocator, each until the rank that asks releases them."""
+        """Keep vLLM from reusing the blocks of failed loads, until the rank that may still write them releases them."""
         for hold in holds:
             self._holds[hold] = _Hold(self._touch(hold.blocks), 1)
             self._failed.add(hold.request)
 
     def release(self, holds: Iterable[int | LoadHold]) -> None:
-        """Count one rank's release for each occurrence of a hold."""
+        """Record that a rank has released each of ``holds``, and free the blocks that no rank holds any more."""
         for key in holds:
             hold = self._holds[key]
             hold.num_ranks -= 1
             if not hold.num_ranks:
-                self._pool.free_blocks(reversed(self._holds.pop(key).blocks))  # A suffix is evicted before its prefix.
+                # The blocks are freed in reverse, so that vLLM evicts a suffix before its prefix.
+                self._pool.free_blocks(reversed(self._holds.pop(key).blocks))
 
     def _get_lengths(self, req_id: RequestId, request: Request) -> tuple[int, ...]:
         if (attempt := self._started.get(req_id)) is not None:
@@ -133,7 +139,9 @@ class StagingPlanner:
     def _cut_prefix(
         self, req_id: RequestId, request: Request, lengths: Sequence[int], tables: Sequence[Sequence[BlockId]]
     ) -> list[Prefix]:
-        """Return the blocks with which a request starts, divided by the last step that may write them."""
+        """Return a request's cached prefix, split by the last step that may write it: an earlier, the previous or the current
+        one.
+        """
         written = self._count_written(request)
         spans = (
             (Writer.EARLIER, 0, written.before_previous),
@@ -165,7 +173,7 @@ class StagingPlanner:
         return chunks
 
     def _take_abandoned(self, prefills: Mapping[RequestId, tuple[RequestId, Request]]) -> tuple[RequestId, ...]:
-        """Return the attempts that have ended without a finished request whose blocks vLLM keeps."""
+        """Return and forget the prefills that were preempted, or that were rewound or ended before their last step."""
         abandoned = []
         for req_id, attempt in list(self._started.items()):
             is_preempted = attempt.request.num_preemptions != attempt.num_preemptions

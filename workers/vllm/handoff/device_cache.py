@@ -37,7 +37,9 @@ class Work(Protocol):
 
 
 class DeviceCache:
-    """The KV cache ``memory`` with ``layout``. It may also be a flat uint8 tensor. Engine thread only.
+    """Prepares a rank's KV cache for transfers through a staging pool or a direct path. Engine thread only.
+
+    ``memory`` is the cache, which has ``layout``. It may also be a flat uint8 tensor.
 
     Args:
         create_packer: Returns the rank's packer, given the layout of the staging pool.
@@ -89,7 +91,7 @@ class DeviceCache:
         self._holds: dict[int | LoadHold, Sequence[Work]] = {}
 
     def use(self, attachment: Attachment | None, socket_dir: Path | None) -> None:
-        """Move the pool to a session's arena and pin it, and lend the cache to that session's sidecar."""
+        """Move the staging pool into a sidecar's shared memory and pin it. With GPUDirect, export the KV cache to the sidecar."""
         self.memory.in_place = None
         self.memory.use(attachment.arena.array if attachment else None)
         if self.direct is not None:
@@ -117,14 +119,14 @@ class DeviceCache:
                 log.info("sending KV with GPUDirect")
 
     def get_packer(self) -> Packer:
-        """Raises LayoutMismatchError if this rank cannot pack."""
+        """Return the packer for resharded hand-offs. Raises LayoutMismatchError if this rank has none."""
         if self.packer is None:
             where = Where(stage=Stage.HANDOFF)
             raise LayoutMismatchError("the KV cache cannot be resharded", where=where, why=self.packing_obstacle)
         return self.packer
 
     def hold_until(self, hold: int | LoadHold, work: Sequence[Work]) -> None:
-        """Release one of the scheduler's holds once ``work`` is done."""
+        """Let the scheduler free the blocks of ``hold`` once all of ``work`` is done."""
         self._holds[hold] = work
 
     def take_released(self) -> tuple[int | LoadHold, ...]:

@@ -8,7 +8,7 @@ __all__ = ["IdleSteps"]
 
 # Pipeline parallelism and asynchronous scheduling put a few empty steps between full ones.
 _MIN_IDLE_STEPS = 4
-# A pause delays the news that a load has ended, by at most this fraction of the time that its request has already waited.
+# A pause between empty steps delays noticing that a load has ended. It is limited to this fraction of the time already waited.
 _PAUSE_FRACTION = 0.02
 _MIN_PAUSE_SECONDS = 0.002
 _MAX_PAUSE_SECONDS = 0.25

@@ -42,7 +42,7 @@ log = logging.getLogger(__name__)
 # If a prefill engine dies under concurrent dispatch, the prompt may have crashed it. The router gets this long to abort the
 # request before this engine recomputes the same prompt.
 _CRASH_GRACE_SECONDS = 2.0
-_MAX_REQUEST_ID = 200  # A client may choose a longer one, but vLLM makes its end unique.
+_MAX_REQUEST_ID = 200  # Longer request IDs are cut to their last characters, which vLLM makes unique.
 
 
 @dataclass(slots=True)
@@ -52,7 +52,7 @@ class FinishedTransfers:
     Attributes:
         failed: The requests in ``received`` whose KV is incomplete.
         num_loaded: Number of successful loads.
-        reports: One report per credit and source.
+        reports: One report for each batch of blocks and each source rank.
         held: The holds that the scheduler must take before it learns of ``received``. The device cache reports their release.
         checksums: The source's checksums, for the loads in ``received`` that needed and got them.
         first_tokens: The successful loads that came with metadata, and that metadata.
@@ -69,7 +69,7 @@ class FinishedTransfers:
 
 
 class _Loading(Struct, eq=False):
-    """A load, with one part per head shard. It has a ``prefix`` under split prefill."""
+    """The state of a running load, with one part per head shard. ``prefix`` is set only for a split prefill."""
 
     load: Load
     span: tracing.OpenSpan | None
@@ -79,11 +79,11 @@ class _Loading(Struct, eq=False):
     first_token: bytes = b""
     error: Exception | None = None
     is_aborted: bool = False
-    is_held: bool = False  # reported before its end
+    is_held: bool = False  # The load was reported as failed while its blocks may still be written.
     has_ended: bool = False
 
     def done(self) -> bool:
-        """Return whether nothing writes its blocks any more."""
+        """Return whether nothing writes the load's blocks any more."""
         return self.has_ended
 
 
@@ -105,7 +105,8 @@ class Loads:
         self._shards = shards
         self._topology = topology
         self._loading: dict[RequestId, _Loading] = {}
-        # Each load that has ended, whether it succeeded, and whether vLLM must recompute it. None only ends a wait.
+        # Each entry has a load that has ended, whether it succeeded, and whether vLLM must recompute it. None only wakes a
+        # waiter.
         self._ended = SimpleQueue[tuple[_Loading, bool, bool] | None]()
 
     @property
@@ -131,7 +132,10 @@ class Loads:
             self._cache.step_start = self._cache.copier.device.record_event()
 
     def start(self, loads: Collection[Load], prefix: IncomingPrefix | None) -> None:
-        """Start receiving KV from prefill instances. ``prefix`` follows a load that this step waits for."""
+        """Start receiving KV from prefill instances.
+
+        ``prefix`` tracks the layers of a split prefill, for which this step waits.
+        """
         queued = self._cache.copier.device.record_event() if self._cache is not None else None
         step_start = self._cache.step_start if self._cache is not None else None
         with self._engine.batch:
@@ -141,7 +145,8 @@ class Loads:
                 if load.in_step and prefix is not None:
                     loading.prefix = prefix
                     prefix.begin(load)
-                if load.source.sharding or (self._cache is not None and self._cache.is_packed):  # Planning these takes long.
+                # Planning a packed load is slow, so it runs on the event loop.
+                if load.source.sharding or (self._cache is not None and self._cache.is_packed):
                     self._runtime.loop.call_soon_threadsafe(self._prepare, loading, after, self._plan_packed)
                 else:
                     self._prepare(loading, after, self._plan_blocks)
@@ -232,7 +237,7 @@ class Loads:
         plan = PackedCredits(self._cache.get_packer(), load, request, self._cache.memory.max_blocks)
         return [(plan, plan.sources)]
 
-    # --- steps of the hand-off engine ---------------------------------------------------------------------------------
+    # --- callbacks that the hand-off engine runs ---
 
     def _begin(self, loading: _Loading, parts: list[Incoming]) -> None:
         if loading.error is not None:
@@ -265,14 +270,17 @@ class Loads:
         self._engine.run(self._engine.receiver.load, part)
 
     def _end_checksums(self, loading: _Loading, part: Incoming) -> None:
-        """End a load whose KV has arrived. Without checksums it fails here, with the cause, because vLLM would discard it."""
+        """Finish a load after its request for checksums.
+
+        If none arrived, fail it with the cause, as vLLM would discard the KV.
+        """
         loading.checksums = part.metadata
         if loading.error is None and not part.metadata:
             loading.error = explain_missing_checksums(part.error)
         self._end(loading)
 
     def _hold(self, loading: _Loading, part: Incoming) -> None:
-        """Report a failed direct load without waiting for its writes. Such a load has only one part."""
+        """Report a failed direct load at once, and have its blocks held until its writes end. A direct load has only one part."""
         loading.error = loading.error or part.error
         loading.is_held = True
         self._end(loading)

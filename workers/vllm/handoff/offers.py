@@ -43,23 +43,24 @@ class _Prefill(Struct, eq=False):
     """One attempt to compute a prompt, with an offer per head shard."""
 
     prompt: Prompt
-    promised: bytearray  # 1 at each position that has been promised before the last step's blocks
+    promised: bytearray  # This has a 1 for each block that became readable before the prefill's last step.
     offers: list[Outgoing] = field(default_factory=list)
-    chunks: dict[int, Sequence[BlockId]] = field(default_factory=dict)  # those blocks, by their first position
+    # These are the runs of blocks that became readable before the last step, keyed by their first position.
+    chunks: dict[int, Sequence[BlockId]] = field(default_factory=dict)
     is_abandoned: bool = False
     num_open: int = 0
     checksums: ChecksumOffer | None = None
 
     def done(self) -> bool:
-        """Return whether nothing reads its blocks any more."""
+        """Return whether nothing reads the prefill's blocks any more."""
         return not self.num_open
 
     def list_unpromised(self, first: int = 0) -> list[tuple[int, int]]:
-        """Return the [first, end) runs of positions from ``first`` on that have not been promised."""
+        """Return the half-open ranges of block positions, from ``first`` on, that are not yet available to readers."""
         return [run.span() for run in _ZEROS.finditer(self.promised, first)]
 
     def list_tables(self) -> Sequence[Sequence[BlockId]]:
-        """Return the offered blocks of each group. Before the last step, those that have not been promised are the null block."""
+        """Return the offered blocks of each group. Before the last step, the null block stands in for those not yet readable."""
         if self.prompt.blocks:
             return self.prompt.blocks
         offered = [BlockId(0)] * len(self.promised)
@@ -74,20 +75,20 @@ class Offers:
     def __init__(self, engine: HandoffEngine, cache: DeviceCache | None, shards: Shards, keep_seconds: float, rank: int) -> None:
         self._defers_offers = cache is not None and rank > 0  # The router waits only for the offer of rank 0.
         self._offers_checksums = rank == 0
-        self.sends_tokens = False  # whether the hand-offs of whole prompts wait for :meth:`list_token_senders`
+        self.sends_tokens = False  # If set, the hand-off of a whole prompt waits for its first token.
         self._engine = engine
         self._sender = engine.sender
         self._cache = cache
         self._shards = shards
         self._keep_seconds = keep_seconds
         self._prefills: dict[RequestId, _Prefill] = {}
-        self._completed: set[RequestId] = set()  # requests whose last step has started, so that vLLM will keep their blocks
-        self._finished: set[RequestId] = set()  # those that vLLM has finished
-        self._ending: list[_Prefill] = []  # the prefills that this step completes
+        self._completed: set[RequestId] = set()  # The last step of these requests has started, so vLLM will keep their blocks.
+        self._finished: set[RequestId] = set()  # vLLM has finished these requests, but their KV is still offered.
+        self._ending: list[_Prefill] = []  # The current step completes these prefills.
         self._chunks: Sequence[Chunk] = ()
-        self._prefixes: Sequence[Prefix] = ()  # those that this step may write
-        self._open: dict[_Prefill, None] = {}  # the prefills whose blocks may still be read
-        self._unread: deque[RequestId] = deque(maxlen=_MAX_UNREAD)  # the names of the latest offers that have failed
+        self._prefixes: Sequence[Prefix] = ()  # The current step may still write these cached prefixes.
+        self._open: dict[_Prefill, None] = {}  # The blocks of these prefills may still be read.
+        self._unread: deque[RequestId] = deque(maxlen=_MAX_UNREAD)  # These are the transfer IDs of the latest offers that failed.
 
     @property
     def num_kept(self) -> int:
@@ -95,7 +96,7 @@ class Offers:
         return len(self._finished)
 
     def list_unread(self) -> set[RequestId]:
-        """Return the names of the offers for which a reader may still ask. Any thread may call this."""
+        """Return the transfer IDs that a decode instance may still request. Any thread may call this."""
         return {*self._unread, *(prefill.prompt.name for prefill in list(self._prefills.values()))}
 
     def begin(self, plan: StepPlan) -> None:
@@ -167,13 +168,14 @@ class Offers:
     def _record_event(self) -> DeviceEvent | None:
         return self._cache.copier.device.record_event() if self._cache is not None else None
 
-    # --- steps of the hand-off engine ---------------------------------------------------------------------------------
+    # --- callbacks that the hand-off engine runs ---
 
     def _begin(self, plan: StepPlan, queued: DeviceEvent | None) -> None:
-        # A decode instance that kept its blocks for a preempted prefill could block the hand-offs that let it resume.
+        # Withdraw preempted prefills. A decode instance that kept blocks allocated for one could block the other hand-offs, which
+        # must finish before the prefill has room to resume.
         for request in plan.abandoned:
             self._withdraw(self._prefills.get(request), may_return=True)
-            self._completed.discard(request)  # vLLM has freed its blocks, and would fail on a report of them.
+            self._completed.discard(request)  # vLLM has freed the request's blocks, and would fail if they were reported as sent.
         for request in plan.unwanted:
             self._withdraw(self._prefills.get(request))
         for request, checksums in plan.checksums:
@@ -215,7 +217,7 @@ class Offers:
             self._promise_rest(prefill, after)
 
     def _prefetch(self, prefill: _Prefill, chunk: Chunk, after: DeviceEvent | None, copies: Copies) -> None:
-        """Download a chunk's new blocks without waiting for a request."""
+        """Start copying a chunk's new blocks from the device to staging memory, before a decode instance requests them."""
         offset = len(prefill.promised) - len(chunk.blocks) if chunk.first is None else chunk.first
         for first, end in prefill.list_unpromised(offset):
             blocks = chunk.blocks[first - offset : end - offset]
@@ -231,7 +233,7 @@ class Offers:
         prefill.chunks[chunk.first] = chunk.blocks
         for shard, out in enumerate(prefill.offers):
             blocks = self._shards.blocks(chunk.blocks, shard)
-            if self._cache is None:  # In the arena, that copies nothing.
+            if self._cache is None:  # For a cache in the sidecar's shared memory, a prefetch copies nothing.
                 self._sender.prefetch(out, chunk.first, blocks, after, [])
             else:
                 self._sender.hold(out, chunk.first, blocks, after, is_deferred=True, end_token=chunk.end_token)
@@ -241,11 +243,12 @@ class Offers:
         offered: tuple[BlockId, ...] = tuple(chain(*prefill.prompt.blocks))
         has_earlier = 1 in prefill.promised
         runs = prefill.list_unpromised() or [(0, 0)]
-        if self._cache is None:  # Sender.compute has covered all of these.
+        if self._cache is None:  # Sender.compute has already announced all remaining blocks, so they form one run.
             runs = [(runs[0][0], len(offered))]
         for first, end in runs:
             for shard, out in enumerate(prefill.offers):
-                # A packed reader keeps the earlier blocks apart by itself, and needs time to plan the rest.
+                # The announcement is not deferred for a packed hand-off. Its reader separates the earlier blocks by itself, and
+                # needs time to plan the remaining ones.
                 is_deferred = has_earlier and not out.terms.needs_pieces
                 self._sender.hold(out, first, self._shards.blocks(offered[first:end], shard), after, is_deferred=is_deferred)
 
@@ -256,7 +259,7 @@ class Offers:
                 copies += out.list_downloads()
 
     def _offer(self, prompt: Prompt) -> _Prefill:
-        """Return the prefill that continues with ``prompt``, after offering it if it is new."""
+        """Return the current prefill attempt for ``prompt``. If there is none, start one and offer its KV."""
         prefill = self._prefills.get(prompt.request)
         if prefill is not None and not (prefill.prompt.blocks or prefill.is_abandoned):
             if (prefill.prompt.digest, prefill.prompt.lengths) != (prompt.digest, prompt.lengths):
@@ -265,7 +268,7 @@ class Offers:
                     self._sender.withdraw(out, error)
             prefill.prompt = prompt
             return prefill
-        self._withdraw(prefill, may_return=True)  # It was preempted after its last step had started.
+        self._withdraw(prefill, may_return=True)  # An existing attempt was preempted after its last step had started.
         is_repeat = prefill is not None
         cache = self._cache
         shards = self._shards
@@ -309,7 +312,8 @@ class Offers:
                 prefill.checksums.withdraw()
 
     def _pack(self, prefill: _Prefill, pieces: Sequence[Piece], first_slot: int) -> Payload:
-        assert self._cache is not None  # noqa: S101 - other offers have a packing obstacle
+        # Only offers of a staged cache accept requests for packed KV.
+        assert self._cache is not None  # noqa: S101
         tables = [*map(BlockTable, prefill.list_tables(), prefill.prompt.ends)]
         return partial(self._cache.get_packer().pack(pieces, tables).build_copies, first=first_slot)
 

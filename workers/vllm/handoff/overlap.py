@@ -17,11 +17,14 @@ __all__ = ["OverlapPlanner"]
 
 
 class OverlapPlanner:
-    """``has_fenced_step`` tells whether the last step that computes is in flight and still has all its blocks."""
+    """Marks the loads that may overlap the previous step.
+
+    ``has_fenced_step`` returns whether the last non-empty step is still in flight, with none of its blocks freed.
+    """
 
     def __init__(self, has_fenced_step: Callable[[], bool]) -> None:
         self._has_fenced_step = has_fenced_step
-        self._zeroed: set[int] = set()  # by the steps after that one
+        self._zeroed: set[int] = set()  # vLLM zeroes these blocks in the steps after the last non-empty step.
 
     def extend(self, plan: StepPlan, step: Step) -> StepPlan:
         """Mark the loads of a step's plan that need not wait for the previous step. Call this for every step."""

@@ -58,11 +58,11 @@ class Source:
 
 
 class Renewals:
-    """Decides when a decode instance renews the offers, which last ``seconds``, of the prompts that wait in its queue."""
+    """Decides when a decode instance renews the leases on the prefilled KV of its queued requests. A lease lasts ``seconds``."""
 
     def __init__(self, seconds: float) -> None:
         self._interval = seconds / _RENEWALS_PER_LEASE
-        self._queued: dict[RequestId, tuple[float, Source]] = {}  # earliest renewal first
+        self._queued: dict[RequestId, tuple[float, Source]] = {}  # The entries are ordered by the time of their next renewal.
 
     def add(self, request: RequestId, source: Source, now: float) -> None:
         self._queued[request] = now + self._interval, source
@@ -122,7 +122,8 @@ def source_of(params: Mapping[str, Any] | None) -> Source | None:
                 field=field,
             )
     addresses = (f"{params['remote_host']}:{params['remote_port']}", *others)
-    tokens = tokens if isinstance(tokens, int) and not early else 0  # Under concurrent dispatch it is from another prompt.
+    # Under concurrent dispatch, remote_tokens is ignored, because the router has copied it from another prompt's response.
+    tokens = tokens if isinstance(tokens, int) and not early else 0
     engine = params["remote_engine_id"]
     transfer = RequestId(params[name])
     return Source(engine, addresses, transfer, early, tokens, may_share, num_ranks // tp_size, dp_rank, sharding, num_outputs)

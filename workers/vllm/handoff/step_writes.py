@@ -24,7 +24,10 @@ class Written(NamedTuple):
 
 
 class _Write(NamedTuple):
-    """A write of the tokens from ``first`` on, in prompts that have ``block_hash`` at ``hash_index``. None matches all."""
+    """A step's write of the KV from token ``first`` on.
+
+    It affects the prompts that have ``block_hash`` at ``hash_index``, or all prompts if ``block_hash`` is None.
+    """
 
     first: int
     hash_index: int = 0
@@ -35,7 +38,7 @@ _ANYTHING = (_Write(0),)
 
 
 class StepWrites:
-    """What the last two steps that compute write, in an engine that hashes blocks of ``hash_tokens``.
+    """Tracks which KV the last two non-empty steps write. ``hash_tokens`` is the number of tokens per block hash.
 
     An engine that seldom prefills clears ``follows_all_steps``, so that its other steps cost nothing.
     """
@@ -69,7 +72,8 @@ class StepWrites:
             # An asynchronous scheduler counts draft tokens as computed until they are rejected.
             first = min(request.num_computed_tokens, request.num_tokens - 1)
             index = first // self._hash_tokens
-            if (request.num_computed_tokens + num_tokens) // self._hash_tokens == index:  # It completes no block.
+            # The request completes no block in this step.
+            if (request.num_computed_tokens + num_tokens) // self._hash_tokens == index:
                 continue
             if hashes := request.block_hashes:
                 index = min(index, len(hashes) - 1)  # A block whose last token is still being sampled has no hash yet.

@@ -6,5 +6,5 @@ Three things must match before KV is reused:
 - the weights loaded right now, which each rank follows (``watcher``) and the scheduler combines (``weights``);
 - the request's inputs: tokens, media, embeddings and its LoRA adapter (``inputs``).
 
-The last two travel in the hand-off digest (:mod:`kvferry.common.protocol.digest`).
+Read ``weights`` first. The weights and the inputs travel in the hand-off digest (:mod:`kvferry.common.protocol.digest`).
 """

@@ -22,7 +22,8 @@ __all__ = ["Checkpoints", "model_directory"]
 
 # The values of --load-format that read the safetensors files in the model directory.
 _FILE_FORMATS = frozenset({"auto", "fastsafetensors", "hf", "instanttensor", "mistral", "runai_streamer", "safetensors"})
-_FILE_FORMATS |= {"model_share"}  # It falls back to them. ``copies`` identifies the weights that it gets from a peer.
+# model_share falls back to the safetensors files. The module ``copies`` identifies the weights that it gets from a peer.
+_FILE_FORMATS |= {"model_share"}
 _MISTRAL_CONFIG = "params.json"
 
 OBJECT_SCHEMES = ("s3://", "gs://", "az://")
@@ -60,7 +61,7 @@ def _find_shards(directory: Path, download_dir: str | None) -> list[Path]:
 
 
 def _read_config(directory: Path, download_dir: str | None) -> dict[str, Any]:
-    """Return config.json, or params.json for a model in Mistral's format, of which vLLM may download only that."""
+    """Return the model's config.json, or params.json for Mistral's format, where vLLM may not download config.json."""
     is_mistral = not (directory / "config.json").is_file()
     with suppress(ModelFilesError):
         is_mistral = is_mistral or _find_shards(directory, download_dir)[0].name.startswith("consolidated")
@@ -117,7 +118,7 @@ class Checkpoints:
 
     def __init__(self, engine: Any) -> None:
         self._engine = engine
-        self._loaded: dict[str, _Checkpoint] = {}  # by revision
+        self._loaded: dict[str, _Checkpoint] = {}  # The checkpoints loaded so far are keyed by revision.
         model = engine.model_config
         self.directory = model_directory(model.model, model.revision)
         self.config = hash_checkpoint(_read_config(self.directory, engine.load_config.download_dir), model.dtype, [])
@@ -182,6 +183,6 @@ class Checkpoints:
                 names.update(file.keys())
             status = shard.stat()
             files.append((shard.resolve(), status.st_size, status.st_mtime_ns))
-        # Each training step may bring a checkpoint, so equal name sets are shared.
+        # Each training step may bring a new checkpoint, so equal sets of tensor names share one object to save memory.
         tensor_names = self.tensor_names if names == self.tensor_names else frozenset(names)
         return _Checkpoint(hash_checkpoint(config, model.dtype, []), revision, tensor_names, tuple(files))

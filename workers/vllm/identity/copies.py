@@ -17,7 +17,10 @@ from kvferry.workers.vllm.identity.weights import Origin, WeightIdentity
 
 
 class _Label(msgspec.Struct):
-    """``config`` is the revision of config.json alone, and ``checksum`` covers the rank's parameters."""
+    """The identity that an engine attaches to its weights for the peers that copy them.
+
+    ``config`` is the revision of config.json alone, and ``checksum`` covers the rank's parameters.
+    """
 
     identity: WeightIdentity
     config: str
@@ -25,7 +28,7 @@ class _Label(msgspec.Struct):
 
 
 class WeightLabels:
-    """Reads and writes the labels of vLLM's ``worker``. ``config`` is the revision of its config.json."""
+    """Reads and writes the identity label on the weights of vLLM's ``worker``. ``config`` is the revision of its config.json."""
 
     def __init__(self, worker: Any, config: str, checksum_parameters: Callable[[], str | None]) -> None:
         self._worker = worker
@@ -34,11 +37,14 @@ class WeightLabels:
         self._exported: WeightIdentity | None = None
 
     def identify_copy(self) -> WeightIdentity | None:
-        """Return the identity of the weights at start, or None if they are no copy. Raises ConfigError if no label fits them."""
+        """Return the identity of weights that were copied from a peer at start-up, or None if they were not copied.
+
+        Raises ConfigError if the peer's label does not match them.
+        """
         return self._read_label().identity if model_share.is_copied(self._worker) else None
 
     def export(self, identity: WeightIdentity) -> None:
-        """Label the current weights, if peers can copy them."""
+        """Attach ``identity`` to the current weights, if peers can copy them."""
         if identity == self._exported or not model_share.is_exported(self._worker):
             return
         self._exported = identity

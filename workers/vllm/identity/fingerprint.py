@@ -21,8 +21,8 @@ from kvferry.workers.vllm.topology import Shards
 
 __all__ = ["build_fingerprint", "has_plain_pages", "list_backends"]
 
-# Attention backends whose bytes the layout describes, with the CPU kernels' packing. Any other may arrange a page in its own way
-# behind the same shape and strides, as ROCM_ATTN does.
+# For these attention backends, the layout and the CPU kernels' packing describe a page's bytes completely. Any other backend may
+# arrange a page in its own way behind the same shape and strides, as ROCM_ATTN does.
 _PLAIN_BACKENDS = frozenset(
     {"CPU_ATTN", "FLASH_ATTN", "FLASHINFER", "TRITON_ATTN"}
     | {"AMX_MLA", "CPU_MLA", "CUTLASS_MLA", "FLASH_ATTN_MLA", "FLASHINFER_MLA", "FLASHMLA", "TRITON_MLA"}
@@ -52,7 +52,7 @@ def build_fingerprint(
     """
     model = engine.model_config
     rope = rope_of(model.hf_text_config.to_dict())
-    if "longrope" in rope:  # its factors depend on the maximum sequence length
+    if "longrope" in rope:  # LongRoPE's factors depend on the maximum sequence length.
         rope += f", {model.max_model_len} tokens at most"
     traits = (
         base.dtype,
@@ -90,16 +90,17 @@ def has_plain_pages(layer: Any) -> bool:
 
 
 def _page_traits(layout: Layout, layers: Sequence[Any], parts: Shards, groups: Sequence[Collection[str]]) -> Iterator[str]:
-    yield next((layer.isa for layer in layers if getattr(layer, "isa", "")), "plain")  # how the CPU kernels pack keys
+    # The instruction set determines how the CPU kernels pack keys.
+    yield next((layer.isa for layer in layers if getattr(layer, "isa", "")), "plain")
     yield f"{layout.block_tokens} tokens a block"
     heads = layout.held_heads
-    if parts.is_cut:  # each hand-off names the shard that it wants
+    if parts.is_cut:  # With max_tp_size, the rank's heads are left out, because each hand-off names the shard that it wants.
         yield f"{layout.total_heads} heads in {parts.ranks * parts.own} parts"
-    elif len(heads) < layout.total_heads:  # the same tokens have different bytes on other ranks
+    elif len(heads) < layout.total_heads:  # Ranks with other heads have different bytes for the same tokens.
         yield f"heads {heads.start} to {heads.stop - 1} of {layout.total_heads}"
     if layout.layers < layout.total_layers:
         yield f"layers {layout.first_layer} to {layout.held_layers[-1]} of {layout.total_layers}"
-    if len(groups) > 1:  # a block holds different layers in each group
+    if len(groups) > 1:  # A block holds different layers in each KV cache group.
         yield f"layers in {len(groups)} groups ({_digest([*map(sorted, groups)])})"
 
 
@@ -109,7 +110,8 @@ def _setting_traits(base: Fingerprint, engine: Any, backends: Sequence[str]) -> 
     if model.hf_overrides:
         yield f"{_digest(model.hf_overrides)} overrides the model's own"
     if cache.cache_dtype not in ("auto", base.dtype):
-        yield f"--kv-cache-dtype {'fp8' if cache.cache_dtype == 'fp8_e4m3' else cache.cache_dtype}"  # two names for one format
+        # fp8 and fp8_e4m3 are two names for one format.
+        yield f"--kv-cache-dtype {'fp8' if cache.cache_dtype == 'fp8_e4m3' else cache.cache_dtype}"
         if cache.kv_cache_dtype_skip_layers:
             yield f"--kv-cache-dtype-skip-layers {' '.join(sorted(cache.kv_cache_dtype_skip_layers))}"
     if not _PLAIN_BACKENDS.issuperset(backends):
