@@ -23,6 +23,7 @@ from kvferry.bench.handoff.samples import Contender, Dispatch, Sample
 from kvferry.bench.handoff.targets import check_targets
 from kvferry.bench.transfer.memory import WrongBytesError
 from kvferry.cli import main
+from tests.support import released
 
 ROOT = Path(__file__).parents[3]
 
@@ -107,6 +108,18 @@ def test_baseline_supplies_everything_but_the_drivers(tmp_path):
         found = subprocess.check_output([sys.executable, "-c", f"import sys; sys.path = {sys.path}; {code}"], text=True)
     assert Path(found.strip()).resolve() == package / "bench/handoff/noop.py"
     assert str(tmp_path / "links") not in sys.path
+
+
+@pytest.mark.slow
+@pytest.mark.extended
+@pytest.mark.parametrize("commit", released.COMMITS[1:])  # The first release has no `bench handoff`.
+def test_rank_driver_can_be_imported_on_a_released_baseline(tmp_path, commit):
+    checkout = tmp_path / "checkout"
+    prefix = released.check_out(checkout, commit)
+    code = "import inspect; from kvferry.bench.handoff.drivers import rank; print(inspect.getfile(rank.TransferAgent))"
+    with importing_from(checkout, tmp_path / "links"):
+        found = subprocess.check_output([*prefix, sys.executable, "-c", f"import sys; sys.path = {sys.path}; {code}"], text=True)
+    assert Path(found.strip()).resolve().is_relative_to(checkout)
 
 
 @pytest.mark.parametrize(("flag", "message"), [("--baseline=/nowhere", "not a checkout"), ("--totals=100TiB", "fit in memory")])

@@ -8,7 +8,7 @@ import time
 from dataclasses import replace
 from multiprocessing.connection import Connection
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
@@ -19,19 +19,23 @@ from kvferry.keys import Fingerprint
 from kvferry.layout import Layout
 from kvferry.node import WorkerInfo
 from kvferry.types import BlockId, RequestId, Role
-from kvferry.workers.device.base import DeviceEvent, HostDevice
-from kvferry.workers.vllm.handoff.agent import TransferAgent
-from kvferry.workers.vllm.handoff.params import Source
+from kvferry.workers.device.base import HostDevice
 from kvferry.workers.vllm.metadata import Chunk, Load, Prompt, StepPlan
 from kvferry.workers.vllm.settings import Settings
 from kvferry.workers.vllm.topology import Topology
 
-try:
+if TYPE_CHECKING:
     from kvferry._released.vllm.shards import HeadShards
+    from kvferry.workers.device.base import DeviceEvent
+    from kvferry.workers.vllm.handoff.agent import TransferAgent
     from kvferry.workers.vllm.handoff.device_cache import DeviceCache
-except ModuleNotFoundError:  # The baseline is a release.
-    from kvferry.workers.vllm.shards import HeadShards  # type: ignore[import-not-found,no-redef]
-    from kvferry.workers.vllm.staging.cache import DeviceCache  # type: ignore[import-not-found,no-redef]
+    from kvferry.workers.vllm.handoff.params import Source
+else:
+    # With --baseline, this module runs on an earlier release. Only the oldest import paths work on all releases.
+    from kvferry.workers.vllm.agent import TransferAgent
+    from kvferry.workers.vllm.params import Source
+    from kvferry.workers.vllm.shards import HeadShards
+    from kvferry.workers.vllm.staging.cache import DeviceCache
 
 __all__ = ["Rank", "RankSpec", "run_rank"]
 
