@@ -1,4 +1,4 @@
-# Every target installs what it needs. `make help` lists the targets, and CONTRIBUTING.md explains them.
+# Every target installs what it needs. `make help` lists the everyday targets, and `make help-all` all of them.
 
 # Prefer the system Python if it is new enough and has its headers, because python3-pyverbs is built for it. Expand PYTHON only
 # in recipes: on a fresh machine the interpreter does not exist until system-packages has run.
@@ -67,11 +67,27 @@ else echo "Installing $(2) from pip's default index"; $(pip-install) --no-deps "
 endef
 
 .DELETE_ON_ERROR:
-.PHONY: help demo bench setup system-packages test test-slow test-ci test-fallback test-rdma sim sim-handoff chaos \
+.PHONY: help help-all demo bench setup system-packages test test-slow test-ci test-fallback test-rdma sim sim-handoff chaos \
 	pressure sanitize lint imports format docs docs-check proto proto-check clean
 
-help: ## list the targets
-	@sed -n 's/^\([a-z0-9-]*\):.*## \(.*\)/  make \1\t\2/p' $(MAKEFILE_LIST) | expand -t 24
+# Prints the heading $(1), and then each target with a description whose name matches the regular expression $(2) but not $(3).
+list-targets = echo '$(1)'; sed -nE '/^($(3)):/d; s/^($(2)):.*\#\# (.*)/  make \1\t\2/p' $(MAKEFILE_LIST) | sort | expand -t 28; echo
+HELP_EVERYDAY := demo|test|lint|format|docs|clean
+HELP_SUITES := test-[a-z0-9-]+|sanitize[a-z-]*
+HELP_GENERATORS := sim[a-z-]*|chaos|pressure|fuzz
+HELP_BENCHMARKS := bench[a-z-]*
+HELP_GROUPED := $(HELP_EVERYDAY)|$(HELP_SUITES)|$(HELP_GENERATORS)|$(HELP_BENCHMARKS)
+
+help:
+	@$(call list-targets,Everyday targets:,$(HELP_EVERYDAY))
+	@echo '`make help-all` lists every target, and CONTRIBUTING.md says which to run for a change.'
+
+help-all:
+	@$(call list-targets,Everyday targets:,$(HELP_EVERYDAY))
+	@$(call list-targets,Other test suites (see tests/README.md):,$(HELP_SUITES))
+	@$(call list-targets,Simulation and fault injection:,$(HELP_GENERATORS))
+	@$(call list-targets,Benchmarks:,$(HELP_BENCHMARKS))
+	@$(call list-targets,Building and checking:,[a-z0-9-]+,$(HELP_GROUPED))
 
 demo: $(if $(USES_VLLM),setup-vllm,setup) ## serve requests through a local prefill/decode cluster; ENGINE=vllm uses real vLLM
 ifdef USES_VLLM
