@@ -223,7 +223,7 @@ class KvferryConnector(api.KVConnectorBase_V1, api.SupportsHMA):
 
     @property
     def has_unordered_loads(self) -> bool:
-        """Make vLLM defer freeing a running step's blocks, also on a prefill instance, so that store reads can overlap the step."""
+        """Make vLLM defer freeing a running step's blocks, also on a prefill instance, so that store reads can overlap it."""
         may_overlap = self._is_staged and not (self._has_siblings or self._store_obstacle)
         return may_overlap or bool(self._vllm_config.kv_transfer_config.is_kv_consumer)
 

@@ -134,7 +134,7 @@ class Queues:
 
 
 def _cache_window(manager: Any, request: Request) -> None:
-    """Add a request's full output blocks to the prefix cache, if vLLM has skipped them and they are still in the sliding window."""
+    """Add a request's full output blocks to the prefix cache, if vLLM has skipped them and they are still in the window."""
     blocks = manager.req_to_blocks[request.request_id]
     start = request.num_prompt_tokens // manager.block_size
     num_written = (request.num_tokens - 1) // manager.block_size
