@@ -18,7 +18,8 @@ from kvferry.workers.vllm.topology import Sharding
 __all__ = ["EMPTY_PLAN", "Adapter", "Chunk", "Load", "LoadHold", "Prompt", "SidecarStatus", "SplitQuery", "StepPlan", "digest_of"]
 
 _DIGEST_BYTES = 16
-# The hash state behind each whole chunk of recent prompts is remembered, for 4 million tokens in 18 MB.
+# The hash state after each whole chunk of recent prompts is cached, so that a shared prefix is hashed once. The cache covers 4
+# million tokens in 18 MB.
 _CHUNK_BYTES = 16 << 10
 _MAX_CHUNKS = 1024
 _EMPTY_STATE = blake2b(digest_size=_DIGEST_BYTES)
@@ -100,7 +101,7 @@ class Chunk:
     """Blocks of a prompt that are complete after this step.
 
     Attributes:
-        offer_hold: In its last step, the hold on all offered blocks.
+        offer_hold: In the prompt's last step, the ID of the hold that keeps vLLM from reusing any offered block.
         first: The position of the first block among those of all groups. By default they are the last.
         end_token: If set, it completes this many leading tokens in all groups with full attention.
     """
@@ -113,7 +114,7 @@ class Chunk:
 
 
 class Writer(Enum):
-    """The last step that may write some blocks, among the steps that compute."""
+    """Which non-empty step is the last that may write some blocks: the current one, the previous one or an earlier one."""
 
     EARLIER = auto()
     PREVIOUS = auto()
@@ -122,7 +123,7 @@ class Writer(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Prefix:
-    """Blocks that a prefill has when it starts. The decode instance may have them too, so they are read only on request."""
+    """Cached blocks with which a prefill starts. The decode instance may have them too, so they are read only on request."""
 
     chunk: Chunk
     writer: Writer
@@ -169,7 +170,7 @@ class LoadHold:
 
 @dataclass(frozen=True, slots=True)
 class SplitQuery:
-    """A query to ``source`` for the split point of a request."""
+    """A query that asks the prefill instance ``source`` how many tokens of a split prefill it computes."""
 
     request: RequestId
     source: Source

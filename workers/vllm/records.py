@@ -77,19 +77,20 @@ class Record:
 
     @property
     def is_offered(self) -> bool:
-        """Whether the ranks offer the blocks that it holds now. A preemption frees them and ends the offer."""
+        """Whether the ranks offer the request's current blocks for a hand-off. A preemption frees them and ends the offer."""
         return self.prefill is not None and bool(self.prefill.blocks) and self.prefill.attempt == self.request.num_preemptions
 
     @property
     def holds_response(self) -> bool:
-        """Whether its blocks have the KV of all its tokens but the last.
+        """Whether the request's blocks have the KV of all its tokens but the last.
 
-        After a preemption they have none, and vLLM counts a load as computed before it ends. A new token proves the opposite.
+        They do not after a preemption, or during a load, which vLLM already counts as computed. An output token since the last
+        allocation proves that the KV is complete.
         """
         return bool(self.request.num_computed_tokens and self.request.num_output_tokens > self.num_earlier_outputs)
 
     def hash_tokens(self, num_tokens: int) -> bytes:
-        """Return the digest of its first tokens. Cutting a prompt does not change those that remain, so it can be reused."""
+        """Return the digest of the request's first ``num_tokens`` tokens. It is cached, and stays valid if the prompt is cut."""
         if self.token_digest is not None and self.token_digest[0] == num_tokens:
             return self.token_digest[1]
         namespace = self.request.cache_salt or ""
@@ -104,7 +105,7 @@ class Record:
 
 
 class RequestView(Mapping[RequestId, Request]):
-    """vLLM's requests in a table of records."""
+    """A read-only mapping from request IDs to vLLM's ``Request`` objects, backed by the connector's records."""
 
     def __init__(self, records: Mapping[RequestId, Record]) -> None:
         self._records = records

@@ -101,7 +101,7 @@ class SchedulerSide:
     ) -> None:
         self.weights = EngineWeights()
         self.meter = PromptMeter()
-        self.splits: SplitPoints | None = None  # from the first request with may_share on
+        self.splits: SplitPoints | None = None  # This state of split prefill is created by the first request that has may_share.
         self.store: StoreScheduler
         self._pool: BlockPool
         self._engine = engine
@@ -117,25 +117,30 @@ class SchedulerSide:
         self._has_events = has_events
         is_single_rank = topology.num_ranks == parts.own == 1 and not topology.shares_server
         self._may_share = can_wait and not has_store and is_single_rank and groups.has_all_tokens and groups.lookahead <= 1
-        self._sidecars: dict[int, SidecarStatus] = {}  # by rank
+        self._sidecars: dict[int, SidecarStatus] = {}  # This has each rank's latest report about its sidecar.
         self._num_unidentified = 0
-        self._unverified: tuple[BlockId, ...] = ()  # blocks that depend on the last split prefill's prefix
+        # These blocks depend on the prefix of the last split prefill, and are evicted if its transfer fails.
+        self._unverified: tuple[BlockId, ...] = ()
 
         self._unfinished: dict[RequestId, Record] = {}
-        self._kept: dict[RequestId, Record] = {}  # finished requests whose blocks vLLM keeps for a hand-off
+        self._kept: dict[RequestId, Record] = {}  # vLLM keeps the blocks of these finished requests for a hand-off.
         self._requests = RequestView(self._unfinished)
-        self.prefills: dict[RequestId, tuple[RequestId, Request]] = {}  # the unfinished requests to offer, with transfer IDs
-        self._recomputing: set[Record] = set()  # the requests that wait for blocks after a failed load
-        self._parked: dict[Record, int] = {}  # the requests that load or have loaded, with the new blocks of their first step
-        self._needing_states: set[Record] = set()  # new requests that no hand-off will bring a recurrent state
+        # These unfinished requests will be handed off. Each is listed with its transfer ID.
+        self.prefills: dict[RequestId, tuple[RequestId, Request]] = {}
+        self._recomputing: set[Record] = set()  # These requests wait for blocks after a failed load.
+        # These requests are loading or have loaded KV. Each maps to the number of new blocks that its first step needs.
+        self._parked: dict[Record, int] = {}
+        self._needing_states: set[Record] = set()  # These new requests will not get a recurrent state from a hand-off.
         self._renewals = Renewals(lease_seconds)
 
-        # These collect the next step's work.
+        # These lists collect the transfers of the next step's plan.
         self._loads: list[Load] = []
         self._unwanted: list[RequestId] = []
         self._declined: list[Source] = []
         self._responses: list[_Response] = []
-        self._finished: set[RequestId] = set()  # The ranks would take their end for that of a new request with the same ID.
+        # These requests have finished since the last step. A new request with the same ID must wait, or the ranks would confuse
+        # the two.
+        self._finished: set[RequestId] = set()
 
     @property
     def num_requests(self) -> int:
@@ -149,10 +154,10 @@ class SchedulerSide:
 
     @property
     def may_skip_states(self) -> bool:
-        """Whether the next request that vLLM looks up may start from cached attention blocks that lack their state.
+        """Whether the next request that vLLM looks up may start from cached attention blocks that lack their recurrent state.
 
-        A hand-off always brings the state. vLLM asks without naming the request, and any other request could lose a hit in
-        the store that way.
+        A hand-off always brings the state. vLLM asks without naming the request, and any other request could lose a hit in the
+        store that way.
         """
         return self._groups.lags_only_in_states and not self._needing_states
 
@@ -176,19 +181,23 @@ class SchedulerSide:
         record = Record(
             RequestId(request.request_id), request, source=self._read_source(request), num_restored=request.num_output_tokens
         )
-        # Another connector clears the first of these once it has the KV, also for the request's later samples.
+        # remote_engine_id is checked too, because another connector clears do_remote_prefill once it has the KV, also for the
+        # request's later samples.
         record.is_counted = any(map((request.kv_transfer_params or {}).get, ("do_remote_prefill", "remote_engine_id")))
-        first_id = RequestId(get_first_sample_id(request))  # With data parallelism it may be on another engine.
-        if type(index := (request.kv_transfer_params or {}).get(AFTER_SAMPLE)) is int:  # It is moving, with its own hand-off.
+        first_id = RequestId(get_first_sample_id(request))  # With data parallelism, the first sample may be on another engine.
+        # This sample of a moving request has its own hand-off, but waits for another sample to cache the prompt.
+        if type(index := (request.kv_transfer_params or {}).get(AFTER_SAMPLE)) is int:
             awaited = RequestId(get_sample_id(request, index))
             record.first_sample = awaited if awaited in self._unfinished else None
         elif record.source is not None and first_id in self._unfinished:
-            request.kv_transfer_params = request.kv_transfer_params | {"do_remote_prefill": False}  # Samples may share the dict.
+            # The dict is replaced, because the samples of one request may share it.
+            request.kv_transfer_params = request.kv_transfer_params | {"do_remote_prefill": False}
             record.source = None
             record.first_sample = first_id
         if record.source is not None:
             self._renewals.add(record.id, record.source, time.monotonic())
-            if record.source.early:  # A router may have copied them from the response for another prompt.
+            # Under concurrent dispatch, a router may have copied the checksums from another prompt's response.
+            if record.source.early:
                 drop_checksums(request)
         self._plan_prefill(record, self._unfinished.get(first_id) or self._kept.get(first_id), num_outputs)
         self._unfinished[record.id] = record
@@ -200,7 +209,7 @@ class SchedulerSide:
             self._admit(record)
 
     def update_weights(self, reports: Iterable[WeightReport]) -> None:
-        """Take in what ranks report of their weights, at start or after a step."""
+        """Apply the ranks' reports about their weights, at start-up or after a step."""
         if self.weights.update(reports):
             _report_identity(self.weights.identity)
             self._isolate_stale_kv()
@@ -218,8 +227,9 @@ class SchedulerSide:
         self._sidecars.update(statuses)
         self.store.update_ranks({rank: status.store for rank, status in statuses.items()})
         if all(status.has_store for status in self._sidecars.values()):
-            self._may_share = False  # A split prefill's suffix would be missing from the store.
-        # vLLM finishes a step's requests before it delivers that step's reports, but sends the responses afterwards.
+            self._may_share = False  # A store rules out split prefill, whose suffix would not be stored.
+        # Pending responses get the new addresses. vLLM finishes a step's requests before it delivers that step's reports, but
+        # sends the responses afterwards.
         for response in self._responses:
             self._fill_params(response)
 
@@ -246,9 +256,12 @@ class SchedulerSide:
             record.num_cached = computed
             record.loads_in_step = False
             stored = self.store.count_stored(request, computed)
-            stored = stored and stored * may_reuse_kv(request)  # The store still learns which blocks it lacks.
+            # A request that may not reuse KV is still looked up, so that its missing blocks get stored.
+            stored = stored and stored * may_reuse_kv(request)
             return stored, bool(stored)
-        num_cut = max(0, self._groups.num_held_back - record.source.num_outputs)  # A moved stream's outputs are held back first.
+        # The prefill instance leaves out the last tokens. For a moved request those are output tokens, so fewer are cut from the
+        # prompt.
+        num_cut = max(0, self._groups.num_held_back - record.source.num_outputs)
         is_usable = self._can_resume and may_reuse_kv(request) and can_hold_back(request, num_cut)
         if self._get_weight_salt(record) is None or not is_usable or record.source.num_outputs > request.num_output_tokens:
             return 0, False
@@ -260,7 +273,8 @@ class SchedulerSide:
         tokens = max(0, end - computed)
         if 0 < tokens <= self._groups.count_provisional():
             return 0, False
-        if self.may_skip_states and tokens <= self._count_partial_hit():  # vLLM would load nothing, and so get no state.
+        # vLLM may have all these tokens in a partial block. It would then load nothing, and so get no recurrent state.
+        if self.may_skip_states and tokens <= self._count_partial_hit():
             self._needing_states.add(record)
             return None, False
         # Waiting inside a step blocks all other requests, and could deadlock two engines that prefill for each other.
@@ -281,13 +295,14 @@ class SchedulerSide:
         if tokens and not record.loads_in_step:
             num_left = request.num_tokens - record.num_cached - tokens
             self._parked[record] = self._groups.count_window_blocks(min(num_left, self._step_tokens))
-            if self._groups.transfers_last_token:  # A first token that comes with any of the loads may start a block.
+            # The hand-off may bring a first token, which can start a new block in each group.
+            if self._groups.transfers_last_token:
                 self._parked[record] += len(self._groups.members)
-        # After a preemption the prompt is recomputed locally.
+        # The source is used only once. After a preemption, the prompt is recomputed locally.
         source = record.source
         record.source = None
         if source is None:
-            self.store.follow_prompt(request)  # A connector that is listed later may have shortened it since the count.
+            self.store.follow_prompt(request)  # A later child of a MultiConnector may have shortened the prompt since the lookup.
             if not record.is_counted:
                 stored = self.store.split_by_tier(record.id, tokens) if tokens else ()
                 record.is_counted = True
@@ -326,7 +341,10 @@ class SchedulerSide:
             self._unverified = tuple(map(BlockId, blocks.get_block_ids()[0][load.there :]))
 
     def list_loaded_groups(self, request: Request) -> tuple[int, ...]:
-        """Return the groups that a request's load fills. Only a hand-off includes rings and replayed windows."""
+        """Return the KV cache groups that a request's load fills.
+
+        Unlike a hand-off, a store read leaves out circular buffers and the windows that vLLM recomputes.
+        """
         if self.store.was_asked(RequestId(request.request_id)):
             return self.store.chains.stored
         return tuple(number for number, group in enumerate(self._groups.members) if group.is_transferred)
@@ -342,7 +360,7 @@ class SchedulerSide:
             self._renewals.discard(req_id)
 
     def drop_provisional(self, requests: Iterable[str]) -> None:
-        """Have requests whose loads have ended recompute the tokens that came with provisional draft KV."""
+        """Have requests whose loads have ended recompute their last tokens, whose draft KV was based on guessed tokens."""
         for req_id in map(RequestId, requests):
             record = self._unfinished.get(req_id)
             if record is not None and record.num_final is not None:
@@ -352,12 +370,12 @@ class SchedulerSide:
     def defer_failed_loads(self, requests: Iterable[str]) -> None:
         """Schedule requests whose loads failed after those that hold blocks, and before all others.
 
-        vLLM schedules them first. With sliding windows, recomputing can need more blocks than receiving, so they could deadlock
-        with waiting requests that hold the rest. They therefore yield their place once. But vLLM keeps blocks reserved for them,
-        so a new load that overtook them could wait for those blocks at the head of the queue forever.
+        By default, vLLM would schedule them first. With sliding windows, recomputing can need more blocks than receiving, so they
+        could deadlock with waiting requests that hold the rest. They therefore yield their place once. But vLLM keeps blocks
+        reserved for them, so a new load that overtook them could wait for those blocks at the head of the queue forever.
         """
         for req_id in map(RequestId, requests):
-            if (record := self._unfinished.get(req_id)) is not None:  # It may have been aborted.
+            if (record := self._unfinished.get(req_id)) is not None:  # The request may have been aborted.
                 record.has_failed_load = True
                 self._recomputing.add(record)
 
@@ -399,7 +417,7 @@ class SchedulerSide:
             self.splits.ended(record.id)
         if record.source is not None:  # The request was aborted before allocation.
             self._declined.append(record.source)
-        # An abort counts too: that is how the API server ends a response at a stop string.
+        # An aborted request's response is stored too, because the API server ends a response at a stop string with an abort.
         stores_response = record.holds_response and not has_failed(request)
         self.store.finish_request(request, blocks, self._get_weight_salt(record) if stores_response else None)
         prefill = record.prefill
@@ -434,15 +452,16 @@ class SchedulerSide:
         return max(0, max(group.block_tokens for group in self._groups.members) - int(self._pool.hash_block_size))
 
     def _awaits_first_sample(self, record: Record) -> bool:
-        """Return whether the first sample has yet to put the prompt into vLLM's prefix cache, where this one will find it."""
+        """Return whether a sample must wait until its request's first sample has put the prompt into vLLM's prefix cache."""
         first = None if record.first_sample is None else self._unfinished.get(record.first_sample)
-        # A token that came with the hand-off precedes the step in which vLLM caches the prompt.
+        # An output token alone is no proof, because a hand-off can bring one before the step in which vLLM caches the prompt.
         return first is not None and (is_loading(first.request) or first.request.num_output_tokens <= first.num_restored)
 
     def _shorten_later_sample(self, record: Record, computed: int) -> bool:
-        """Cut a prefill's later sample to one token if it would compute a kept prompt again, and return whether it was cut.
+        """Cut the prompt of a prefill's later sample to one token, if the first sample has finished. Return whether it was cut.
 
-        Its token is discarded. It might not fit beside the kept blocks, which no reader requests before all samples end.
+        The sample's output is discarded anyway. Computing the prompt again could deadlock: it might not fit beside the first
+        sample's blocks, which no decode instance requests before all samples have ended.
         """
         request = record.request
         first_id = RequestId(get_first_sample_id(record.request))
@@ -465,7 +484,8 @@ class SchedulerSide:
             return
         if first_sample is not None and first_sample.prefill is not None:
             record.prefill = Prefill(first_sample.prefill.name, is_first=False)
-            if self._has_checksums:  # Its response names the first sample's KV, which its own checksums would not match.
+            # A later sample's response names the first sample's KV, which its own checksums would not match.
+            if self._has_checksums:
                 skip_checksums(request)
         else:
             record.prefill = Prefill(name, num_outputs=num_outputs)
@@ -478,7 +498,11 @@ class SchedulerSide:
             self._cut_prompt(request, request.num_prompt_tokens - 1)
 
     def _cut_prompt(self, request: Request, num_tokens: int) -> None:
-        """Shorten a prefill. A drafter derives the last token's KV from the sampled one, which must thus be the prompt's next."""
+        """Shorten a prefill's prompt.
+
+        A drafter derives the last token's KV from the sampled token, so the prefill is forced to sample the first token that was
+        cut.
+        """
         if self._groups.lookahead:
             force_token(request, request.prompt_token_ids[num_tokens])
         truncate_prompt(request, num_tokens)
@@ -556,7 +580,10 @@ class SchedulerSide:
         return with_field(digest, Field.MEDIA, self._media.identify(record.request))
 
     def _reset_prefix_cache(self, reset: Callable[[], bool]) -> bool:
-        """Operators reset the prefix cache around a weight update, including one that the workers could not observe."""
+        """Check the weights whenever vLLM resets its prefix cache.
+
+        Operators do that around a weight update, including one that the workers could not observe.
+        """
         self.weights.request_check()
         self.store.release_blocks()
         if is_cleared := reset():  # vLLM publishes AllBlocksCleared, which subscribers apply to the store's blocks too.
@@ -564,13 +591,15 @@ class SchedulerSide:
         return is_cleared
 
     def _isolate_stale_kv(self) -> None:
-        """Keep KV of the previous weights from being handed off or stored under the new identity, through vLLM's prefix cache."""
+        """Purge the previous weights' KV from vLLM's prefix cache, so that it is not handed off or stored under the
+        new weights.
+        """
         self.store.reset()
         self._pool.evict_blocks({block.block_id for block in self._pool.blocks if block.block_hash is not None})
         for record in self._unfinished.values():
             if record.request.num_computed_tokens or is_loading(record.request):
                 record.is_stale = True
-                # Its later blocks build on stale ones. A salt of its own hides them from all other requests.
+                # The request's later blocks build on stale KV. A unique salt hides them from all other requests.
                 record.request.cache_salt = uuid.uuid4().hex
                 rehash_blocks(record.request)
 

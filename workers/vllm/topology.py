@@ -34,7 +34,10 @@ class Sharding:
         return self.pp_size * self.pcp_size * self.tp_size
 
     def locate(self, rank: int) -> Place:
-        """Return what a rank holds. Ranks count through TP first and then PCP, but DCP groups form in the opposite order."""
+        """Return a rank's stage, TP rank and DCP rank.
+
+        Ranks are numbered with TP varying fastest and then PCP, but DCP groups are formed in the opposite order.
+        """
         stage, within = divmod(rank, self.pcp_size * self.tp_size)
         pcp_rank, tp_rank = divmod(within, self.tp_size)
         return Place(stage, tp_rank, (tp_rank * self.pcp_size + pcp_rank) % self.dcp_size)
@@ -112,7 +115,7 @@ class Topology:
 
     @property
     def rank(self) -> int:
-        """The index within the engine."""
+        """The rank's index among all ranks of its engine."""
         return (self.pp_rank * self.pcp_size + self.pcp_rank) * self.tp_size + self.tp_rank
 
     @property
@@ -124,21 +127,21 @@ class Topology:
         return self.pcp_size > 1 or self.dcp_size > 1
 
     def needs_packing(self, num_groups: int) -> bool:
-        """Return whether a rank's blocks are more than a range of layers and heads of the whole engine's blocks."""
+        """Return whether hand-offs must be packed, because a rank's blocks are not simply a range of layers and heads."""
         return self.has_context_parallelism or (self.pp_size > 1 and num_groups > 1)
 
     @property
     def dp_rank(self) -> int | None:
-        """The number by which peers select this engine, or None if its address suffices."""
+        """The data-parallel rank by which peers select this engine, or None if its address suffices."""
         return self.dp_index if self.shares_server else None
 
     @property
     def server_rank(self) -> int:
-        """The index among the ranks of all engines of the API server."""
+        """The rank's index among the ranks of all engines of the API server."""
         return (self.dp_rank or 0) * self.num_ranks + self.rank
 
     def get_local_rank(self, *, has_own_sidecar: bool) -> int:
-        """Return the index among the ranks that use this host's sidecar, or this engine's if it has its own."""
+        """Return the rank's index among those that share its sidecar, which serves either the whole host or only this engine."""
         per_host = max(1, self.num_ranks // self.num_hosts)
         return (0 if has_own_sidecar else self.local_dp_index * per_host) + self.rank % per_host
 

@@ -1,4 +1,7 @@
-"""The connector's worker side, which runs a rank's transfers and keeps its KV cache or staging pool in the sidecar's arena."""
+"""The connector's worker side, which runs a rank's transfers.
+
+It keeps the rank's KV cache or staging pool in the sidecar's shared memory, called the arena.
+"""
 
 from __future__ import annotations
 
@@ -181,15 +184,15 @@ class WorkerSide:
             self.agent.send_first_tokens()
         self.agent.start()
         watch_unmapping(worker, self.agent.abandon_prefills)
-        self._copying = threading.Lock()  # Held while the cache moves or a store copy starts.
+        self._copying = threading.Lock()  # This lock is held while the KV cache moves or a store copy starts.
         self._store: StoreWorker | None = None
         self._chains = Chains(read_groups(config, topology.dcp_size))
-        # The engine ID is the operator's choice, and data-parallel engines may have the same.
+        # The store gets a derived ID, because the operator chooses vLLM's engine ID and data-parallel engines may share it.
         self._store_info = replace(info, role=Role.STORE, engine_id=hash_values(engine.instance_id, topology.dp_index))
-        self._reported: object = None  # the fields of the latest SidecarStatus
+        self._reported: object = None  # These are the fields of the SidecarStatus that was last sent to the scheduler.
         if settings.store_dir is not None:
             self._open_store(settings.store_dir, is_shared=False)
-        self._may_wait = False  # whether the current step computes nothing, and has not waited yet
+        self._may_wait = False  # This is set while the current step is empty and has not yet waited for transfers.
         self._is_lockstep = topology.is_lockstep
         self._overlaps_steps = engine.scheduler_config.async_scheduling or topology.pp_size > 1
         self._held: list[LoadHold] = []
@@ -243,7 +246,8 @@ class WorkerSide:
             self.agent.query_split_points(plan.asked)
         if plan.loads:
             self.agent.load(plan.loads)
-            if not self._cache.format.is_layerwise:  # No hook would wait for the prefix of a split prefill.
+            # Without per-layer hooks, a split prefill must wait here for its whole prefix.
+            if not self._cache.format.is_layerwise:
                 self.agent.wait_for_layers(inf)
         if self._store is not None:
             self._store.begin(plan.stored, self._staging.step_start if self._staging is not None else None)
@@ -286,7 +290,9 @@ class WorkerSide:
         """
         if self._may_wait:
             self._may_wait = False
-            if self._staging is None and self._is_polling:  # The schedulers of a host's engines must not share one core.
+            # Only a worker process is confined to one core. A rank in the scheduler's thread would make all schedulers of the
+            # host share that core.
+            if self._staging is None and self._is_polling:
                 self._cores.rest()
             self.agent.wait_for_loads()
             if self._store is not None:
@@ -321,7 +327,7 @@ class WorkerSide:
         return {} if status == previous else {self.rank: SidecarStatus(*status)}
 
     def _open_store(self, directory: Path, *, is_shared: bool) -> None:
-        # A non-empty target makes the daemon allocate the pool's blocks.
+        # A non-empty target makes the sidecar allocate the pool's blocks.
         self._store_info = replace(self._store_info, target=self.agent.endpoint.address or f"unix:{directory}")
         share = self._share if is_shared else Share(self._share.layout)
         loop = self.agent.loop
@@ -347,7 +353,10 @@ class WorkerSide:
         return replace(self.weights.checkpoints.config, revision=self.weights.revision)
 
     def _complete_load(self, load: Load, is_current: bool) -> Load:
-        """Complete a load's digest, and express its cached blocks in the layout's tokens, which may differ for opaque pages."""
+        """Add the adapter to a load's digest, and convert its cached blocks into the layout's tokens.
+
+        With opaque pages, the layout's block size may differ from vLLM's.
+        """
         cached_tokens = (len(load.blocks) - sum(load.num_missing)) * self._layout.block_tokens
         return replace(load, digest=self._complete_digest(load, is_current), cached_tokens=cached_tokens)
 
@@ -374,7 +383,10 @@ class WorkerSide:
         self._relocate_cache()
 
     def _relocate_cache(self) -> None:
-        """Move the cache to the live sidecar's arena, or to private memory, because a lost sidecar may still write to its own."""
+        """Move the KV cache or staging pool into the current sidecar's shared memory.
+
+        Without a sidecar it moves to private memory, because a lost sidecar may still write to the memory that it shared.
+        """
         attachment = self.agent.connection.select_session()
         if attachment is self.agent.connection.attachment:
             return
@@ -403,7 +415,7 @@ class WorkerSide:
 
 
 def watch_rank_weights(settings: Settings, topology: Topology) -> WeightWatcher:
-    """Identify the calling worker's weights now, for a :class:`WorkerSide` that starts when their files may have changed."""
+    """Identify the calling worker's weights before a process snapshot, because their files may change before the restore."""
     worker = find_caller("WorkerBase")
     check_worker(worker)
     weights = WeightWatcher(worker, topology.rank, settings.weight_version)
@@ -417,7 +429,10 @@ def find_device_cache(caches: Mapping[str, torch.Tensor]) -> torch.Tensor:
 
 
 def _request_store(settings: Settings, topology: Topology, share: Share, obstacle: str) -> StoreRequest:
-    """Return the pool that a rank shares with its neighbors, and with their counterparts in the sidecar's other engines."""
+    """Return the request for a rank's store pool.
+
+    The pool is shared by the TP ranks on one host, and by the same ranks of the sidecar's other engines.
+    """
     if settings.has_daemon_per_rank:
         return StoreRequest(1, 0, obstacle)
     num_engines = 1 if settings.has_daemon_per_engine else topology.num_local_engines

@@ -237,7 +237,7 @@ class Loads:
         plan = PackedCredits(self._cache.get_packer(), load, request, self._cache.memory.max_blocks)
         return [(plan, plan.sources)]
 
-    # --- callbacks that the hand-off engine runs ---
+    # --- callbacks that the hand-off engine runs ----------------------------------------------------------------------
 
     def _begin(self, loading: _Loading, parts: list[Incoming]) -> None:
         if loading.error is not None:

@@ -168,7 +168,7 @@ class Offers:
     def _record_event(self) -> DeviceEvent | None:
         return self._cache.copier.device.record_event() if self._cache is not None else None
 
-    # --- callbacks that the hand-off engine runs ---
+    # --- callbacks that the hand-off engine runs ----------------------------------------------------------------------
 
     def _begin(self, plan: StepPlan, queued: DeviceEvent | None) -> None:
         # Withdraw preempted prefills. A decode instance that kept blocks allocated for one could block the other hand-offs, which

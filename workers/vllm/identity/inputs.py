@@ -18,7 +18,7 @@ from kvferry.workers.vllm.metadata import Adapter
 
 __all__ = ["AdapterFiles", "Adapters", "MediaHasher"]
 
-# Server settings that change what the model sees of the same file.
+# These server settings change how the same media file is turned into the model's input.
 _SETTINGS = ("media_io_kwargs", "mm_processor_kwargs", "mm_encoder_attn_dtype", "video_pruning_rate", "video_pruning_method")
 _CONTENT_HASH = re.compile(r"[0-9a-f]{64}$")
 
@@ -29,7 +29,8 @@ class MediaHasher:
     def __init__(self, engine: Any = None) -> None:
         config = engine and engine.model_config.multimodal_config
         self._settings = json.dumps([getattr(config, name, None) for name in _SETTINGS], sort_keys=True, default=repr)
-        # With both caches disabled, vLLM numbers items per request instead of hashing their content.
+        # With the processor cache and prefix caching both off, vLLM numbers media items per request instead of hashing their
+        # content.
         self._ids_are_counters = bool(
             config and not config.mm_processor_cache_gb and not engine.cache_config.enable_prefix_caching
         )
@@ -43,9 +44,10 @@ class MediaHasher:
         return hash_values(self._settings, items, _hash_tensors(request.prompt_embeds), request.prompt_is_token_ids)
 
     def list_by_block(self, request: Any, block_tokens: int, lookahead: int = 0) -> dict[int, bytes] | None:
-        """Return the extra input to the key of each block in which media begin or embeddings lie, or None if it is unknown.
+        """Return the digests that media and embeddings add to block keys, by block, or None if they cannot be identified.
 
-        A block includes the ``lookahead`` tokens after it. The results are stored data.
+        A media item counts for the block in which it begins. A block includes the ``lookahead`` tokens after it. The digests are
+        part of stored keys, so their derivation must not change.
         """
         if (items := self._list_items(request, outlives_engine=True)) is None:
             return None
@@ -59,7 +61,10 @@ class MediaHasher:
         return {block: hash_values(*values).encode() for block, values in found.items()}
 
     def _list_items(self, request: Any, *, outlives_engine: bool = False) -> list[tuple[str, int, int, object]] | None:
-        """Return each item's modality, offset, length and content. An ID that the client chose may be reused for other media."""
+        """Return each media item's modality, offset, length and content ID, or None if an item cannot be identified.
+
+        With ``outlives_engine``, an ID that the client chose is not trusted, because it may be reused for other media.
+        """
         items = []
         for feature in request.mm_features or ():
             is_hash = not self._ids_are_counters and (not outlives_engine or _CONTENT_HASH.search(feature.identifier))
@@ -71,11 +76,15 @@ class MediaHasher:
 
 
 class AdapterFiles:
-    """Hashes the files of LoRA adapters for an engine with the ``LoRAConfig`` ``config``. The digests are stored data."""
+    """Hashes the files of LoRA adapters for an engine with the ``LoRAConfig`` ``config``.
+
+    The digests are part of stored keys, so their derivation must not change.
+    """
 
     def __init__(self, config: Any = None) -> None:
         self._config = config
-        self._hashed: dict[str, tuple[object, str]] = {}  # by path: the files' status when they were hashed, and the digest
+        # Each adapter path maps to the status of its files when they were hashed, and to their digest.
+        self._hashed: dict[str, tuple[object, str]] = {}
 
     def hash(self, path: str) -> str | None:
         """Return the digest of the adapter at ``path``, or None if its files cannot be read."""
@@ -110,7 +119,8 @@ class Adapters:
         self._on_load = on_load
         self._manager = manager
         self._on_swap = on_swap
-        self._digests: dict[int | tuple[str, str], str | None] = {}  # as last loaded, by ID and by (name, path)
+        # The digest of each adapter as last loaded is kept under its ID, and also under its name and path.
+        self._digests: dict[int | tuple[str, str], str | None] = {}
         self.files = AdapterFiles(manager.lora_config)
         watch_adapter_loads(manager, self._load)
 
@@ -118,7 +128,7 @@ class Adapters:
         """Return the digest of the weights that a request for ``adapter`` runs with, or None if they are unknown."""
         if adapter.id in self._manager.list_adapters():
             return self._digests.get(adapter.id)
-        return self.files.hash(adapter.path)  # a decode instance loads it only after the hand-off
+        return self.files.hash(adapter.path)  # A decode instance loads the adapter only after the hand-off.
 
     def list_loaded(self) -> dict[int, str | None]:
         """Return the digest of each loaded adapter, by its ID."""
@@ -129,7 +139,7 @@ class Adapters:
         before = self.files.hash(path)
         loaded = load(lora_request)
         digest = self.files.hash(path)
-        # RL frameworks subclass the request to pass tensors from memory; its path means nothing then.
+        # RL frameworks subclass LoRARequest to pass tensors from memory, and the files at its path then say nothing about them.
         if before not in (None, digest) or type(lora_request).__name__ != "LoRARequest":
             digest = None
         keys = (lora_request.lora_int_id, (lora_request.lora_name, path))

@@ -1,7 +1,7 @@
 """Names the weights and adapters with which each step of an engine ran. Pure.
 
-vLLM keeps several steps in flight, and may deliver a rank's report with the output of an earlier step. So the ranks date each
-change, and the scheduler applies it when it reaches the output of the first step that the change affects.
+vLLM keeps several steps in flight, and may deliver a rank's report with the output of an earlier step. So the ranks tag each
+change with a step number, and the scheduler applies it when it reaches the output of the first step that the change affects.
 """
 
 from __future__ import annotations
@@ -13,11 +13,14 @@ from typing import NamedTuple
 from kvferry.common.protocol.digest import hash_values
 
 BASE = 0
-"""Stands for the model's own weights among the IDs of adapters, which start at 1."""
+"""The adapter ID that stands for the base model's weights. Real adapter IDs start at 1."""
 
 
 class ModelChange(NamedTuple):
-    """The ``name`` of what a rank holds as ``part``, an adapter's ID or ``BASE``, in all steps that follow ``after_step``."""
+    """A rank's report that it runs the steps after ``after_step`` with other weights or another adapter.
+
+    ``part`` is the adapter's ID or ``BASE``, and ``name`` identifies the new content.
+    """
 
     rank: int
     after_step: int
@@ -31,7 +34,7 @@ def draw_unknown_name() -> str:
 
 
 class RankChanges:
-    """Collects the changes of one rank. Its owner sets ``last_step`` to the number of each step that it has prepared."""
+    """Collects one rank's changes of weights and adapters. The connector sets ``last_step`` whenever it prepares a step."""
 
     def __init__(self, rank: int) -> None:
         self.last_step = 0
@@ -39,7 +42,7 @@ class RankChanges:
         self._changes: list[ModelChange] = []
 
     def add(self, part: int, name: str | None) -> None:
-        """Record what the next step uses. ``name`` is None if the content is unknown."""
+        """Record that the next step uses the content ``name`` for the base weights or an adapter. None means unknown content."""
         self._changes.append(ModelChange(self._rank, self.last_step, part, name or draw_unknown_name()))
 
     def take(self) -> tuple[ModelChange, ...]:
@@ -49,13 +52,16 @@ class RankChanges:
 
 
 class ModelTimeline:
-    """The scheduler's view of all ranks, as of the step whose output it has reached."""
+    """The weights and adapters of all ranks, as of the step whose output the scheduler is processing."""
 
     def __init__(self) -> None:
-        self._pending: list[tuple[ModelChange, int]] = []  # each with the last step that was planned without knowing of it
-        self._rank_names: dict[int, dict[int, str]] = {}  # by part and rank
-        self._names: dict[int, str] = {}  # by part
-        self._last_stale_steps: dict[int, int] = {}  # by part
+        # Each pending change is paired with the last step that was planned before the scheduler knew of it.
+        self._pending: list[tuple[ModelChange, int]] = []
+        # The content that each rank has loaded is keyed by adapter ID or BASE, and then by rank.
+        self._rank_names: dict[int, dict[int, str]] = {}
+        self._names: dict[int, str] = {}  # For each adapter ID and for BASE, this combines the content names of all ranks.
+        # For each adapter ID and for BASE, this has the last step that may have used KV from a replaced version.
+        self._last_stale_steps: dict[int, int] = {}
 
     @property
     def has_pending_changes(self) -> bool:
@@ -82,15 +88,15 @@ class ModelTimeline:
         return has_replaced
 
     def get_name(self, part: int) -> str | None:
-        """Return the name of a part, or None if no rank has reported it yet."""
+        """Return the identity of the base weights or of an adapter, or None if no rank has reported it yet."""
         return self._names.get(part)
 
     def is_stale(self, part: int, first_step: int) -> bool:
-        """Return whether a request that got its first KV for ``first_step`` may hold some from a replaced version of a part."""
+        """Return whether a request that started in ``first_step`` may hold KV from a replaced version of weights or adapter."""
         return first_step <= self._last_stale_steps.get(part, -1)
 
 
 def _combine(rank_names: dict[int, str]) -> str:
-    """Return a name that does not depend on the number of ranks, provided that they agree."""
+    """Combine the ranks' identities of some weights. If all ranks agree, the result does not depend on their number."""
     names = set(rank_names.values())
     return names.pop() if len(names) == 1 else hash_values(sorted(rank_names.items()))

@@ -36,7 +36,7 @@ __all__ = ["WeightWatcher", "tensor_checksum"]
 _OBSERVABLE_BACKENDS = frozenset({"inproc", "ipc", "nccl", "sparse_nccl"})
 _ROW_WORDS = 4096
 _ROW_BYTES = 4 * _ROW_WORDS
-_CHUNK_BYTES = 1024 * _ROW_BYTES  # needs twice as much temporary device memory
+_CHUNK_BYTES = 1024 * _ROW_BYTES  # Checksumming a chunk needs twice its size in temporary device memory.
 
 
 class WeightWatcher:
@@ -50,7 +50,7 @@ class WeightWatcher:
         report: The rank's state as of the latest step or finished update.
         revision: The fingerprint revision that goes with it.
         adapters: The rank's LoRA adapters, or None if LoRA is disabled.
-        changes: The weights and adapters that it has loaded, for the trails of requests.
+        changes: The weights and adapters that it has loaded, which decide where its requests can resume.
     """
 
     def __init__(self, worker: Any, rank: int, version: str = "", on_update: Callable[[], None] = lambda: None) -> None:
@@ -68,9 +68,10 @@ class WeightWatcher:
         parameters = [name.replace(".base_layer.", ".") for name, _ in self._model.named_parameters()]
         self._history = WeightHistory(identity, self.checkpoints.tensor_names, parameters)
         self._update = Update()
-        self._in_session = False  # between start_weight_update and finish_weight_update
+        self._in_session = False  # This is set between start_weight_update and finish_weight_update.
         self._may_have_changed = False
-        self._baseline: str | None = None  # checksum of the parameters; None after an observed change
+        # This checksum of the parameters detects unobserved writes. An observed update resets it to None.
+        self._baseline: str | None = None
         self._num_adapter_swaps = 0
         self._is_reported = True
         self.revision = self.checkpoints.initial_revision
@@ -94,7 +95,7 @@ class WeightWatcher:
         worker.kvferry_set_weight_version = self.set_version
 
     def start(self) -> WeightReport:
-        """Return the report for a handshake. vLLM repeats that after waking, when the weights may have changed."""
+        """Return the weight report for vLLM's handshake. vLLM repeats the handshake after waking, possibly with new weights."""
         self._ensure_baseline()
         return self.report
 
@@ -121,7 +122,8 @@ class WeightWatcher:
         before = self.report
         identity = self._identify()
         num_swaps = self._num_adapter_swaps
-        has_changed = (identity, num_swaps) != (before.identity, before.num_adapter_swaps)  # Otherwise planned steps stay valid.
+        # The report's sequence number advances only on a real change, so that steps already planned stay valid.
+        has_changed = (identity, num_swaps) != (before.identity, before.num_adapter_swaps)
         self._publish(WeightReport(before.rank, identity, before.sequence + has_changed, num_checks, num_swaps))
 
     def _publish(self, report: WeightReport) -> None:
@@ -131,7 +133,8 @@ class WeightWatcher:
         self.changes.add(BASE, hash_values(self._settings_digest, str(report.identity)) if is_known else None)
         if report.identity.origin is Origin.CHECKPOINT:
             self.revision = report.identity.value
-        elif report.identity.origin is not Origin.UNKNOWN:  # the checkpoint that the engine started from no longer matters
+        elif report.identity.origin is not Origin.UNKNOWN:
+            # The checkpoint from which the engine started no longer describes its weights.
             self.revision = self.checkpoints.config.revision
 
     def _identify(self) -> WeightIdentity:
@@ -151,10 +154,12 @@ class WeightWatcher:
         self._baseline = self._baseline or self._checksum_parameters()
 
     def _checksum_parameters(self) -> str | None:
-        if self._is_asleep:  # their device memory is unmapped, and reading it would crash the worker
+        if self._is_asleep:  # A sleeping worker's parameters are unmapped, and reading them would crash it.
             return self._baseline
-        moves_experts = self._engine.parallel_config.enable_eplb  # load balancing rearranges equal weights
-        parameters = sorted(self._model.named_parameters())  # A copy from a peer may have registered them in another order.
+        # Expert load balancing moves expert weights without changing the model, so they are not checksummed.
+        moves_experts = self._engine.parallel_config.enable_eplb
+        # The parameters are sorted, because a model that was copied from a peer may have registered them in another order.
+        parameters = sorted(self._model.named_parameters())
         tensors = [tensor.data for name, tensor in parameters if not (moves_experts and ".experts." in name)]
         return hash_values(*(tensor_checksum(tensor) for tensor in tensors if is_readable(tensor)))
 
@@ -181,7 +186,10 @@ class WeightWatcher:
             raise
 
     def _end_update(self) -> None:
-        """Publish the new identity now. Routers pair instances by fingerprint, so a stale one might never get another step."""
+        """Publish the new weight identity without waiting for a step.
+
+        Routers pair instances by fingerprint, so an instance with an outdated fingerprint might never get another request.
+        """
         self._advance(self.report.num_checks)
         self.on_update()
 
@@ -190,7 +198,10 @@ class WeightWatcher:
         return method(*args, **kwargs)
 
     def _warm_up(self, warm_up: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        """Take the first checksum. A rank without a handshake would otherwise miss a write before its first step."""
+        """Checksum the weights after the warm-up.
+
+        A rank without a handshake would otherwise miss writes before its first step.
+        """
         result = warm_up(*args, **kwargs)
         self._ensure_baseline()
         return result
@@ -202,7 +213,7 @@ class WeightWatcher:
 
     def _wake_up(self, wake_up: Callable[..., None], tags: list[str] | None = None) -> None:
         wake_up(tags)
-        self._may_have_changed = True  # Trainers write between waking the weights and waking the KV cache.
+        self._may_have_changed = True  # Trainers write parameters between waking the weights and waking the KV cache.
         if tags is None or "weights" in tags:
             self._is_asleep = False
             self._ensure_baseline()
@@ -215,7 +226,7 @@ class WeightWatcher:
         is_checkpoint_format: Any = True,
         **others: Any,
     ) -> None:
-        self._identify()  # a partial update builds on the current identity
+        self._identify()  # The identity is brought up to date first, because a partial update builds on it.
         started_ns = time.time_ns()
         with self._changing_weights():
             others |= {"weights_iterator": weights_iterator, "weights_path": weights_path}
@@ -224,7 +235,7 @@ class WeightWatcher:
             self._replace_identity(unknown("the weights were reloaded in kernel format"))
         elif weights_iterator is None and (identity := self.checkpoints.identify_reload(started_ns)):
             self._replace_identity(identity)
-        self._in_session = False  # a reload is how operators recover from an abandoned session
+        self._in_session = False  # Operators recover from an abandoned weight update by reloading the weights.
         self._end_update()
 
     def _start_session(self, start: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
@@ -241,10 +252,11 @@ class WeightWatcher:
         self._in_session = True
 
     def _finish_session(self, finish: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
-        if not self._in_session:  # an update of the draft model, whose weights do not affect the output
+        if not self._in_session:  # This update is for the draft model, whose weights do not affect the output.
             finish(*args, **kwargs)
             return
-        baseline = self._baseline  # It remains only if no tensor was seen, and then the parameters must not have changed.
+        # The parameters' checksum is still set only if the update loaded no tensor, and then they must not have changed.
+        baseline = self._baseline
         with self._changing_weights():
             finish(*args, **kwargs)
         self._in_session = False

@@ -17,7 +17,7 @@ __all__ = ["install_weight_fetcher"]
 
 def install_weight_fetcher(worker: Any, socket_dir: Path | None, local_rank: int) -> None:
     """Add the RPC to vLLM's ``worker``, which must already have ``kvferry_set_weight_version``."""
-    clients: list[Client] = []  # stays attached between updates, because mapping the pool is slow
+    clients: list[Client] = []  # The client stays attached between updates, because mapping the pool is slow.
 
     def fetch_weights(handle: str, timeout: float | str = 600.0) -> dict[str, str]:
         """Load the published checkpoint tensors and adopt their version. Return a ``handle`` for peers, or an ``error``.
@@ -37,7 +37,8 @@ def install_weight_fetcher(worker: Any, socket_dir: Path | None, local_rank: int
                 return {"error": str(error)}
             if num_failed := _count_failed_ranks(has_failed=False):
                 return {"error": f"{num_failed} other ranks could not fetch the weights {weights.version}"}
-            # vLLM's loaders may modify or keep a tensor, and the sidecar serves the same memory to peers.
+            # Each tensor is cloned, because vLLM's loaders may modify or keep it while the sidecar serves the same memory to
+            # peers.
             worker.reload_weights(weights_iterator=((name, torch.as_tensor(each).clone()) for name, each in weights.items()))
             worker.kvferry_set_weight_version(weights.version)
             return {"handle": weights.handle}

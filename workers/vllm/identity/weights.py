@@ -1,7 +1,7 @@
-"""The identity of an engine's weights: how an update changes a rank's, and how the scheduler combines them. Pure.
+"""Derives each rank's weight identity from its updates, and combines the ranks' identities in the scheduler. Pure.
 
-Weights change in the workers, and the scheduler hears of it only after the next step. Each step therefore carries the
-:class:`WeightView` that it was planned with, and a rank that has moved on shares none of that step's KV.
+Weights change in the workers, and the scheduler learns of that only after the next step. Each step therefore carries the
+:class:`WeightView` with which it was planned. A rank whose weights have changed since then shares none of that step's KV.
 """
 
 from __future__ import annotations
@@ -96,11 +96,11 @@ class WeightHistory:
     def reset(self, identity: WeightIdentity) -> None:
         """Set the identity and forget earlier updates."""
         self.identity = identity
-        self._base = identity  # before the latest partial update
-        self._overlaid: set[str] = set()  # the tensors of that update
+        self._base = identity  # This is the identity from before the latest partial update.
+        self._overlaid: set[str] = set()  # The latest partial update has written these tensors.
 
     def apply(self, update: Update) -> None:
-        """Change the identity by a finished update. The order and chunking of its tensors do not matter.
+        """Update the weight identity after a finished weight update. The order and chunking of its tensors do not matter.
 
         A complete update determines the identity alone. A partial one is combined with the previous identity, skipping a
         preceding partial update that it overwrites, so that an engine that missed some training steps catches up.
@@ -148,7 +148,11 @@ class WeightReport:
 
 @dataclass(frozen=True, slots=True)
 class WeightView:
-    """The scheduler's knowledge when it planned a step: each rank's latest report sequence, and the checks requested so far."""
+    """What the scheduler knew about the weights when it planned a step.
+
+    ``sequences`` has the sequence number of each rank's latest report, and ``num_checks`` counts the weight checks requested so
+    far.
+    """
 
     sequences: tuple[int, ...] = ()
     num_checks: int = 0
@@ -165,13 +169,13 @@ class EngineWeights:
 
     @property
     def is_checking(self) -> bool:
-        """Whether a requested check is still unanswered by some rank."""
+        """Whether some rank has not yet answered the latest request to check its weights."""
         if len(self._reports) < self._num_expected:
             return True
         return any(report.num_checks < self.view.num_checks for report in self._reports.values())
 
     def expect(self, num_ranks: int) -> None:
-        """Get the ranks' first reports through a check, because they could not send them at start-up."""
+        """Request a first weight report from each of ``num_ranks`` ranks, for engines that have no start-up handshake."""
         self._num_expected = num_ranks
         self.request_check()
 
@@ -180,7 +184,7 @@ class EngineWeights:
         self.view = WeightView(self.view.sequences, self.view.num_checks + 1)
 
     def update(self, reports: Iterable[WeightReport]) -> bool:
-        """Take in new reports, and return whether KV computed before them is now stale."""
+        """Apply the ranks' new weight reports, and return whether KV computed before them is now stale."""
         before = self._content()
         self._reports.update((report.rank, report) for report in reports)
         latest = [self._reports[rank] for rank in sorted(self._reports)]

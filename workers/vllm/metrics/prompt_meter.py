@@ -9,7 +9,7 @@ from kvferry.stored import STORE_SOURCES
 
 __all__ = ["PromptMeter"]
 
-# A request that computes fewer tokens in a step is taken to decode, perhaps with draft tokens.
+# A request that computes fewer tokens than this in a step counts as decoding, perhaps with draft tokens.
 _MIN_PREFILL_TOKENS = 16
 _MAX_STEPS_IN_FLIGHT = 64
 
@@ -19,7 +19,8 @@ class PromptMeter:
 
     def __init__(self) -> None:
         self._counts: dict[str, float] = defaultdict(float)
-        self._steps: deque[tuple[float, int, int]] = deque(maxlen=_MAX_STEPS_IN_FLIGHT)  # The start, prefill and all tokens.
+        # Each step in flight has its start time, its number of prefill tokens and its total number of tokens.
+        self._steps: deque[tuple[float, int, int]] = deque(maxlen=_MAX_STEPS_IN_FLIGHT)
         self._last_end = 0.0
         self._max_prefill_tokens = 0
         self._is_warm = False
@@ -33,14 +34,14 @@ class PromptMeter:
                 self._counts[f"prompt_tokens:{source}"] += count
 
     def start_step(self, num_scheduled: Iterable[int], num_tokens: int, now: float) -> None:
-        """Note a step of ``num_tokens`` tokens, of which each request has ``num_scheduled``."""
+        """Record the start of a step with ``num_tokens`` tokens. ``num_scheduled`` has the number of tokens of each request."""
         self._steps.append((now, sum(filter(_MIN_PREFILL_TOKENS.__le__, num_scheduled)), num_tokens))
 
     def end_step(self, now: float) -> None:
-        """End the oldest step. With several in flight, it has run since the one before it ended.
+        """Record the end of the oldest step in flight. If steps overlap, its time counts from the end of the previous one.
 
-        Only large prefills are timed. In a small one the fixed cost of a step dominates, which a cache hit does not save.
-        The engine's first step is not timed either, because it may compile kernels.
+        Only large prefills are timed. In a small one the fixed cost of a step dominates, which a cache hit does not save. The
+        engine's first step is not timed either, because it may compile kernels.
         """
         if not self._steps:
             return
@@ -56,7 +57,7 @@ class PromptMeter:
             self._counts["timed_prefill_seconds"] += seconds * num_prefilled / num_tokens
 
     def take_counts(self) -> dict[str, float]:
-        """Return and clear the increments."""
+        """Return and clear the counter increments since the last call."""
         counts = dict(self._counts) if self._counts else {}
         self._counts.clear()
         return counts

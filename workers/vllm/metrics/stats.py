@@ -54,7 +54,7 @@ def unidentified(num_prompts: int) -> Stats:
 
 
 def add_feature_changes(stats: Stats | None) -> Stats | None:
-    """Add this process's new reports of features. That is how they reach an API server on another host."""
+    """Add this process's new reports of disabled features to ``stats``, which carry them to API servers on other hosts."""
     journal = find_journal()
     if journal is None or not (lines := journal.export_changes()):
         return stats
@@ -62,7 +62,7 @@ def add_feature_changes(stats: Stats | None) -> Stats | None:
 
 
 def stats_of(came: int, reports: Collection[HandoffReport], fetched: int, rank: int) -> Stats:
-    """Count one rank's ``came`` hand-offs and ``fetched`` store reads.
+    """Return one rank's counters. ``came`` is its number of received hand-offs, and ``fetched`` that of its store reads.
 
     Every rank adds its bytes and seconds, but only rank 0 counts requests.
     """

@@ -5,6 +5,7 @@ ranks, with pipeline stages that hold different layers of each KV cache group, a
 unlike the rest. The decode rank then lists the *pieces* that it needs from each prefill rank, and both *pack* those into their
 staging slots in the same order. To the sidecars this is an ordinary hand-off of slots.
 
-- ``pieces`` decides which prefill rank sends what, and finds the rows of a piece in a rank's cache.
-- ``packer`` places them in slots with :mod:`kvferry.workers.handoff.packing`, and builds device copies and credits.
+- ``pieces`` decides which prefill rank sends what, and finds the rows of a piece in a rank's cache. Read it first.
+- ``packer`` places them in slots with :mod:`kvferry.workers.handoff.packing`, and builds device copies and *credits*. A credit is
+  a batch of receive slots, with the requests that make prefill ranks fill them.
 """

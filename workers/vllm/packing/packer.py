@@ -1,4 +1,4 @@
-"""Builds the copies between a rank's KV cache and its staging slots for packed hand-offs, and the credits of their loads."""
+"""Builds the copies between a rank's KV cache and its staging slots for packed hand-offs, and splits their loads into batches."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class Call(NamedTuple):
 
 
 class Batch(NamedTuple):
-    """Pieces that fit one grant, which the ranks in ``calls`` fill together."""
+    """Pieces of KV that fit one allocation of receive slots, which the prefill ranks in ``calls`` fill together."""
 
     pieces: tuple[Piece, ...]
     calls: tuple[Call, ...]
@@ -67,7 +67,7 @@ class Packer:
         return Sharding(source.tp_size, stages=(0,) * len(self._model.layers))
 
     def plan(self, source: Sharding, tables: Sequence[BlockTable], max_slots: int) -> tuple[list[Batch], list[Call]]:
-        """Return the batches that fill ``tables``, and the calls that only release a prefill rank.
+        """Return the batches that fill the blocks in ``tables``, and the calls that tell unneeded prefill ranks to free their KV.
 
         Raises:
             LayoutMismatchError: The KV cannot be resharded from ``source``.
@@ -92,7 +92,7 @@ class Packer:
         return batches, [call for rank, call in calls.items() if rank not in totals]
 
     def pack(self, pieces: Sequence[Piece], tables: Sequence[BlockTable]) -> Packed:
-        """Find and place ``pieces``. Raises LayoutMismatchError unless this rank holds them."""
+        """Locate ``pieces`` in this rank's cache and assign them staging slots. Raises LayoutMismatchError if it lacks one."""
         with _as_mismatch():
             self._require_all_layers()
             sized = [self._measure(piece) for piece in pieces]
@@ -136,11 +136,14 @@ def _as_mismatch() -> Iterator[None]:
 
 
 class PackedCredits:
-    """Plans ``load`` with a credit per batch of ``max_slots``, from ``request``. Raises LayoutMismatchError if it cannot.
+    """Splits a packed ``load`` into batches of at most ``max_slots`` receive slots, called credits.
 
-    Under concurrent dispatch, each early round takes the full-attention blocks that the sources have computed since the round
-    before, and the last takes the rest. An offer ends when the shares of its requests, ``1 / num_segments`` each, add up to 1.
-    A source's early round ``n`` gets ``1 / (n (n + 1))``, which leaves ``1 / n`` for a last round ``n``.
+    ``request`` is the template for the requests to the prefill ranks. Raises LayoutMismatchError if the KV cannot be resharded.
+
+    Under concurrent dispatch, the load runs in rounds. Each early round takes the full-attention blocks that the sources have
+    computed since the round before, and the last takes the rest. An offer ends when the shares of its requests, ``1 /
+    num_segments`` each, add up to 1. A source's early round ``n`` gets ``1 / (n (n + 1))``, which leaves ``1 / n`` for a last
+    round ``n``.
 
     Attributes:
         sources: A request to each prefill rank that sends anything.
@@ -155,12 +158,15 @@ class PackedCredits:
         starts = accumulate(load.num_missing, initial=len(load.blocks) - sum(load.num_missing))
         spans = zip(starts, load.num_missing, load.ends, strict=False)
         self._left = [BlockTable(load.blocks[start : start + count], end) for start, count, end in spans]
-        self._num_rounds = Counter[int]()  # the early ones, by source
-        self._num_requests = Counter[int]()  # in those rounds
+        # This counts the rounds of requests that each source rank got while it was still prefilling.
+        self._num_rounds = Counter[int]()
+        self._num_requests = Counter[int]()  # This counts the requests that each source rank got while it was still prefilling.
         self._early: deque[Credit] = deque()
         whole = self._plan_round(self._left)
-        self._last: deque[Credit] | None = deque(whole)  # None if an early round has outdated it
-        self._max_rounds = min(_MAX_ROUNDS, isqrt(MAX_BLOCKS // (2 * len(whole) + 1)) - 1)  # This bounds num_segments.
+        # The final round's batches are reset to None, and planned again, once an earlier round has taken some of their blocks.
+        self._last: deque[Credit] | None = deque(whole)
+        # Limiting the rounds keeps each request's num_segments within MAX_BLOCKS.
+        self._max_rounds = min(_MAX_ROUNDS, isqrt(MAX_BLOCKS // (2 * len(whole) + 1)) - 1)
         requests = chain.from_iterable(credit.sources for credit in whole)
         ranks = sorted({each.rank for _, each in requests if not each.is_redundant})
         self.sources = tuple((load.source.addresses[rank], replace(request, rank=rank)) for rank in ranks)
@@ -181,7 +187,7 @@ class PackedCredits:
         return self._last.popleft() if self._last else None
 
     def _start_early_round(self, end_token: int) -> None:
-        """Plan the blocks that lie before ``end_token``. Each group keeps a block for the last round."""
+        """Plan requests for the blocks before ``end_token`` while the prefill still runs. Each group's last block is left out."""
         taken = []
         for group, ((blocks, end), size) in enumerate(zip(self._left, self._load.block_tokens, strict=False)):
             first = end - len(blocks)
@@ -197,7 +203,10 @@ class PackedCredits:
             self._num_rounds.update(set(ranks))
 
     def _plan_round(self, tables: Sequence[BlockTable], end_token: int = 0) -> list[Credit]:
-        """Return the credits that fill ``tables``. The last round has no ``end_token``, and releases the other sources."""
+        """Return the batches of receive slots that fill ``tables``.
+
+        The final round has no ``end_token``, and also tells the prefill ranks that send nothing to free their KV.
+        """
         batches, unneeded = self._packer.plan(self._sharding, tables, self._max_slots)
         planned: list[Credit] = []
         for batch in batches:
@@ -214,7 +223,7 @@ class PackedCredits:
         if divisor > 1:
             num_calls = max(1, call.num_segments)
             first_number = self._num_requests[call.rank]
-            if not end_token:  # The sidecar expects further requests until it has seen the last number.
+            if not end_token:  # The sidecar expects further requests until it has seen the last segment number.
                 first_number = max(first_number, num_calls * (divisor - 1))
             call = call._replace(number=first_number + call.number, num_segments=num_calls * divisor)
         request = replace(self._request, **call._asdict(), is_redundant=not pieces, pieces=pieces, end_token=end_token)

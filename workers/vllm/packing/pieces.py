@@ -110,7 +110,7 @@ class BlockTable(NamedTuple):
 
 
 class _Route(NamedTuple):
-    """The ranks that send some shards of a part, for the blocks that the prefill engine deals to ``dcp_rank``."""
+    """The prefill ranks that send some shards of one part of a page, for the blocks on their context-parallel ``dcp_rank``."""
 
     layer: int
     part: int
@@ -139,7 +139,7 @@ def plan_pieces(model: Model, rank: int, source: Sharding, tables: Sequence[Bloc
 
 @lru_cache(_CACHE_SIZE)
 def list_readers(model: Model, source: Sharding) -> tuple[tuple[int, ...], ...]:
-    """Return the decode ranks that call each prefill rank. One that none of them needs is still released by one."""
+    """Return the decode ranks that call each prefill rank. An unneeded prefill rank gets one caller, which releases its KV."""
     readers: list[list[int]] = [[] for _ in range(source.num_ranks)]
     for rank in range(model.sharding.num_ranks):
         for each in {each for route in _list_routes(model, rank, source) for each in route.sources}:
@@ -164,7 +164,7 @@ def find_rows(model: Model, rank: int, piece: Piece, tables: Sequence[BlockTable
         positions, owners = np.divmod(positions, sharding.dcp_size)
         if (owners != place.dcp_rank).any():
             raise ValueError("the tokens are on another rank, probably because the block sizes differ")
-    if not blocks:  # A window that starts with the next token
+    if not blocks:  # An attention window that starts with the next token has no blocks yet.
         raise ValueError(f"layer {piece.layer} has no blocks for this prompt")
     indices = np.clip(positions - (end - len(blocks)), 0, len(blocks) - 1)
     rows: Indices = np.asarray(blocks, np.int64)[indices] * layer.units_per_block + within
@@ -196,7 +196,11 @@ def _list_routes(model: Model, rank: int, source: Sharding) -> tuple[_Route, ...
 def _choose_holders(
     source: Sharding, stage: int, dcp_rank: int | None, num_shards: int, wanted: range, nearest: int
 ) -> tuple[tuple[range, int], ...]:
-    """Return ranges that cover the ``wanted`` shards, each with its holder closest to the rank ``nearest``, or none."""
+    """Return ranges that cover the ``wanted`` shards, each with a prefill rank that holds it.
+
+    Among ranks with the same shards, the one closest to the TP rank ``nearest`` is chosen. The result is empty if some shard has
+    no holder.
+    """
     places = {rank: source.locate(rank) for rank in range(source.num_ranks)}
     holders: dict[range, int] = {}
     for rank in sorted(places, key=lambda rank: abs(places[rank].tp_rank - nearest)):
@@ -208,7 +212,7 @@ def _choose_holders(
 
 
 def _list_units(layer: Layer, table: BlockTable, dcp_rank: int, dcp_size: int, route: _Route, theirs: int) -> Iterator[range]:
-    """Yield the units of a rank's blocks that are on the route's rank of an engine whose DCP size is ``theirs``."""
+    """Yield the ranges of this rank's kernel blocks that come from ``route``. ``theirs`` is the prefill engine's DCP size."""
     first = table.end - len(table.blocks)
     size = layer.units_per_block
     if not table.blocks:

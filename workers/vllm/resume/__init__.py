@@ -1,4 +1,8 @@
-"""Resumes streams on vLLM.
+"""Continues a response on vLLM that another instance has begun, after a move or a failover. Read ``server`` first.
+
+A *trail* is the record of a response's output so far, which the router keeps and passes to the next instance. Its *computation*
+says what produced that output: the weights, adapter, prompt and settings. A *difference* names the mismatch for which an instance
+refuses to continue.
 
 In the API server, ``server`` hooks into vLLM, ``generation`` replays and records results, and ``request_check`` compares a
 request with its trail.

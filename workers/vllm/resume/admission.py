@@ -9,13 +9,13 @@ from kvferry.workers.vllm.resume.messages import read_order
 
 
 class MoveAdmission:
-    """The samples of a response share their prompt's blocks, so the first one to arrive decides for all."""
+    """Decides whether a moving request fits. A response's samples share their prompt's blocks, so the first decides for all."""
 
     def __init__(self, queues: Queues) -> None:
         self._queues = queues
         self._room = Room()
-        self._streams: dict[str, str] = {}  # of the moving requests, by ID
-        self._refused: set[str] = set()  # they stay in the queue until the end of the next step
+        self._streams: dict[str, str] = {}  # Each moving request's ID maps to the response to which it belongs.
+        self._refused: set[str] = set()  # Refused requests stay in vLLM's queue until the end of the next step.
 
     def admit(self, request: Request) -> bool:
         """Return False for a new request that moves here and does not fit."""

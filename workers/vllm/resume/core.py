@@ -1,4 +1,4 @@
-"""Connects what resumes streams in the engine core to vLLM's scheduler."""
+"""Hooks into vLLM's scheduler to admit, restore and check the requests that resume a stream from another instance."""
 
 from __future__ import annotations
 
@@ -24,7 +24,9 @@ from kvferry.workers.vllm.resume.scheduler import OutputRestorer
 
 
 class ResumedRequests:
-    """Create it while vLLM creates its scheduler. ``hands_off`` is False if another connector performs the hand-offs.
+    """Handles resumed and moving requests in vLLM's scheduler.
+
+    Create it while vLLM creates its scheduler. ``hands_off`` is False if another connector performs the hand-offs.
 
     The connector API cannot end a request, nor add to any output but its last. So this wraps the scheduler's
     ``update_from_output``, which turns a step's tokens into outputs.
@@ -53,7 +55,7 @@ class ResumedRequests:
             self._admission = MoveAdmission(scheduling.Queues(scheduler))
 
     def add_request(self, request: Request) -> int:
-        """Take in a new request. If it is a prefill, return how many tokens of earlier output now end its prompt."""
+        """Register a new request. If it is a prefill, return how many tokens of earlier output now end its prompt."""
         num_outputs = self._outputs.add_request(request)
         if self._is_enabled:
             self._models.add_request(request)
@@ -64,7 +66,7 @@ class ResumedRequests:
         return num_outputs
 
     def prepare(self, request: Request, num_cached: int) -> bool:
-        """Return whether a request without KV may be scheduled."""
+        """Return whether a waiting request may be scheduled. A resumed one must pass the checks of its model and its grammar."""
         if not self._models.prepare(request, num_cached, may_have_changed=self._weights.is_checking):
             return False
         if self._outputs.prepare(request):
@@ -73,17 +75,17 @@ class ResumedRequests:
         return False
 
     def plan_step(self, step: Step) -> int:
-        """Return the number of a new step."""
+        """Record a newly scheduled step, and return its sequence number."""
         if self._is_enabled:
             self._models.plan_step(step)
         return self._models.last_planned_step
 
     def can_report(self, req_id: str) -> bool:
-        """Return whether a request's trail, if it has one, can take a token from a prefill instance with this engine's model."""
+        """Return whether the weights and adapter can be reported for a first token that a prefill instance has sampled."""
         return self._models.can_report(req_id)
 
     def take_report(self, req_id: str) -> dict[str, Any]:
-        """Return the ``kv_transfer_params`` of the output with such a token."""
+        """Return the ``kv_transfer_params`` that report the weights and adapter behind a prefill instance's first token."""
         return self._models.take_report(req_id)
 
     def finish_request(self, request: Request) -> None:
@@ -99,7 +101,7 @@ class ResumedRequests:
         for report in scheduling.list_worker_reports(runner_output):
             changes += getattr(report, "model_changes", ())
         refusals, reports = self._models.check_step(step, changes)
-        # vLLM applies its own aborts at this point too, and then discards the step's tokens for them.
+        # Refused requests are aborted before vLLM reads the step's output, which makes vLLM discard their new tokens.
         clients = {req_id: scheduling.abort_request(self._scheduler, req_id) for req_id in refusals}
         outputs = original(step, runner_output, *args, **kwargs)
         if reports:

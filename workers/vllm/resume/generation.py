@@ -22,13 +22,13 @@ FAILURES = ("abort", "error")
 
 @dataclass(slots=True, weakref_slot=True)
 class Sample:
-    """One sequence.
+    """One of the ``n`` sequences of a prompt. The *trail* is the record of output from which another instance can resume.
 
     Attributes:
         state: vLLM's ``RequestState``.
-        num_recorded: The number of its output tokens that are in the trail.
-        reports: The scheduler's reports that the trail has not reached, each with the number of tokens that precede it.
-        has_stale_kv: As of the last report that it has reached.
+        num_recorded: The number of the sequence's output tokens that are in the trail.
+        reports: The scheduler's reports of weights that apply to later tokens, each with the number of tokens that precede it.
+        has_stale_kv: Whether the latest recorded token was computed with KV from replaced weights.
     """
 
     state: Any
@@ -45,8 +45,8 @@ class Prompt:
         cached: Its cache hits on the instance that first served it.
         parsers: The settings that parse its response.
         forget_media: Called if vLLM rejects it before any sample is submitted.
-        resolved: The API server's part of its computation, once its first sample has been submitted.
-        computation: That of its latest recorded token, unless that came with the trail.
+        resolved: Its prompt digest and sampling settings, once its first sample has been submitted.
+        computation: The model and settings behind its latest recorded token, unless another instance produced that token.
         replayed: The result of each earlier output, or None if it has none, by the output's position in the stream.
     """
 
@@ -60,7 +60,7 @@ class Prompt:
     replayed: dict[int, Any] = field(default_factory=dict)
 
     def advance(self, sample: Sample, num_recorded: int) -> None:
-        """Update :attr:`computation` for a sample that now has this many tokens in the trail."""
+        """Apply the scheduler's reports of weights and adapter up to a sample's first ``num_recorded`` output tokens."""
         sample.num_recorded = num_recorded
         while sample.reports and sample.reports[0][0] < num_recorded and self.resolved is not None:
             _, report = sample.reports.popleft()
@@ -71,10 +71,13 @@ class Prompt:
 
 @dataclass(slots=True)
 class Generation:
-    """The calls of one stream. Their results reach the parsers one at a time, so that a trail has the order of the events."""
+    """The ``generate`` calls of one response.
+
+    Their results reach the parsers one at a time, so that outputs are recorded in the order of the client's events.
+    """
 
     name: str = field(default_factory=lambda: secrets.token_hex(8))
-    prompts: dict[str, Prompt] = field(default_factory=dict)  # by the ID that vLLM's caller has chosen
+    prompts: dict[str, Prompt] = field(default_factory=dict)  # The keys are the request IDs that were passed to `generate`.
     turn: asyncio.Condition = field(default_factory=asyncio.Condition)
     num_replayed: int = 0
 
@@ -117,7 +120,7 @@ async def follow(
 
 
 def _set_cached(result: Any, call: Prompt) -> Any:
-    """To the instance that resumes a stream, its whole prompt may be a cache hit."""
+    """Report the cache hits of the instance that first served the prompt, because a resumed prompt may hit in full."""
     if call.cached is not None:
         result.num_cached_tokens, result.num_cache_creation_tokens = call.cached
     return result

@@ -1,8 +1,8 @@
 """Schedules the prefill requests that hand off the KV of moving requests, which meanwhile still run in this engine.
 
-Such a prefill finds the KV in the prefix cache and takes one step. The router waits only seconds, and then has the target
-compute everything again. So it goes to the head of the queue. If the batch is full, its moving request lends it its place: that
-request is preempted, and continues from the prefix cache a few steps later.
+Such a prefill finds the KV in the prefix cache and takes one step. The router waits only seconds, and then has the target compute
+everything again. So it goes to the head of the queue. If the batch is full, the moving request is preempted to make room, and
+continues from the prefix cache a few steps later.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from kvferry.workers.vllm.compat.requests import may_reuse_kv
 from kvferry.workers.vllm.compat.scheduling import Queues, is_queued, is_running
 from kvferry.workers.vllm.compat.types import Request
 
-# A prefill misses its turn while a store is still looking it up.
+# A moving request may be preempted several times, because its hand-off's prefill cannot run while a store lookup is pending.
 _MAX_PREEMPTIONS = 3
 
 
@@ -25,15 +25,18 @@ class _Move:
 
 
 class MoveHandoffs:
-    """``may_preempt`` says that the prefix cache keeps all of a preempted request's full blocks."""
+    """Schedules the prefills that hand off moving requests ahead of all others.
+
+    ``may_preempt`` says that the prefix cache keeps all of a preempted request's full blocks.
+    """
 
     def __init__(self, queues: Queues, *, may_preempt: bool) -> None:
         self._queues = queues
         self._may_preempt = may_preempt
-        self._moves: dict[str, _Move] = {}  # by the ID of the prefill
+        self._moves: dict[str, _Move] = {}  # Each move is keyed by the request ID of its prefill.
 
     def add_request(self, prefill: Request, num_outputs: int) -> None:
-        """Take in a prefill whose prompt ends with ``num_outputs`` tokens of earlier output."""
+        """Match a new prefill, whose prompt ends with ``num_outputs`` output tokens, to the running request that it moves."""
         for request in self._queues.list_started():
             if _has_produced(request, prefill, num_outputs):
                 self._moves[prefill.request_id] = _Move(prefill, request)
@@ -51,8 +54,9 @@ class MoveHandoffs:
         if not queued:
             return
         self._queues.remove([move.prefill for move in queued])
-        has_place = any(is_running(move.prefill) for move in self._moves.values())  # It passes to the next prefill.
-        # A request that has loaded its KV would take the place for good.
+        # A running prefill passes its place in the batch to the next one, so no preemption is needed.
+        has_place = any(is_running(move.prefill) for move in self._moves.values())
+        # Nothing is preempted while a request with loaded KV waits, because that request would take the freed place and keep it.
         if self._may_preempt and not has_place and self._queues.is_batch_full and not self._queues.has_loaded_requests:
             self._preempt_one(queued)
         for move in reversed(queued):
@@ -60,7 +64,8 @@ class MoveHandoffs:
 
     def _preempt_one(self, moves: list[_Move]) -> None:
         for move in moves:
-            is_stale = move.moving.cache_salt != move.prefill.cache_salt  # The connector has hidden its KV.
+            # After a weight update, the connector hides a request's KV from the prefix cache by changing its salt.
+            is_stale = move.moving.cache_salt != move.prefill.cache_salt
             is_cached = may_reuse_kv(move.moving) and not is_stale
             if is_running(move.moving) and is_cached and move.num_preemptions < _MAX_PREEMPTIONS:
                 move.num_preemptions += 1

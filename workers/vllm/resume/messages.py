@@ -1,4 +1,4 @@
-"""What the API server's plug-in and the scheduler exchange about a request that has a trail. Pure."""
+"""The messages between the API server's plug-in and the scheduler about which model computes a resumable request. Pure."""
 
 from __future__ import annotations
 
@@ -13,12 +13,12 @@ KEY = "kvferry_proof"
 
 
 class ModelOrder(msgspec.Struct, frozen=True):
-    """Asks the scheduler to report what computes a request, and to refuse it unless that is the given model.
+    """Asks the scheduler to report the weights and adapter that compute a request, and to refuse it if they differ from these.
 
     Attributes:
-        stream: The same for all sequences of one response.
-        weights: Those of the trail, or None if any will do.
-        is_move: Also refuse it if there is no room for it.
+        stream: An ID that all sequences of one response share.
+        weights: The weights that produced the earlier output, or None if any will do.
+        is_move: Whether the request is also refused if the engine has no room for it.
     """
 
     stream: str = ""
@@ -28,7 +28,7 @@ class ModelOrder(msgspec.Struct, frozen=True):
 
 
 class ModelReport(msgspec.Struct, frozen=True):
-    """What has produced an output and those that follow it, or the ``difference`` for which the request has been refused."""
+    """The weights and adapter that produce a request's tokens from this output on, or the ``difference`` that refused it."""
 
     weights: str = ""
     adapter: str = ""

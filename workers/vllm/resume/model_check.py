@@ -1,8 +1,8 @@
-"""Tells the API server which weights and adapter produce a request's tokens, and refuses a trail that others have produced.
+"""Reports which weights and adapter produce a request's tokens, and refuses to resume output that other ones have produced.
 
 A resumed request is checked before it gets any blocks, which spares a transfer or a prefill. But the model can change while the
-request waits, and the ranks load an adapter only in the step that needs it. So the check that counts follows each of its
-steps, up to that of its first token, and comes before vLLM takes that token.
+request waits, and the ranks load an adapter only in the step that needs it. So the check that counts follows each of its steps,
+up to that of its first token, and comes before vLLM takes that token.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from kvferry.workers.vllm.resume.messages import ModelOrder, ModelReport, encode
 
 @dataclass(slots=True)
 class _Sequence:
-    """A request with an order.
+    """A request for which the API server wants to know the weights and adapter.
 
     Attributes:
         adapter_id: ``BASE`` without an adapter.
@@ -36,7 +36,7 @@ class _Sequence:
 
 
 class ModelCheck:
-    """Follows the requests of one scheduler. Only a request's first token and a change of the model cost any work.
+    """Tracks the model behind each resumable request. Only a request's first token and a change of the model cost any work.
 
     Attributes:
         last_planned_step: The number of the latest step. They count from 1.
@@ -45,7 +45,7 @@ class ModelCheck:
     def __init__(self) -> None:
         self.last_planned_step = 0
         self._timeline = ModelTimeline()
-        self._steps: deque[tuple[Step, int]] = deque()  # those in flight, with their numbers
+        self._steps: deque[tuple[Step, int]] = deque()  # These are the steps in flight, with their sequence numbers.
         self._sequences: dict[str, _Sequence] = {}
         self._unproven: set[str] = set()
         self._unreported: set[str] = set()
@@ -72,7 +72,7 @@ class ModelCheck:
             self._refusals.setdefault(req_id, difference)
 
     def prepare(self, request: Request, num_cached: int, *, may_have_changed: bool) -> bool:
-        """Return whether a request without KV may be scheduled. ``num_cached`` tokens of it are in vLLM's prefix cache."""
+        """Return whether a waiting request may be scheduled. ``num_cached`` of its tokens are in vLLM's prefix cache."""
         req_id = request.request_id
         if (sequence := self._sequences.get(req_id)) is None:
             return True
@@ -81,7 +81,7 @@ class ModelCheck:
             sequence.first_step = self.last_planned_step + 1
             self._unreported.add(req_id)
         if req_id in self._unproven and not may_have_changed and not self._timeline.has_pending_changes:
-            if self._timeline.get_name(BASE) is None:  # The ranks report it with their first step.
+            if self._timeline.get_name(BASE) is None:  # The ranks report their weights only with their first step.
                 return False
             self._check(req_id, has_run=False)
         return req_id not in self._refusals
@@ -91,10 +91,11 @@ class ModelCheck:
         self._steps.append((step, self.last_planned_step))
 
     def check_step(self, step: Step, changes: Iterable[ModelChange]) -> tuple[dict[str, str], dict[str, ModelReport]]:
-        """Take in a step that has run, and the ``changes`` that have arrived with its output.
+        """Check the requests of a step that has run, after applying the model ``changes`` that came with its output.
 
         Returns:
-            The difference of each request that must end before vLLM reads that output, and the argument of :meth:`add_reports`.
+            Two mappings by request ID: the reasons for refusing requests, which must end before vLLM reads the output, and the
+                reports to pass to :meth:`add_reports`.
         """
         number = self._take_number(step)
         self._timeline.add(changes, self.last_planned_step)
@@ -114,12 +115,14 @@ class ModelCheck:
                 continue
             output.kv_transfer_params = (output.kv_transfer_params or {}) | encode(reports[req_id])
             self._unreported.discard(req_id)
-            if req_id in self._unproven:  # The source now ends the response, so its other samples must not be refused.
+            # Once one sample has a new token, the source instance ends the whole response, so its other samples must not be
+            # refused.
+            if req_id in self._unproven:
                 order = self._sequences[req_id].order
                 self._unproven = {other for other in self._unproven if self._sequences[other].order != order}
 
     def can_report(self, req_id: str) -> bool:
-        """Return whether :meth:`take_report` can name the model of a token that no step has produced."""
+        """Return whether the request's weights and adapter are known before it has run, as a prefill's first token requires."""
         if (sequence := self._sequences.get(req_id)) is None:
             return True
         if req_id in self._unproven or self._timeline.has_pending_changes:
@@ -127,7 +130,7 @@ class ModelCheck:
         return all(self._timeline.get_name(part) is not None for part in (BASE, sequence.adapter_id))
 
     def take_report(self, req_id: str) -> dict[str, Any]:
-        """Return the ``kv_transfer_params`` for such a token, which are empty if the request has no trail."""
+        """Return the ``kv_transfer_params`` that name the model of a prefill's first token, or {} if no report is wanted."""
         if (sequence := self._sequences.get(req_id)) is None:
             return {}
         self._unreported.discard(req_id)
@@ -155,6 +158,6 @@ class ModelCheck:
         is_loaded = has_run or self._timeline.get_name(sequence.adapter_id) is not None
         if difference := find_model_difference(earlier, own.weights, own.adapter if is_loaded else earlier.adapter):
             self.refuse(req_id, difference)
-        elif own.has_stale_kv:  # It has the right model now, but had another one in between.
+        elif own.has_stale_kv:  # The engine has the right model now, but had another one while the request already held KV.
             had_other_weights = self._timeline.is_stale(BASE, sequence.first_step)
             self.refuse(req_id, Difference.WEIGHTS if had_other_weights else Difference.ADAPTER)

@@ -1,4 +1,4 @@
-"""Describes a request as vLLM's API server has resolved it, and fits it to the computation of its trail.
+"""Checks in the API server that a resumed request has the same prompt and settings as on its previous instance.
 
 The names and values of the settings are compared by other instances. Never reword them.
 """
@@ -19,12 +19,15 @@ from kvferry.workers.vllm.identity.inputs import MediaHasher
 from kvferry.workers.vllm.identity.timeline import draw_unknown_name
 
 _WATERMARK_FIELDS = ("algorithm", "alpha", "context_width", "deduplicate_contexts", "deduplicate_contexts_max_history", "prf")
-# These describe the tokens that the server has rendered itself.
+# These prompt fields describe the tokens that this server has rendered, so they are dropped when the tokens are replaced.
 _PER_TOKEN_FIELDS = ("prompt_echo_mask", "prompt_token_offsets")
 
 
 class RequestCheck:
-    """The API server's half of the check, given its ``VllmConfig``, its parsed command line and its tokenizer, if it has one."""
+    """Describes a request's prompt and settings, and compares them with those of its previous instance.
+
+    ``engine`` is the ``VllmConfig``, ``flags`` is the server's parsed command line, and ``tokenizer`` may be None.
+    """
 
     def __init__(self, engine: Any, flags: Any, tokenizer: Any) -> None:
         self._engine = engine
@@ -49,15 +52,19 @@ class RequestCheck:
         return kept | {"prompt_token_ids": tokens}
 
     def adopt_sampling(self, params: Any, earlier: Computation) -> None:
-        """Give some ``SamplingParams`` the earlier limit and settings. If they are invalid, :meth:`find_difference` says so."""
+        """Give ``params`` the token limit and sampling settings of the previous instance.
+
+        Invalid values are skipped, and :meth:`find_difference` then reports the mismatch.
+        """
         adopt_sampling(params, earlier.sampling, earlier.max_tokens, self._vocab_size)
 
     def list_parsers(self, body: Any) -> dict[str, str]:
-        """Return the settings that parse the response to the API's request ``body``. If that is None, return all of them."""
+        """Return the parser settings that affect the response to the request ``body``, or all of them if ``body`` is None."""
         if body is not None and not hasattr(body, "tools"):
             return {}
         settings = {"reasoning parser": self._engine.structured_outputs_config.reasoning_parser}
-        if settings["reasoning parser"]:  # It reads these to know whether the output starts as reasoning.
+        # The reasoning parser reads the chat template's defaults to know whether the output starts as reasoning.
+        if settings["reasoning parser"]:
             defaults = getattr(self._flags, "default_chat_template_kwargs", None) or {}
             given = getattr(body, "chat_template_kwargs", None) or {}
             switches = [f"{name}={value}" for name, value in defaults.items() if "think" in name and name not in given]
@@ -68,7 +75,10 @@ class RequestCheck:
         return settings
 
     def describe(self, request: Any, parsers: Mapping[str, str]) -> Computation:
-        """Return the computation of an ``EngineCoreRequest``, without its weights and adapter."""
+        """Return the prompt digest, token limit and settings of an ``EngineCoreRequest``.
+
+        The scheduler adds weights and adapter.
+        """
         params = request.sampling_params
         media = self._media.identify(request)
         if media is None:
@@ -82,7 +92,7 @@ class RequestCheck:
         )
 
     def find_difference(self, request: Any, earlier: Computation, own: Computation, *, is_prefill: bool) -> str | None:
-        """Return why a request with the computation ``own`` cannot continue after ``earlier``, or None if it can."""
+        """Return how a request's ``own`` prompt or settings differ from those behind its ``earlier`` output, or None."""
         difference = find_request_difference(earlier, own, self._count_room(request), is_prefill=is_prefill)
         if difference or is_prefill:
             return difference
@@ -101,7 +111,8 @@ class RequestCheck:
             backend = getattr(params.structured_outputs, "_backend", None) or grammars.backend
             switches = ("disable_any_whitespace", "disable_additional_properties", "enable_in_reasoning")
             settings["grammar settings"] = " ".join([backend, *(name for name in switches if getattr(grammars, name, False))])
-            settings["reasoning parser"] = grammars.reasoning_parser  # A grammar starts where the reasoning ends.
+            # The reasoning parser matters, because a grammar applies only after the reasoning ends.
+            settings["reasoning parser"] = grammars.reasoning_parser
         if getattr(params, "thinking_token_budget", None) is not None:
             reasoning = getattr(self._engine, "reasoning_config", None)
             delimiters = [getattr(reasoning, f"reasoning_{end}_token_ids", None) for end in ("start", "end")]

@@ -15,7 +15,7 @@ from kvferry.workers.vllm.compat.types import Request, VllmConfig
 __all__ = ["PARAM", "OutputRestorer", "can_continue"]
 
 PARAM = "earlier_output"
-"""The key of the tokens in ``kv_transfer_params``. Only the API server's plug-in sets it."""
+"""The key of a resumed request's earlier tokens in ``kv_transfer_params``. Only the API server's plug-in sets it."""
 
 
 def can_continue(engine: VllmConfig, tokens: object, num_prompt_tokens: int, max_tokens: float) -> bool:
@@ -28,16 +28,22 @@ def can_continue(engine: VllmConfig, tokens: object, num_prompt_tokens: int, max
 
 
 class OutputRestorer:
-    """Create it while vLLM creates its scheduler. ``hands_off`` is False if another connector performs the hand-offs."""
+    """Gives resumed requests their earlier output tokens.
+
+    Create it while vLLM creates its scheduler. ``hands_off`` is False if another connector performs the hand-offs.
+    """
 
     def __init__(self, engine: VllmConfig, *, hands_off: bool) -> None:
         self._engine = engine
         self._hands_off = hands_off
         self._grammars = getattr(find_on_stack("Scheduler"), "structured_output_manager", None)
-        self._unparsed: set[str] = set()  # the requests whose grammars have yet to accept their earlier output
+        self._unparsed: set[str] = set()  # The grammars of these requests have yet to accept their earlier output.
 
     def add_request(self, request: Request) -> int:
-        """Restore a new request's output. A prefill gets it as more of its prompt; return how many tokens that are."""
+        """Restore a new request's earlier output.
+
+        For a prefill, append it to the prompt and return the number of tokens added.
+        """
         params = request.kv_transfer_params
         if not params or not (tokens := params.pop(PARAM, None)) or not can_restore_outputs(self._engine):
             return 0
@@ -48,13 +54,18 @@ class OutputRestorer:
             restore_outputs(request, tokens)
             if request.use_structured_output:
                 self._unparsed.add(request.request_id)
-        elif self._hands_off and can_extend_prompt(self._engine, request):  # Another connector's reader expects only the prompt.
+        elif self._hands_off and can_extend_prompt(self._engine, request):
+            # The prompt is extended only for kvferry's hand-offs, because another connector's decode side expects the original
+            # prompt.
             extend_prompt(request, tokens)
             return len(tokens)
         return 0
 
     def prepare(self, request: Request) -> bool:
-        """Return whether a request may be scheduled. vLLM asks only once its grammar is compiled."""
+        """Advance a resumed request's grammar over its earlier output, and return whether the request may be scheduled.
+
+        vLLM gets here only once the grammar is compiled.
+        """
         if request.request_id not in self._unparsed:
             return True
         self._unparsed.remove(request.request_id)

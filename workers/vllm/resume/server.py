@@ -37,7 +37,7 @@ class ServerAdapter:
     def __init__(self, state: Any) -> None:
         self._state = state
         self._generations = WeakKeyDictionary[Stream, Generation]()
-        self._samples = WeakValueDictionary[str, Sample]()  # by the engine's request ID
+        self._samples = WeakValueDictionary[str, Sample]()  # Each sample is keyed by the engine's request ID.
 
     def start(self, middleware: ResumeMiddleware) -> set[Feature]:
         if (client := getattr(self._state, "engine_client", None)) is None:
@@ -79,7 +79,7 @@ class ServerAdapter:
         return []
 
     def can_record(self, path: str) -> bool:
-        """A response that calls the server's own tools would call them again."""
+        """Return whether responses on ``path`` can be resumed. One that calls the server's own tools would call them again."""
         return not (path.endswith(_RESPONSES) and getattr(self._state.args, "tool_server", None))
 
     def take_snapshot(self, stream: Stream) -> Record | None:
@@ -89,24 +89,27 @@ class ServerAdapter:
         if prompt.resolved is None:
             return None
         states = [sample.state for sample in prompt.samples.values()]
-        if len(states) != (states[0].parent_req.n if states[0].parent_req else 1):  # The others are still being submitted.
+        # Some of the request's samples are still being submitted.
+        if len(states) != (states[0].parent_req.n if states[0].parent_req else 1):
             return None
         outputs = tuple(map(_read_output, states))
         for state, output in zip(states, outputs, strict=True):
             is_running = state.request_id in self._processor.request_states
             if not output.tokens or (output.finish_reason in (None, *FAILURES) and not is_running):
                 return None
-        for output in sorted(outputs, key=lambda each: each.finish_reason is None):  # Running samples have the latest weights.
+        # Running samples are applied last, because they have the latest weights.
+        for output in sorted(outputs, key=lambda each: each.finish_reason is None):
             prompt.advance(prompt.samples[output.sample], len(output.tokens))
         outputs[0].computation = prompt.computation or stream.get_earlier_computation(0) or prompt.resolved
         hits = ((state.num_cached_tokens, state.num_cache_creation_tokens) for state in states)
-        outputs[0].cached = prompt.cached or min(hits, key=itemgetter(0))  # vLLM reports the sample with the fewest.
+        # vLLM reports the cache hits of the sample that has the fewest.
+        outputs[0].cached = prompt.cached or min(hits, key=itemgetter(0))
         num_tokens = sum(len(each.tokens) for each in outputs)
         has_finished = any(each.finish_reason for each in outputs)
         return Record(0, states[0].prompt_len, num_tokens, outputs, (), has_finished)
 
     async def make_offer(self, stream: Stream) -> None:
-        """A moving request's KV is in the prefix cache, from which a prefill request hands it off."""
+        """Do nothing. On vLLM, a moving request's KV is in the prefix cache, from which a prefill request hands it off."""
 
     def note_event(self, stream: Stream, event: bytes) -> None:
         """Give the items of a stored response the IDs that the client knows, by which its next request refers to them."""
@@ -137,7 +140,9 @@ class ServerAdapter:
             generation.num_replayed = len(stream.earlier_outputs)
         else:
             cached = next((each.cached for each in stream.earlier_outputs if each.prompt == index), None)
-            if earlier:  # The detokenizer reads these, and the Responses API repeats them to the client.
+            # The earlier sampling settings are adopted here already, because the detokenizer reads them and the Responses API
+            # echoes them.
+            if earlier:
                 self._check.adopt_sampling(sampling_params, earlier)
         parsers = self._check.list_parsers(compat.find_api_request())
         call = Prompt(index, cached, parsers, partial(compat.forget_media, self._client, prompt))
@@ -149,7 +154,7 @@ class ServerAdapter:
         """Send one sequence to the engine with its earlier output, unless it has finished or is refused."""
         stream = CURRENT.get()
         state = self._processor.request_states.get(request.request_id)
-        if PARAM in _get_transfer_params(request):  # from a client
+        if PARAM in _get_transfer_params(request):  # A client must not supply earlier output itself.
             compat.set_transfer_params(request, lambda params: params.pop(PARAM))
         if stream is None or state is None:
             await original(request)
@@ -173,14 +178,15 @@ class ServerAdapter:
             await original(request)
         elif discarded := compat.build_discarded(request, owns_handoff=state.parent_req is None):
             await original(discarded)
-        if call.resolved is None:  # The engine is already at work while this hashes the prompt.
+        if call.resolved is None:  # The prompt is hashed after the request is submitted, so that the engine works meanwhile.
             call.resolved = self._check.describe(request, call.parsers)
 
     def _find_difference(self, stream: Stream, call: Prompt, request: Any, state: Any, tokens: list[int]) -> str | None:
-        """Fit a sequence to its trail, and return why this API server cannot continue it, if it cannot."""
+        """Give a sequence its earlier sampling settings, and return why this API server cannot continue it, or None."""
         is_prefill = stream.action is Action.PREFILL
         if earlier := stream.get_earlier_computation(call.index):
-            if not is_prefill:  # vLLM has added its own stop tokens since the call of ``generate``.
+            # The settings are adopted again, because vLLM has added its own stop tokens since the call of ``generate``.
+            if not is_prefill:
                 self._check.adopt_sampling(request.sampling_params, earlier)
             call.resolved = call.resolved or self._check.describe(request, call.parsers)
             if difference := self._check.find_difference(request, earlier, call.resolved, is_prefill=is_prefill):
@@ -215,7 +221,9 @@ class ServerAdapter:
                 continue
             if report.difference:
                 sample.state.queue.put(compat.build_refusal(report.difference))
-                output.request_id = ""  # vLLM then skips the output. Its log probabilities go by position, so it must stay.
+                # An empty ID makes vLLM skip the output. Removing it would misalign the log probabilities, which are matched by
+                # position.
+                output.request_id = ""
             else:
                 sample.reports.append((sample.state.detokenizer.num_output_tokens(), report))
         return original(outputs, *args, **kwargs)
@@ -233,7 +241,7 @@ class ServerAdapter:
 
 
 def _is_worth_logging(_: logging.LogRecord) -> bool:
-    """A refusal is no error, and the router logs it."""
+    """Filter out vLLM's log records about a refusal to resume. A refusal is no error, and the router logs it."""
     stream = CURRENT.get()
     return stream is None or not stream.difference
 

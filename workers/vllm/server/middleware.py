@@ -21,7 +21,7 @@ from kvferry.workers.vllm.server.shutdown import delay_shutdown
 
 
 class ServerMiddleware:
-    """Wraps ``app`` inside the FastAPI application ``outer_app``."""
+    """Adds resumption, liveness checks and delayed shutdown to ``app``, inside vLLM's FastAPI application ``outer_app``."""
 
     def __init__(self, app: App, outer_app: Any, adapter: Adapter) -> None:
         self._app = app
@@ -36,7 +36,10 @@ class ServerMiddleware:
         await self._wrapped(scope, receive, send)
 
     def _start(self) -> App:
-        """Set the server up, normally at the start of its lifespan. The application had no engine when it created this object."""
+        """Build the middleware stack on first use, normally at start-up.
+
+        The engine did not exist when this object was created.
+        """
         use_vllm_log_handlers()
         state = self._outer_app.state
         client = _find_client(state)

@@ -1,4 +1,7 @@
-"""Brings aborts and the uses of a stored response to the API server that has the request. vLLM looks only in the one called."""
+"""Forwards aborts, and requests for a stored response, to the API server that has the request.
+
+With several API servers, vLLM looks only in the one that was called.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,7 @@ class _Turn(msgspec.Struct):
 
 
 class Relay:
-    """Wraps ``app``, behind vLLM's authentication.
+    """ASGI middleware that forwards requests to the instance's other API servers. It runs behind vLLM's authentication.
 
     Args:
         outer_app: The FastAPI application, which routes find in their scope.
@@ -75,7 +78,7 @@ class Relay:
             response_id = match[1]
         elif scope["path"].endswith("/v1/responses"):
             body, receive = await read_body(receive)
-            with suppress(msgspec.DecodeError, ValueError, RecursionError):  # vLLM refuses the request itself.
+            with suppress(msgspec.DecodeError, ValueError, RecursionError):  # vLLM rejects a malformed body itself.
                 response_id = msgspec.json.decode(body, type=_Turn).previous_response_id
         owner = None
         if response_id and not await self._has_response(response_id):

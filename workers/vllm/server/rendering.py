@@ -14,7 +14,9 @@ from kvferry.workers.vllm.identity.inputs import AdapterFiles
 
 
 def add_rendering_routes(app: Any) -> None:
-    """Add the routes to vLLM's FastAPI application, where its API key applies to them."""
+    """Add the routes that tokenize requests and identify adapters to vLLM's FastAPI application, where its API key applies to
+    them.
+    """
     routes = _Routes(app.state)
     add_render_route(app, compat.METHODS, lambda _, path, body: compat.render(app.state, path, body))
     app.add_route(ADAPTER_PATH, routes.identify_adapter, methods=["GET"], include_in_schema=False)
@@ -23,7 +25,8 @@ def add_rendering_routes(app: Any) -> None:
 class _Routes:
     def __init__(self, state: Any) -> None:
         self._state = state
-        self._hashing = ThreadPoolExecutor(1, "adapter-digests")  # With one thread, concurrent calls read the files only once.
+        # With one thread, concurrent calls hash an adapter's files only once.
+        self._hashing = ThreadPoolExecutor(1, "adapter-digests")
 
     async def identify_adapter(self, request: Any) -> Any:
         path = compat.find_adapter_path(self._state, request.query_params.get("name", ""))

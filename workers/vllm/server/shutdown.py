@@ -19,15 +19,16 @@ log = logging.getLogger(__name__)
 
 
 def delay_shutdown(client: Any, departure: Departure, num_servers: int) -> asyncio.Task[None]:
-    """Hold the instance's gate for the API server whose ``AsyncLLM`` is ``client``, and return the task that will release it."""
+    """Delay the instance's shutdown for the API server of the ``AsyncLLM`` ``client``. Return the task that ends the delay."""
     loop = asyncio.get_running_loop()
     gate = guard_api_server(num_servers)
 
     def shut_down(original: Callable[..., None], /, *args: Any, **kwargs: Any) -> None:
-        gate.open()  # After SIGINT it is still closed, and vLLM now stops its engine with SIGTERM.
+        # After SIGINT the shutdown gate is still closed, and would block the SIGTERM with which vLLM now stops its engine.
+        gate.open()
         original(*args, **kwargs)
         if not ends_requests_at_shutdown(client):
-            with suppress(RuntimeError):  # The loop has ended.
+            with suppress(RuntimeError):  # The event loop may already be closed.
                 loop.call_soon_threadsafe(abort_all, client.output_processor)
 
     intercept(client, "shutdown", shut_down)
@@ -45,7 +46,8 @@ async def _hold(gate: ShutdownGate, client: Any, departure: Departure) -> None:
 
 
 async def _leave(gate: ShutdownGate, client: Any, departure: Departure) -> None:
-    while not gate.is_leaving:  # noqa: ASYNC110 - another process may get the signal
+    # The shutdown gate is polled, because another process of the instance may get the signal.
+    while not gate.is_leaving:  # noqa: ASYNC110
         await asyncio.sleep(POLL_SECONDS)
     log.info("stopping once routers' requests have moved or finished (%d here); signal again to stop now", departure.num_requests)
     await departure.wait(partial(has_handoffs, client))

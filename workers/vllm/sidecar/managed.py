@@ -29,7 +29,9 @@ _ROLES = {"kv_producer": Role.PREFILL, "kv_consumer": Role.DECODE}
 def start_sidecar(
     settings: Settings, engine: VllmConfig, topology: Topology, role: Role
 ) -> tuple[ManagedSidecar, Settings, Topology]:
-    """Start this rank's sidecar if the rank is its first, and return what the rank needs to find it. All ranks must call this.
+    """Start a sidecar if this is the first rank that uses it, and return what the rank needs to find it.
+
+    All ranks must call this.
 
     Raises:
         ConfigError: The sidecar cannot start.
@@ -69,7 +71,7 @@ def count_hosts(places: Sequence[object]) -> int:
 
 
 def find_role(transfer: Any, parent: Any) -> Role:
-    """Return the first one-sided ``kv_role`` of the connector, of its siblings in a MultiConnector, or of that itself."""
+    """Return the instance's role: the first ``kv_role`` other than kv_both of this connector, its siblings or its parent."""
     siblings = (
         [*(child.get("kv_role") for child in parent.kv_connector_extra_config["connectors"]), parent.kv_role] if parent else []
     )
@@ -77,6 +79,6 @@ def find_role(transfer: Any, parent: Any) -> Role:
 
 
 def _identify_temp_dir() -> tuple[int, int]:
-    """Tell containers apart that share a host's name and network, but not their files."""
+    """Identify the temporary directory, to distinguish containers that share a host's name and network but not their files."""
     status = os.stat(locate_scratch("").parent)  # noqa: PTH116
     return status.st_dev, status.st_ino

@@ -1,7 +1,7 @@
 """A rank's event loop thread, with its sidecar connection and its hand-off engine.
 
 The sidecar can appear or disappear at any time, but the KV cache moves only between steps. A lost sidecar may still write to its
-arena, so its hand-offs end only once the cache has left it.
+shared memory, the arena, so its hand-offs end only once the cache has left it.
 """
 
 from __future__ import annotations
@@ -61,18 +61,19 @@ class SidecarConnection(Session):
         self._lost = lost
         self._lock = threading.Lock()
         self._live: tuple[Attachment, Link] | None = None
-        self._offered: tuple[Attachment, Link] | None = None  # the session that the engine may be moving to
+        # The engine thread may be moving the KV cache to this session's shared memory.
+        self._offered: tuple[Attachment, Link] | None = None
 
     # --- the engine's thread ------------------------------------------------------------------------------------------
 
     def select_session(self) -> Attachment | None:
-        """Return the session whose arena the next step should use, or None for private memory."""
+        """Return the sidecar session whose shared memory the next step should use, or None for private memory."""
         with self._lock:
             self._offered = self._live
             return self._offered[0] if self._offered else None
 
     def use(self, attachment: Attachment | None) -> None:
-        """Record that the KV cache has moved to the selected session's arena, and unmap the previous one."""
+        """Record that the KV cache has moved to the selected session's shared memory, and unmap that of the previous session."""
         with self._lock:
             before = self.attachment
             self.attachment = attachment
@@ -82,7 +83,7 @@ class SidecarConnection(Session):
 
     @property
     def is_lost(self) -> bool:
-        """Whether the KV cache must move before the next step."""
+        """Whether the sidecar session has ended or changed, so that the KV cache must move before the next step."""
         with self._lock:
             return (self._live[0] if self._live else None) is not self.attachment
 
@@ -110,7 +111,7 @@ class SidecarConnection(Session):
 
     async def on_lost(self, _: PeerUnavailableError | None) -> None:
         """Drop the session. The engine continues in private memory with local prefill."""
-        if _ is not None:  # The parameter's name is released.
+        if _ is not None:  # The parameter is used, but its name is part of a released API.
             report_off(OptionalFeature.HANDOFFS, "the engine has lost its sidecar")
         if (lost := self._live) is not None:
             with self._engine.batch:
@@ -124,7 +125,10 @@ class SidecarConnection(Session):
 
 
 class Runtime:
-    """Runs tasks between :meth:`start` and :meth:`close`. ``get_load`` serves GetLoad; ``lost`` is called when a session ends."""
+    """Runs a rank's event loop, sidecar connection and hand-off engine, between :meth:`start` and :meth:`close`.
+
+    ``get_load`` serves the GetLoad RPC, and ``lost`` is called when a sidecar session ends.
+    """
 
     def __init__(
         self,

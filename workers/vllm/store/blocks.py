@@ -12,14 +12,17 @@ __all__ = ["EngineBlocks", "Noted"]
 
 
 class Noted(NamedTuple):
-    """A block with its hash in vLLM's prefix cache, or with None if it has none and is held instead."""
+    """A block that waits to be stored, with its hash in vLLM's prefix cache. A block without a hash is kept by a reference."""
 
     block: KVCacheBlock
     hash: object
 
 
 class _NotedBlocks(Sequence[Noted]):
-    """Keeps blocks and their hashes in two lists, because the store usually has all but the last few of a long chain."""
+    """The blocks that wait to be stored, and their hashes.
+
+    Two lists avoid creating an object for each block, because the store usually has all but the last few blocks of a long prompt.
+    """
 
     def __init__(self, blocks: list[KVCacheBlock], hashes: list[object]) -> None:
         self.blocks = blocks
@@ -76,7 +79,10 @@ class EngineBlocks:
         self.release(_list_held(noted))
 
     def claim(self, noted: Sequence[Noted], first: int) -> list[KVCacheBlock]:
-        """Hold and return the noted blocks from index ``first`` up to the first that is gone, and forget them all."""
+        """Take references on the remembered blocks from index ``first`` on, and return them.
+
+        The result ends before the first block that vLLM has reused. All of ``noted`` is forgotten.
+        """
         intact = []
         for block, hash_ in noted[first:]:
             if block is None or (hash_ is not None and block.block_hash != hash_):
@@ -91,7 +97,8 @@ class EngineBlocks:
         self.num_held += len(blocks)
 
     def release(self, blocks: Sequence[KVCacheBlock]) -> None:
-        self._pool.free_blocks(reversed(blocks))  # A suffix is evicted before its prefix.
+        # The blocks are freed in reverse, so that vLLM evicts a suffix before its prefix.
+        self._pool.free_blocks(reversed(blocks))
         self.num_held -= len(blocks)
 
     @staticmethod

@@ -36,9 +36,10 @@ class Entry(NamedTuple):
 
 
 class Chains:
-    """The stored blocks of an engine with ``groups``. Boundaries are counted in units.
+    """Lists the blocks that the store keeps for a prompt, and derives their keys, for an engine with the KV cache ``groups``.
 
-    Like vLLM's own prefix cache, a hit leaves out rings and replayed windows, which vLLM rebuilds.
+    A *boundary* is a position in the prompt, counted in units of ``unit_tokens`` tokens. Like vLLM's own prefix cache, a hit
+    leaves out circular buffers and the windows that vLLM recomputes.
     """
 
     def __init__(self, groups: Groups) -> None:
@@ -47,7 +48,8 @@ class Chains:
         self.unit_tokens = lcm(*(group.block_tokens for group in members if not group.is_ring))
         full = [number for number in self.stored if not (members[number].window or members[number].chunk)]
         self.has_full_attention = bool(full)
-        # Peers are found by the chain, so without full attention one window is stored whole.
+        # Peers are found by an unbroken prefix of blocks. A model without full attention therefore stores all blocks of one
+        # sliding-window group.
         chained = full or [number for number in self.stored if not members[number].is_state][:1]
         self.tailed = tuple(number for number in self.stored if number not in chained)
         self.lookahead = groups.lookahead if chained else 0
@@ -58,28 +60,31 @@ class Chains:
 
     @property
     def blocks_per_unit(self) -> int:
-        """The length of the chain per unit. It is 0 for a model that has only recurrent states."""
+        """The number of full-attention blocks per ``unit_tokens`` tokens. It is 0 for a model that has only recurrent states."""
         return len(self._unit)
 
     def count_units(self, num_tokens: int) -> int:
-        """Return the number of units whose KV depends only on the first ``num_tokens`` tokens."""
+        """Return the number of whole units of ``unit_tokens`` tokens whose KV depends only on the first ``num_tokens`` tokens."""
         return max(0, num_tokens - self.lookahead) // self.unit_tokens
 
     def find_last_boundary(self, num_tokens: int) -> int:
-        """Like :meth:`count_units`, if the last of those tokens has no KV."""
+        """Return how many units of ``unit_tokens`` tokens have final KV, if the last of ``num_tokens`` tokens has no KV yet."""
         return min(self.count_units(num_tokens), (num_tokens - 1) // self.unit_tokens)
 
     def find_max_hit(self, num_tokens: int) -> int:
-        """Return the last boundary at which a prompt can resume. Only with full attention can vLLM go back by one token."""
+        """Return a prompt's longest possible hit, in units of ``unit_tokens`` tokens.
+
+        A hit can cover the whole prompt only with full attention, where vLLM can go back and recompute the last token.
+        """
         return self.count_units(num_tokens) if self._has_all_tokens else self.find_last_boundary(num_tokens)
 
     def list_chain(self, first: int, end: int) -> list[Entry]:
-        """Return the blocks at the indices [first, end) of the chain."""
+        """Return the blocks at the indices [first, end) of a prompt's chain of full-attention blocks."""
         places = (divmod(index, len(self._unit)) for index in range(first, end))
         return [Entry(group, unit * self._per_unit[group] + at) for unit, place in places for group, at in (self._unit[place],)]
 
     def list_chain_ids(self, tables: Sequence[Sequence[int]], first: int, end: int) -> list[int]:
-        """Return the engine's block IDs for the chain between two boundaries, up to the first that ``tables`` lack."""
+        """Return vLLM's IDs of the full-attention blocks between two boundaries, up to the first block that ``tables`` lack."""
         stride = len(self._unit)
         ids = [0] * ((end - first) * stride)
         num_found = len(ids)
@@ -92,7 +97,10 @@ class Chains:
         return ids[:num_found]
 
     def list_tail(self, boundaries: Iterable[int]) -> list[Entry]:
-        """Return the tails of ``boundaries`` in token order, so that a later tail starts with what an earlier one has stored."""
+        """Return the window and state blocks that are needed to resume at ``boundaries``.
+
+        They are in token order, so that the blocks which an earlier boundary has already stored come first.
+        """
         entries = {
             Entry(number, position)
             for boundary in boundaries
@@ -112,7 +120,7 @@ class Chains:
         return [index for index, (group, position) in enumerate(entries) if firsts[group] <= position < needed[group].stop]
 
     def derive_chain_keys(self, units: Sequence[BlockKey]) -> tuple[BlockKey, ...]:
-        """Return the chain's keys, given the units' keys."""
+        """Return the keys of a prompt's full-attention blocks, given the hash of each of its ``units`` of tokens."""
         if len(self._unit) == 1:
             return tuple(units)
         keys: list[BlockKey] = []
@@ -122,28 +130,32 @@ class Chains:
         return tuple(keys)
 
     def derive_keys(self, units: Sequence[BlockKey], entries: Iterable[Entry]) -> tuple[BlockKey, ...]:
-        """Return the keys of some blocks. A unit's last block in the chain has the unit's key, which routers look for."""
+        """Return the store keys of ``entries``, given the hash of each of the prompt's ``units`` of tokens.
+
+        The last full-attention block of a unit has the unit's hash itself as its key, because routers look for that.
+        """
         keys = []
         for group, position in entries:
             unit, offset = divmod(position, self._per_unit[group])
             key = units[unit]
             if self._unit[-1:] != [(group, offset)]:
                 key = BlockKey(blake2b(key + struct.pack("<II", group, offset), digest_size=KEY_BYTES).digest())
-            # Without a chain, tails are the only prefixes that an operator can list.
+            # A model with only recurrent states does not mark them as tails, because they are the only prefixes that an operator
+            # can list.
             keys.append(mark_tail(key) if self._unit and group in self.tailed else key)
         return tuple(keys)
 
     def get_anchor(self, units: Sequence[BlockKey], boundary: int) -> BlockKey | None:
-        """Return the chain's key from which the tail of ``boundary`` hangs, or None if there is no chain."""
+        """Return the key of the full-attention block that precedes the window or state at ``boundary``, if the model has one."""
         return units[boundary - 1] if self._unit else None
 
     def list_markers(self, max_boundary: int, min_boundary: int = 1) -> list[Entry]:
-        """Return one block of the tail of each boundary in a range. A boundary whose marker is missing has no tail."""
+        """Return one window or state block for each boundary in a range, with which to probe whether its tail is stored."""
         number = max(self.tailed, key=lambda each: (self.groups[each].is_state, bool(self.groups[each].window)))
         return [Entry(number, boundary * self._per_unit[number] - 1) for boundary in range(min_boundary, max_boundary + 1)]
 
     def list_edges(self, boundary: int) -> list[Entry]:
-        """Return the blocks of the tails of ``boundary`` and of the one before that leave their windows before the next."""
+        """Return the blocks that leave their sliding windows between the boundary before ``boundary`` and the one after it."""
         edges = []
         for number in self.tailed:
             if (group := self.groups[number]).window and not group.is_state:
@@ -152,5 +164,5 @@ class Chains:
         return edges
 
     def _derive_chunk(self, units: tuple[BlockKey, ...]) -> tuple[BlockKey, ...]:
-        """Return the chain's keys for consecutive units. They depend on the units' keys, but not on their positions."""
+        """Return the full-attention block keys for a run of hashes. They do not depend on its position, so they can be cached."""
         return self.derive_keys(units, self.list_chain(0, len(units) * len(self._unit)))

@@ -49,7 +49,7 @@ def list_stored_blocks(
 def describe_block(
     names: Sequence[bytes], token_ids: Sequence[int], size: int, namespace: Namespace, index: int, lookahead: int = 0
 ) -> StoredBlock:
-    """Return the event at ``index`` of :func:`list_stored_blocks`."""
+    """Return the event that reports a prompt's block ``index`` as stored. ``names`` are vLLM's hashes of the prompt's blocks."""
     parent = names[index - 1] if index else None
     end = (index + 1) * size
     return StoredBlock(
@@ -65,7 +65,7 @@ class RankBlockTracker:
         self._changes: list[Change] = []
 
     def find_untracked(self, keys: Sequence[BlockKey], first: int, end: int) -> list[int]:
-        """Return the indices in [first, end) of the keys that :meth:`stored` would report."""
+        """Return the indices in [first, end) of the keys that have not been reported as stored yet."""
         names = self._names
         return [index for index in range(first, end) if keys[index] not in names]
 
@@ -103,7 +103,7 @@ class EventAggregator:
 
     def __init__(self, ranks: int) -> None:
         self._ranks = ranks
-        self._stored: Counter[bytes] = Counter()  # number of ranks that have each block
+        self._stored: Counter[bytes] = Counter()  # This counts the pools that have each block.
         self._changes: list[Change] = []
         self._is_closed = False
 

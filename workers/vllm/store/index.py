@@ -1,7 +1,7 @@
 """Hashes prompts, and makes the calls that hold, seal and release their blocks in a store pool.
 
 The scheduler process runs the index of each pool on its host, so a lookup needs no engine step. On another host, the first of the
-pool's ranks runs it, and orders and answers travel with the steps.
+pool's ranks runs it, and its requests and results travel with the engine's steps.
 """
 
 from __future__ import annotations
@@ -41,19 +41,21 @@ log = logging.getLogger(__name__)
 
 A = TypeVar("A")
 
-# Longer than the 4 s that the sidecar may spend restoring blocks.
+# The timeout of a call must exceed the 4 s that the sidecar may spend restoring blocks.
 _CALL_SECONDS = 6.0
 _FOLLOW_AGAIN_SECONDS = 1.0
 _FLUSH_POLL_SECONDS = 0.0002
-# Keeps a call within the size limit of a message.
+# A lookup sends at most this many token IDs, to stay within the size limit of a message.
 _MAX_SHARD_TOKENS = 1 << 19
-# The directory finds only prefixes, so peers are asked for the tails of this many boundaries at the end of the chain.
+# The directory lists only prefixes, and not which windows or states are stored. Peers are therefore asked for those at the last
+# few boundaries of the stored prefix.
 _NUM_REMOTE_TAILS = 2
-# A marker says little about a window that begins before the stored part, so several may have to be tried.
+# A probe checks only one block of a sliding window, whose other blocks may be missing. Several boundaries may have to be tried.
 _MAX_LOCAL_TAILS = 4
-# A conversation's last turn left a tail near the end of the stored chain, so these boundaries are probed before all others.
+# A conversation's last turn stored its window or state near the end of the stored prefix, so this many boundaries are probed
+# there first.
 _NUM_NEAR_BOUNDARIES = 16
-# The parts that hold what earlier releases stored without a lookahead.
+# These part numbers are for blocks that earlier releases stored under keys which omit a drafter's lookahead tokens.
 _EARLIER_CHAIN = -1
 _EARLIER_TAIL = -2
 
@@ -72,7 +74,7 @@ class _Part:
 
 @dataclass(slots=True)
 class _Prompt:
-    """``units`` are the keys of its units, and ``last`` is the task of its latest order."""
+    """A prompt whose blocks the pool holds. ``units`` are its prefix hashes, and ``last`` is the task of its latest operation."""
 
     find: Find
     units: Sequence[BlockKey] = ()
@@ -81,7 +83,7 @@ class _Prompt:
 
 
 class Indexes:
-    """The indexes that one process runs, on ``loop``. Other threads call the public methods."""
+    """Runs one process's calls to store pools on ``loop``, with one client per pool. Other threads call the public methods."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, chains: Chains, hash_adapter: HashAdapter) -> None:
         self._loop = loop
@@ -95,29 +97,29 @@ class Indexes:
 
     @property
     def is_busy(self) -> bool:
-        """Whether orders are pending, or their results have not been taken."""
+        """Whether store operations are pending, or their results have not been collected."""
         return bool(self._num_pending or self._report)
 
     def submit(self, pools: Collection[StoreAccess], orders: Sequence[Order]) -> None:
-        """Give orders to each of ``pools``, and close the indexes of all others."""
+        """Start the operations in ``orders`` on each of ``pools``, and disconnect from all other pools."""
         with self._news:
             self._num_pending += len(pools) * len(orders)
         self._loop.call_soon_threadsafe(self._dispatch, pools, orders)
 
     def wait(self, seconds: float) -> None:
-        """Wait for an answer or for the end of all orders."""
+        """Wait up to ``seconds`` until a lookup or reservation has a result, or no store operation is pending."""
         with self._news:
             self._news.wait_for(lambda: self._report.answers or not self._num_pending, seconds)
 
     def wait_until_sent(self, seconds: float) -> None:
-        """Wait until the submitted orders have made their first calls. They could not while the caller holds the GIL."""
+        """Wait until the submitted operations have been sent to the sidecar. The event loop needs the caller to yield the GIL."""
         with self._news:
             self._is_flushing = True
             self._tasks.submit(self._flush(seconds))
             self._news.wait_for(lambda: not self._is_flushing, seconds)
 
     def take_report(self) -> StoreReport:
-        """Return and clear the results."""
+        """Return and clear the results of the store operations that have finished."""
         with self._news:
             if report := self._report:
                 self._report = StoreReport()
@@ -137,7 +139,10 @@ class Indexes:
                 index.start(order).add_done_callback(self._count_done)
 
     async def _flush(self, seconds: float) -> None:
-        """End :meth:`wait_until_sent`. This task starts behind those of the orders, so their calls are at least buffered."""
+        """Wake :meth:`wait_until_sent` once the sockets have drained.
+
+        This task starts after those of the submitted operations, so their calls are already buffered.
+        """
         deadline = self._loop.time() + seconds
         while any(index.is_sending for index in self._indexes.values()) and self._loop.time() < deadline:  # noqa: ASYNC110
             await asyncio.sleep(_FLUSH_POLL_SECONDS)
@@ -186,7 +191,7 @@ class _Calls:
             await self._grpc.close()
         if self._framed is not None:
             self._framed.transport.abort()
-            await asyncio.sleep(0)  # The socket closes in the next iteration.
+            await asyncio.sleep(0)  # The socket closes in the event loop's next iteration.
 
     async def _connect(self) -> FramedChannel:
         async with self._connecting:
@@ -196,7 +201,7 @@ class _Calls:
 
 
 class _Index:
-    """The index of one pool. It carries out each prompt's orders in turn. Event loop only."""
+    """The client of one store pool. It runs each prompt's operations in order. Event loop only."""
 
     def __init__(
         self, chains: Chains, hash_adapter: HashAdapter, post: Callable[[StoreReport], None], access: StoreAccess
@@ -250,9 +255,10 @@ class _Index:
                 await self._release(prompt)
         except KvferryError as error:
             log.debug("the KV store refused a request: %s", logs.shown(request=order.request, why=error))
-        except Exception:  # The request's later orders must still run.
+        except Exception:  # After any failure, the request's later operations, such as its release, must still run.
             log.exception("KV store call failed: %s", logs.shown(request=order.request))
-        if isinstance(order, Find | Reserve):  # The request cannot be scheduled without an answer.
+        # A failed lookup is answered too, because the request cannot be scheduled without a result.
+        if isinstance(order, Find | Reserve):
             self._post(StoreReport(answers=(replace(answer, number=prompt.find.number if prompt else 0),)))
 
     async def _find(self, prompt: _Prompt) -> Answer | None:
@@ -290,13 +296,16 @@ class _Index:
         return answer
 
     async def _extend_hit(self, prompt: _Prompt, units: Sequence[BlockKey], answer: Answer) -> Answer:
-        """Lengthen a hit with what earlier releases stored under the keys ``units``, which do not cover the lookahead.
+        """Extend a hit with blocks that earlier releases stored under the keys ``units``, which omit a drafter's lookahead
+        tokens.
 
-        The last unit that matches may have been followed by other tokens, so it is left out. But if it has the only tail, all
-        of the prefix would be lost for one token's draft KV, which cannot change the output.
+        The last matching blocks may have been followed by other tokens, so they are left out. They are used only if no other
+        boundary has a stored window or state. The whole prefix would otherwise be lost for one token's draft KV, which cannot
+        change the output.
         """
         chains = self._chains
-        first = answer.hit * chains.blocks_per_unit // RUN_BLOCKS * RUN_BLOCKS  # Objects are found only from their start.
+        # Object storage keeps runs of blocks, which can be found only by their first block.
+        first = answer.hit * chains.blocks_per_unit // RUN_BLOCKS * RUN_BLOCKS
         part = self._add_part(prompt, _EARLIER_CHAIN, chains.derive_chain_keys(units)[first:])
         slots = await self._calls.call(api.LEASE, control.Lease(part.owner, part.keys, prompt.find.inputs.namespace))
         if not slots:
@@ -318,7 +327,7 @@ class _Index:
     async def _find_tail(
         self, prompt: _Prompt, part: int, units: Sequence[BlockKey], min_hit: int, max_hit: int
     ) -> tuple[int, tuple[BlockId, ...]]:
-        """Hold the last tail between two boundaries as ``part``, and return its boundary and blocks."""
+        """Lease the last stored window or state between two boundaries, and return its boundary and its blocks."""
         remote = range(max_hit, 0, -1)[: 0 if prompt.find.skip_peer_fetch else _NUM_REMOTE_TAILS]
         num_left = _MAX_LOCAL_TAILS
         first_near = max(min_hit, max_hit + 1 - _NUM_NEAR_BOUNDARIES)
@@ -338,11 +347,12 @@ class _Index:
     async def _lease_last_tail(
         self, prompt: _Prompt, part: int, units: Sequence[BlockKey], boundaries: Collection[int]
     ) -> tuple[int, tuple[BlockId, ...]]:
-        """Hold the last complete tail among ``boundaries``. The boundary that is returned is 0 if there is none."""
+        """Lease the last complete window or state among ``boundaries``. Return its boundary, or 0, and its blocks."""
         chains = self._chains
         find = prompt.find
         for boundary in sorted(boundaries, reverse=True):
-            if not (keys := chains.derive_keys(units, chains.list_tail([boundary]))):  # A chunk has just ended.
+            # Chunked attention needs no earlier blocks where a chunk has just ended.
+            if not (keys := chains.derive_keys(units, chains.list_tail([boundary]))):
                 return boundary, ()
             owner = self._add_part(prompt, part, keys).owner
             after = chains.get_anchor(units, boundary)
@@ -368,7 +378,8 @@ class _Index:
 
     def _add_part(self, prompt: _Prompt, number: int, keys: tuple[BlockKey, ...]) -> _Part:
         name = prompt.find.request if number == CHAIN else RequestId(f"{prompt.find.request}:tail{number}")
-        if number in (_EARLIER_CHAIN, _EARLIER_TAIL):  # The pool's statistics leave out probes, and so count a prompt once.
+        # The second lookup is named as a probe, so that the pool's statistics count the prompt only once.
+        if number in (_EARLIER_CHAIN, _EARLIER_TAIL):
             name = RequestId(PROBE_PREFIX + name)
         part = prompt.parts[number] = _Part(member_owner(name, self._access.membership), keys)
         return part
@@ -405,7 +416,10 @@ class _Index:
                 self._publish(prompt, first)
 
     async def _release(self, prompt: _Prompt) -> None:
-        """Release tails before the chain, so that they are evicted first. A stalled sidecar is asked until it responds."""
+        """Release a prompt's blocks, retrying until a stalled sidecar responds.
+
+        Windows and states are released before the full-attention blocks, so that they are evicted first.
+        """
         try:
             for part in reversed(prompt.parts.values()):
                 while part.keys:
@@ -417,7 +431,7 @@ class _Index:
                 del self._prompts[prompt.find.request]
 
     def _publish(self, prompt: _Prompt, first: int) -> None:
-        """Report the sealed blocks of a prompt's chain from index ``first`` on, unless evictions cannot be followed."""
+        """Queue KV events for a prompt's stored blocks from index ``first`` on, unless the pool does not report evictions."""
         if self._following is None:
             self._following = self._tasks.spawn(self._follow_evictions())
         if prompt.find.generation > self._generation:
@@ -435,7 +449,9 @@ class _Index:
         try:
             while True:
                 async with aclosing(await self._calls.stream(api.AWAIT_EVICTIONS, control.Empty())) as evictions:
-                    async for keys in evictions:  # The empty first batch means that any block that is not held may be gone.
+                    # The stream of evictions starts with an empty batch, which means that any block not held for a request may be
+                    # gone.
+                    async for keys in evictions:
                         report_on(OptionalFeature.STORE_EVENTS)
                         evicted = keys or self._tracker.keys
                         self._tracker.evicted(evicted, self._select_held(set(evicted)))

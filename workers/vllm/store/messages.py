@@ -1,6 +1,7 @@
-"""What the store's planner exchanges with the index of each pool and with the ranks. Pure.
+"""The messages between the store's planner, the client of each pool, and the ranks. Pure.
 
-A prompt's blocks in a pool are held in numbered *parts*: its chain, the tail of its hit, and each tail that it writes.
+A pool holds a prompt's blocks in numbered *parts*. ``CHAIN`` has the full-attention blocks, and ``HIT_TAIL`` the window or state
+at which the hit ends. Each window or state that the prompt writes is a further part.
 """
 
 from __future__ import annotations
@@ -86,7 +87,7 @@ class Inputs:
 
 @dataclass(frozen=True, slots=True)
 class Find:
-    """Holds a prompt's stored prefix, and room for the rest of its chain.
+    """Asks a pool to look up and hold a prompt's stored prefix, and to allocate room for its other full-attention blocks.
 
     Attributes:
         names: vLLM's hashes of the blocks, if they are to appear in KV events.
@@ -108,7 +109,7 @@ class Find:
 
 @dataclass(frozen=True, slots=True)
 class Reserve:
-    """Holds room for the tails of ``boundaries``."""
+    """Asks a pool to allocate room for a prompt's sliding windows and recurrent states at ``boundaries``."""
 
     request: RequestId
     part: int
@@ -117,7 +118,7 @@ class Reserve:
 
 @dataclass(frozen=True, slots=True)
 class Seal:
-    """Caches the first ``end`` blocks of a part, which all ranks have written."""
+    """Asks a pool to make the first ``end`` blocks of an allocation visible to lookups, because all ranks have written them."""
 
     request: RequestId
     part: int
@@ -126,7 +127,7 @@ class Seal:
 
 @dataclass(frozen=True, slots=True)
 class Release:
-    """Releases all parts of a prompt."""
+    """Asks a pool to release all blocks that it holds for a prompt."""
 
     request: RequestId
 
@@ -140,8 +141,8 @@ class Answer:
 
     Attributes:
         slots: The pool's blocks for the part, of which the first ``num_cached`` are filled. None if it cannot serve the part.
-        hit: For a Find, the last boundary at which the prompt can resume. ``tail`` holds its tail.
-        number: That of the prompt's Find.
+        hit: For a Find, the last boundary at which the prompt can resume. ``tail`` has the window or state there.
+        number: The sequence number of the prompt's lookup.
         restored: See :class:`kvferry.control.Acquired`.
         earlier: Blocks to read in place of the ``slots`` after the filled ones. An earlier release stored them under other keys.
     """
@@ -180,11 +181,11 @@ class Copy:
 
 @dataclass(frozen=True, slots=True)
 class StorePlan:
-    """The ranks' work for one step.
+    """The ranks' store operations for one step.
 
     Attributes:
         writes: Copies that start when the step has been computed.
-        orders: Orders for the pools that the scheduler cannot reach. ``relays`` names the rank that calls each.
+        orders: Calls to the pools that the scheduler cannot reach. ``relays`` names the rank that calls each.
     """
 
     reads: tuple[Copy, ...] = ()
@@ -198,7 +199,7 @@ EMPTY_STORE_PLAN = StorePlan()
 
 @dataclass(frozen=True, slots=True)
 class StoreReport:
-    """What indexes and ranks have to tell the planner.
+    """The results of pool calls and block copies, which the pools' clients and the ranks send to the planner.
 
     Attributes:
         copies: The number of each copy that a rank has ended, and whether it succeeded.

@@ -1,7 +1,8 @@
 """Decides once, for all ranks, which blocks each request reads from the store and writes to it. Pure.
 
-While a request runs, each pool holds its stored prefix and room for the rest of its chain. A write is sealed when every rank has
-reported it, and a prompt is released only when none of its copies is running. After a failure, the request is recomputed.
+While a request runs, each pool holds its stored prefix and room for its other full-attention blocks. A write is sealed, which
+makes it visible to lookups, when every rank has reported it, and a prompt is released only when none of its copies is running.
+After a failure, the request is recomputed.
 """
 
 from __future__ import annotations
@@ -39,15 +40,17 @@ Tables = Sequence[Sequence[int]]
 
 @dataclass(slots=True, eq=False)
 class _Prompt:
-    """A prompt that the pools hold, or have been asked to.
+    """A prompt for which the store pools hold blocks, or have been asked to.
+
+    Its blocks form numbered *parts*: the *chain* of full-attention blocks, and each stored window or state.
 
     Attributes:
-        answers: By part and pool. A part is ready when all pools have answered.
+        answers: The pools' responses, by part and pool. A part is ready when all pools have answered.
         waiting: The blocks to write when their part is ready.
-        hit: The boundary at which it can resume, or None until the chain is ready.
-        num_written: The length of its chain that is stored or being written.
-        copies: Its copies that have not been applied yet, oldest first.
-        is_usable: False once it must not be read or written any more.
+        hit: The boundary at which the prompt can resume, or None until the chain is ready.
+        num_written: The number of the chain's blocks that are stored or being written.
+        copies: The reads and writes whose results have not been applied yet, oldest first.
+        is_usable: False once the prompt must not be read or written any more.
     """
 
     find: Find
@@ -64,16 +67,16 @@ class _Prompt:
 
 @dataclass(slots=True, eq=False)
 class _Running:
-    """A copy. A write holds the engine's ``blocks``, and has a ``seal``."""
+    """A store read or write in progress. A write holds vLLM's ``blocks``, and sends ``seal`` when all ranks have finished."""
 
     prompt: _Prompt
-    num_ranks: int  # that have not reported it
+    num_ranks: int  # This many ranks have not reported the end of the copy yet.
     blocks: Sequence[KVCacheBlock] = ()
     seal: Seal | None = None
 
 
 class StorePlanner:
-    """Follows prompts from :meth:`look_up` to :meth:`finish`, in an engine with ``num_ranks`` ranks.
+    """Plans each prompt's store reads and writes, from :meth:`look_up` to :meth:`finish`, for ``num_ranks`` ranks.
 
     Attributes:
         pools: The pools that together hold a block. Empty while the store is unavailable.
@@ -85,7 +88,8 @@ class StorePlanner:
         self._blocks = blocks
         self._num_ranks = num_ranks
         self._requests: dict[RequestId, _Prompt] = {}
-        self._prompts: dict[RequestId, _Prompt] = {}  # until their release
+        # A prompt stays here until its blocks are released, even after its request ends.
+        self._prompts: dict[RequestId, _Prompt] = {}
         self._ready: list[tuple[_Prompt, int]] = []
         self._running: dict[int, _Running] = {}
         self._numbers = count(1)
@@ -95,18 +99,19 @@ class StorePlanner:
 
     @property
     def is_busy(self) -> bool:
-        """Whether the engine must run further steps, even without requests."""
+        """Whether unfinished store operations need further engine steps, even if there are no requests."""
         return bool(self._running) or len(self._prompts) > len(self._requests)
 
     @property
     def awaits_room(self) -> bool:
-        """Whether blocks are waiting for an answer, and none can be written yet."""
+        """Whether blocks wait for the pools to allocate room, and no copy is running or ready to start."""
         return not (self._ready or self._running) and any(prompt.waiting for prompt in self._prompts.values())
 
     def look_up(self, find: Find, chain: Iterable[KVCacheBlock | None] | None = None) -> None:
-        """Start a prompt. Pass the ``chain`` of one that has been computed, to write it when the pools have room.
+        """Start a prompt's store lookup. For a prompt that is already computed, pass its full-attention blocks as ``chain``.
 
-        Its name must be new: a request that comes back under the name of one that is still held goes without the store.
+        Those blocks are written when the pools have room. A request does not use the store if the pools still hold an earlier
+        prompt with the same ID.
         """
         if self.pools and find.request not in self._prompts and self._chains.count_units(len(find.inputs.token_ids)):
             prompt = self._requests[find.request] = self._prompts[find.request] = _Prompt(find, self.pools)
@@ -124,7 +129,10 @@ class StorePlanner:
         return None if prompt is None else prompt.find.inputs
 
     def count_units(self, request: RequestId) -> int:
-        """Return the last boundary that a request's lookup covers, or 0. A streamed prompt can grow beyond it."""
+        """Return the last block boundary that a request's lookup covers, or 0.
+
+        A prompt with streaming input can grow beyond it.
+        """
         prompt = self._requests.get(request)
         return 0 if prompt is None else self._chains.count_units(len(prompt.find.inputs.token_ids))
 
@@ -151,7 +159,7 @@ class StorePlanner:
         return [high - low for low, high in pairwise((start, *bounds, end))]
 
     def find_junction(self, request: RequestId) -> int:
-        """Return the boundary at which a request leaves a stored chain without finding a tail there, or 0.
+        """Return the boundary at which a request branches off a stored prefix, if no window or state is stored there, or else 0.
 
         Other prompts are likely to branch there too, as they do after a system prompt.
         """
@@ -163,12 +171,12 @@ class StorePlanner:
         return boundary if boundary > prompt.hit else 0
 
     def lacks_chain(self, request: RequestId) -> bool:
-        """Return whether some of a request's chain still has to be written."""
+        """Return whether some of a request's full-attention blocks still have to be written to the store."""
         prompt = self._requests.get(request)
         return prompt is not None and prompt.hit is not None and prompt.num_written < self._count_chain(prompt)
 
     def read(self, request: RequestId, num_cached: int, num_tokens: int, tables: Tables) -> None:
-        """Read what a request with ``num_cached`` tokens lacks of the first ``num_tokens``. The ranks fail it if that is gone."""
+        """Plan the read of a request's tokens from ``num_cached`` to ``num_tokens``. If the hit is gone, the read will fail."""
         prompt = self._requests.get(request)
         chains = self._chains
         boundary, rest = divmod(num_tokens, chains.unit_tokens)
@@ -181,12 +189,12 @@ class StorePlanner:
         self._reads.append(self._start(_Running(prompt, self._num_ranks), blocks, slots))
 
     def write_chain(self, request: RequestId, num_tokens: int, tables: Tables) -> None:
-        """Write the part of the chain that is complete once this step has computed the first ``num_tokens`` tokens."""
+        """Write the full-attention blocks that are complete once this step has computed the first ``num_tokens`` tokens."""
         prompt = self._requests[request]
         blocks = []
         end = min(num_tokens // self._chains.unit_tokens * self._chains.blocks_per_unit, self._count_chain(prompt))
         for group, position in self._chains.list_chain(prompt.num_written, end):
-            if (block := self._blocks.get(tables[group], position)) is None:  # It has left its window.
+            if (block := self._blocks.get(tables[group], position)) is None:  # The block has left its sliding window.
                 break
             blocks.append(block)
         self._blocks.hold(blocks)
@@ -194,7 +202,10 @@ class StorePlanner:
         prompt.num_written += len(blocks)
 
     def write_tail(self, request: RequestId, boundaries: Sequence[int], blocks: Iterable[KVCacheBlock]) -> None:
-        """Write the tails of ``boundaries``, whose ``blocks`` are complete after this step, when the pools have room."""
+        """Store the windows and states at ``boundaries`` once the pools have room.
+
+        Their ``blocks`` are complete after this step.
+        """
         prompt = self._requests[request]
         prompt.num_tails += 1
         prompt.waiting[HIT_TAIL + prompt.num_tails] = self._blocks.note(blocks)
@@ -258,7 +269,8 @@ class StorePlanner:
     ) -> tuple[tuple[BlockId, ...], dict[str, tuple[BlockId, ...]]]:
         """Return the blocks that the engine lacks between its cached tokens and ``boundary``, and their slots in each pool."""
         chains = self._chains
-        # With full attention, all of the chain is needed behind the unit in which the cached tokens end.
+        # With full attention, every stored block after the first boundary beyond the cached tokens is needed, so those are taken
+        # in bulk.
         first_whole = min(-(-num_cached // chains.unit_tokens), boundary) if chains.has_full_attention else boundary
         first = num_cached // chains.unit_tokens * chains.blocks_per_unit
         middle = first_whole * chains.blocks_per_unit
@@ -296,11 +308,12 @@ class StorePlanner:
                 self._ready.append((prompt, answer.part))
             if answer.part == CHAIN:
                 hits = {each.hit for each in answers.values()}
-                prompt.hit = 0 if self._chains.tailed and len(hits) > 1 else min(hits)  # Each pool holds one tail.
+                # Each pool holds the window or state of only one boundary, so all pools must agree on the hit.
+                prompt.hit = 0 if self._chains.tailed and len(hits) > 1 else min(hits)
                 prompt.num_written = min(each.num_cached for each in answers.values())
 
     def _write(self, prompt: _Prompt, part: int, first: int, blocks: Sequence[KVCacheBlock]) -> None:
-        """Write held blocks to a part, from its index ``first`` on."""
+        """Plan the copy of ``blocks`` into the room that the pools have allocated as ``part``, from its index ``first`` on."""
         if blocks:
             end = first + len(blocks)
             answers = prompt.answers[part].items()
@@ -330,12 +343,14 @@ class StorePlanner:
             self._blocks.forget(prompt.waiting.popitem()[1])
 
     def _settle(self, prompt: _Prompt) -> None:
-        """Seal a prompt's finished writes in order, and release it if nothing more will happen to it."""
+        """Make a prompt's finished writes visible in order, and release the prompt once it has finished and has no
+        copies left.
+        """
         chains = self._chains
         while prompt.copies and not prompt.copies[0].num_ranks:
             if (seal := prompt.copies.popleft().seal) is not None and prompt.is_usable:
                 self._orders.append(seal)
-                if not chains.tailed:  # A preempted request can read its own blocks.
+                if not chains.tailed:  # The hit grows with each write, so that a preempted request can read its own blocks back.
                     max_hit = chains.find_max_hit(len(prompt.find.inputs.token_ids))
                     prompt.hit = min(seal.end // chains.blocks_per_unit, max_hit)
         name = prompt.find.request

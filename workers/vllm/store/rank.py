@@ -36,7 +36,8 @@ __all__ = ["NOTHING_FETCHED", "Fetched", "RankStore", "identify_socket"]
 
 log = logging.getLogger(__name__)
 
-# How long a weight update waits for the new attachment. Another engine that shares the pool may keep it for longer.
+# A weight update waits this long to attach to the store again. Another engine with the old weights may occupy the pool for
+# longer.
 _UPDATE_SECONDS = 3.0
 # Reads are split so that they delay the uploads of hand-offs by only a few milliseconds.
 _MAX_READ_BYTES = 128 << 20
@@ -70,7 +71,7 @@ def _create_host_copier() -> Copier:
 
 
 class RankStore(Session):
-    """The engine thread calls the public methods that this adds to Session.
+    """Keeps one rank attached to its store pool, and copies its blocks. The engine thread calls the synchronous public methods.
 
     Args:
         worker: The description to attach with, which has the pool's layout.
@@ -101,22 +102,23 @@ class RankStore(Session):
         self._copying = copying
         self._copier = copier or _create_host_copier()
         self._session: Attachment | None = None
-        self._pool_layout: Layout = worker.layout  # The sidecar decides its order.
-        self._copies: list[Future[None]] = []  # includes all unfinished copies
+        self._pool_layout: Layout = worker.layout  # The sidecar chooses the pool's axis order when the rank attaches.
+        self._copies: list[Future[None]] = []  # This list includes every copy that has not finished.
         self._pinned: Bytes | None = None
         self._pages: list[Bytes] = []
         self._layers: list[DevicePages] = []
-        self._engine: list[DevicePages] = []  # the parts of ``_layers`` that correspond to ``_pages``
-        self._ended = threading.Condition()  # Guards the results.
+        self._engine: list[DevicePages] = []  # These views of the engine's KV cache correspond one to one to the pool's pages.
+        self._ended = threading.Condition()  # This condition guards the copies' results and the count of running copies.
         self._num_running = 0
-        self._results: list[tuple[Copy, bool, bool]] = []  # with whether it is a read, and whether it succeeded
+        # Each finished copy is listed with whether it was a read, and whether it succeeded.
+        self._results: list[tuple[Copy, bool, bool]] = []
         loop.call_soon_threadsafe(self.attach, directory, self._with_order(worker))
 
     def wait_until_attached(self, seconds: float) -> None:
         asyncio.run_coroutine_threadsafe(self._await_attachment(seconds), self._loop).result()
 
     def close(self) -> None:
-        """Detach from the store, which releases the engine's holds once its other ranks have too."""
+        """Detach from the store. The pool releases the engine's blocks once all its ranks have detached."""
         if not self._loop.is_closed():
             self._tasks.submit(self.detach())
 
@@ -135,7 +137,11 @@ class RankStore(Session):
         wait([copy for copy in self._copies if not copy.done()])
 
     def read(self, copies: Iterable[Copy], step_start: DeviceEvent | None = None) -> None:
-        """Start copying stored blocks into the engine's cache. ``step_start`` precedes the last step that computes."""
+        """Start copying stored blocks into the engine's cache.
+
+        ``step_start`` is the device event before the last non-empty step. A read that may overlap that step waits only for this
+        event.
+        """
         queued = self._copier.device.record_event()
         for copy in copies:
             self._count_started()
@@ -231,7 +237,7 @@ class RankStore(Session):
                 if not self._has_succeeded(copy, started):
                     return
             is_complete = True
-        finally:  # The request cannot be scheduled without a result.
+        finally:  # A failed read is reported too, because the request cannot be scheduled without a result.
             self._end(copy, is_read=True, is_complete=is_complete)
 
     def _unmap(self) -> None:

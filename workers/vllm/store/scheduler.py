@@ -1,4 +1,4 @@
-"""The store's part of the scheduler side. It tells the planner what vLLM's requests do, and carries its orders."""
+"""Connects vLLM's scheduler to the KV store. It reports requests to the planner, and sends the planner's calls to the pools."""
 
 from __future__ import annotations
 
@@ -29,9 +29,11 @@ from kvferry.workers.vllm.store.tails import Tails
 
 __all__ = ["StoreScheduler"]
 
-# How long a step waits for answers, which take 1 ms for a short prompt. A request that misses a step waits for all of it.
+# The scheduler waits this long per step for store lookups, which take 1 ms for a short prompt. A request whose lookup misses a
+# step must wait for that whole step.
 _WAIT_SECONDS = 0.005
-# A long prompt's lookup takes longer, and so does vLLM's search of its own cache, which it repeats for a postponed request.
+# The scheduler waits longer for a long prompt. Its lookup takes longer, and postponing it would make vLLM search its own prefix
+# cache again.
 _MIN_LONG_TOKENS = 8192
 _WAIT_SECONDS_PER_TOKEN = 1e-7
 _MAX_WAIT_SECONDS = 0.025
@@ -71,27 +73,29 @@ class StoreScheduler:
         self._generation = 0
         self._retracted: list[Change] = []
         self._accesses: dict[int, StoreAccess | None] = {}
-        self._latest: dict[int, StoreAccess] = {}  # the pool that each rank is or was last attached to
+        self._latest: dict[int, StoreAccess] = {}  # This has the pool to which each rank is or was last attached.
         self._local: list[StoreAccess] = []
         self._relays: dict[int, StoreAccess] = {}
         self._relayed: list[Order] = []
         self._indexes: Indexes | None = None
         self._loop: asyncio.AbstractEventLoop
-        self._offered: dict[RequestId, int] = {}  # the tokens that vLLM had when it was offered more
+        # This has each request's number of tokens in vLLM's cache when its store hit was reported.
+        self._offered: dict[RequestId, int] = {}
         self._outputs = (RequestId(f"output-{name}-{number}") for name in (secrets.token_hex(4),) for number in count())
         self._lookups = count(1)
         self._wait_seconds = self._max_wait_seconds = _WAIT_SECONDS if may_wait else 0.0
-        self._wait_limit = self._max_wait_seconds  # for this step, of which ``_wait_seconds`` are left
+        # This is the current step's whole budget for waiting on lookups, of which ``_wait_seconds`` are left.
+        self._wait_limit = self._max_wait_seconds
 
     @property
     def is_busy(self) -> bool:
-        """Whether the engine must run further steps, even without requests. KV events are published only with a step."""
+        """Whether the store needs further engine steps, even without requests. KV events are published only with a step."""
         awaits_events = self._has_events and bool(self._planner.pools) and self.has_pending_calls
         return self._planner.is_busy or self._tails.is_busy or bool(self._relayed) or awaits_events
 
     @property
     def has_pending_calls(self) -> bool:
-        """Whether this process still awaits the result of a call to a pool, such as a seal."""
+        """Whether this process still awaits the result of a call to a store pool."""
         return self._indexes is not None and self._indexes.is_busy
 
     def close(self) -> None:
@@ -107,7 +111,8 @@ class StoreScheduler:
             return
         self._accesses.update(accesses)
         attached = {rank: access for rank, access in self._accesses.items() if access is not None}
-        # A stalled sidecar may never notice that a rank left and returned, so a pool gets its orders until another replaces it.
+        # A stalled sidecar may never notice that a rank left and returned, so a pool keeps receiving calls until another pool
+        # replaces it.
         self._latest.update(attached)
         firsts = {access.pool: (rank, access) for rank, access in sorted(self._latest.items(), reverse=True)}
         sizes = Counter(access.pool for access in attached.values())
@@ -197,7 +202,7 @@ class StoreScheduler:
         name = RequestId(request.request_id)
         chains = self.chains
         boundary = chains.find_last_boundary(request.num_tokens)
-        is_streamed = getattr(request, "resumable", False)  # Its prompt has grown since the lookup.
+        is_streamed = getattr(request, "resumable", False)  # With streaming input, the prompt has grown since the lookup.
         num_covered = self._planner.count_units(name) if is_streamed else chains.count_units(request.num_prompt_tokens)
         if weights is not None and boundary > num_covered:
             num_tokens = boundary * chains.unit_tokens + chains.lookahead
@@ -211,7 +216,7 @@ class StoreScheduler:
         self._send_orders()
 
     def build_plan(self, step: Step, requests: Mapping[RequestId, Request]) -> StorePlan:
-        """Return the ranks' work for a step whose blocks have been allocated."""
+        """Return the ranks' store reads and writes for a step whose blocks have been allocated."""
         planner = self._planner
         if not self._latest:  # No rank has ever had a pool.
             return EMPTY_STORE_PLAN
@@ -234,7 +239,7 @@ class StoreScheduler:
         return StorePlan(reads, writes, orders, self._relays if orders else {}) if reads or writes or orders else EMPTY_STORE_PLAN
 
     def apply(self, report: StoreReport) -> None:
-        """Take in what the ranks report after a step."""
+        """Apply the results of store calls and copies."""
         if report.adapters is not None:
             self._adapters = report.adapters
         self._planner.apply(report)
@@ -250,7 +255,10 @@ class StoreScheduler:
         return (*retracted, *self._events.take())
 
     def _describe(self, name: RequestId, request: Request, num_tokens: int, weights: str, *, skips: bool | None) -> Find | None:
-        """Return the lookup for a request's first tokens, or None if they cannot be stored. ``skips`` is None for a response."""
+        """Return the lookup for a request's first ``num_tokens`` tokens, or None if they cannot be stored.
+
+        ``skips`` says whether to skip fetching from peers. It is None for a finished response, which is only written.
+        """
         unit = self.chains.unit_tokens
         num_units = self.chains.count_units(num_tokens)
         if not (self._planner.pools and num_units and can_store(request)):
@@ -277,7 +285,7 @@ class StoreScheduler:
             self._wait_seconds += seconds - (time.monotonic() - started)
 
     def _collect(self, *, may_wait: bool) -> bool:
-        """Apply the results of this process's indexes, and return whether there was an answer."""
+        """Apply the results of this process's calls to the pools, and return whether a lookup or reservation was answered."""
         if self._indexes is None:
             return False
         if may_wait and self._wait_seconds > 0:

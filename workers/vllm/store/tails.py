@@ -1,8 +1,8 @@
 """Chooses the boundaries at which windows and recurrent states are stored, and finds their blocks. Pure.
 
-A tail is large, so it is stored only where a later prompt is likely to resume: at the end of a prompt, at the end of a response,
-and where a prompt branches off a stored chain. The boundary before an end is included if vLLM still has it, because chat
-templates often change the last few tokens of a turn.
+Such a window or state, called a tail, is large, so it is stored only where a later prompt is likely to resume: at the end of a
+prompt, at the end of a response, and where a prompt branches off a stored prefix. The boundary before an end is included if vLLM
+still has it, because chat templates often change the last few tokens of a turn.
 """
 
 from __future__ import annotations
@@ -24,7 +24,10 @@ _Blocks = Mapping[Entry, KVCacheBlock]
 
 @dataclass(frozen=True, slots=True)
 class _Response:
-    """A finished response with its held window ``blocks``. vLLM caches its last state only when it frees the request."""
+    """A finished response whose window ``blocks`` are held until the next step stores them.
+
+    The write must wait, because vLLM caches the last recurrent state only when it frees the request.
+    """
 
     name: RequestId
     request: Request
@@ -33,19 +36,21 @@ class _Response:
 
 
 class Tails:
-    """Has ``planner`` write the tails of the requests that it follows."""
+    """Has ``planner`` store the sliding windows and recurrent states, called tails, from which later prompts can resume."""
 
     def __init__(self, chains: Chains, blocks: EngineBlocks, planner: StorePlanner) -> None:
         self._chains = chains
         self._blocks = blocks
         self._planner = planner
-        self._edges: dict[RequestId, _Blocks] = {}  # held blocks that have just left a decoding request's windows
+        # These blocks have just left a decoding request's sliding windows, and are held in case its response ends now.
+        self._edges: dict[RequestId, _Blocks] = {}
         self._responses: list[_Response] = []
 
     def request_states(self, name: RequestId, request: Request, num_computed: int) -> None:
-        """Have vLLM save the next recurrent state that a prompt's tails need, after its first ``num_computed`` tokens.
+        """Have vLLM save the next recurrent state that is worth storing, after a prompt's first ``num_computed`` tokens.
 
-        vLLM saves one at the prompt's last block boundary. Under decode context parallelism, that need not end a unit.
+        vLLM saves a state at the prompt's last block boundary by itself. Under decode context parallelism, that need not be a
+        boundary of all KV cache groups.
         """
         unit = self._chains.unit_tokens
         if junction := self._planner.find_junction(name):
@@ -54,7 +59,9 @@ class Tails:
             mark_checkpoint(request, self._chains.find_last_boundary(request.num_prompt_tokens) * unit, num_computed)
 
     def follow(self, step: Step, requests: Mapping[RequestId, Request]) -> None:
-        """Write the tails that a step completes, and those of the responses that have finished since the last step."""
+        """Store the windows and states that a step completes, and those of the responses that have finished since the
+        last step.
+        """
         if not self._chains.tailed:
             return
         for response in self._responses:
@@ -77,7 +84,7 @@ class Tails:
                 self._edges[name] = held
 
     def store_response(self, name: RequestId, request: Request, boundary: int, tables: Tables) -> None:
-        """Write the tail of a finished response, which the planner follows as ``name``, and then finish it there."""
+        """Queue the last window or state of a finished response for storing. The planner knows the response as ``name``."""
         if self._chains.tailed:
             entries = self._chains.list_tail((boundary - 1, boundary))
             self._responses.append(_Response(name, request, boundary, self._hold(RequestId(request.request_id), entries, tables)))
@@ -94,7 +101,7 @@ class Tails:
             self._blocks.release(list(edges.values()))
 
     def cancel(self) -> None:
-        """Release all blocks."""
+        """Drop the pending writes of windows and states, and release the blocks that are held for them."""
         self._end_responses()
         for name in list(self._edges):
             self.forget(name)
@@ -121,7 +128,7 @@ class Tails:
     def _write(
         self, name: RequestId, request: Request, boundaries: Iterable[int], get: Callable[[Entry], KVCacheBlock | None]
     ) -> None:
-        """Write the tails of those ``boundaries`` whose blocks the request has, or vLLM's prefix cache."""
+        """Store the window and state at each of ``boundaries`` whose blocks are all in the request or in vLLM's prefix cache."""
         chains = self._chains
         blocks = {}
         complete = []
@@ -138,11 +145,14 @@ class Tails:
             self._planner.write_tail(name, complete, map(blocks.__getitem__, chains.list_tail(complete)))
 
     def _get_window_block(self, entry: Entry, tables: Tables) -> KVCacheBlock | None:
-        """Return a block from a request's table. That does not tell at which token a recurrent state was saved."""
+        """Return a window block from a request's block table.
+
+        For a recurrent state the result is None, because the table does not say at which token a state was saved.
+        """
         return None if self._chains.groups[entry.group].is_state else self._blocks.get(tables[entry.group], entry.position)
 
     def _hold(self, name: RequestId, entries: Iterable[Entry], tables: Tables) -> _Blocks:
-        """Hold and return those window blocks that a request has."""
+        """Take references on the sliding-window blocks among ``entries`` that a request still has, and return them."""
         edges = self._edges.get(name, {})
         found = ((entry, edges.get(entry) or self._get_window_block(entry, tables)) for entry in entries)
         held = {entry: block for entry, block in found if block is not None}

@@ -1,4 +1,4 @@
-"""The store's part of the worker side. It runs a step's copies, and the orders for a pool that the scheduler cannot reach."""
+"""Runs a step's store reads and writes in one rank, and makes the calls to a pool that the scheduler cannot reach."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def refuse_copies(plan: StorePlan) -> StorePlan:
 
 
 class StoreWorker:
-    """The store in rank ``rank``, which is attached to ``pool``. Engine thread only."""
+    """Runs the store operations of rank ``rank``, which is attached to ``pool``. Engine thread only."""
 
     def __init__(
         self, pool: RankStore, rank: int, loop: asyncio.AbstractEventLoop, chains: Chains, adapters: Adapters | None
@@ -55,12 +55,12 @@ class StoreWorker:
             self.pool.write(self._check_adapters(plan.writes))
 
     def wait_briefly(self) -> None:
-        """Wait in an idle step for whatever the scheduler is waiting for."""
+        """Wait briefly in an empty step for a running store copy or pool call to finish."""
         self.pool.wait_briefly(_IDLE_STEP_SECONDS)
         self._indexes.wait(_IDLE_STEP_SECONDS)
 
     def take_fetched(self) -> Fetched:
-        """Return and clear the finished reads. The next report has them too."""
+        """Return and clear the finished store reads. They are also included in the next report to the scheduler."""
         fetched, copies = self.pool.take_results()
         self._copies += copies
         return fetched
