@@ -1,6 +1,16 @@
-"""kvferry's backends for SGLang: ``pd`` for prefill/decode hand-offs, which ``plugin`` registers, and ``hicache`` for storage.
+"""kvferry's backends for SGLang: a transfer backend for prefill/decode hand-offs, and a storage backend for HiCache.
 
-Both use ``identity`` for the weights and ``inputs`` for a request's adapter. ``resume`` lets streams fail over, as ``chat_ids``
-does for older routers. ``pools`` views a scheduler's KV, and ``groups`` its other state.
-Only ``compat`` imports or patches SGLang.
+Read ``plugin`` first. SGLang loads it in every process, and it registers the transfer backend. ``hicache`` is the storage
+backend. The folders have the same names as those of the vLLM connector where they do the same job:
+
+- ``handoff`` sends KV from prefill to decode instances, and between decode instances for a move.
+- ``store`` maps HiCache's host pools to blocks of the KV store.
+- ``cache`` describes a scheduler's KV pools.
+- ``identity`` identifies the weights, and ``request`` a request's tokens and adapter.
+- ``sidecar`` finds or starts the sidecar.
+- ``resume`` continues a request that began on another instance.
+- ``audit`` lets routers check the KV.
+- ``compat`` is the only folder that imports SGLang.
+
+As in SGLang, a *page* is the KV of ``--page-size`` tokens, and to *retract* a request is to preempt it.
 """

@@ -38,7 +38,8 @@ _KV = "kv"
 class KvferryStorage(HiCacheStorage):
     """One rank's backend. SGLang calls it from its prefetch and backup threads."""
 
-    requires_rank_local_backup = True  # SGLang would elect one writer for all hosts, but each has its own pool.
+    # Every rank writes to the store. SGLang would elect one writer for all hosts, but each host has its own store pool.
+    requires_rank_local_backup = True
 
     def __init__(self, config: Any, _: object = None) -> None:
         if not config.extra_config.get("interface_v1"):
@@ -96,7 +97,7 @@ class KvferryStorage(HiCacheStorage):
         return self._copy(partial(self._client.write, share=self._share), keys, host_indices)
 
     def batch_exists_v2(self, keys: list[str], pool_transfers: Sequence[Any] | None = None, extra_info: object = None) -> Any:
-        """Return the prefixes for which every pool has what its hit policy needs, and each pool's own longest."""
+        """Return the prefix lengths that can be restored from all host pools, and the longest hit of each pool."""
         hits = {_KV: self.batch_exists(keys)}
         ends = set(range(1, hits[_KV] + 1))
         for transfer in sorted(pool_transfers or (), key=lambda each: each.hit_policy == "trailing_pages"):
@@ -107,7 +108,8 @@ class KvferryStorage(HiCacheStorage):
             else:
                 found = set(range(1, lookup(stored) + 1)) if transfer.hit_policy == "all_pages" else set()
             hits[transfer.name] = max(found, default=0)
-            ends = ends if transfer.hit_policy == "block_groups" else ends & found  # Such groups are optional.
+            # A pool with the block_groups policy is optional, and does not limit the hit.
+            ends = ends if transfer.hit_policy == "block_groups" else ends & found
         return make_lookup_result(max(ends, default=0), hits, sorted(ends))
 
     def batch_get_v2(self, transfers: Sequence[Any], extra_info: object = None) -> dict[str, list[bool]]:
@@ -129,7 +131,9 @@ class KvferryStorage(HiCacheStorage):
     get = set = batch_get = batch_set = _refuse_legacy_call
 
     def _use_earlier_format(self) -> None:
-        """Use a sidecar of an earlier release as its engines did: a pool for each rank, or one for ranks with the same latent."""
+        """Fall back to the format of an earlier release's sidecar: a store pool per rank, or one for ranks with the
+        same latent.
+        """
         config = self._config
         self._num_joint_ranks = 1
         if getattr(config, "rank_replicated", False) and self._share.num_ranks > 1:
@@ -159,7 +163,7 @@ class KvferryStorage(HiCacheStorage):
         )
 
     def _flush(self, clear: Callable[[], None]) -> None:
-        """Notice a cache flush. After a weight update, the pool can hold KV of the old weights until the next one."""
+        """Record a cache flush. After a weight update, the host pool can hold KV of the old weights until it is flushed."""
         clear()
         self._num_flushed_updates = self._identity.num_updates
 
@@ -200,5 +204,5 @@ class KvferryStorage(HiCacheStorage):
 
 
 def _may_have_draft_layers(pool: Any) -> bool:
-    """SGLang can pack a draft model's layers behind the target's. Not every pool says whether it has."""
+    """Return whether a host pool may have a draft model's layers after the target's. A pool that does not say may have them."""
     return bool(getattr(pool, "target_layer_num", None) != pool.layer_num)

@@ -27,7 +27,8 @@ _DISCONNECT_SECONDS = 0.5
 
 
 def register() -> None:
-    if find_missing(needs.PLUGIN):  # The backend could not be selected, so no later check would name the cause.
+    # The check must fail here. Without these hooks the backend cannot be selected, so no later check would name the cause.
+    if find_missing(needs.PLUGIN):
         needs.require(needs.PLUGIN)
     from kvferry.workers.sglang.compat import hooks
 
@@ -78,14 +79,16 @@ def _start_manager(create: Any, queue: Any, *args: Any) -> Any:
     if check_needs(OptionalFeature.CACHE_FEED, needs.CACHE_FEED):
         from kvferry.workers.sglang.compat.cache_feed import SchedulerFeed
 
-        SchedulerFeed(queue.scheduler)  # It comes last, so that no other patch takes its orders for aborts.
+        # The cache feed is patched in last, so that it removes its messages before another patch mistakes them for aborts.
+        SchedulerFeed(queue.scheduler)
     return manager
 
 
 def _create_manager(create: Any, queue: Any, *args: Any) -> Any:
     from kvferry.workers.sglang.compat.disaggregation import envs
 
-    if envs.SGLANG_RUST_SERVER.get():  # Nothing would remove the parameters of a trail from clients' requests.
+    # With the Rust server, nothing would stop clients from forging the parameters that resume a request.
+    if envs.SGLANG_RUST_SERVER.get():
         report_off(OptionalFeature.FAILOVER, "SGLANG_RUST_SERVER replaces the API server that records requests")
         return create(queue, *args)
     if not check_needs(OptionalFeature.FAILOVER, needs.RESUME):
@@ -93,7 +96,8 @@ def _create_manager(create: Any, queue: Any, *args: Any) -> Any:
     from kvferry.workers.sglang.compat import admission, reports, resume
     from kvferry.workers.sglang.identity.weights import get_weights_name
 
-    resume.install(get_weights_name)  # It patches classes, whose methods the manager then wraps on their instances.
+    # This must precede the KV manager, which wraps the same methods on instances that this patches on classes.
+    resume.install(get_weights_name)
     reports.install(queue.scheduler, get_weights_name)
     manager = create(queue, *args)
     if manager.role.decodes:
@@ -116,7 +120,8 @@ def _audit_other_backend(queue: Any, args: Any) -> None:
         from kvferry.workers.sglang.audit import install_audit
 
         install_audit(queue, args)
-    except Exception as error:  # noqa: BLE001 - The engine does not depend on kvferry, and must start without it.
+    # With another transfer backend, the engine must start even if kvferry's audit cannot.
+    except Exception as error:  # noqa: BLE001
         report_off(OptionalFeature.AUDITS, str(error))
 
 
@@ -128,10 +133,10 @@ def _fetch_weights(context: Any, payload: Mapping[str, Any]) -> Any:
 
 
 def _add_report_route(backend: str) -> None:
-    """Serve the report with any transfer backend, because the store and audits work with all."""
+    """Add the route that lists disabled features. It is served with any transfer backend, as are the store and audits."""
     from kvferry.workers.features.route import add_report_route
 
-    if server := sys.modules.get("sglang.srt.entrypoints.http_server"):  # An offline engine has none.
+    if server := sys.modules.get("sglang.srt.entrypoints.http_server"):  # An offline engine has no HTTP server.
         add_report_route(server.app)
         if backend != BACKEND:
             report_off(OptionalFeature.FAILOVER, f"its transfer backend is not {BACKEND}", is_expected=True)
@@ -142,7 +147,7 @@ def _add_resume(manager: Any) -> None:
         return
     from kvferry.workers.sglang.resume import server
 
-    if find_missing(needs.MOVES):  # The schedulers of a decode instance report this.
+    if find_missing(needs.MOVES):  # A decode instance's schedulers report that moves with KV are off.
         server.install(manager)
         return
     from kvferry.workers.sglang.resume.offers import Offers

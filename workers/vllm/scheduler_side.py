@@ -591,9 +591,7 @@ class SchedulerSide:
         return is_cleared
 
     def _isolate_stale_kv(self) -> None:
-        """Purge the previous weights' KV from vLLM's prefix cache, so that it is not handed off or stored under the
-        new weights.
-        """
+        """Purge the previous weights' KV from vLLM's prefix cache, so that it is not shared under the new weights' identity."""
         self.store.reset()
         self._pool.evict_blocks({block.block_id for block in self._pool.blocks if block.block_hash is not None})
         for record in self._unfinished.values():

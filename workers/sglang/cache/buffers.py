@@ -21,8 +21,8 @@ class Origin(NamedTuple):
     """Where SGLang keeps a tensor.
 
     Attributes:
-        holders: The objects on the way to it, of which the last has it in the attribute ``field``.
-        position: Its index in the last list on that way.
+        holders: The chain of objects that leads to the tensor. The last one has it in the attribute ``field``.
+        position: The tensor's index in the innermost list that contains it.
     """
 
     tensor: torch.Tensor
@@ -33,12 +33,16 @@ class Origin(NamedTuple):
 
     @property
     def pool(self) -> Any:
-        """The innermost pool around the tensor, or None."""
+        """The innermost of SGLang's memory pools that contains the tensor, or None."""
         return next((each for each in reversed(self.holders) if hasattr(each, "get_contiguous_buf_infos")), None)
 
 
 class Slicing(NamedTuple):
-    """A recurrent state has ``num_rows`` rows of this rank's ``size`` channels. The whole model's are in ``sections``."""
+    """How tensor parallelism slices a recurrent state.
+
+    A rank has ``num_rows`` rows of ``size`` channels. ``sections`` has the whole model's channel count for each section that is
+    sharded separately.
+    """
 
     size: int | None = None
     num_rows: int | None = None
@@ -46,7 +50,10 @@ class Slicing(NamedTuple):
 
 
 class Buffer(NamedTuple):
-    """``items`` are bytes ``[items, item_bytes]``. ``layer`` counts through the whole target model, and is None if unknown."""
+    """One buffer that SGLang registers for hand-offs, viewed as bytes ``[items, item_bytes]``.
+
+    ``layer`` is its layer's index in the whole target model, or None if that is unknown.
+    """
 
     items: torch.Tensor
     origin: Origin
@@ -55,26 +62,29 @@ class Buffer(NamedTuple):
 
     @property
     def dtype(self) -> Any:
-        """The type of its values. Pools keep FP8 in tensors of bytes."""
+        """The dtype of the buffer's values. It can differ from the tensor's, because SGLang keeps FP8 in uint8 tensors."""
         dtype = self.origin.tensor.dtype
         return getattr(self.origin.pool, "dtype", dtype) if dtype is torch.uint8 else dtype
 
 
 class Entry(NamedTuple):
-    """Buffers that a request indexes alike. ``kind`` is "kv" or a value of SGLang's ``StateType``."""
+    """Buffers that share a request's indices. ``kind`` is "kv" or a value of SGLang's ``StateType``."""
 
     kind: str
     buffers: list[Buffer]
 
 
 def list_entries(args: Any, targets: Sequence[Any], drafts: Sequence[Any]) -> list[Entry]:
-    """Return the KV pages and then each state of SGLang's ``KVArgs``, whose buffers ``targets`` and ``drafts`` hold.
+    """Return the buffers in SGLang's ``KVArgs``: first the KV pages, and then each kind of state.
+
+    Their tensors are searched for in ``targets`` and ``drafts``, the pools of the target model and of the draft model.
 
     Raises:
         ConfigError: A buffer is in none of those objects.
     """
     origins = [*_walk(targets, (), "", 0, False, set(map(id, drafts))), *_walk(drafts, (), "", 0, True, set(map(id, targets)))]
-    origins.sort(key=lambda each: each.tensor.nbytes)  # One layer's view says more than the allocation that it starts.
+    # Smaller tensors come first. A layer's view identifies its layer, unlike a whole allocation that starts at the same address.
+    origins.sort(key=lambda each: each.tensor.nbytes)
     starts = np.array([each.tensor.data_ptr() for each in origins], np.uint64)
 
     def list_buffers(*columns: Sequence[Any]) -> Iterator[Buffer]:
@@ -103,7 +113,7 @@ def _find(origins: Sequence[Origin], starts: Any, address: int, num_items: int, 
 
 
 def _find_layer(origin: Origin, index: int) -> int | None:
-    """Return the layer of the ``index``-th buffer of an entry for which SGLang lists no layers."""
+    """Infer the model layer of a buffer for which SGLang lists none. ``index`` is its position among buffers of its kind."""
     pool = origin.pool
     position = origin.position
     if origin.is_draft:
@@ -121,7 +131,11 @@ def _find_layer(origin: Origin, index: int) -> int | None:
 
 
 def _find_compressed_layer(origin: Origin) -> int | None:
-    """DeepSeek V4 keeps lists by compression ratio, by layer of this stage, and for its compressors by layer of the model."""
+    """Infer the model layer of a DeepSeek V4 buffer.
+
+    That model's pool lists some buffers by compression ratio, some by layer of this pipeline stage, and those of its compressors
+    by layer of the model.
+    """
     pool = origin.pool
     holder = origin.holders[-1]
     if origin.field == "kv_score":

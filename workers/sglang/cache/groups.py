@@ -1,4 +1,4 @@
-"""Describes SGLang's buffers as cache groups: its KV pages, and then each entry of state.
+"""Describes SGLang's buffers as cache groups: its KV pages, and then each kind of additional state.
 
 A buffer whose sharding is not known here is handed off only between equal tensor-parallel sizes.
 """
@@ -25,15 +25,15 @@ H = TypeVar("H", bound=Hashable)
 
 
 class State(Enum):
-    """How an entry is indexed and sharded. Unless stated otherwise, it has one item per index and is sharded like the KV."""
+    """How a kind of buffer is indexed and sharded. By default, it has one item per index and is sharded like the KV."""
 
     PAGES = auto()
     WINDOW = auto()
-    """The prefill side may send more leading pages than the decode side keeps."""
+    """Sliding-window KV. The prefill side may send more leading pages than the decode side keeps."""
     RECURRENT = auto()
-    """SGLang describes its sharding."""
+    """A recurrent state, such as Mamba's. SGLang reports how it is sharded across ranks."""
     TAIL = auto()
-    """The indices name some slots of one request's ring, whose size can differ between the sides."""
+    """The last tokens of sparse attention, in a circular buffer per request. Its size can differ between instances."""
     REPLICATED = auto()
 
 
@@ -46,13 +46,13 @@ STATES = {
     **dict.fromkeys(("qsa_pending", "qsa_compressed", "minimax_index_k"), State.REPLICATED),
     **dict.fromkeys(("draft_ring", "corrector_ring", "request_row"), State.REPLICATED),
 }
-"""By the kind of an entry."""
+"""How each kind of buffer is indexed and sharded, by the name of SGLang's ``StateType``."""
 
 _WITH_PREFIX = {"qsa_compressed", "minimax_dense_kv"}
 
 
 class Geometry(NamedTuple):
-    """What the buffers do not tell. The head counts are those of the whole target model."""
+    """Model geometry that cannot be inferred from the KV buffers. The head counts are those of the whole target model."""
 
     page_size: int
     tp_size: int
@@ -63,7 +63,7 @@ class Geometry(NamedTuple):
 
 
 class Groups:
-    """The cache groups of a rank with ``entries``. ``gather`` returns its argument from each pipeline stage.
+    """The cache groups that a rank registers for the buffers in ``entries``. ``gather`` is an all-gather over pipeline stages.
 
     Groups and arrays are sorted by names that do not depend on the stage, so they have the same order at every pipeline size.
 
@@ -104,7 +104,9 @@ class Groups:
         self.dtypes = ", ".join(sorted(set().union(*dtypes)))
 
     def list_state_blocks(self, state_indices: Sequence[Any] | None) -> list[Indices]:
-        """Return the blocks of each group after the first, given a request's payload for each entry of state."""
+        """Return a request's blocks in each cache group other than the KV pages, given SGLang's indices for each kind
+        of state.
+        """
         payloads = dict(zip(self._names[1:], state_indices or (), strict=False))
         tables = []
         for name in self._order[1:]:
@@ -122,13 +124,17 @@ def describe_arrays(entry: Entry, geometry: Geometry) -> list[CacheArray]:
     if state is State.RECURRENT:
         has_sections = any(each.slicing.sections for each in entry.buffers)
         return [_shard_recurrent(each, geometry.tp_size, has_sections) for each in entry.buffers]
-    if entry.kind == "draft_ring" and geometry.has_paged_ring:  # Such a ring holds this rank's heads.
+    # A paged draft ring holds only this rank's heads, so it is not replicated.
+    if entry.kind == "draft_ring" and geometry.has_paged_ring:
         return [CacheArray(each.items) for each in entry.buffers]
     return [_shard(state, each, geometry) for each in entry.buffers]
 
 
 def _shard_recurrent(buffer: Buffer, tp_size: int, has_sections: bool) -> CacheArray:
-    """Unless SGLang names a convolution's sections, as it does not for Mamba-2, their channels cannot be told apart."""
+    """Describe how a recurrent state is sharded.
+
+    The sharding is unknown unless SGLang lists the sections of the convolution's channels, which it does not do for Mamba-2.
+    """
     items = buffer.items
     (size, num_rows, sections) = buffer.slicing
     if size and has_sections and sum(sizes := sections or [size * tp_size]) == size * tp_size:
@@ -149,7 +155,7 @@ def _shard(state: State, buffer: Buffer, geometry: Geometry) -> CacheArray:
         return CacheArray(items)
     num_held = tensor.shape[1]
     num_heads = tensor.shape[1] * geometry.tp_size
-    if num_held == 1 and geometry.tp_size > 1:  # Several ranks may hold this head.
+    if num_held == 1 and geometry.tp_size > 1:  # A rank's only KV head may be replicated on other ranks.
         num_heads = geometry.num_window_heads if state is State.WINDOW else geometry.num_heads
         if buffer.origin.is_draft or geometry.tp_size % num_heads:
             return CacheArray(items)
@@ -177,5 +183,5 @@ def _number(values: Iterable[H]) -> Iterator[tuple[H, int]]:
 
 
 def _empty(described: CacheArray) -> CacheArray:
-    """Return what stands for an array on the other stages."""
+    """Return an array of the same shape without blocks, as a placeholder on the pipeline stages that lack its layer."""
     return replace(described, array=np.empty((0, *described.array.shape[1:]), np.uint8))

@@ -23,7 +23,8 @@ def view_layers(queue: Any, args: Any) -> list[list[Any]]:
     layers = [] if args.state_types else [layer for pool in pools for layer in _view(pool)]
     ours = sorted((tensor.data_ptr(), tensor[0].nbytes) for layer in layers for tensor in layer)
     are_alike = len({(len(layer), tensor.shape, tensor.dtype) for layer in layers for tensor in layer}) == 1
-    are_alike = are_alike and len({pool.dtype for pool in pools}) == 1  # The tensors of both FP8 types are bytes.
+    # The pools' dtypes are compared too, because both FP8 types are kept in uint8 tensors.
+    are_alike = are_alike and len({pool.dtype for pool in pools}) == 1
     return layers if are_alike and ours == sorted(zip(args.kv_data_ptrs, args.kv_item_lens, strict=True)) else []
 
 
@@ -40,7 +41,7 @@ def _view(pool: Any) -> list[list[Any]]:
 
 
 def view_entries(queue: Any, args: Any) -> tuple[list[Entry], Geometry]:
-    """Return all buffers of any model."""
+    """Return all KV and state buffers of a scheduler, and the model's geometry. This works for every model."""
     scheduler = queue.scheduler
     model = queue.scheduler.model_config
     is_latent = queue.is_mla_backend or args.is_hybrid_mla_backend
@@ -72,7 +73,7 @@ def check_options(queue: Any) -> None:
     scheduler = queue.scheduler
     features = {
         "decode context parallelism": parallel.attn_dcp_size > 1,
-        # Ranks with any of the next four look like replicas, but hold other pages, layers or states.
+        # With any of the next four options, ranks look like replicas but hold different pages, layers or states.
         "--cp-kv-layout": parallel.cp_kv_layout is not None,
         "--enable-dsa-cache-layer-split": parallel.enable_dsa_cache_layer_split,
         "context parallelism with linear attention": parallel.enable_cp_tp_group_sharing,

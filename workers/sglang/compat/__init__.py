@@ -1,6 +1,11 @@
-"""Every import and patch of SGLang.
+"""Every import of SGLang, and the patches of its schedulers.
 
-``needs`` lists the names that each feature uses; check them before importing its modules. ``hooks`` serves the plugin in every
-process. In a scheduler process, ``disaggregation`` serves hand-offs, ``storage`` serves HiCache, and ``runtime`` and
-``routed_experts`` serve both.
+Start with ``needs``, which lists the names that each feature uses. Check them before importing that feature's modules.
+
+- ``hooks`` serves the plugin in every process.
+- ``disaggregation`` and ``early_sends`` serve hand-offs, and ``storage`` serves HiCache.
+- ``runtime``, ``steps`` and ``routed_experts`` are shared by several features in a scheduler.
+- ``resume``, ``reports``, ``moves``, ``admission`` and ``chat_streams`` serve moves and failover.
+- ``cache_feed`` and ``rendering`` report the prefix cache and a request's tokens to routers.
+- ``audit``, ``audit_copies`` and ``audit_holds`` serve the KV audit.
 """

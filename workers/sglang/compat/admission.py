@@ -12,7 +12,7 @@ from kvferry.workers.sglang.compat import needs
 
 
 def install(queue: Any) -> None:
-    """Turn the check on for the scheduler of a ``DecodePreallocQueue``. Its tensor-parallel ranks all reach the same result."""
+    """Make a ``DecodePreallocQueue``'s scheduler check that moving requests fit. All its TP ranks reach the same result."""
     if not check_needs(OptionalFeature.MOVE_ADMISSION, needs.ROOM):
         return
     if queue.pp_size > 1:
@@ -34,7 +34,8 @@ def _admit(room: Room, queue: Any, rid: str, num_tokens: int) -> bool:
     ids = {each.rid for each in (*unallocated, *allocated) if not each.finished()}
     _, usage = scheduler.pool_stats_observer.get_pool_stats().get_kv_token_stats()
     num_free = (1 - usage) * scheduler.max_total_num_tokens - sum(map(_count_tokens, unallocated))
-    num_free -= queue.num_reserved_decode_tokens * (len(ids) + 1)  # SGLang would make the request wait for these.
+    # SGLang reserves decode tokens for each request, and would make the new one wait until they are free.
+    num_free -= queue.num_reserved_decode_tokens * (len(ids) + 1)
     return room.admit(rid, num_tokens, Occupancy(ids, scheduler.get_max_running_requests(), num_free))
 
 

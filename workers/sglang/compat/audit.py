@@ -90,13 +90,17 @@ def gather(scheduler: Any, value: T) -> list[T]:
 
 
 class StageGather(Generic[T]):
-    """Gathers values on the first pipeline stage, which sees each request before the others and so cannot wait for them then."""
+    """Gathers values on the first pipeline stage asynchronously.
+
+    That stage sees each request before the other stages do, so it cannot wait for their values at that point.
+    """
 
     def __init__(self) -> None:
         self._group = get_parallel().pp_group
         self._num_started = self._num_received = 0
         self._values: dict[int, list[T]] = {}
-        self._sends: deque[Any] = deque(maxlen=_MAX_GATHERS)  # They own their buffers.
+        # The handles of asynchronous sends are kept, because they own the send buffers.
+        self._sends: deque[Any] = deque(maxlen=_MAX_GATHERS)
 
     def start(self, value: T) -> int:
         """Contribute to the next gather, and return its number. All stages must start the same ones."""
@@ -106,7 +110,8 @@ class StageGather(Generic[T]):
             self._sends.append(self._group.send_object(value, 0, async_send=True, tag=_TAG))
         else:
             self._values[number] = [value]
-            self._values.pop(number - _MAX_GATHERS, None)  # Its request was aborted.
+            # A gather this old was never finished, because its request was aborted.
+            self._values.pop(number - _MAX_GATHERS, None)
         return number
 
     def finish(self, number: int) -> list[T]:
@@ -119,7 +124,10 @@ class StageGather(Generic[T]):
 
 
 def locate_prompt(scheduler: Any, request: Any, num_tokens: int | None = None) -> tuple[Any, int, Any]:
-    """Return a view of the slots of a request's prompt or first tokens, its row, and the slot of its recurrent states or 0."""
+    """Return the KV slots of a request's prompt, its row in the request pool, and the slot of its recurrent states or 0.
+
+    With ``num_tokens``, the slots are those of that many leading tokens.
+    """
     requests = scheduler.req_to_token_pool
     row = int(request.kv.req_pool_idx)
     states = getattr(requests, "req_index_to_mamba_index_mapping", None)
@@ -132,7 +140,7 @@ def has_sent_other_pages(scheduler: Any, request: Any) -> bool:
 
 
 def describe_precision(scheduler: Any) -> dict[str, str]:
-    """Return the types that SGLang has chosen where :func:`describe_settings` may say "auto"."""
+    """Return the dtypes and quantization that SGLang has chosen where :func:`describe_settings` may say "auto"."""
     model = scheduler.model_config
     cache_dtype = getattr(scheduler.token_to_kv_pool_allocator.get_kvcache(), "dtype", None)
     chosen = {"dtype": model.dtype, "kv_cache_dtype": cache_dtype, "quantization": model.quantization}
@@ -144,7 +152,7 @@ def get_chunk_tokens() -> int:
 
 
 def describe_settings() -> dict[str, str]:
-    """Return the settings that bear on KV. None of them can hold a path, an address or a secret."""
+    """Return the server settings that affect KV. None of them can hold a path, an address or a secret."""
     args = get_server_args()
     settings = {name: str(value) for name in _SETTINGS.split() if (value := getattr(args, name, None)) is not None}
     has_store = "KvferryStorage" in str(getattr(args, "hicache_storage_backend_extra_config", ""))

@@ -1,4 +1,4 @@
-"""The patches with which an audit sees what is gone once a prompt is complete: a hand-off's metadata, and stored states."""
+"""Patches that let an audit read a hand-off's metadata and stored recurrent states, before SGLang overwrites them."""
 
 from __future__ import annotations
 
@@ -25,7 +25,8 @@ def observe_metadata(queue: Any, role: Role, callback: Callable[[Any, int], None
         callback(req, req.metadata_buffer_index)
 
     def commit(original: Callable[..., None], /, decode_req: Any) -> None:
-        is_resumed = bool(decode_req.req.output_ids)  # It uses none of the metadata, and a move sends none.
+        # A resumed request uses none of the hand-off's metadata, and a move sends none.
+        is_resumed = bool(decode_req.req.output_ids)
         original(decode_req)
         if not is_resumed:
             callback(decode_req.req, decode_req.metadata_buffer_index)
@@ -37,7 +38,10 @@ def observe_metadata(queue: Any, role: Role, callback: Callable[[Any, int], None
 
 
 def read_metadata(queue: Any, request: Any, index: int) -> dict[str, bytes]:
-    """Return what a request uses of its metadata, apart from its first token. Other backends may not send the rest."""
+    """Return the fields of a hand-off's metadata that the request uses, apart from its first token.
+
+    Other transfer backends may not send the unused fields.
+    """
     buffers = queue.metadata_buffers
     rows = {"token counts": [buffers.cached_tokens[index]]}
     if request.return_logprob:

@@ -17,7 +17,7 @@ from kvferry.workers.engine_check import intercept
 from kvferry.workers.sglang.compat.runtime import get_parallel, reduce_to_min
 from kvferry.workers.sglang.compat.steps import lacks_memory, run_before_step
 
-# Any other message may need an idle scheduler, as a flush or a weight update does.
+# Only these messages let an audit keep holding pages. Any other may need an idle scheduler, as a flush or a weight update does.
 _ROUTINE_MESSAGES = ("Tokenized", "BatchTokenized", "Abort", "Get")
 _FREED = "the instance needed the request's memory before the audit had read it"
 
@@ -31,7 +31,10 @@ class PageReader(Protocol):
 
 
 class Holds:
-    """Advances the readings in each iteration of ``scheduler``. All its attention ranks must add the same requests."""
+    """Keeps requests' pages allocated while audits read them, and advances the audits in each iteration of ``scheduler``.
+
+    All attention ranks must add the same requests.
+    """
 
     def __init__(self, scheduler: Any) -> None:
         parallel = get_parallel()
@@ -40,7 +43,8 @@ class Holds:
         self._must_drain = False
         self._readings: dict[Any, PageReader] = {}
         self._releases: dict[Any, Callable[[], None]] = {}
-        # SGLang would report KV that no list has as a leak. This kind is free, because the audit does not run with HiSparse.
+        # SGLang reports KV as leaked unless its request is in a list. HiSparse's kind of list is borrowed, because audits do not
+        # run with HiSparse.
         self._held = KeyedReqList(ListKind.HISPARSE_STAGING)
         intercept(scheduler, "request_lists", self._list_requests)
         intercept(scheduler, "process_input_requests", self._process)
@@ -81,11 +85,14 @@ class Holds:
             move([req], self._held)
 
     def _retract(self, original: Callable[..., Any], /, req: Any, **options: Any) -> Any:
-        self._end(req)  # SGLang itself is about to wait for a copy of all this KV.
+        self._end(req)  # Finishing the audit's read may block here, because a retraction waits for a copy of all this KV anyway.
         return original(req, **options)
 
     def _free_memory(self, batch: Any) -> None:
-        """SGLang cannot retract a request that has ended, and would retract or abort a running one instead."""
+        """Abandon the audits of finished requests if memory is short.
+
+        SGLang would otherwise retract or abort a running request.
+        """
         if self._releases and lacks_memory(batch):
             for request in list(self._releases):
                 self._readings[request].abandon(_FREED)

@@ -1,7 +1,8 @@
 """Connects a :class:`FeedLog` to the radix tree of each data-parallel rank's scheduler, and to every API server.
 
-Orders and updates travel in ``AbortReq``, which SGLang carries in both directions, also between hosts. An order reaches every
-scheduler, so it is for many updates, which the scheduler then sends at the stream's interval.
+An API server's request for updates is an *order*. Orders and updates travel in ``AbortReq``, which SGLang carries in both
+directions, also between hosts. An order reaches every scheduler, so it is for many updates, which the scheduler then sends at the
+stream's interval.
 """
 
 from __future__ import annotations
@@ -25,18 +26,23 @@ from kvferry.workers.engine_check import intercept
 from kvferry.workers.feed.log import FeedLog
 from kvferry.workers.feed.route import has_more
 
-_MARK = "kvferry-cache:"  # Clients can choose the ID of an abort, but not its message.
+# This prefix of an abort's message marks kvferry's own messages. Clients can choose an abort's ID, but not its message.
+_MARK = "kvferry-cache:"
 _UPDATES_PER_ORDER = 64
 
 
 def is_reporting_rank() -> bool:
     """Return whether this is the one scheduler of its data-parallel rank that would publish KV events."""
-    is_disaggregated = get_disagg().disaggregation_mode != "null"  # Otherwise nothing starts a feed that takes the events.
+    # Without disaggregation, no cache feed would consume the events.
+    is_disaggregated = get_disagg().disaggregation_mode != "null"
     return is_disaggregated and bool(is_kv_publisher_rank("{}"))
 
 
 class SchedulerClient:
-    """The :class:`~kvferry.workers.feed.route.Schedulers` of a ``TokenizerManager``."""
+    """Subscribes to the cache updates of SGLang's schedulers, through a ``TokenizerManager``.
+
+    This implements :class:`~kvferry.workers.feed.route.Schedulers`.
+    """
 
     def __init__(self, manager: Any) -> None:
         self._manager = manager
@@ -79,13 +85,14 @@ class _Order:
 
 
 class SchedulerFeed:
-    """Takes the orders out of a scheduler's inputs, and serves those for its rank."""
+    """Removes the requests for cache updates from a scheduler's inputs, and serves those for its data-parallel rank."""
 
     def __init__(self, scheduler: Any) -> None:
         self._scheduler = scheduler
         self._rank: int | None = None
         self._log = FeedLog(has_copies=False)
-        self._resting: list[_Order] = []  # The others wait in the log for a change.
+        # These subscriptions wait for their interval to pass. All others wait in the FeedLog for a change.
+        self._resting: list[_Order] = []
         intercept(scheduler, "process_input_requests", self._process)
         if is_reporting_rank():
             parallel = get_parallel()
@@ -95,7 +102,10 @@ class SchedulerFeed:
             self._prepare_hashing()
 
     def _prepare_hashing(self) -> None:
-        """A tree in Python, unlike the default one in Rust, compiles an extension for its first event, and crashes without it."""
+        """Compile SGLang's hash extension now, and turn the feed off if that fails.
+
+        The Python radix tree, unlike the default one in Rust, would compile it for its first KV event, and crash without it.
+        """
         cache = self._scheduler.tree_cache
         recorder: Any = getattr(getattr(cache, "tree_core", cache), "kv_events", None)
         if type(recorder) is not KVCacheEventRecorder or not cache.supports_prefix_sharing():
@@ -137,7 +147,7 @@ class SchedulerFeed:
         return events
 
     def _name_adapter(self, _: Callable[..., None], /, req: Any, lora_name: str | None) -> None:
-        """SGLang itself keeps the names of adapters for its events only if it publishes them."""
+        """Record a request's adapter name for KV events. SGLang itself does that only if it publishes the events."""
         if self._scheduler.tree_cache.supports_prefix_sharing():
             self._scheduler.kv_event_lora_names.register(req, lora_name)
 

@@ -16,7 +16,7 @@ __all__ = ["add_token_ids"]
 
 
 class _ObservedWire:
-    """SGLang's event format for one response. SGLang shows it each output of the engine."""
+    """Wraps SGLang's event formatter for one chat response, to see the token IDs in each output of the engine."""
 
     def __init__(self, wire: Any, ids: ChatIds) -> None:
         self._wire = wire
@@ -32,10 +32,10 @@ class _ObservedWire:
 
 @cache
 def add_token_ids() -> None:
-    """Apply the patch once.
+    """Make SGLang's chat streams include token IDs when a router requests them. Repeated calls do nothing.
 
-    A stream gets no IDs if it has a model's own event format, or stop strings from its chat template, which SGLang drops when
-    the prompt is given as token IDs.
+    A stream gets no IDs if it has a model's own event format, or stop strings from its chat template, which SGLang drops when the
+    prompt is given as token IDs.
     """
     original = OpenAIServingChat._generate_chat_stream
 

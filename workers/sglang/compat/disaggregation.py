@@ -68,13 +68,16 @@ class StageStates:
             self._store.pop(number)
 
     def list_later(self, number: int, default: int) -> list[int]:
-        """Return the states of the later stages, with ``default`` for those that have none."""
+        """Return a sender's ``KVPoll`` state on each later pipeline stage, with ``default`` for stages that have
+        reported none.
+        """
         return [int(default if state is None else state) for state in self._store.collect(number)[1:]]
 
 
 def list_tail_slots(payload: list[int]) -> Any:
     """Return the live slots of a sparse-attention tail in token order, numbered across all requests' rings."""
-    from sglang.srt.disaggregation.utils import dsa_tail_slot_rows  # Only models with such state need it.
+    # The import is local, because only models with a sparse-attention tail need it.
+    from sglang.srt.disaggregation.utils import dsa_tail_slot_rows
 
     return dsa_tail_slot_rows(payload)[0]
 
@@ -108,7 +111,9 @@ def defer_releases(queue: Any) -> None:
 
 
 def agree_on_releases(queue: Any, is_quiescent: Callable[[int], bool]) -> Container[int]:
-    """Have the stages of a decode pipeline end each deferred release together, once ``is_quiescent(room)`` on all their ranks.
+    """Make all stages of a decode pipeline free a failed request's pages together, once no transfer can write them.
+
+    ``is_quiescent(room)`` says whether this rank's transfers for a bootstrap room have stopped.
 
     SGLang lets each stage decide alone, after which they would admit different requests. Here the held rooms travel with its
     consensus on finished transfers, which passes through all stages twice: to collect their votes, and to apply the result.
@@ -131,7 +136,7 @@ def agree_on_releases(queue: Any, is_quiescent: Callable[[int], bool]) -> Contai
         return received
 
     def vote(list_transferred: Callable[[], dict[str, bool]]) -> dict[str, bool]:
-        # The first call receives the votes of the earlier stages.
+        # Listing the finished transfers also receives the votes of the earlier pipeline stages, so it must come first.
         transferred = list_transferred()
         holds = list_holds()
         votes = reduce_to_min(scheduler, [int(is_quiescent(room)) for room in holds.values()])

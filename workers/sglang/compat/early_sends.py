@@ -15,12 +15,12 @@ from kvferry.workers.engine_check import intercept
 
 
 def send_loaded_prefixes(scheduler: Any) -> None:
-    """Send such prefixes early. A sender that has ``load_events`` must wait for those before it reads the pages of a send."""
+    """Send prefixes that HiCache is still loading ahead of the forward pass. Each sender waits for its ``load_events`` first."""
     intercept(scheduler, "maybe_send_cached_prefix", partial(_send_prefix, scheduler))
 
 
 def list_load_events(tree: Any) -> list[DeviceEvent] | None:
-    """Return the ends of all loads that may still write the device's pages, or None if they are not all known."""
+    """Return the completion events of all HiCache loads that may still write device pages, or None if some are unknown."""
     controller = getattr(tree, "cache_controller", None)
     if controller is None or controller.load_queue or getattr(tree, "linker", None) is not None:
         return None
@@ -34,7 +34,7 @@ def _send_prefix(scheduler: Any, send: Callable[..., None], /, req: Any, allow_s
         send(req, allow_send=allow_send)
         return
     host_hit_length = req.host_hit_length
-    req.host_hit_length = 0  # SGLang leaves out that many tokens of the prefix.
+    req.host_hit_length = 0  # SGLang would leave the tokens that hit in host memory out of the early send.
     sender.load_events = events
     try:
         send(req, allow_send=True)

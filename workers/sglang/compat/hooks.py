@@ -51,7 +51,7 @@ def add_transfer_backend(backend: str, get_class: Callable[[str], Any]) -> None:
 
 
 def get_creating_queue() -> Any:
-    """Return the queue that is creating a manager. It has the tensors and the scheduler; a manager gets only raw pointers."""
+    """Return SGLang's queue that is creating a KV manager. The queue has the tensors; the manager gets only raw pointers."""
     return _creating_queue.get()
 
 
@@ -93,7 +93,7 @@ def validate_token_ids(backend: str, check: Callable[[Sequence[int], int], None]
         if _uses(backend) and input_ids and not has_media:
             from kvferry.workers.resume.computation import pack_prompt
 
-            with suppress(OverflowError):  # The check names such a token.
+            with suppress(OverflowError):  # A token ID that overflows the array is reported by the vocabulary check.
                 input_ids = pack_prompt(input_ids)
             check(input_ids, manager.model_config.vocab_size)
         return original(manager, obj, input_text, input_ids, input_embeds, mm_inputs, *args, **kwargs)
@@ -143,7 +143,7 @@ def set_disconnect_interval(backend: str, seconds: float) -> None:
 
 
 def run_in_api_server(backend: str, start: Callable[[], None]) -> None:
-    """With ``backend``, call ``start`` in each process that serves HTTP. Schedulers then need not import what it patches."""
+    """If the server uses ``backend``, call ``start`` in each process that serves HTTP, and not in the schedulers."""
     observe_tokenizer_manager(backend, lambda _: start())
 
 
@@ -157,7 +157,7 @@ def run_in_any_api_server(start: Callable[[str], None]) -> None:
 
 
 def observe_tokenizer_manager(backend: str, callback: Callable[[Any], None]) -> None:
-    """With ``backend``, call ``callback`` with each new ``TokenizerManager``."""
+    """If the server uses the transfer backend ``backend``, call ``callback`` with each new ``TokenizerManager``."""
 
     def run(_: None, manager: Any, *__: object, **___: object) -> None:
         if _uses(backend):
@@ -167,7 +167,10 @@ def observe_tokenizer_manager(backend: str, callback: Callable[[Any], None]) -> 
 
 
 def add_model_info(backend: str, describe: Callable[[Any], dict[str, str]]) -> None:
-    """With ``backend``, add fields to each ``/model_info`` response. ``describe`` gets the current serving settings."""
+    """If the server uses ``backend``, add fields to each ``/model_info`` response.
+
+    ``describe`` gets the current serving settings.
+    """
 
     def extend(fields: dict[str, Any], *_: object, **__: object) -> dict[str, Any]:
         from sglang.srt.runtime_context import get_serving

@@ -1,7 +1,7 @@
 """The patches with which a decode instance offers the KV of a running request, and with which another receives it.
 
-SGLang has no message for plug-ins. So the API server's order and the scheduler's answer are ``AbortReq`` objects that match no
-request, and that are taken out before SGLang handles them.
+SGLang has no message for plug-ins. So the API server's request for an offer, called an order, and the scheduler's answer are
+``AbortReq`` objects that match no request, and that are taken out before SGLang handles them.
 """
 
 from __future__ import annotations
@@ -37,7 +37,8 @@ __all__ = [
     "send_order",
 ]
 
-_MARK = "kvferry-offer:"  # Clients can choose the ID of an abort, but not its message.
+# This prefix of an abort's message marks kvferry's own messages. Clients can choose an abort's ID, but not its message.
+_MARK = "kvferry-offer:"
 _MAX_WAITS = 64
 
 
@@ -50,12 +51,12 @@ def send_order(manager: Any, name: str, rid: str) -> None:
 
 
 def send_withdrawal(manager: Any, name: str) -> None:
-    """Ask the schedulers to end the offer ``name``, or not to make it. That is an order without a request."""
+    """Ask the schedulers to end the offer ``name``, or not to make it. An empty request ID marks the message as a withdrawal."""
     send_order(manager, name, "")
 
 
 def observe_answers(manager: Any, callback: Callable[[str, str], None]) -> None:
-    """Call ``callback(name, answer)`` for each answer to an order."""
+    """Call ``callback(name, answer)`` whenever a scheduler replies to a request to offer KV."""
 
     def dispatch(original: Callable[[Any], Any], /, message: Any) -> Any:
         text = _read(message)
@@ -73,12 +74,13 @@ def observe_orders(
     on_step: Callable[[bool], None],
     on_withdrawal: Callable[[str], None] = lambda _: None,
 ) -> None:
-    """Answer each order for one of this scheduler's requests with ``on_order(name, request, may_wait)``.
+    """Call ``on_order(name, request, may_wait)`` when the API server asks for an offer of a request's KV, and send the result.
 
     If that returns None, it is called again in the next iteration of the scheduler. ``on_step(is_last)`` is called in each
     iteration, also during a pause. All attention ranks make the same calls.
     """
-    waiting: list[tuple[Any, int]] = []  # Each order, with the iterations for which it has waited.
+    # Each unanswered request for an offer is listed with the number of iterations for which it has waited.
+    waiting: list[tuple[Any, int]] = []
 
     def process(original: Callable[[list[Any]], None], /, inputs: list[Any]) -> None:
         orders = [*waiting, *((each, 0) for each in inputs if _read(each) is not None)]
@@ -116,7 +118,7 @@ class Suspensions:
         intercept(scheduler, "is_fully_idle", self._is_idle)
 
     def finish_step(self) -> None:
-        """Take the result of the overlap scheduler's step in flight, as a pause does. It has already advanced the states."""
+        """Process the result of the overlap scheduler's step in flight, which has already advanced the recurrent states."""
         steps.finish_step(self._scheduler)
 
     def return_to(self, batch: Any) -> None:
@@ -137,16 +139,20 @@ class Suspensions:
         if self._offered and self._batch is None:
             running = scheduler.running_batch
             if rows := [row for row, each in enumerate(running.reqs) if each in self._offered]:
-                self._batch = copy.copy(running)  # Filtering replaces a batch's lists and tensors, and does not change them.
+                # A shallow copy suffices, because filtering replaces a batch's lists and tensors instead of changing them.
+                self._batch = copy.copy(running)
                 self._batch.filter_batch(keep_indices=rows)
                 running.filter_batch(keep_indices=[row for row, each in enumerate(running.reqs) if each not in self._offered])
 
     def _is_idle(self, original: Callable[..., bool], /, for_health_check: bool = False, *args: Any, **kwargs: Any) -> bool:
-        """SGLang would report their KV as a leak. A health check only asks whether output will come without a probe."""
+        """Count a scheduler with suspended requests as busy, because an idle one would report their KV as leaked.
+
+        Health checks are exempt: they only ask whether output will come without a probe.
+        """
         return (self._batch is None or for_health_check) and original(for_health_check, *args, **kwargs)
 
     def _admit(self, original: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
-        """Keep the places of suspended requests free, because kernels have buffers for only so many."""
+        """Admit new requests only if the suspended ones still fit into the batch, whose size the kernels' buffers limit."""
         scheduler = self._scheduler
         if self._batch is None:
             return original(*args, **kwargs)
@@ -155,11 +161,15 @@ class Suspensions:
 
 
 class Releases:
-    """Keeps the KV of ended requests for which ``is_offered`` holds. ``on_retract`` precedes the loss of a running one's."""
+    """Defers freeing the KV of finished requests while ``is_offered`` holds for them.
+
+    ``on_retract`` is called before a running request loses its KV in a retraction.
+    """
 
     def __init__(self, queue: Any, is_offered: Callable[[Any], bool], on_retract: Callable[[Any], None]) -> None:
         self._pending: dict[Any, Callable[[], None]] = {}
-        # SGLang would report KV that no list has as a leak. Otherwise only prefill instances have a list of this kind.
+        # SGLang reports KV as leaked unless its request is in a list. This kind of list is borrowed, because only prefill
+        # instances use it.
         held = KeyedReqList(ListKind.PD_ROOM_WAITERS)
 
         def release(original: Callable[..., None], /, req: Any, **options: Any) -> None:
@@ -185,7 +195,8 @@ class Releases:
 
 def keep_windows(is_offered: Callable[[Any], bool]) -> bool:
     """Stop SGLang from freeing the pages that slide out of an offered request's windows. Return False if that is impossible."""
-    if find_missing(needs.WINDOW_MOVES) or envs.SGLANG_OPT_RELEASE_PREFILL_SWA.get():  # It lets the prefix cache evict them.
+    # That setting lets the prefix cache evict the pages of a request's window.
+    if find_missing(needs.WINDOW_MOVES) or envs.SGLANG_OPT_RELEASE_PREFILL_SWA.get():
         return False
     from sglang.srt.managers.schedule_batch import ScheduleBatch
 
@@ -198,7 +209,7 @@ def keep_windows(is_offered: Callable[[Any], bool]) -> bool:
 
 
 def list_states(queue: Any, request: Any, start: int, end: int, page_size: int) -> list[Any]:
-    """Return the payload of each entry of state after ``end`` tokens. Raises StaleGrantError if a window's page is gone."""
+    """Return the indices of each kind of state after ``end`` tokens. Raises StaleGrantError if a window's page is gone."""
     for name, length in queue._storage().retained_window_lengths().items():
         if max(start, end - length) // page_size * page_size < request.kv.get_evicted_seqlen(name):
             raise StaleGrantError("the sliding window has moved on", why="the client is too far behind the instance")
@@ -219,7 +230,7 @@ def flush_output(scheduler: Any, request: Any) -> int:
 
 
 def count_kv_tokens(request: Any) -> int:
-    """Return the number of a request's tokens but the last. Those have KV once it runs, which no step in flight writes."""
+    """Return how many of a running request's tokens have KV that no step in flight writes, which is all but the last."""
     return len(request.origin_input_ids) + max(0, len(request.output_ids) - 1)
 
 
@@ -233,7 +244,7 @@ def agree(scheduler: Any, states: Sequence[int]) -> list[int]:
     return runtime.reduce_to_min(scheduler, states)
 
 
-# --- the scheduler to which it moves --------------------------------------------------------------------------------------
+# --- the scheduler to which a request moves ---------------------------------------------------------------------------
 
 
 def receive_offers(queue: Any, create_receiver: Callable[[Any, str, Any], Any]) -> None:

@@ -13,14 +13,15 @@ from kvferry.workers.resume.asgi import Message
 
 PATHS = ("/v1/completions", "/v1/chat/completions", "/v1/messages", "/v1/responses")
 
-# A stream is submitted only after its response has started, and the IDs may be those of a running request.
+# These fields are dropped before rendering. A stream would be submitted only after its response has started, and the IDs may be
+# those of a running request.
 _OMITTED_FIELDS = ("stream", "stream_options", "background", "rid", "request_id")
 
 _is_rendering = ContextVar("is_rendering", default=False)
 
 
 class _Rendered(BaseException):
-    """Ends a route. SGLang would log an ``Exception``, and turn it into a response."""
+    """Raised to leave SGLang's route with the prompt's tokens. SGLang would catch and log an ordinary ``Exception``."""
 
     def __init__(self, tokens: Sequence[int]) -> None:
         self.tokens = tokens
@@ -64,4 +65,4 @@ class Renderer:
 
 
 async def _discard(_: Message) -> None:
-    """Drop a refusal. The request itself will report it."""
+    """Discard SGLang's error response to a rendering. The client gets the same error when the real request is sent."""

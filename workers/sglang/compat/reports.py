@@ -1,4 +1,4 @@
-"""Patches a scheduler to check the steps of requests that have a trail, and to send their reports with their tokens."""
+"""Patches a scheduler to check the weights before each step of a resumable request, and to report them with its tokens."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from kvferry.workers.sglang.request.tracker import TRAIL_KEY, get_tracker
 
 
 def install(scheduler: Any, get_weights: Callable[[], str]) -> None:
-    """``get_weights`` returns the name of the current weights, which is empty if they are unidentified."""
-    streamer = type(scheduler.output_streamer)  # Its instances have slots.
+    """Patch ``scheduler`` to report weights. ``get_weights`` returns their name, which is empty if they are unidentified."""
+    streamer = type(scheduler.output_streamer)  # The streamer's class is patched, because its instances have __slots__.
     streamer.has_additional_customized_info = True
     intercept(streamer, "build_additional_customized_info", _add_reports)
     intercept(streamer, "stream_output", _hold_earlier_output)
@@ -31,13 +31,17 @@ def _check_step(scheduler: Any, get_weights: Callable[[], str], batch: Any) -> N
         if (tracker := get_tracker(request)) is None:
             continue
         if tracker.is_changed_by(weights):
-            finish_step(scheduler)  # Its token is the last of the previous weights.
+            # The step in flight has the last token of the previous weights, and must be reported under them.
+            finish_step(scheduler)
         if not tracker.check_step(weights):
             request.request_finish(FINISH_ABORT(describe_difference(tracker.report.difference), REFUSAL_STATUS))
 
 
 def _hold_earlier_output(stream: Callable[..., None], streamer: Any, /, reqs: list[Any], *args: Any, **kwargs: Any) -> None:
-    """Send a resumed request's earlier output only with its next token, because the router then releases its source."""
+    """Hold back a resumed request's earlier output until it has a new token.
+
+    On seeing output, the router ends the request on its previous instance.
+    """
     stream(streamer, [each for each in reqs if not _awaits_token(each)], *args, **kwargs)
 
 

@@ -32,7 +32,7 @@ __all__ = ["install"]
 
 @cache
 def install(get_weights: Callable[[], str] = lambda: "") -> None:
-    """``get_weights`` returns the name of the current weights, which is empty if they are unidentified."""
+    """Patch schedulers to resume requests. ``get_weights`` returns the weights' name, which is empty if they are unidentified."""
     intercept(Scheduler, "_add_request_to_queue", partial(_add_request, get_weights))
     intercept(DecodePreallocQueue, "_create_receiver_and_enqueue", _receive_output_kv)
 
@@ -40,7 +40,7 @@ def install(get_weights: Callable[[], str] = lambda: "") -> None:
 def _add_request(
     get_weights: Callable[[], str], enqueue: Callable[..., Any], scheduler: Any, /, req: Any, *args: Any, **kwargs: Any
 ) -> Any:
-    """SGLang queues a request once its grammar is compiled, and again after a retraction."""
+    """Start tracking a resumable request when SGLang queues it, which happens once its grammar is compiled."""
     if TRAIL_KEY in (req.sampling_params.custom_params or ()) and not is_unadmitted_reject(req):
         _track(scheduler, req, get_weights())
     return enqueue(scheduler, req, *args, **kwargs)
@@ -51,9 +51,11 @@ def _track(scheduler: Any, req: Any, weights: str) -> None:
     earlier = msgspec.json.decode(params.pop(TRAIL_KEY), type=Computation | None)
     encoded = params.pop(EARLIER_OUTPUT, None)
     is_move = params.pop(MOVE, None) is not None
-    req.sampling_params = copy.copy(req.sampling_params)  # SGLang passes the original on to the next pipeline stage.
+    # The parameters are copied, because SGLang passes the original on to the next pipeline stage.
+    req.sampling_params = copy.copy(req.sampling_params)
     req.sampling_params.custom_params = params or None
-    runtime.notify_of_request(label_request, scheduler, req)  # The patch that labels all requests may run after this one.
+    # The adapter's digest is needed now, and the patch that adds it to all requests may run later.
+    runtime.notify_of_request(label_request, scheduler, req)
     adapter = req.kvferry_adapter.digest if req.kvferry_adapter else req.lora_id or ""
     tracker = ComputationTracker(earlier, adapter, req.sampling_params.max_new_tokens, is_stream=req.stream)
     req.kvferry_tracker = tracker
@@ -68,11 +70,12 @@ def _track(scheduler: Any, req: Any, weights: str) -> None:
         req.set_finish_with_abort(describe_difference(tracker.report.difference))
     elif req.output_ids:
         tracker.num_earlier_tokens = len(req.output_ids)
-        req.stream = True  # Until its first report, because the router waits for a snapshot with the next token.
+        # A resumed request streams until its next token, because the router waits for that token before it completes a move.
+        req.stream = True
 
 
 def _restore_output(scheduler: Any, req: Any, output: Output, *, is_prefill: bool) -> str | None:
-    """Give a request its earlier output, or return the difference that prevents that."""
+    """Give a request its earlier output, or return the reason why it cannot continue here."""
     if not 0 <= min(output.tokens) <= max(output.tokens) < scheduler.model_config.vocab_size:
         return "tokenizer"
     if len(req.origin_input_ids) + len(output.tokens) > scheduler.max_req_len:
@@ -96,18 +99,18 @@ def _receive_output_kv(create: Callable[..., Any], queue: Any, /, req: Any, is_r
 
 def _extend_prompt(req: Any, tokens: list[int]) -> None:
     req.origin_input_ids = req.origin_input_ids + array("q", tokens)
-    if req.logprob_start_len >= 0:  # The client has the prompt's log probabilities.
+    if req.logprob_start_len >= 0:  # The client has already received the prompt's log probabilities.
         req.logprob_start_len = len(req.origin_input_ids)
     if (media := req.multimodal_inputs) is not None and media.mrope_positions is not None:
         media.mrope_positions = extend_mrope_positions_for_retracted_request(media.mrope_positions, len(tokens))
 
 
 def _advance_grammar(grammar: Any, tokens: list[int]) -> None:
-    """Raises ValueError if the grammar refuses the tokens."""
+    """Advance a request's grammar over its earlier output. Raises ValueError if the grammar rejects the tokens."""
     if grammar is not None:
         for token in tokens:
             grammar.accept_token(token)
-        grammar.current_token = tokens[-1]  # Otherwise SGLang would give some grammars that token again.
+        grammar.current_token = tokens[-1]  # Without this, SGLang would give some grammars the last token a second time.
 
 
 def _commit_tokens(processor: Any, req: Any, output: Output) -> None:

@@ -34,7 +34,8 @@ def install() -> None:
 
 @cache
 def _patch(scheduler: Any) -> None:
-    if scheduler.disaggregation_mode.value == "decode":  # It returns no rows for the prompt, so its cache hits need none.
+    # A decode instance returns no routed experts for the prompt, so its cache hits need no patch.
+    if scheduler.disaggregation_mode.value == "decode":
         intercept(scheduler.request_retirer, "retract", partial(_keep_rows, scheduler))
         intercept(SchedulerBatchResultProcessor, "_maybe_collect_routed_experts", _restore_rows)
     elif scheduler.enable_hierarchical_cache:
@@ -46,7 +47,7 @@ def _patch(scheduler: Any) -> None:
 
 
 def _keep_rows(scheduler: Any, retract: Callable[..., Any], /, req: Any, **kwargs: Any) -> Any:
-    """Copy the rows of a request's output before a retraction frees its slots."""
+    """Copy the routed experts of a request's output before a retraction frees its slots."""
     if req.return_routed_experts and req.kv.holds_kv:
         scheduler.batch_result_processor._maybe_collect_routed_experts(req)
         req.kvferry_kept_experts = req.routed_experts
@@ -54,21 +55,21 @@ def _keep_rows(scheduler: Any, retract: Callable[..., Any], /, req: Any, **kwarg
 
 
 def _restore_rows(collect: Callable[..., None], processor: Any, /, req: Any) -> None:
-    """Collect a request's rows, and replace those that precede its last retraction with their copies."""
+    """Collect a request's routed experts, using the saved copies for the tokens before its last retraction."""
     collect(processor, req)
     if (kept := getattr(req, "kvferry_kept_experts", None)) is not None:
         req.routed_experts[: len(kept)] = kept[: len(req.routed_experts)]
 
 
 def _limit_hit(compute: Callable[..., int], req: Any, /, input_len: int) -> int:
-    """Apply the request's limit to its lookups in all tiers, as SGLang does for ``logprob_start_len``."""
+    """Cap the length of a request's cache hit in all tiers, as SGLang does for ``logprob_start_len``."""
     return int(min(compute(req, input_len), getattr(req, "kvferry_max_hit", math.inf)))
 
 
 class _CachedSlots:
-    """Tracks which slots of the radix cache have the rows of their own tokens.
+    """Tracks which KV slots of the radix cache have valid records of their tokens' routed experts.
 
-    Only one rank stores the rows, but all track the slots, because they must agree on each cache hit.
+    Only one rank stores those records, but all ranks track the slots, because they must agree on each cache hit.
     """
 
     def __init__(self, scheduler: Any) -> None:
@@ -77,18 +78,18 @@ class _CachedSlots:
         self._tree = scheduler.tree_cache
         self._slots_by_request = scheduler.req_to_token_pool.req_to_token
         num_slots = runner.runner_ids.capture_token_capacity(runner.max_token_pool_size)
-        # It is on the device of the slot indices, so that other requests never wait for a copy to the host.
+        # The mask is on the same device as the slot indices, so that updating it never waits for a copy to the host.
         self._has_row = torch.zeros(num_slots, dtype=torch.bool, device=self._slots_by_request.device)
 
     def load(self, init_load_back: Callable[..., Any], /, params: Any) -> Any:
-        """Load a hit from host memory, and note that its slots have no rows."""
+        """Load a hit from host memory, and note that its slots have no record of routed experts."""
         num_resident = params.req.prefix_len
         if (loaded := init_load_back(params)) and loaded[0]:
             self._has_row.index_fill_(0, self._tree.path_device_indices(loaded[1])[num_resident:].long(), False)
         return loaded
 
     def match(self, prepare: Callable[..., None], req: Any, /, tree_cache: Any = None, *args: Any, **kwargs: Any) -> None:
-        """Look up a request's prefix, and end the hit before the first token whose row is requested and missing."""
+        """Look up a request's prefix, and end the hit before the first token whose routed experts are requested and missing."""
         if tree_cache is None or not req.return_routed_experts:
             prepare(req, tree_cache, *args, **kwargs)
             return
@@ -104,14 +105,15 @@ class _CachedSlots:
     def insert(self, checkpoint: Callable[..., None], /, req: Any, *, up_to: int, **kwargs: Any) -> None:
         """Insert the KV that a request has computed into the cache.
 
-        Where the cache already has those tokens, SGLang moves the request to the cached slots, so the rows must move too. With
-        the overlap scheduler, the rows of a running step are not there yet. That step is a chunk of the prompt, whose insertion
-        can wait for the last chunk, or the extra step after the last token.
+        Where the cache already has those tokens, SGLang moves the request to the cached slots, so the rows that record its routed
+        experts must move too. With the overlap scheduler, the rows of a running step are not there yet. That step is a chunk of
+        the prompt, whose insertion can wait for the last chunk, or the extra step after the last token.
         """
         if req.return_routed_experts and req is self._scheduler.chunked_req and not req.finished():
             return
         end = min(up_to, len(req.origin_input_ids) + len(req.output_ids) - 1) if req.finished() else up_to
-        slots = self._slots_by_request[req.kv.req_pool_idx, req.kv.cache_protected_len : end]  # A view, which SGLang rewrites.
+        # This is a view, so it shows the new slots once SGLang has moved the request to cached ones.
+        slots = self._slots_by_request[req.kv.req_pool_idx, req.kv.cache_protected_len : end]
         computed = slots.to(torch.int64, copy=True)
         self._has_row.index_fill_(0, computed, True)
         checkpoint(req, up_to=up_to, **kwargs)

@@ -45,7 +45,7 @@ def describe_precision() -> list[str]:
 
 def read_draft_settings() -> Any:
     """Return the settings of speculative decoding, or None if it is off."""
-    from sglang.srt.runtime_context import get_spec  # Only HiCache and moves need it.
+    from sglang.srt.runtime_context import get_spec  # The import is local, because only HiCache and moves need it.
 
     return get_spec() if get_spec().speculative_algorithm else None
 
@@ -65,7 +65,8 @@ def get_local_rank() -> int:
     """Return this scheduler's index among those of its server on this host."""
     parallel = get_parallel()
     ranks_per_host = max(1, parallel.tp_size * parallel.pp_size // parallel.nnodes)
-    replica = (parallel.dp_rank or 0) if parallel.attn_dp_size == 1 else 0  # DP attention divides the TP ranks instead.
+    # DP attention has no separate replicas, but divides the TP ranks.
+    replica = (parallel.dp_rank or 0) if parallel.attn_dp_size == 1 else 0
     return int(replica * ranks_per_host + (parallel.pp_rank * parallel.tp_size + parallel.tp_rank) % ranks_per_host)
 
 
@@ -116,7 +117,8 @@ def notify_of_request(callback: Callable[[Any, Any], None], scheduler: Any, req:
         callback(req, None)
     else:
         callback(req, scheduler.tp_worker.model_runner.lora_manager)
-        scheduler._record_kv_event_lora_name(req, lora_name=None)  # KV events find the adapter's name by extra_key.
+        # KV events find the adapter's name by extra_key, which may have just changed.
+        scheduler._record_kv_event_lora_name(req, lora_name=None)
 
 
 @cache

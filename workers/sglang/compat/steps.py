@@ -20,7 +20,7 @@ def run_before_step(scheduler: Any, callback: Callable[[Any], None]) -> None:
 
 
 def finish_step(scheduler: Any) -> None:
-    """Take the result of the step in flight, if there is one, as a pause does."""
+    """Process the result of the overlap scheduler's step in flight, if there is one, as SGLang does for a pause."""
     if _has_step_in_flight(scheduler):
         step = scheduler.inflight_steps.popleft()
         scheduler.process_batch_result(step.batch, step.result)
@@ -49,5 +49,8 @@ def protect_retractions(scheduler: Any) -> None:
 
 
 def _has_step_in_flight(scheduler: Any) -> bool:
-    """A pipeline stage has none here, because it takes a microbatch's result before it schedules that microbatch again."""
+    """Return whether the overlap scheduler has a step whose result is unprocessed.
+
+    A pipeline stage never does here, because it processes a microbatch's result before it schedules that microbatch again.
+    """
     return bool(scheduler.last_batch and scheduler.inflight_steps)

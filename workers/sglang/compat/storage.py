@@ -29,9 +29,9 @@ def count_model_heads(*, is_window: bool) -> int:
 
 
 def read_conv_sections() -> tuple[list[int], int]:
-    """Return the sizes of the separately sharded sections of a recurrent layer's channels, and the axis of those in its state.
+    """Return the sizes of the separately sharded sections of a recurrent layer's convolution, and its channel axis.
 
-    There are no sizes unless SGLang names them, as it does not for Mamba-2.
+    The list is empty if SGLang does not name the sections, as for Mamba-2.
     """
     from sglang.srt.configs.hybrid_arch import mambaish_config
 
@@ -41,6 +41,7 @@ def read_conv_sections() -> tuple[list[int], int]:
 
 
 def make_lookup_result(num_pages: int, hits_by_pool: dict[str, int], restorable: list[int]) -> object:
-    from sglang.srt.mem_cache.hicache_storage import PoolTransferResult  # Only models with further pools need it.
+    # The import is local, because only models with several host pools need it.
+    from sglang.srt.mem_cache.hicache_storage import PoolTransferResult
 
     return PoolTransferResult(num_pages, hits_by_pool, restorable)

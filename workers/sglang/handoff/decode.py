@@ -44,7 +44,8 @@ class DecodeManager(Manager):
     role = Role.DECODE
     failed: dict[IncomingHandoff, int]
     enable_deferred_decode_kv_release = False
-    _agreed_rooms: Container[int] | None = None  # only with pipeline parallelism
+    # With pipeline parallelism, these are the bootstrap rooms whose pages all stages have agreed to free.
+    _agreed_rooms: Container[int] | None = None
 
     def try_ensure_parallel_info(self, bootstrap_addr: str) -> bool:
         """Return whether the instance is in ``prefill_info_table``, and otherwise look it up in the background."""
@@ -67,7 +68,10 @@ class DecodeManager(Manager):
         return bootstrap_addr in self._lookups and self._lookups[bootstrap_addr].done()
 
     def should_verify_kv_checksum(self, bootstrap_addr: str) -> bool:
-        """SGLang compares only the shapes of two ranks' buffers, which can be equal for different layers."""
+        """Return whether SGLang's KV checksums are comparable between the two instances' pipeline stages.
+
+        SGLang itself compares only the shapes of two ranks' buffers, which can be equal for different layers.
+        """
         info = self.prefill_info_table.get(bootstrap_addr)
         return self.sizes.pp == 1 or (info is not None and info.sizes.pp == self.sizes.pp)
 
@@ -117,8 +121,10 @@ class DecodeManager(Manager):
 class Receiver(Transfer, BaseKVReceiver):
     """Receives one request. ``calls`` are further calls to the prefill side, without which the pages will not arrive."""
 
-    require_staging = False  # This refers to SGLang's own staging buffer.
-    bootstrap_infos = ()  # SGLang counts the prefill ranks that must acknowledge an abort. Here the job's end is the proof.
+    require_staging = False  # This backend does not use SGLang's own staging buffer.
+    # SGLang would wait for these prefill ranks to acknowledge an abort. None is needed, because the end of the local receive
+    # proves that writes have stopped.
+    bootstrap_infos = ()
 
     def __init__(self, mgr: DecodeManager, bootstrap_addr: str, bootstrap_room: int) -> None:
         super().__init__(bootstrap_room)
@@ -126,7 +132,7 @@ class Receiver(Transfer, BaseKVReceiver):
         self.bootstrap_addr = bootstrap_addr
         self.info = PrefillInfo()
         self.calls: list[Future[Any]] = []
-        self.needs_recompute = True  # It is cleared for a resumed stream, whose router sends the prefill.
+        self.needs_recompute = True  # This is cleared for a resumed stream, for which the router sends the prefill request.
         self._ranks: Mapping[Position, str] = {}
         self._incoming: IncomingHandoff | None = None
         self._aux_index = 0
@@ -147,7 +153,7 @@ class Receiver(Transfer, BaseKVReceiver):
         self.info = self.kv_mgr.prefill_info_table.get(self.bootstrap_addr, self.info)
         if 0 <= prefill_dp_rank < self.info.dp_size:
             self._ranks = self.info.addresses[prefill_dp_rank]
-        # poll() reports the error, so that the table keeps it for the other requests that waited for the same lookup.
+        # The error is raised later, by poll(). Failing now would drop the cached lookup, which other waiting requests still need.
         if not self._ranks:
             self.calls.append(Future())
             self.calls[-1].set_exception(self.info.error or InvalidRequestError(f"there is no prefill DP rank {prefill_dp_rank}"))
@@ -170,10 +176,12 @@ class Receiver(Transfer, BaseKVReceiver):
         try:
             pairing = manager.pair(self._name, theirs, manager.sizes)
             sources = [self._ranks[rank] for rank in pairing.list_sources(manager.position)]
-            is_padding = not len(kv_indices)  # Kernels write that page at any time, so it cannot verify a direct path.
+            # Kernels write the padding page at any time, so a direct path could not verify a transfer into it.
+            is_padding = not len(kv_indices)
             pages = PADDING_PAGE if is_padding else kv_indices
             others = manager.list_other_blocks(state_indices)
-            # Other requests read a cached prefix, and a direct path writes test patterns and KV that is not confirmed yet.
+            # A transfer into a cached prefix is staged, because other requests read those pages, and a direct path would write
+            # test patterns and unconfirmed KV there.
             is_staged = is_padding or bool(decode_prefix_len and manager.rewrites_prefix)
             incoming = manager.cache.receive(
                 self._name, pages, sources, other_blocks=others, note=note, staged=is_staged, timeout=manager.timeout
@@ -203,11 +211,13 @@ class Receiver(Transfer, BaseKVReceiver):
         return int(KVPoll.Success)
 
     def _release_peers(self) -> None:
-        # An abort also invalidates the addresses, because a router aborts a request that hangs on outdated ones.
+        # The prefill instance's cached addresses are dropped even after an abort, because a router aborts a request that hangs on
+        # outdated ones.
         if self.kv_mgr.prefill_info_table.get(self.bootstrap_addr) is self.info:
             del self.kv_mgr.prefill_info_table[self.bootstrap_addr]
         if self._incoming is None:
-            with suppress(InvalidRequestError):  # One prefill rank's failure ends the request on all of them.
+            # Declining at one prefill rank suffices, because its failure ends the request on all ranks.
+            with suppress(InvalidRequestError):
                 _ = self.kv_mgr.cache.decline(self._name, list(self._ranks.values())[:1])
         elif not self._incoming.done():
             self.kv_mgr.failed[self._incoming] = self.bootstrap_room

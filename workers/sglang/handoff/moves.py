@@ -1,9 +1,9 @@
 """Hands the KV of a running request from one decode instance to another, for a move.
 
-With plain attention, the request goes on while it is offered, so it is ahead of the router's trail. The receiver names the tokens
-that it needs, whose KV later steps do not change, and the request keeps the pages that slide out of its windows. Recurrent states
-and rings cannot be wound back like that. So with other cache groups, the request is suspended, and the trail catches up with it.
-Speculative decoding makes no offers, because it also needs the last hidden states.
+With plain attention, the request goes on while it is offered, so it is ahead of the router's record of its output, the trail. The
+receiver names the tokens that it needs, whose KV later steps do not change, and the request keeps the pages that slide out of its
+windows. Recurrent states and rings cannot be wound back like that. So with other cache groups, the request is suspended, and the
+trail catches up with it. Speculative decoding makes no offers, because it also needs the last hidden states.
 """
 
 from __future__ import annotations
@@ -51,13 +51,17 @@ class _Note(msgspec.Struct):
 
 
 class Moves:
-    """One rank's offers and their receivers. ``queue`` is SGLang's preallocation queue. Scheduler thread only."""
+    """Sends and receives the KV of moving requests in one rank.
+
+    Scheduler thread only. ``queue`` is SGLang's preallocation queue.
+    """
 
     def __init__(self, manager: DecodeManager, queue: Any) -> None:
         self._manager = manager
         self._queue = queue
         self._scheduler = queue.scheduler
-        self._senders: dict[Any, _Sender] = {}  # By request. All attention ranks have the same ones, in the same order.
+        # Each offered request has a sender. All attention ranks have the same ones, in the same order.
+        self._senders: dict[Any, _Sender] = {}
         self._suspensions: compat.Suspensions | None = None
         self._can_move = self._prepare_caches()
         self._can_send = manager.sizes.pp == manager.sizes.cp == 1
@@ -69,7 +73,7 @@ class Moves:
         run_before_step(self._scheduler, self._free_memory)
 
     def _prepare_caches(self) -> bool:
-        """Apply the patches that this model's caches need for a move. Return False, and report why, if it cannot have any."""
+        """Apply the patches that this model's caches need for a move. Return False, and report why, if its KV cannot move."""
         if read_draft_settings() is not None:
             _report_limit("speculative decoding also needs a request's last hidden states")
             return False
@@ -152,7 +156,7 @@ def _report_limit(reason: str) -> None:
 
 
 class _Sender(Transfer):
-    """Waits for the receiver's note, and sends the pages that it names."""
+    """Sends a moving request's KV: waits for the target instance's request, and then sends the pages that it names."""
 
     def __init__(self, manager: DecodeManager, queue: Any, name: str, request: Any) -> None:
         super().__init__(request.bootstrap_room)
@@ -162,7 +166,7 @@ class _Sender(Transfer):
         self._request = request
         self._expected = manager.watch(manager.cache.expect(name, timeout=_OFFER_SECONDS))
         self._job: Job[Any] = self._expected
-        self.num_tokens = 0  # whose KV the receiver has after the transfer
+        self.num_tokens = 0  # The receiver will have the KV of this many tokens after the transfer.
 
     @property
     def name(self) -> str:
@@ -209,7 +213,7 @@ class _Sender(Transfer):
 
 
 class _Receiver(Receiver):
-    """Replaces the ``usual`` receiver of a request that has its earlier output."""
+    """Receives a moving request's KV from another decode instance, in place of the ``usual`` receiver from a prefill instance."""
 
     def __init__(self, usual: Receiver, queue: Any, request: Any, offer: Offer) -> None:
         super().__init__(usual.kv_mgr, usual.bootstrap_addr, usual.bootstrap_room)
@@ -225,7 +229,7 @@ class _Receiver(Receiver):
         self._fail(why)
 
     def init(self, prefill_dp_rank: int) -> None:
-        """Do nothing, because the offer names the ranks."""
+        """Skip the lookup of prefill ranks, because the offer already has the senders' addresses."""
 
     def send_metadata(
         self,
@@ -245,7 +249,8 @@ class _Receiver(Receiver):
             pairing = manager.pair(self._name, Position(1, 1, len(self._ranks)), manager.sizes)
             sources = [self._ranks[rank] for rank in pairing.list_sources(manager.position)]
             states = manager.list_other_blocks(state_indices)
-            # A leaving sender may vanish at any time, and a failed direct transfer would keep these pages.
+            # Moves are always staged. The sender may shut down at any time, and a failed direct transfer would keep these pages
+            # allocated.
             incoming = manager.cache.receive(
                 self._name, kv_indices, sources, other_blocks=states, note=note, staged=True, timeout=_TRANSFER_SECONDS
             )

@@ -21,10 +21,10 @@ class Position(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Pairing:
-    """The ranks of one request, as both sides compute them.
+    """Pairs the prefill and decode ranks of one hand-off. Both sides compute the same result.
 
-    The two partitions of layers need not match, so each decode stage asks all prefill stages. Context-parallel prefill ranks
-    hold the same KV, so decode ranks take turns among them, starting at ``rotation``.
+    The two partitions of layers need not match, so each decode stage asks all prefill stages. Context-parallel prefill ranks hold
+    the same KV, so decode ranks take turns among them, starting at ``rotation``.
     """
 
     routes: Routes
@@ -33,7 +33,10 @@ class Pairing:
     rotation: int
 
     def list_sources(self, rank: Position) -> list[Position]:
-        """Return a decode rank's sources. Its own stage comes first, because SGLang's KV checksum is in that one's metadata."""
+        """Return the prefill ranks that send to a decode rank.
+
+        The matching pipeline stage comes first, because its metadata has SGLang's KV checksum.
+        """
         stages = sorted(range(self.prefill.pp), key=lambda stage: stage != rank.pp)
         return [
             Position(stage, self._choose_replica(rank.tp), tp) for stage in stages for tp in self.routes.list_sources(rank.tp)

@@ -45,17 +45,23 @@ _WARNING_SECONDS = 30.0
 
 
 class PrefillManager(Manager):
-    """With pipeline parallelism, ``stages`` has the states of all stages' senders, by the number that ``numbers`` gave each."""
+    """A prefill rank's KV manager, which publishes the rank's address in the bootstrap server.
+
+    With pipeline parallelism, ``stages`` has the state of each sender on all stages, under a number drawn from ``numbers``.
+    """
 
     role = Role.PREFILL
     stages: StageStates | None = None
-    deferred_bootstrap = None  # SGLang's state for an allocation policy that is not supported.
+    deferred_bootstrap = None  # SGLang reads this attribute for an allocation policy that kvferry does not support.
 
     def register_to_bootstrap(self) -> None:
         bootstrap.call("PUT", self._bootstrap, "/route", self._route | {"rank_ip": self.cache.address})
 
     def publish_dp_rank(self, room: int) -> Future[bytes] | None:
-        """Start telling the decode side which DP rank has a request, unless the room implies it. Raises InvalidRequestError."""
+        """Start telling the decode side which DP rank has a request, unless its bootstrap room implies it.
+
+        Raises InvalidRequestError.
+        """
         parallel = get_parallel()
         size, rank = (
             (parallel.attn_dp_size, parallel.attn_dp_rank) if parallel.dp_size == 1 else (parallel.dp_size, parallel.dp_rank)
@@ -92,7 +98,9 @@ class PrefillManager(Manager):
             "transfer_backend": BACKEND,
             "prefill_http_port": serving.port,
         }
-        self.numbers = count()  # All stages create the same senders in the same order, and a room can be used again.
+        # Senders are identified across stages by their order of creation, which is the same everywhere. A bootstrap room could be
+        # reused.
+        self.numbers = count()
         if parallel.pp_size > 1:
             needs.require(needs.PIPELINE)
             self.stages = StageStates(parallel)
@@ -117,7 +125,7 @@ class PrefillManager(Manager):
 
 
 class Sender(Transfer, BaseKVSender):
-    """Waits for the decode side's note, and then offers the pages to the ranks that need them, if any do."""
+    """Sends one request's KV: waits for the decode side's request, and then offers the pages to the ranks that need them."""
 
     def __init__(
         self,
@@ -128,8 +136,8 @@ class Sender(Transfer, BaseKVSender):
     ) -> None:
         super().__init__(bootstrap_room)
         self.kv_mgr = mgr
-        self._next_send_wait_event: DeviceEvent | None = None  # SGLang sets it if another stream computes the next chunk.
-        self.load_events: Sequence[DeviceEvent] = ()  # Set during a send whose pages HiCache may still be loading.
+        self._next_send_wait_event: DeviceEvent | None = None  # SGLang sets this event if another stream computes the next chunk.
+        self.load_events: Sequence[DeviceEvent] = ()  # A send waits for these events if HiCache may still be loading its pages.
         self._note: Note | None = None
         self._outgoing: OutgoingHandoff | None = None
         self._publishing: Future[bytes] | None = None
@@ -147,7 +155,7 @@ class Sender(Transfer, BaseKVSender):
             self._fail(str(error))
 
     def pop_decode_prefix_len(self) -> int:
-        self.poll()  # SGLang polls only the first pipeline stage.
+        self.poll()  # The decode side's request is read here, because SGLang polls only the first pipeline stage.
         return self._note.prefix_tokens if self._note else 0
 
     def init(self, num_kv_indices: int, aux_index: int) -> None:
@@ -162,7 +170,8 @@ class Sender(Transfer, BaseKVSender):
             self._fail(str(error))
             return
         if num_receivers := pairing.count_receivers(manager.position):
-            # A request that the decode side retracts during a pause is computed again in the same room.
+            # The hand-off's name stays reusable, because a request that a pause retracts is prefilled again in the same bootstrap
+            # room.
             outgoing = manager.cache.send(
                 self._name, max(1, num_kv_indices), num_receivers=num_receivers, reusable=True, timeout=manager.timeout
             )
@@ -199,11 +208,14 @@ class Sender(Transfer, BaseKVSender):
         return KVTransferMetric(transfer_total_bytes=sum(report.bytes for report in reports))
 
     def poll_pp_consensus(self) -> int:
-        """Return the state of the stage that is furthest behind. Only the first stage is asked."""
+        """Return the sender's state on the pipeline stage that is furthest behind. SGLang calls this only on the first stage."""
         return min(self.poll(), *self._list_later_stages(KVPoll.Bootstrapping))
 
     def poll_pp_release(self) -> int:
-        """A failure need not wait for the other stages, because each stops its own transfer before it frees the pages."""
+        """Return the sender's lowest state over all pipeline stages, which decides when its pages are freed.
+
+        A failure need not wait for the other stages, because each stops its own transfer before it frees the pages.
+        """
         return min(self.poll(), *self._list_later_stages(KVPoll.Failed))
 
     def clear(self) -> None:
@@ -227,7 +239,7 @@ class Sender(Transfer, BaseKVSender):
         return state
 
     def _get_state(self) -> int:
-        """Return the state that the jobs show. Any thread may call this."""
+        """Derive the sender's ``KVPoll`` state from its background jobs. Any thread may call this."""
         outgoing = self._outgoing
         job = outgoing or self._expected
         is_done = job.done()

@@ -11,7 +11,7 @@ from kvferry.workers.sglang.constants import NAME_THE_WEIGHTS
 
 __all__ = ["Note", "pack_metadata", "unpack_metadata"]
 
-# By digest name. The router recognizes these subjects.
+# Each input digest has a subject and a hint for its mismatch error. The router recognizes these subjects.
 _EXPLANATIONS = {
     "adapter": ("LoRA adapters", "Load the same adapter under this name on all instances."),
     "tokens": ("token IDs", "Chat templates may insert the date: give all instances the same time zone and template."),
@@ -20,11 +20,11 @@ _EXPLANATIONS = {
 
 @dataclass(frozen=True, slots=True)
 class Note:
-    """The decode side's request.
+    """The message with which the decode side requests a hand-off.
 
     Attributes:
-        prefill_tp_size: The size that the decode side assumes. It is outdated if the prefill instance has restarted.
-            So may ``prefill_pp_size`` and ``prefill_cp_size`` be.
+        prefill_tp_size: The size that the decode side assumes. It is outdated if the prefill instance has restarted. The same
+            holds for ``prefill_pp_size`` and ``prefill_cp_size``.
         prefix_tokens: Length of the prefix that the decode side has cached.
         compares_inputs: Whether the metadata may include digests of the request's inputs, which older releases would refuse.
     """
@@ -42,7 +42,7 @@ class Note:
 
     @staticmethod
     def decode(raw: bytes, tp_size: int, page_size: int, pp_size: int = 1, cp_size: int = 1) -> Note:
-        """Parse a note and compare it with the prefill side's settings. Raises ProtocolError or LayoutMismatchError."""
+        """Parse the decode side's request and check it against these settings. Raises ProtocolError or LayoutMismatchError."""
         try:
             values = json.loads(raw)
             note = Note(**{field.name: values[field.name] for field in fields(Note) if field.name in values})
@@ -60,14 +60,17 @@ class Note:
 
 
 def pack_metadata(weight_version: str | None, aux: bytes, digests: Mapping[str, str] | None = None) -> bytes:
-    """Return what follows the last pages. Pass ``digests`` only to a decode side whose note has ``compares_inputs``."""
+    """Encode the metadata that is sent after a request's last pages.
+
+    Pass ``digests`` only if the decode side has set ``compares_inputs``.
+    """
     return json.dumps(weight_version if digests is None else [weight_version, digests]).encode() + b"\n" + aux
 
 
 def unpack_metadata(
     raw: bytes, weight_version: str | None, num_aux_bytes: int, digests: Mapping[str, str] | None = None
 ) -> bytes:
-    """Return the rows of the metadata buffers.
+    """Check a hand-off's weight version and input digests, and return its rows of SGLang's metadata buffers.
 
     Raises:
         FingerprintMismatchError: The weights differ or are unidentified, or a digest that both sides have differs.

@@ -48,7 +48,10 @@ __all__ = ["PADDING_PAGE", "IdleWaiter", "Manager", "Transfer", "count_requests"
 log = logging.getLogger(__name__)
 
 PADDING_PAGE = (0,)
-"""Carries the first token if the decode side has cached the whole prompt. SGLang never allocates this page."""
+"""The page that is transferred if the decode side has cached the whole prompt, so that the first token can follow it.
+
+SGLang never allocates this page.
+"""
 
 _ATTACH_SECONDS = 120.0
 _MAX_HTTP_CALLS = 16
@@ -80,11 +83,12 @@ class IdleWaiter:
             self._poller.register(source, events)
         is_alone = get_parallel().tp_size == get_parallel().pp_size == 1
         self._sees_all_work = bool(inputs) and is_alone and not scheduler.enable_hierarchical_cache
-        if get_disagg().disaggregation_decode_polling_interval <= 1:  # Otherwise each skipped poll would add a sleep.
+        # With a longer polling interval, each skipped poll would add a sleep.
+        if get_disagg().disaggregation_decode_polling_interval <= 1:
             run_when_idle(scheduler, self._wait)
 
     def watch(self, job: J) -> J:
-        """Allow sleeping until ``job`` has an outcome, and then until it is done."""
+        """Let the idle scheduler sleep while ``job`` is pending, and wake it when the job has a result and when it ends."""
 
         def wake(_: object) -> None:
             if job.done():
@@ -130,7 +134,7 @@ class Manager(BaseKVManager):
         self.timeout = envs.SGLANG_DISAGGREGATION_WAITING_TIMEOUT.get()
         self.executor = ThreadPoolExecutor(_MAX_HTTP_CALLS, "kvferry-http")
         ranks = {"block_tokens": args.page_size, "tp_rank": parallel.attn_tp_rank, "tp_size": parallel.attn_tp_size}
-        if self._groups:  # They describe their own shapes, but not the meaning of their bytes.
+        if self._groups:  # Cache groups describe their own shapes, so the fingerprint needs only the formats of their bytes.
             formats = ", ".join(
                 map(str, (args.kv_cache_dtype_str, args.kv_layout, args.swa_kv_cache_layout, self._groups.dtypes))
             )
@@ -192,7 +196,7 @@ class Manager(BaseKVManager):
         self.cache.register_memory(timeout=_ATTACH_SECONDS).result()
 
     def pair(self, name: str, prefill: Position, decode: Position) -> Pairing:
-        """Pair instances of these sizes for one hand-off. Raises LayoutMismatchError if the model's state cannot cross them."""
+        """Pair the ranks of instances with these parallel sizes. Raises LayoutMismatchError if the state cannot be resharded."""
         if not self._num_shards and prefill.tp != decode.tp:
             why = f"the prefill instance has {prefill.tp} attention ranks and the decode instance has {decode.tp}"
             raise LayoutMismatchError("this model's state cannot be resharded", why=why, hint="Use the same --tp-size on both.")
@@ -200,7 +204,7 @@ class Manager(BaseKVManager):
         return Pairing(routes, prefill, decode.pp, zlib.crc32(name.encode()))
 
     def list_other_blocks(self, state_indices: Sequence[Any] | None) -> list[Indices]:
-        """Return a request's blocks in the cache groups behind its KV pages."""
+        """Return a request's blocks in the cache groups other than its KV pages."""
         return self._groups.list_state_blocks(state_indices) if self._groups else []
 
     def view_aux(self, index: int) -> list[memoryview]:
@@ -222,8 +226,8 @@ class Transfer:
     copy. A direct receive can take as long as its source is frozen, so SGLang defers the release of its pages instead.
     """
 
-    inputs: Inputs  # The manager sets it as soon as SGLang has created the transfer.
-    tracker: ComputationTracker | None = None  # Likewise, if the request has a trail.
+    inputs: Inputs  # The manager sets the request's input digests as soon as SGLang has created the transfer.
+    tracker: ComputationTracker | None = None  # The manager sets a tracker only for a request that can be resumed.
 
     _defers_release = False
 
@@ -251,7 +255,8 @@ class Transfer:
     def clear(self) -> None:
         if self.conclude_state is None:
             self._fail(None)
-        if self._job is not None:  # SGLang is freeing the pages. If it has deferred that as asked, this does not block.
+        # SGLang is about to free the pages, so the transfer must have stopped. After a deferred release, this does not block.
+        if self._job is not None:
             wait([self._job.future])
 
     def failed_by_requested_abort(self) -> bool:

@@ -31,7 +31,7 @@ class _NamedTensors:
 
     def __iter__(self) -> Iterator[tuple[str, torch.Tensor]]:
         for name, tensor in self._weights.items():
-            yield name, torch.as_tensor(tensor).clone()  # A loader may modify or keep it.
+            yield name, torch.as_tensor(tensor).clone()  # SGLang's weight loader may modify or keep the tensor.
 
 
 def fetch_weights(context: Any, payload: Mapping[str, Any]) -> _NamedTensors:
@@ -48,7 +48,7 @@ def fetch_weights(context: Any, payload: Mapping[str, Any]) -> _NamedTensors:
 
 
 def _open(context: Any, payload: Mapping[str, Any]) -> _NamedTensors:
-    """Hold the weights until SGLang drops the result, or at most until the next update."""
+    """Fetch the published weights, and hold them until SGLang drops the result or the next update starts."""
     state = context.state
     if BACKEND not in state:  # The client stays attached between updates, because mapping the pool is slow.
         state[BACKEND] = Client(address=ensure_sidecar(), local_rank=get_local_rank(), timeout=_DEFAULT_SECONDS), ExitStack()
@@ -59,6 +59,6 @@ def _open(context: Any, payload: Mapping[str, Any]) -> _NamedTensors:
     tensors = _NamedTensors(weights)
     weakref.finalize(tensors, stack.close)
     for role, runner in context.runners:
-        if role == "target":  # A draft model borrows the target's head.
+        if role == "target":  # Only the target model is checked for tied weights, because a draft model borrows its head.
             weights.check_tying(runner.model)
     return tensors

@@ -16,7 +16,7 @@ __all__ = ["WeightStatus"]
 
 
 class WeightStatus:
-    """The status of the server that listens on ``host`` and ``port``."""
+    """Publishes and reads whether the weights of the server at ``host`` and ``port`` are identified."""
 
     def __init__(self, host: str, port: int) -> None:
         self._server = host, port

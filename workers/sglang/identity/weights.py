@@ -30,7 +30,9 @@ _WEIGHT_SUFFIXES = (".bin", ".gguf", ".pt", ".pth", ".safetensors")
 
 
 class Identity:
-    """The identity of this process. Creating it starts to label requests. Its attributes may be read from any thread.
+    """The identity of this scheduler's model and weights. Its attributes may be read from any thread.
+
+    Creating it also starts adding adapter digests to requests' cache keys.
 
     Attributes:
         fingerprint: The same on every rank, and independent of the page size.
@@ -46,7 +48,7 @@ class Identity:
         self.model_dir = _find_directory(model.model_path, model.revision)
         settings = read_json(self.model_dir, "config.json") | json.loads(model.json_model_override_args)
         base = hash_checkpoint(settings, dtype, [])
-        self._stale_version: str | None = _DEFAULT_VERSION  # a version that does not describe the current weights
+        self._stale_version: str | None = _DEFAULT_VERSION  # This weight version is known not to describe the current weights.
         if model.load_format in _FILE_FORMATS:
             with suppress(ModelFilesError):
                 base = hash_checkpoint(settings, dtype, weight_files(self.model_dir))
@@ -73,7 +75,7 @@ class Identity:
 
     @property
     def weights_name(self) -> str:
-        """The value of ``Computation.weights`` for the current weights. It is empty if they are unidentified."""
+        """The checkpoint's digest and the weight version, which a resumed request must match. Empty if unidentified."""
         version = self.weight_version
         return "" if version is None else f"{self._checkpoint} {version}"
 
@@ -102,7 +104,7 @@ def get_weights_name() -> str:
 
 
 def describe_draft() -> str:
-    """Return what determines a draft model's KV besides the target's fingerprint. It is stored data.
+    """Return what determines a draft model's KV besides the target's fingerprint. The text is part of stored keys.
 
     It is empty without a draft model, and for MTP layers that are in the target's checkpoint and have its settings.
     """
@@ -125,7 +127,7 @@ def _find_directory(path: str, revision: str | None) -> Path:
 
 
 def _hash_draft(path: str, revision: str | None) -> str:
-    """Hash a draft checkpoint. Many have only pickled weights. One whose weights are not on this host is known by its name."""
+    """Hash a draft model's checkpoint, which may be pickled. If its weights are not on this host, return its name instead."""
     directory = _find_directory(path, revision)
     state = hashlib.sha256()
     with suppress(ModelFilesError):

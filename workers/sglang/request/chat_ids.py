@@ -9,15 +9,17 @@ from typing import Any
 __all__ = ["HEADER", "ChatIds"]
 
 HEADER = "x-kvferry-token-ids"
-"""The request header with which a router asks for them. A server without kvferry ignores it."""
+"""The request header with which a router asks for token IDs in a chat stream. A server without kvferry ignores it."""
 
 _END_OF_CHOICES = "}]"
 
 
 class ChatIds:
-    """One stream with a single choice. Each event gets the tokens that were generated since the previous one.
+    """Adds token IDs to one chat stream with a single choice.
 
-    SGLang sends the last text and the finish reason in separate events. They leave together, and only the second has the last
+    Each event gets the tokens that were generated since the previous one.
+
+    SGLang sends the last text and the finish reason in separate events. Both are sent together, and only the second has the last
     tokens, so that a router cannot continue a stream past its end.
     """
 
@@ -34,15 +36,15 @@ class ChatIds:
             self._prompt = output.get("prompt_token_ids")
         ids = output["output_ids"]
         total = output["meta_info"]["completion_tokens"]
-        # These are all tokens so far, in a list that may have grown since, or with incremental output only the new ones.
+        # With incremental output, output_ids has only the new tokens. Otherwise it has all, and may have grown since this output.
         self._pending += ids[self._num_tokens : total] if len(ids) >= total else ids
         self._num_tokens = total
         self._is_finishing = bool(output["meta_info"].get("finish_reason"))
 
     def rewrite(self, event: str) -> str:
-        """Return what to send for an event, which is empty if it is held back."""
+        """Return a server-sent event with its token IDs added, or an empty string if it must wait for the next event."""
         if '"choices":[{' in event:
-            if self._prompt is not None:  # The role's event has no tokens.
+            if self._prompt is not None:  # The first event, which announces the role, gets the prompt's tokens.
                 event = _add_field(event, "prompt_token_ids", self._prompt)
                 self._prompt = None
             elif self._is_finishing and '"finish_reason":null' in event:

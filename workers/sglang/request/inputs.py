@@ -20,7 +20,7 @@ from kvferry.workers.resume.computation import pack_prompt
 
 __all__ = ["Inputs", "describe_inputs", "label_request"]
 
-_LABEL = "<kvferry>"  # Block keys hash this text.
+_LABEL = "<kvferry>"  # Stored block keys hash this label, so it must not change.
 _ESCAPED_LABEL = "<kvferry>:"
 
 
@@ -30,12 +30,12 @@ class _Adapter:
     digest: str
 
 
-_digests: WeakKeyDictionary[Any, str] = WeakKeyDictionary()  # by SGLang's LoRAAdapter
+_digests: WeakKeyDictionary[Any, str] = WeakKeyDictionary()  # This caches the digest of each of SGLang's LoRAAdapter objects.
 
 
 @dataclass(frozen=True, slots=True)
 class Inputs:
-    """The inputs of one hand-off. ``digests`` must be equal on both sides."""
+    """Digests of a request's tokens and adapter, which must be equal on both sides of its hand-off."""
 
     digests: Mapping[str, str]
     adapter: _Adapter | None
@@ -61,7 +61,8 @@ def label_request(request: Any, lora_manager: Any) -> None:
         return
     request.kvferry_adapter = None
     label = ""
-    key = (request.extra_key or "").replace(_LABEL, _ESCAPED_LABEL)  # A client must not write into an adapter's prefixes.
+    # The label is escaped, so that a client cannot forge an adapter's cache key.
+    key = (request.extra_key or "").replace(_LABEL, _ESCAPED_LABEL)
     if request.lora_id is not None:
         key = key.replace(request.lora_id, "")
         label = uuid.uuid4().hex
@@ -77,7 +78,7 @@ def label_request(request: Any, lora_manager: Any) -> None:
 
 
 def describe_inputs(request: Any, num_tokens: int | None = None) -> Inputs:
-    """Return the inputs of the KV that a labelled request hands off. After a retraction, that includes the output so far.
+    """Return the digests of a request's tokens and adapter for a hand-off. After a retraction, the tokens include its output.
 
     A move hands off only the first ``num_tokens``.
     """

@@ -1,4 +1,4 @@
-"""What a scheduler knows about a request's computation, and reports to its API server along with the tokens. Pure."""
+"""Tracks which weights and adapter compute a request, for the reports that a scheduler sends with its tokens. Pure."""
 
 from __future__ import annotations
 
@@ -9,14 +9,15 @@ from kvferry.common.protocol.trails import Computation, Difference
 from kvferry.workers.resume.computation import find_model_difference
 
 TRAIL_KEY = "kvferry_computation"
-"""Marks a request that has a trail in ``custom_params``, where its value is the earlier ``Computation`` or null, as JSON.
+"""The key in ``custom_params`` that marks a resumable request.
 
-It is also the key of the reports in SGLang's ``customized_info``.
+Its value is the JSON of the ``Computation`` that produced the request's earlier output, or null. It is also the key of the
+scheduler's reports in SGLang's ``customized_info``.
 """
 
 
 class ComputationReport(Struct, frozen=True):
-    """The scheduler's fields of a ``Computation``. ``difference`` is set if it has refused the request."""
+    """The weights, adapter and token limit with which a scheduler runs a request. ``difference`` says why it refused one."""
 
     weights: str = ""
     adapter: str = ""
@@ -26,7 +27,7 @@ class ComputationReport(Struct, frozen=True):
 
 
 class ComputationTracker:
-    """Follows one request that has a trail through a scheduler. Unidentified weights have the empty name.
+    """Tracks the weights behind one resumable request in a scheduler. Unidentified weights have the empty name.
 
     Attributes:
         report: Describes the request's latest token.
@@ -40,7 +41,8 @@ class ComputationTracker:
         self.is_stream = is_stream
         self._earlier = earlier
         self._sent: ComputationReport | None = None
-        self._kv_weights: str | None = None  # None if several versions have computed the KV.
+        # This names the weights that computed the request's KV, or is None if several versions did.
+        self._kv_weights: str | None = None
         self._has_stepped = False
 
     def check_arrival(self, weights: str, *, is_prefill: bool) -> bool:
@@ -56,18 +58,18 @@ class ComputationTracker:
             self.report = replace(self.report, difference=str(difference))
 
     def note_kv(self, weights: str, *, is_moved: bool) -> None:
-        """Take note of a complete hand-off from an instance with these weights. The first one also brings the first token."""
+        """Record a finished hand-off from an instance with these weights. Before any step, they also made the first token."""
         was_stale = is_moved and self._earlier is not None and self._earlier.has_stale_kv
         self._kv_weights = None if was_stale else weights
         if not self._has_stepped:
             self.report = replace(self.report, weights=weights)
 
     def is_changed_by(self, weights: str) -> bool:
-        """Return whether a step with these weights differs from the request's previous step."""
+        """Return whether ``weights`` differ from those of the request's previous step."""
         return self._has_stepped and weights != self.report.weights
 
     def check_step(self, weights: str) -> bool:
-        """Take note of a step that is about to start, and return whether the request may have its token."""
+        """Record the weights of a step that is about to start, and return whether the request may continue with them."""
         if self._earlier is not None and not self._has_stepped:
             self.refuse(find_model_difference(self._earlier, weights, self.report.adapter))
         self._has_stepped = True
@@ -79,7 +81,7 @@ class ComputationTracker:
         return not self.report.difference
 
     def take_report(self) -> ComputationReport | None:
-        """Return the report if the API server does not have it yet."""
+        """Return the report of the request's weights and adapter, if it has changed since it was last sent."""
         if self.report is self._sent:
             return None
         self._sent = self.report
@@ -87,5 +89,5 @@ class ComputationTracker:
 
 
 def get_tracker(request: object) -> ComputationTracker | None:
-    """Return the tracker of one of SGLang's ``Req`` objects, if it has a trail."""
+    """Return the tracker of one of SGLang's ``Req`` objects, or None if the request is not resumable."""
     return getattr(request, "kvferry_tracker", None)

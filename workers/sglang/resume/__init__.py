@@ -1,5 +1,12 @@
-"""Resumes streams on SGLang. ``server`` runs in the API server, where ``results`` records and replays a request's outputs.
+"""Continues a response on SGLang that another instance has begun, after a move or a failover. Read ``server`` first.
 
-``proof`` and ``settings`` describe and check its computation there, with the reports of the schedulers, in which
-``compat.resume`` gives it its earlier output. ``offers`` asks them for the KV of a moving request. ``aliases`` keeps its ID.
+A *trail* is the record of a response's output so far, which the router keeps and passes to the next instance. Its *computation*
+says what produced that output: the weights, adapter, prompt and settings.
+
+These modules run in the API server. In the schedulers, ``compat.resume`` gives a request its earlier output.
+
+- ``server`` hooks into SGLang, and ``results`` records and replays a request's outputs.
+- ``request_check`` and ``settings`` compare a request with the computation of its trail.
+- ``offers`` asks the schedulers for the KV of a moving request.
+- ``aliases`` lets a client abort a request that runs under a new ID.
 """

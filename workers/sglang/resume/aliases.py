@@ -52,5 +52,5 @@ def extend_aborts(app: App, manager: Any) -> App:
 
 
 def _get_prefix(rid: str) -> str:
-    """The length keeps one ID's prefix from matching the aliases of a longer ID."""
+    """Return the prefix of a request ID's aliases. It includes the ID's length, so that it matches no longer ID's aliases."""
     return f"kvferry-{len(rid)}-{rid}-"

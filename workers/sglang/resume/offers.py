@@ -14,13 +14,13 @@ from kvferry.workers.sglang.compat import moves as compat
 
 __all__ = ["Offers"]
 
-# No scheduler answers if the request has just ended.
+# The wait for an offer needs a timeout, because no scheduler answers if the request has just ended.
 _ANSWER_SECONDS = 4.0
 _POLL_SECONDS = 0.005
 
 
 class Offers:
-    """The pending orders of a ``TokenizerManager``."""
+    """Requests offers of running requests' KV from the schedulers of a ``TokenizerManager``, and awaits their replies."""
 
     def __init__(self, manager: Any) -> None:
         self._manager = manager
@@ -28,7 +28,10 @@ class Offers:
         compat.observe_answers(manager, self._take_answer)
 
     async def request(self, state: Any) -> Offer | None:
-        """Return an offer for the request with this ``ReqState``, if there is one. By then the state has all its tokens."""
+        """Return an offer of the KV of the request with this ``ReqState``, or None.
+
+        Wait until the state has the offered tokens.
+        """
         name = f"move-{secrets.token_hex(16)}"
         offer = None
         answer = self._answers[name] = asyncio.get_running_loop().create_future()
@@ -37,7 +40,8 @@ class Offers:
                 async with asyncio.timeout(_ANSWER_SECONDS):
                     compat.send_order(self._manager, name, state.obj.rid)
                     offer = msgspec.json.decode(await answer, type=Offer)
-                    # They pass through the detokenizer, and SGLang signals only the end of a request that does not stream.
+                    # The tokens arrive later, through the detokenizer. They are polled for, because SGLang signals only the end
+                    # of a request that does not stream.
                     while len(state.output_ids) < offer.num_output_tokens and not state.finished:  # noqa: ASYNC110
                         await asyncio.sleep(_POLL_SECONDS)
         finally:

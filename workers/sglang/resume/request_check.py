@@ -1,4 +1,4 @@
-"""Records and checks the computation of one request, in the API server."""
+"""Records what computes a request, and checks that a resumed one has the same prompt and settings, in the API server."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from kvferry.workers.sglang.resume.settings import Settings, adopt_sampling, des
 
 
 class RequestCheck:
-    """The computation of the request with this ``stream``, HTTP ``path`` and ``body``, on a server with these ``settings``."""
+    """Records and checks the prompt, settings and weights of the request with this ``stream``, HTTP ``path`` and ``body``."""
 
     def __init__(self, stream: Stream, settings: Settings, path: str, body: bytes) -> None:
         self.num_prompt_tokens = 0
@@ -34,7 +34,8 @@ class RequestCheck:
         self._prompt: Sequence[int] = ()
         self._params: Any = None
         self._media: Any = None
-        self._changes: list[tuple[int, Computation]] = []  # Each with the length of the first output to which it applies.
+        # Each change of weights or adapter is listed with the output length from which it applies.
+        self._changes: list[tuple[int, Computation]] = []
 
     def adopt(self, request: Any) -> None:
         """Give a ``GenerateReqInput`` the earlier prompt and sampling settings, which SGLang then validates as usual."""
@@ -43,13 +44,13 @@ class RequestCheck:
         if self._stream.earlier_prompt is not None:
             request.text = None
             request.input_ids = list(self._stream.earlier_prompt)
-        # The limit follows after tokenization, because only the scheduler knows whether it fits.
+        # The token limit is set after tokenization, because only the scheduler knows whether it fits.
         request.sampling_params = request.sampling_params | {"max_new_tokens": None}
         if not self._is_prefill:
             request.sampling_params = adopt_sampling(request.sampling_params, self._earlier.sampling)
 
     def prepare(self, request: Any) -> bool:
-        """Add to a tokenized request what its scheduler needs. Return False after refusing its trail."""
+        """Add the parameters for resuming to a tokenized request. Return False if it differs from its earlier attempt."""
         params = copy.copy(request.sampling_params)
         request.sampling_params = params
         self._params = params
@@ -72,7 +73,7 @@ class RequestCheck:
         self._media = None
 
     def note_report(self, meta_info: dict[str, Any], report: ComputationReport) -> None:
-        """Take the scheduler's report, which has arrived with the output that ``meta_info`` describes."""
+        """Apply the scheduler's report of weights and adapter, which came with the output that ``meta_info`` describes."""
         if report.difference:
             self._stream.refuse(report.difference)
             return
@@ -88,7 +89,10 @@ class RequestCheck:
         self.num_cached_tokens = meta_info["cached_tokens"]
 
     def get_computation(self, num_output_tokens: int) -> Computation:
-        """Return what produced the last of that many tokens. Without a report it has no weights, and so matches nothing."""
+        """Return the model and settings that produced output token number ``num_output_tokens``.
+
+        Before the scheduler's first report the result names no weights, so no instance matches it.
+        """
         for start, computation in reversed(self._changes):
             if start <= num_output_tokens:
                 return computation

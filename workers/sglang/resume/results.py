@@ -20,7 +20,7 @@ Result = dict[str, Any]
 
 
 class Results:
-    """The results of one sequence. The engine's results start at the first token, also if the stream is resumed.
+    """Records and replays one sequence's results. The engine's results start at the first token, even for a resumed stream.
 
     Each has only its new text, tokens and log probabilities if ``is_incremental``, and otherwise all so far.
 
@@ -40,13 +40,17 @@ class Results:
         self._earlier = stream.earlier_outputs
         self._cached = next((each.cached for each in self._earlier), None)
         self._earlier_text = "".join(each.text for each in self._earlier)
-        self._num_chars = self._num_tokens = 0  # that the parsers have got
-        self._char_offset = self._token_offset = 0  # at which the engine's next result starts
-        self._step_ends: deque[tuple[int, int]] = deque()  # in tokens and characters, of the steps that no result has had yet
+        self._num_chars = self._num_tokens = 0  # These count the output that has been passed to SGLang's parsers.
+        self._char_offset = self._token_offset = 0  # The engine's next result starts at these offsets in the output.
+        # These are the token and character offsets at which steps ended, for the steps that no result has covered yet.
+        self._step_ends: deque[tuple[int, int]] = deque()
         self._num_step_chars = 0
 
     def note_step(self, num_output_tokens: int, text: str) -> None:
-        """Take note of an engine step, before the result of the next. It has added ``text``, up to ``num_output_tokens``."""
+        """Record that an engine step has added ``text``, and brought the output to ``num_output_tokens`` tokens.
+
+        Call this before the next step's result.
+        """
         self._num_step_chars += len(text)
         self._step_ends.append((num_output_tokens, self._num_step_chars))
 
@@ -57,10 +61,11 @@ class Results:
         return result
 
     def follow(self, result: Result) -> Iterator[Result]:
-        """Take the engine's next result of a stream, and yield those for the parsers."""
+        """Record the engine's next result, and yield the results for SGLang's parsers, starting with any replayed ones."""
         reason = self.keep_cache_hits(result)["meta_info"].get("finish_reason")
         if reason and reason["type"] == "abort":
-            if self._cached or self._earlier:  # Otherwise the router retries the request as usual.
+            # A request without any output is not marked as failed, so the router retries it as usual.
+            if self._cached or self._earlier:
                 self._stream.fail(int(reason.get("status_code") or 0), str(reason.get("message")))
             yield result
             return
@@ -107,11 +112,13 @@ class Results:
         meta = result["meta_info"]
         reason = result["meta_info"].get("finish_reason")
         sources = _get_lists(result)
-        end = meta["completion_tokens"] - self._token_offset  # Lists that are not incremental may have grown beyond this.
+        # Without incremental output, the token lists may have grown since this result was made.
+        end = meta["completion_tokens"] - self._token_offset
         lists = {name: each[self._num_tokens - self._token_offset : end] for name, each in sources.items()}
         text = result["text"][self._num_chars - self._char_offset :]
         tokens = lists["output_ids"]
-        is_behind = self._char_offset + len(result["text"]) < self._num_chars  # The detokenizer holds back more than before.
+        # This instance's detokenizer may hold back text that the previous instance has already sent.
+        is_behind = self._char_offset + len(result["text"]) < self._num_chars
         if self._earlier and not (text or tokens or reason):
             return
         self._num_chars = self._num_chars + len(text)

@@ -36,11 +36,11 @@ _MakeOffer = Callable[[Any], Awaitable[Offer | None]]
 
 
 def install(manager: Any, make_offer: _MakeOffer | None = None, withdraw: Callable[[str], None] = lambda _: None) -> None:
-    """Add the middleware inside SGLang's own, and therefore behind its authentication. The server may already have started.
+    """Add kvferry's middleware inside SGLang's own, and therefore behind its authentication. The server may already have started.
 
     ``make_offer`` gets the ``ReqState`` of a request that is to move with its KV, and ``withdraw`` the name of its offer.
     """
-    server = sys.modules.get("sglang.srt.entrypoints.http_server")  # An offline engine has none.
+    server = sys.modules.get("sglang.srt.entrypoints.http_server")  # An offline engine has no HTTP server.
     adapter = ServerAdapter(manager, server and server.app.state, make_offer, withdraw)
     if server:
         adapter.can_render = _add_rendering(server.app, manager)
@@ -49,7 +49,8 @@ def install(manager: Any, make_offer: _MakeOffer | None = None, withdraw: Callab
         app = TokenizeTimer(app, manager, "_send_one_request")
         servers = connect_servers(manager.config_value("tokenizer_worker_num"))
         if check_needs(OptionalFeature.LIVENESS, needs.LIVENESS):
-            # SGLang's own watchdog covers only a scheduler that runs a batch. It logs more, so it gets the time to act first.
+            # SGLang's own watchdog covers only a scheduler that runs a batch. It logs more detail, so the liveness check waits
+            # twice as long.
             app = LivenessMiddleware(app, servers, manager.get_internal_state, 2 * manager.config_value("watchdog_timeout"))
         server.app.router.middleware_stack = ResumeMiddleware(app, adapter, servers)
 
@@ -69,7 +70,7 @@ def _add_rendering(app: Any, manager: Any) -> bool:
     """Let routers ask for the tokens of a request, and return whether they can."""
     if not check_needs(OptionalFeature.RENDERING, needs.RENDERING):
         return False
-    from kvferry.workers.rendering import add_render_route  # It needs Starlette.
+    from kvferry.workers.rendering import add_render_route  # The import is local, because the module needs Starlette.
 
     add_render_route(app, rendering.PATHS, rendering.Renderer(app, manager).render)
     return True
@@ -77,7 +78,7 @@ def _add_rendering(app: Any, manager: Any) -> bool:
 
 @dataclass(slots=True)
 class _Request:
-    """A running request that has a trail. ``state`` is SGLang's ``ReqState``, from when the request is submitted."""
+    """A running request that can be resumed elsewhere. ``state`` is SGLang's ``ReqState``, once the request is submitted."""
 
     check: RequestCheck
     results: Results
@@ -119,12 +120,16 @@ class ServerAdapter:
         return [] if self._manager.is_pause or self._manager.is_healthy() else [Feature.UNHEALTHY]
 
     def can_record(self, path: str) -> bool:
-        """A response that calls the server's own tools would call them again."""
+        """Return whether responses on ``path`` can be resumed. One that calls the server's own tools would call them again."""
         responses = getattr(self._state, "openai_serving_responses", None)
         return not (path.endswith("/v1/responses") and getattr(responses, "tool_server", None))
 
     def take_snapshot(self, stream: Stream) -> Record | None:
-        """The API server gets the tokens of a request that does not stream in batches of 50, with an offer, and on resuming."""
+        """Return the output so far of a request that does not stream, or None.
+
+        It may lag: the API server gets such a request's tokens only in batches of 50, when its KV is offered, and when it
+        resumes.
+        """
         if (state := self._find_state(stream)) is None or not state.output_ids:
             return None
         check = self._requests[stream].check
@@ -143,10 +148,13 @@ class ServerAdapter:
         return offer
 
     def note_event(self, stream: Stream, event: bytes) -> None:
-        """Routers do not let clients refer to stored responses."""
+        """Do nothing. Stored responses need no new IDs, because routers do not let clients refer to them on SGLang."""
 
     def _keep_model_name(self) -> None:
-        """After an update from disk, ``/v1/responses`` would accept only the new path, and refuse the streams that fail over."""
+        """Keep the served model name valid on ``/v1/responses``.
+
+        After a weight update from disk, SGLang would accept only the new path, and refuse the streams that fail over.
+        """
         if (responses := getattr(self._state, "openai_serving_responses", None)) is None:
             return
         if missing := find_missing(needs.MODEL_NAMES):
@@ -164,7 +172,8 @@ class ServerAdapter:
         drop_forged_params(obj.sampling_params)
         stream = CURRENT.get()
         has_alias = _assign_alias(obj, stream, is_retry=RETRY_HEADER in getattr(request, "headers", ()))
-        generated = original(obj, request)  # It reads `obj` only once it is iterated.
+        # SGLang's generator reads the request only once it is iterated, so it can still be edited.
+        generated = original(obj, request)
         if has_alias:
             generated = _restore_ids(generated)
         return generated if stream is None else self._run(stream, obj, request, generated)
@@ -185,7 +194,7 @@ class ServerAdapter:
             self._requests.pop(stream, None)
 
     async def _submit(self, original: Callable[[Any], Awaitable[None]], /, tokenized: Any) -> None:
-        """Send a tokenized request to the scheduler, with what that needs of its trail."""
+        """Send a tokenized request to the scheduler, with its earlier output if it is resumed."""
         stream = CURRENT.get()
         request = None if stream is None else self._requests.get(stream)
         state = self._manager.rid_to_state.get(tokenized.rid)
@@ -193,10 +202,11 @@ class ServerAdapter:
             await original(tokenized)
             return
         if not request.check.prepare(tokenized):
-            self._manager.abort_request(tokenized.rid)  # SGLang then ends it instead of sending it, and frees its media.
+            # The abort makes SGLang end the refused request instead of sending it, and free its media.
+            self._manager.abort_request(tokenized.rid)
         request.state = state
         state.kvferry_check = request.check
-        if state.obj.stream and self._settings.has_parsers:  # Without parsers, merging only saves time.
+        if state.obj.stream and self._settings.has_parsers:  # Merged steps need splitting only for tool and reasoning parsers.
             _observe_steps(state, request.results)
         await original(tokenized)
         request.check.note_submitted()
@@ -206,7 +216,7 @@ def _assign_alias(obj: Any, stream: Stream | None, *, is_retry: bool) -> bool:
     """Give a request an alias of the ID that its client knows, unless it can run under that ID. Return whether it has one."""
     known = stream.earlier_ids[0].strip('"') if stream and stream.earlier_ids else None
     if known and known != obj.rid and not _is_client_id(obj.rid, known):
-        obj.rid = draw_alias(known)  # The previous instance has drawn this ID.
+        obj.rid = draw_alias(known)  # The client knows an ID that the previous instance has generated.
     elif is_retry and obj.rid:
         obj.rid = draw_alias(obj.rid) if isinstance(obj.rid, str) else [draw_alias(each) for each in obj.rid]
     else:
@@ -215,12 +225,12 @@ def _assign_alias(obj: Any, stream: Stream | None, *, is_retry: bool) -> bool:
 
 
 def _is_client_id(rid: object, known: str) -> bool:
-    """Only the Responses API draws a missing ID before it submits a request."""
+    """Return whether the client chose the request ID. Only the Responses API generates one before it submits a request."""
     return rid is not None and not known.startswith("resp_")
 
 
 def _observe_steps(state: Any, results: Results) -> None:
-    """Report each step of a ``ReqState`` when the next one arrives. Only then can SGLang merge them."""
+    """Record each step's boundary when the next step arrives in a ``ReqState``, which is when SGLang could merge the two."""
     append_text = WeakMethod(state.append_text)  # A reference cycle would keep the prompt until the next collection.
     tokens = state.output_ids
     previous = ""
@@ -239,7 +249,7 @@ def _observe_steps(state: Any, results: Results) -> None:
 def _take_reports(
     original: Callable[..., None], /, meta_info: dict[str, Any], state: Any, info: dict[str, Any], index: int, *args: Any
 ) -> None:
-    """Take a request's reports out of a batch's ``customized_info``, which SGLang would show to clients."""
+    """Take the scheduler's weight reports out of a batch's ``customized_info``, which SGLang would show to clients."""
     if TRAIL_KEY in info and (check := getattr(state, "kvferry_check", None)):
         for report in info[TRAIL_KEY][index] or ():
             check.note_report(meta_info, msgspec.json.decode(report, type=ComputationReport))
@@ -268,7 +278,9 @@ async def _follow(stream: Stream, results: Results, generated: AsyncGenerator[An
         except Exception as error:
             if has_started:
                 stream.fail(500, type(error).__name__)
-            elif stream.events.num_repeats or stream.earlier_outputs:  # Some routes have already started their response.
+            elif stream.events.num_repeats or stream.earlier_outputs:
+                # A resumed stream is marked as failed even before its first result, because some routes have already started
+                # their response.
                 is_invalid = isinstance(error, ValueError)
                 stream.fail(400 if is_invalid else 500, str(error) if is_invalid else type(error).__name__)
             raise

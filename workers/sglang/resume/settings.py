@@ -1,4 +1,4 @@
-"""Describes the API server's part of a ``Computation``, and adopts the sampling settings of an earlier one."""
+"""Describes the settings that shape a response on this server, and gives a resumed request its earlier sampling settings."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import msgspec
 
 from kvferry.common.protocol.digest import hash_values
 
-# Quotes inside JSON strings are escaped, so the text of a message cannot match these.
+# These patterns search the raw body. Quotes inside JSON strings are escaped, so a message's text cannot match them.
 _TOOLS = re.compile(rb'"tools"\s*:\s*\[\s*\{')
 _MEDIA_URL = re.compile(rb'url"\s*:\s*"(?!data:)')
 _GRAMMARS = ("json_schema", "regex", "ebnf", "structural_tag")
@@ -28,7 +28,7 @@ _WATERMARK_HASH_ROUNDS = 200_000
 
 
 class _Sampling(msgspec.Struct):
-    """The fields of SGLang's ``SamplingParams`` that can be adopted. ``--preferred-sampling-params`` can set each."""
+    """The fields of ``SamplingParams`` that a resumed request carries along. ``--preferred-sampling-params`` can set each."""
 
     temperature: float | None = None
     top_p: float | None = None
@@ -47,7 +47,7 @@ class _Sampling(msgspec.Struct):
 
 
 def describe_sampling(params: Any) -> dict[str, Any]:
-    """Return ``Computation.sampling`` for normalized ``SamplingParams``."""
+    """Return the sampling settings that a resumed request must keep, from normalized ``SamplingParams``."""
     values = {name: getattr(params, name) for name in _Sampling.__struct_fields__ if hasattr(params, name)}
     if values.get("stop_token_ids"):
         values["stop_token_ids"] = sorted(values["stop_token_ids"])
@@ -55,7 +55,7 @@ def describe_sampling(params: Any) -> dict[str, Any]:
 
 
 def adopt_sampling(params: dict[str, Any], sampling: dict[str, Any]) -> dict[str, Any]:
-    """Return a request's sampling parameters with those of an earlier computation. Raises ValueError if one is malformed."""
+    """Return a request's sampling parameters with those of its earlier attempt. Raises ValueError if one is malformed."""
     try:
         checked = msgspec.structs.asdict(msgspec.convert(sampling, _Sampling))
     except msgspec.ValidationError as error:
@@ -64,7 +64,7 @@ def adopt_sampling(params: dict[str, Any], sampling: dict[str, Any]) -> dict[str
 
 
 class Settings:
-    """The settings of a ``TokenizerManager`` that affect responses and cannot be adopted."""
+    """The server settings that affect responses, and that must be equal on an instance that resumes one."""
 
     def __init__(self, manager: Any) -> None:
         self._manager = manager
@@ -87,7 +87,7 @@ class Settings:
         return bool(self._tool_parser or self._chat["reasoning parser"])
 
     def describe(self, path: str, body: bytes, params: Any, media: Any) -> dict[str, str]:
-        """Return ``Computation.settings`` for an HTTP request with these ``SamplingParams`` and processed ``media``, if any."""
+        """Return the settings that another instance must share to resume a request with these ``params`` and ``media``."""
         settings = dict(self._common)
         if not path.endswith("/v1/completions"):
             settings |= self._chat
@@ -95,14 +95,15 @@ class Settings:
                 settings["tool parser"] = self._tool_parser
         if not params.ignore_eos:
             settings["end-of-sequence tokens"] = self._end_tokens
-        if params.stop_strs or params.stop_regex_strs:  # A chat template can add some.
+        if params.stop_strs or params.stop_regex_strs:  # A chat template can add stop strings.
             settings["stop strings"] = hash_values(sorted(params.stop_strs), sorted(params.stop_regex_strs))
         if params.logit_bias:
             settings["logit bias"] = hash_values(sorted(params.logit_bias.items()))
         if any(grammars := [getattr(params, name, None) for name in _GRAMMARS]):
             settings["grammar"] = hash_values(grammars, self._grammar_options)
         if media is not None:
-            # SGLang's identities also depend on the model's path, so they are used only where the request lacks the content.
+            # SGLang's media hashes also depend on the model's path, so they are compared only for media that are downloaded from
+            # a URL.
             downloads = getattr(media, "mm_items", ()) if _MEDIA_URL.search(body) else ()
             settings["media"] = hash_values(self._media_options, [getattr(item, "identity", None) for item in downloads])
         return {name: value for name, value in settings.items() if value}
@@ -115,7 +116,7 @@ class Settings:
             return ""
 
     def _hash_watermark(self) -> str:
-        """The hash is slow, because the keys are secret and may be short."""
+        """Hash the watermark settings. The hash is deliberately slow, because the keys are secret and may be short."""
         if not self._read("enable_watermark"):
             return ""
         options = [self._read(f"watermark_{name}") for name in _WATERMARK_OPTIONS.split()]

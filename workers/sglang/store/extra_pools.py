@@ -27,7 +27,9 @@ _MAX_CALL_BYTES = 64 << 20
 
 
 class ExtraPool:
-    """A host pool of one of ``num_ranks`` ranks that write together. Methods count leading pages, or raise KvferryError.
+    """Stores one rank's pages of an additional host pool, in blocks that ``num_ranks`` ranks write together.
+
+    Each method returns the number of leading pages that it has found or copied, or raises KvferryError.
 
     ``draft`` identifies the server's draft model, whose layers any pool may have.
     """
@@ -48,7 +50,7 @@ class ExtraPool:
         whole_bytes = self._pages.nbytes * self._share.num_parts
         self._blocks_per_page = -(-whole_bytes // self._block_bytes)
         self._start = self._pages.nbytes * self._share.part
-        is_last = self._share.part == self._share.num_parts - 1  # That rank also zeroes the rest of the last block.
+        is_last = self._share.part == self._share.num_parts - 1  # The last rank also zeroes the rest of the last block.
         self._part_bytes = self._blocks_per_page * self._block_bytes - self._start if is_last else self._pages.nbytes
         index, size = locate_shard(self._share)
         owners = f"{self._share.pool_layout.heads} {'heads' if share else 'ranks'} {index}/{size}"
@@ -114,7 +116,7 @@ class _Parts:
 
 
 class _HeadPages:
-    """The pages of ``spans`` that are ``[pages, heads, rows, bytes]``, each as ``nbytes`` with one head after another."""
+    """Copies pages between flat rows of ``nbytes``, ordered by head, and ``spans`` shaped ``[pages, heads, rows, bytes]``."""
 
     def __init__(self, spans: Sequence[Bytes]) -> None:
         self._spans = spans
@@ -136,7 +138,7 @@ class _HeadPages:
 
 
 class _FlatPages:
-    """The pages of any other pool, each as the ``nbytes`` that SGLang flattens it to."""
+    """Copies the pages of a host pool whose heads are unknown, in SGLang's own flat form of ``nbytes`` bytes."""
 
     def __init__(self, pool: Any) -> None:
         page = pool.get_dummy_flat_data_page()

@@ -27,12 +27,12 @@ class Sharding(Enum):
     """How tensor parallelism divides a host pool."""
 
     ATTENTION = auto()
-    """By heads if it has any, and otherwise like the main pool."""
+    """The pool is sharded by KV heads if it has any, and otherwise like the main pool."""
     REPLICATED = auto()
     RECURRENT = auto()
-    """By heads, if SGLang describes them."""
+    """The pool has recurrent states, which are sharded by heads if SGLang describes their sharding."""
     PER_RANK = auto()
-    """Its pages hit only at the same size. That is right for any pool, and so it is assumed for an unknown one."""
+    """Each rank stores its own pages, which hit only at the same TP size. That is always safe, so unknown pools use it."""
 
 
 _DEEPSEEK_V4 = (
@@ -47,7 +47,7 @@ POOLS = {
     **dict.fromkeys(("indexer", "indexer_scale"), Sharding.REPLICATED),
     "mamba": Sharding.RECURRENT,
 }
-"""By the value of SGLang's ``PoolName``."""
+"""The sharding of each host pool, by the value of SGLang's ``PoolName``."""
 
 
 def count_host_ranks(config: Any) -> int:
@@ -59,7 +59,7 @@ def count_host_ranks(config: Any) -> int:
 
 
 def share_host_pool(config: Any, name: str, pool: Any, num_ranks: int) -> Share | None:
-    """Return the rank's share of a pool among ``num_ranks`` ranks, or None if its pages belong to this rank alone.
+    """Return which part of a block this rank writes when ``num_ranks`` ranks store a pool together, or None if they cannot.
 
     Only the heads of the share's layout have a meaning. A replicated pool has one.
     """
@@ -87,19 +87,19 @@ def share_host_pool(config: Any, name: str, pool: Any, num_ranks: int) -> Share 
 
 
 def share_by_rank(config: Any, num_ranks: int = 1) -> Share:
-    """Return a share in which every rank has a part of its own."""
+    """Return a division of stored blocks in which each rank writes its own part, without regard to heads or replicas."""
     return Share(Layout(1, 1, 1, 1, DType.UINT8, 1, tp_rank=config.tp_rank, tp_size=config.tp_size), num_ranks)
 
 
 def locate_shard(share: Share) -> tuple[int, int]:
-    """Return the rank and the size at which a server without replicas has the heads of all ranks in ``share``."""
+    """Return the TP rank and TP size at which a single rank would hold the heads of all ranks in ``share``."""
     whole = share.pool_layout
     return whole.tp_rank // whole.head_copies, whole.tp_size // whole.head_copies
 
 
 @dataclass(frozen=True, slots=True)
 class KVFormat:
-    """Builds the specs of a rank's main host ``pool``, which has ``spans``. They are stored data."""
+    """Builds the ``KVSpec`` under which a rank stores its main host ``pool``. Stored keys depend on it, so it must not change."""
 
     config: Any
     pool: Any
@@ -110,18 +110,18 @@ class KVFormat:
         return self.build_spec(*locate_shard(share), share.num_parts)
 
     def list_shards(self, share: Share) -> list[KVSpec]:
-        """Return the specs under which the first rank with each part stored it in earlier releases."""
-        if len({span[0].size for span in self.spans}) > 1:  # Those did not support such pools.
+        """Return the per-rank specs under which earlier releases stored each part of a block."""
+        if len({span[0].size for span in self.spans}) > 1:  # Earlier releases did not support pages whose spans differ in size.
             return []
         first = self.config.tp_rank - share.index
         return [self.build_spec(first + part * share.num_copies, self.config.tp_size) for part in range(share.num_parts)]
 
     def build_spec(self, rank: int, size: int, num_parts: int = 1) -> KVSpec:
-        """Return the spec of a ``rank`` whose pages are ``num_parts`` times as large as this one's."""
+        """Return the spec of TP rank ``rank`` of ``size``, whose pages are ``num_parts`` times as large as this rank's."""
         config = self.config
         pool = self.pool
         sizes = [span[0].size for span in self.spans]
-        page_format = (  # Block keys hash this text.
+        page_format = (  # Stored block keys hash this text, so it must not change.
             f"{self.model.dtype}, HiCache {pool.layout} {pool.dtype} {pool.storage_format_tag or 'plain'}, "
             f"tp {rank}/{size}, pp {config.pp_rank}/{config.pp_size}, "
             f"cp {config.attn_cp_rank}/{config.attn_cp_size}, layers {pool.start_layer}+{pool.layer_num}"
@@ -141,8 +141,12 @@ class KVFormat:
 
 
 def _count_copies(name: str, pool: Any, tp_size: int) -> int:
-    """Return the number of ranks that hold the same heads. If that is unknown, 1 only costs memory and hits at other sizes."""
-    if pool.head_num > 1 or name not in ("kv", "swa") or pool.layer_num != pool.target_layer_num:  # It may have draft layers.
+    """Return the number of ranks that hold the same heads, or 1 if that is unknown.
+
+    Assuming 1 is safe, and costs only memory and the hits at other TP sizes.
+    """
+    # The pool may have draft layers, whose number of heads is unknown.
+    if pool.head_num > 1 or name not in ("kv", "swa") or pool.layer_num != pool.target_layer_num:
         return 1
     num_heads = count_model_heads(is_window=name == "swa")
     return tp_size // num_heads if num_heads and tp_size % num_heads == 0 else 1

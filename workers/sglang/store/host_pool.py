@@ -17,12 +17,12 @@ from kvferry.workers.session.sharing import Share
 
 __all__ = ["KVPages", "count_rows", "list_pages", "view_heads", "view_host_pool", "view_states"]
 
-# The size of a block if the main pool has no bytes, as in DeepSeek V4. It is stored data.
+# Blocks have this size if the main pool has no bytes, as in DeepSeek V4. Stored keys depend on it.
 _MARKER_BYTES = 64 << 10
 
 
 def count_rows(pool: Any) -> int:
-    """Return how many times each span of a page runs through the rank's heads, or 0 if the heads cannot be told apart."""
+    """Return the number of rows, each with all the rank's heads, in a contiguous span of a page, or 0 if that is unknown."""
     # Subclasses add scales or rearrange pages, so the types must match exactly.
     if type(pool).__name__ not in ("MHATokenToKVPoolHost", "AsymmetricMHATokenToKVPoolHost") or pool.storage_format_tag:
         return 0
@@ -78,10 +78,11 @@ def view_states(pool: Any, tp_size: int, sections: list[int], axis: int) -> list
     sizes of the separately sharded sections of the convolution's channels, and ``axis`` is the axis of those in its state.
     """
     device = pool.buffer_info
-    is_dense = all(each[0, 0].is_contiguous() for each in (*device.conv, device.temporal))  # The host has the same bytes.
+    # If the device's states are contiguous, the host pool has their bytes in the same order.
+    is_dense = all(each[0, 0].is_contiguous() for each in (*device.conv, device.temporal))
     if not (sections and is_dense and pool.temporal_buffer.numel()) or len(pool.conv_buffer) > 1 or pool.slot_state_buffers:
         return []
-    # Both are [slots, layers, 1, ...]. The temporal state continues with its heads.
+    # The convolution and temporal states are both [slots, layers, 1, ...]. The temporal state's next axis is its heads.
     conv, temporal = (each.view(torch.uint8).numpy() for each in (pool.conv_buffer[0], pool.temporal_buffer))
     num_heads = math.gcd(*sections, temporal.shape[3] * tp_size)
     num_channels = pool.conv_buffer[0].shape[3 + axis]
@@ -93,14 +94,14 @@ def view_states(pool: Any, tp_size: int, sections: list[int], axis: int) -> list
 
 
 def list_pages(pool: Any, host_indices: Any, num_pages: int) -> Indices:
-    """Return the pages of ``host_indices``, which has the same number of slots for each."""
+    """Return the page numbers of the token slots in ``host_indices``, which has equally many slots for each page."""
     pages: Indices = host_indices.reshape(num_pages, -1)[:, 0].numpy() // pool.page_size
     return pages
 
 
 @dataclass(frozen=True, slots=True)
 class KVPages:
-    """Some ``pages`` of the main pool. A block is the page of a rank that has the heads of all ranks in ``share``."""
+    """Copies ``pages`` of the main host pool to or from this rank's part of stored blocks, as ``share`` divides them."""
 
     spans: Sequence[Bytes]
     pages: Indices

@@ -6,7 +6,8 @@ from collections.abc import Callable, Sequence
 
 __all__ = ["find_window_ends"]
 
-# A lookup costs a round trip. SGLang picks the longest prefix that all ranks and pools have, and those rarely differ by more.
+# Only this many prefixes are looked for, because each lookup costs a round trip. SGLang picks the longest prefix that all ranks
+# and pools have, which is nearly always among them.
 _MAX_WINDOW_ENDS = 4
 
 

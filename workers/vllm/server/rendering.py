@@ -14,9 +14,7 @@ from kvferry.workers.vllm.identity.inputs import AdapterFiles
 
 
 def add_rendering_routes(app: Any) -> None:
-    """Add the routes that tokenize requests and identify adapters to vLLM's FastAPI application, where its API key applies to
-    them.
-    """
+    """Add the routes that tokenize requests and identify adapters to vLLM's application, behind its API key."""
     routes = _Routes(app.state)
     add_render_route(app, compat.METHODS, lambda _, path, body: compat.render(app.state, path, body))
     app.add_route(ADAPTER_PATH, routes.identify_adapter, methods=["GET"], include_in_schema=False)

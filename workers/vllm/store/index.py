@@ -296,8 +296,7 @@ class _Index:
         return answer
 
     async def _extend_hit(self, prompt: _Prompt, units: Sequence[BlockKey], answer: Answer) -> Answer:
-        """Extend a hit with blocks that earlier releases stored under the keys ``units``, which omit a drafter's lookahead
-        tokens.
+        """Extend a hit with blocks that earlier releases stored under the keys ``units``, which omit a drafter's lookahead.
 
         The last matching blocks may have been followed by other tokens, so they are left out. They are used only if no other
         boundary has a stored window or state. The whole prefix would otherwise be lost for one token's draft KV, which cannot

@@ -343,9 +343,7 @@ class StorePlanner:
             self._blocks.forget(prompt.waiting.popitem()[1])
 
     def _settle(self, prompt: _Prompt) -> None:
-        """Make a prompt's finished writes visible in order, and release the prompt once it has finished and has no
-        copies left.
-        """
+        """Make a prompt's finished writes visible in order, and release a finished prompt that has no copies left."""
         chains = self._chains
         while prompt.copies and not prompt.copies[0].num_ranks:
             if (seal := prompt.copies.popleft().seal) is not None and prompt.is_usable:

@@ -59,9 +59,7 @@ class Tails:
             mark_checkpoint(request, self._chains.find_last_boundary(request.num_prompt_tokens) * unit, num_computed)
 
     def follow(self, step: Step, requests: Mapping[RequestId, Request]) -> None:
-        """Store the windows and states that a step completes, and those of the responses that have finished since the
-        last step.
-        """
+        """Store the windows and states that a step completes, and those of the responses that have just finished."""
         if not self._chains.tailed:
             return
         for response in self._responses:
