@@ -1,7 +1,10 @@
 """KV-cache transfer for prefill/decode disaggregation.
 
-The top-level modules define the supported types and errors, and ``common`` has the helpers that the other subpackages share.
-The Python client (docs/start/client.md) is imported when one of its names is first used.
+The top-level modules define the supported types and errors, and ``common`` has the helpers that the other subpackages share. The
+Python client (docs/start/client.md) is imported when one of its names is first used.
+
+A *block* is the KV of a fixed number of tokens, a *pool* is an array of blocks, and a *hand-off* is the transfer of a request's
+KV from a prefill to a decode instance. Read ``layout.py`` first, and then ``keys.py`` and ``handoff.py``.
 """
 
 import importlib
@@ -53,5 +56,6 @@ __all__ = [
 ]
 
 
-# The hook goes first. Otherwise the path finder would load a second copy of a moved package's submodules under their old names.
+# The import hook for released module paths must precede Python's own finders. Otherwise the path finder would load a second copy
+# of a moved package's submodules under their old names.
 sys.meta_path.insert(0, AliasFinder(MOVED_MODULES, MOVED_NAMES, RENAMED_MEMBERS))

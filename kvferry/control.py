@@ -132,7 +132,7 @@ class ListPrompts:
         key: Hex digits. Only prefixes that contain a block whose key starts with them are listed.
         most: Maximum number of results, or 0 for the default.
         disk: Whether to include blocks that are only on disk.
-        order: "size" or "hits" to list by that, descending, instead.
+        order: "size" or "hits" sorts by that value, descending, instead of by last use.
         shared: Also list prefixes that others extend, if they are pinned or have several branches.
         keys: List exactly the prefixes that end at these keys.
     """
@@ -157,7 +157,10 @@ class PinPrompt:
 
 @dataclass(frozen=True, slots=True)
 class EvictPrompt:
-    """An eviction from some tiers. EvictPromptRequest in daemon.proto documents the fields. A plain ``key`` is a string."""
+    """Requests the eviction of a prefix from some tiers.
+
+    EvictPromptRequest in daemon.proto documents the fields. A request that has only a ``key`` is passed as a plain string.
+    """
 
     key: str = ""
     keep_disk: bool = False
@@ -302,7 +305,7 @@ class PoolPurpose(Enum):
 class OpenPool:
     """Asks a sidecar for one pool of a client. A weights pool grows to ``min_bytes``.
 
-    A store pool can be shared by ``num_ranks`` ranks, which all name the first. 0 is a pool of its own.
+    A store pool can be shared by ``num_ranks`` ranks, which all pass the number of the first rank. With 0, it is not shared.
     """
 
     purpose: PoolPurpose
@@ -346,7 +349,10 @@ class Lease:
 
 @dataclass(frozen=True, slots=True)
 class ReservePart:
-    """Holds one block per key for writing one of their ``num_parts`` parts. The writers of all parts get the same blocks."""
+    """Reserves one block per key, so that a rank can write one of the ``num_parts`` parts of each block.
+
+    The writers of all parts get the same blocks.
+    """
 
     owner: OwnerId
     keys: tuple[BlockKey, ...]
@@ -499,7 +505,9 @@ class Segment:
 
 @dataclass(frozen=True, slots=True)
 class Piece:
-    """Some shards of one part of a layer's pages, in ``num_units`` kernel blocks of a prompt that are ``unit_step`` apart.
+    """A piece of a prompt's KV that a sender packs into a hand-off.
+
+    It covers some head shards of one part of a layer's pages, in ``num_units`` kernel blocks that are ``unit_step`` apart.
 
     With ``num_shards`` 0, each sender contributes all the shards that it has. See :mod:`kvferry.workers.handoff.packing`.
     """

@@ -47,7 +47,8 @@ NO_NAMESPACE = Namespace("")
 """The namespace of requests that specify none."""
 
 _DERIVED = re.compile(r".*~[0-9a-f]{40}", re.DOTALL)
-_ESCAPES = {ord(char): f"%{ord(char):02X}" for char in "%@/\\\0"}  # The escape character, and those that vLLM refuses in a salt.
+# Percent-encodes the escape character and the characters that vLLM refuses in a cache salt.
+_ESCAPES = {ord(char): f"%{ord(char):02X}" for char in "%@/\\\0"}
 
 BlockKey = NewType("BlockKey", bytes)
 """A hash of KEY_BYTES bytes that identifies a block and its prefix. :func:`block_keys` defines it."""
@@ -106,12 +107,12 @@ class Fingerprint:
         return replace(self, revision=f"{self.revision}+unknown-fields:{_hash(encoded).hex()}")
 
 
-@lru_cache(maxsize=64)  # Called for every node announcement.
+@lru_cache(maxsize=64)  # The result is cached because every node announcement needs it.
 def _json(fingerprint: Fingerprint) -> str:
     return json.dumps(select_stored_fields(fingerprint, _NUM_V1_FIELDS), sort_keys=True)
 
 
-@lru_cache(maxsize=64)  # Called for every request.
+@lru_cache(maxsize=64)  # The result is cached because every request needs it.
 def _digest(fingerprint: Fingerprint) -> str:
     return hashlib.blake2b(fingerprint.to_json().encode(), digest_size=8).hexdigest()
 

@@ -38,7 +38,7 @@ __all__ = [
     "shown_order",
 ]
 
-_ADDRESS_LIMIT = 1 << 63  # Offsets are int64.
+_ADDRESS_LIMIT = 1 << 63  # Byte offsets into a pool must fit in an int64.
 _MAX_NUMBER = (1 << 31) - 1
 _NUM_V1_FIELDS = 15
 

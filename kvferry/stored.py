@@ -84,7 +84,7 @@ class Lookup:
 
 @dataclass(frozen=True, slots=True)
 class Reuse:
-    """The prompts that an engine has looked up in a pool before their prefill, since the daemon started.
+    """Counts the blocks that an engine has looked up in a pool before prefills, and their hits, since the sidecar started.
 
     Attributes:
         num_hit_blocks: Hits by :data:`STORE_SOURCES`.
@@ -154,7 +154,10 @@ class StoredPrompts:
 
 @dataclass(frozen=True, slots=True)
 class MapBlocks:
-    """Requests maps of the slots [start, end) of one tier, or of all if ``tier`` is empty. Zeros select the defaults."""
+    """Requests occupancy maps of the block slots [start, end) of one tier, or of all tiers if ``tier`` is empty.
+
+    Zeros select the defaults.
+    """
 
     tier: str = ""
     start: int = 0
@@ -165,7 +168,7 @@ class MapBlocks:
 
 @dataclass(frozen=True, slots=True)
 class TierMap:
-    """A tier's slots, aggregated into cells. BlockMap in admin.proto documents the fields."""
+    """A tier's block slots, aggregated into the cells of an occupancy map. BlockMap in admin.proto documents the fields."""
 
     tier: str
     num_blocks: int

@@ -67,12 +67,15 @@ def decode_owner(request: RequestId) -> OwnerId:
 
 
 def member_owner(request: RequestId, membership: int) -> OwnerId:
-    """Return the owner ID under which an engine holds the blocks of ``request`` in a store pool. 0 is a pool of its own."""
+    """Return the owner ID under which an engine holds the blocks of ``request`` in a store pool.
+
+    ``membership`` identifies the engine in a shared pool, and is 0 in an unshared one.
+    """
     return OwnerId(f"{request}/prefill@{membership}") if membership else prefill_owner(request)
 
 
 def membership_of(owner: OwnerId) -> int:
-    """Return the membership that :func:`member_owner` put in an owner ID, or 0."""
+    """Return the number that identifies an owner's engine in a shared store pool, or 0. See :func:`member_owner`."""
     side, _, number = owner.rpartition("/")[2].partition("@")
     return int(number) if side == "prefill" and number.isdecimal() and len(number) <= 20 else 0
 
@@ -174,7 +177,7 @@ class Verify(Enum):
 
     OFF = "off"
     SAMPLED = "sampled"
-    """A subset of the blocks, which varies between transfers."""
+    """Verify the checksums of a subset of the blocks, which varies between transfers."""
     FULL = "full"
 
 

@@ -5,4 +5,7 @@ cached ones to drop; both work on the records in ``holds``, whose transitions ar
 the lower tiers. ``directory`` says which node stores a block, and ``redis_directory`` shares that between routers.
 
 ``daemon`` is the sidecar. ``socket_paths`` and ``device_export`` define the sockets that it shares with its engine.
+
+Besides KV blocks, a pool can store *values*: byte strings under a client's key, whose first block is their *head*
+(``value_heads``). ``order`` keeps replaced and deleted values from coming back. Read ``pool/allocator.py`` first.
 """

@@ -51,7 +51,7 @@ _VERSION = 2
 _DESCRIPTORS = 3
 
 _SHM = Path("/dev/shm")  # noqa: S108 - only unnamed files are created there
-_CHUNK_BYTES = 64 << 20  # The unit of work for a thread, and of spreading over NUMA nodes.
+_CHUNK_BYTES = 64 << 20  # Threads allocate the arena in chunks of this size, and each chunk goes to one NUMA node.
 _MAX_BLOCKING_TOUCH_BYTES = 4 << 30
 _HINT = "Reduce --pool-bytes"
 
@@ -101,7 +101,8 @@ class Arena:
 
         fill_in_parallel(chunks[:num_blocking], touch_chunk)
         if rest := chunks[num_blocking:]:
-            with suppress(RuntimeError):  # The process is at its limit.
+            # If the process cannot start another thread, the remaining pages are mapped on first use.
+            with suppress(RuntimeError):
                 threading.Thread(target=fill_in_parallel, args=(rest, touch_chunk), name="kvferry-touch", daemon=True).start()
 
     def close(self) -> None:
@@ -120,7 +121,7 @@ class Arena:
             self._map.close()
         except BufferError:
             log.debug("the arena stays mapped until its remaining views are released")
-        del self._map  # Otherwise this object would keep the mapping alive.
+        del self._map  # Drop the reference, so that the arena is unmapped as soon as its last view is gone.
 
     def __del__(self) -> None:
         # An engine that shuts down cannot call close(), because its KV cache may still be in the arena. The mapping has its own
@@ -144,7 +145,8 @@ class Arena:
         def allocate_chunk(start: int) -> None:
             nonlocal done
             nbytes = min(chunk_bytes, self.size - start)
-            # Only posix_fallocate gives a guarantee. It comes second, because it locks the whole file and ignores the advice.
+            # Only posix_fallocate guarantees that the memory is reserved. It runs after prefaulting, because it locks the whole
+            # file and ignores MADV_HUGEPAGE.
             prefault(self.array[start : start + nbytes])
             os.posix_fallocate(self.fd, start, nbytes)
             with reporting:
@@ -388,7 +390,7 @@ def _get_mount_page_size(directory: Path) -> int:
     try:
         return max(mmap.PAGESIZE, os.statvfs(directory).f_bsize)
     except OSError:
-        return mmap.PAGESIZE  # _create_file reports the error.
+        return mmap.PAGESIZE  # If the directory is unusable, creating the arena's file reports the error.
 
 
 def _round_up(size: int, page: int) -> int:

@@ -21,12 +21,13 @@ __all__ = ["FIRST_UNCLAIMED", "claim", "is_locked", "open_locked", "take_over", 
 
 FIRST_UNCLAIMED = 1 << 48
 _PROCESS_NUMBERS = range(1 << 46, 1 << 47)
-_SALT = secrets.randbelow(len(_PROCESS_NUMBERS) // 2)  # Processes in different PID namespaces can have the same PID.
-_FLOCK = struct.Struct("hhqqi4x")  # type, whence, start, length, pid
+# Lock offsets add this random number to the PID, because processes in different PID namespaces can have the same PID.
+_SALT = secrets.randbelow(len(_PROCESS_NUMBERS) // 2)
+_FLOCK = struct.Struct("hhqqi4x")  # The fields of ``struct flock``: type, whence, start, length and pid.
 
 
 def open_locked(fd: int, number: int) -> int:
-    """Return a descriptor for a new description of ``fd``'s file, which has the lock ``number``. Raises OSError."""
+    """Reopen ``fd``'s file as a new open file description, and lock the byte at offset ``number``. Raises OSError."""
     opened = os.open(f"/proc/self/fd/{fd}", os.O_RDWR | os.O_CLOEXEC)
     try:
         _set_lock(opened, fcntl.F_RDLCK, number, 1)
@@ -37,13 +38,16 @@ def open_locked(fd: int, number: int) -> int:
 
 
 def is_locked(fd: int, number: int, count: int = 1) -> bool:
-    """Return whether another description of ``fd``'s file has one of the ``count`` locks from ``number`` on."""
+    """Return whether another open file description of ``fd``'s file locks one of the ``count`` bytes from ``number`` on."""
     found = fcntl.fcntl(fd, fcntl.F_OFD_GETLK, _FLOCK.pack(fcntl.F_WRLCK, os.SEEK_SET, number, count, 0))
     return bool(_FLOCK.unpack(found)[0] != fcntl.F_UNLCK)
 
 
 def claim(fd: int, membership: int) -> None:
-    """Move a worker's lock to ``membership``. If that fails, the sidecar goes on watching the first lock."""
+    """Move a worker's byte lock on the arena to the offset ``membership``, which identifies its engine in a shared pool.
+
+    If that fails, the sidecar goes on watching the first lock.
+    """
     with suppress(OSError):
         _set_lock(fd, fcntl.F_RDLCK, membership, 1)
         _set_lock(fd, fcntl.F_UNLCK, FIRST_UNCLAIMED, 0)

@@ -54,10 +54,10 @@ MAX_DESCRIPTION_BYTES = 192 << 10
 MAX_FDS = 253
 """Linux's limit of descriptors per message, SCM_MAX_FD."""
 
-_MAX_WRITABLE_PIECES = 2048  # Their keys must fit in one message to a peer.
+_MAX_WRITABLE_PIECES = 2048  # The RDMA keys of all writable pieces of a KV cache must fit in one message to a peer.
 _MAX_ADDRESS = 1 << 62
 _RESPONSE_SECONDS = 30.0
-_REGISTER_SECONDS = 120.0  # Every port maps the whole cache.
+_REGISTER_SECONDS = 120.0  # Registration can be slow, because every RDMA port maps the whole KV cache.
 _OLD_REFUSAL = "the dma-buf request is malformed"
 _TOO_OLD = "the sidecar is too old to receive into device memory; upgrade it to this engine's version of kvferry"
 
@@ -97,7 +97,7 @@ class Description(msgspec.Struct, frozen=True):
 
 
 def read_description(message: bytes) -> Description:
-    """Raises ValueError if the message is malformed."""
+    """Decode a worker's description of its KV cache. Raises ValueError if the message is malformed."""
     try:
         return msgspec.msgpack.decode(message, type=Description)
     except msgspec.DecodeError as error:
@@ -130,7 +130,8 @@ class Loan:
             if not pidfds:
                 raise OSError("cannot receive a descriptor from the sidecar; raise the limit of open files")
             (self._pidfd,) = pidfds
-            with suppress(ConnectionError):  # The reason follows.
+            # If the sidecar has refused and closed the connection, the next read returns its reason.
+            with suppress(ConnectionError):
                 for first in range(0, len(fds), MAX_FDS):
                     socket.send_fds(connection, [ACCEPTED], fds[first : first + MAX_FDS])
             connection.settimeout(_REGISTER_SECONDS)
@@ -180,7 +181,8 @@ def _connect(socket_dir: Path) -> socket.socket:
 def _receive(connection: socket.socket) -> bytes:
     try:
         return connection.recv(MAX_RESPONSE_BYTES)
-    except ConnectionResetError:  # The sidecar left messages unread. Its own last one is still queued.
+    # The sidecar closed the socket with messages unread. Its last response is still queued, so read again.
+    except ConnectionResetError:
         return connection.recv(MAX_RESPONSE_BYTES)
 
 

@@ -14,7 +14,7 @@ from kvferry.types import OwnerId
 __all__ = ["TRANSITIONS", "HoldEvent", "HoldState", "follow"]
 
 
-# The pool hashes these on every call. IntEnum hashes in C, whereas Enum runs Python code.
+# The pool hashes states and events on every call. IntEnum hashes in C, whereas Enum runs Python code.
 class HoldState(IntEnum):
     ABSENT = auto()
     """The owner holds no blocks."""
@@ -41,7 +41,7 @@ class HoldEvent(IntEnum):
     QUIESCED = auto()
     """No peer can access the blocks any longer."""
 
-    # Released names.
+    # Earlier releases exported the events under the following names.
     TAKEN_UNTIL = ACQUIRED_WITH_DEADLINE
     TAKEN = ACQUIRED
     LET_GO = RELEASED

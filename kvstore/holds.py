@@ -57,7 +57,7 @@ class Block:
 
     @staticmethod
     def read_column(blocks: Sequence[Block], field: str) -> list[Any]:
-        """Return one field of blocks of this class."""
+        """Return the value of ``field`` for each of ``blocks``. The native core's subclass reads them faster."""
         return list(map(attrgetter(field), blocks))
 
     def derive_state(self) -> BlockState:
@@ -69,7 +69,10 @@ class Block:
         return BlockState.OWNED if self.holders == 1 and self.writer is not None else BlockState.LEASED
 
     def is_idle(self, now: float, seconds: float, limited: Container[Namespace]) -> bool:
-        """Return whether it has been cached for ``seconds`` without a hit or protection, and its tenant is not ``limited``."""
+        """Return whether the block has been cached for ``seconds`` without a hit, pin or retention.
+
+        A block of a tenant in ``limited`` is never idle.
+        """
         return (
             not self.uses
             and self.key is not None

@@ -86,7 +86,9 @@ def _read_headroom(directory: Path, maximum: str, usage: str) -> int | None:
         stat = dict(line.split() for line in (directory / "memory.stat").read_text().splitlines())
     except (OSError, ValueError):  # The cgroup does not exist, or its limit is "max".
         return None
-    # Weights that several ranks have read are active. Neither list has shared memory, tmpfs files or locked pages.
+    # Active page cache counts as reclaimable too, because weights that several ranks have read are on the active list. Neither
+    # list includes shared memory, tmpfs files or locked pages.
     names = ("inactive_file", "active_file", "slab_reclaimable")
-    reclaimable = sum(int(stat.get(f"total_{name}", stat.get(name, 0))) for name in names)  # In v1, only totals have children.
+    # In cgroup v1, only the total_* fields include child cgroups.
+    reclaimable = sum(int(stat.get(f"total_{name}", stat.get(name, 0))) for name in names)
     return max(0, limit - max(0, used - reclaimable))

@@ -1,4 +1,4 @@
-"""The native core's classes for per-block state, which the stub describes. They are pure, and None without the core."""
+"""The native core's classes for per-block state, which native_pool.pyi describes. They do no I/O, and are None without it."""
 
 from kvferry.transfer import native
 

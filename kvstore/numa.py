@@ -33,7 +33,7 @@ class NumaNode(NamedTuple):
 
 
 class NodeParts(tuple[NumaNode, ...]):
-    """The node of each of a pool's equal, consecutive parts. Any other sequence of nodes takes turns in small stripes."""
+    """The NUMA node of each of a pool's equal, consecutive parts. With a plain tuple, the nodes alternate in small stripes."""
 
     __slots__ = ()
 
@@ -89,7 +89,8 @@ def prefer_node(node: NumaNode) -> None:
             os.sched_setaffinity(0, cpus)
     mask = (ctypes.c_ulong * (node.number // _WORD_BITS + 1))()
     mask[-1] = 1 << node.number % _WORD_BITS
-    _call(_SET_POLICY, _MPOL_PREFERRED, ctypes.addressof(mask), len(mask) * _WORD_BITS + 1)  # The kernel ignores the last bit.
+    # set_mempolicy ignores the last bit of the node mask, so its length is given as one more.
+    _call(_SET_POLICY, _MPOL_PREFERRED, ctypes.addressof(mask), len(mask) * _WORD_BITS + 1)
 
 
 def reset_memory_policy() -> None:

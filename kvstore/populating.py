@@ -22,7 +22,7 @@ log = logging.getLogger(__name__)
 
 _MADV_POPULATE_WRITE = 23  # From linux/mman.h (Linux 5.14). Python's mmap module lacks the constant.
 _MAX_THREADS = 16
-_madvise = ctypes.CDLL(None, use_errno=True).madvise  # mmap.madvise holds the GIL.
+_madvise = ctypes.CDLL(None, use_errno=True).madvise  # Call madvise through ctypes, because Python's mmap.madvise holds the GIL.
 _madvise.argtypes = ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int
 
 
@@ -66,7 +66,7 @@ def fill_in_parallel(chunks: Sequence[int], fill: Callable[[int], None], nodes: 
     num_threads = max(len(places), min(len(chunks), _MAX_THREADS, len(os.sched_getaffinity(0))))
     threads = []
     try:
-        with suppress(RuntimeError):  # At the process limit, the calling thread does the rest.
+        with suppress(RuntimeError):  # If no more threads can be started, the calling thread fills the remaining chunks.
             for number in range(num_threads if nodes or num_threads > 1 else 0):
                 thread = threading.Thread(target=run, args=(number % len(places),), name="kvferry-populate", daemon=True)
                 thread.start()
@@ -75,7 +75,7 @@ def fill_in_parallel(chunks: Sequence[int], fill: Callable[[int], None], nodes: 
             thread.join()
         for queue in queues:
             drain(queue)
-    finally:  # After an interrupt, the caller closes the memory.
+    finally:  # Stop and join the threads even after an interrupt, because the caller then unmaps the memory.
         for queue in queues:
             queue.clear()
         for thread in threads:

@@ -69,7 +69,7 @@ class Progress:
                     self.report(activity, text)
 
         watcher = threading.Thread(target=watch, name="kvferry-progress", daemon=True)
-        with suppress(RuntimeError):  # The process is at its limit.
+        with suppress(RuntimeError):  # If the process cannot start another thread, the work runs without progress reports.
             watcher.start()
         try:
             yield
@@ -85,4 +85,4 @@ def extend_wait(socket_dir: Path, seconds: float) -> float:
         idle_seconds = time.time() - (resolve_socket_dir(socket_dir) / PROGRESS_FILE).stat().st_mtime
     except OSError:
         return 0.0
-    return max(0.0, seconds - abs(idle_seconds))  # The clock may have been set back.
+    return max(0.0, seconds - abs(idle_seconds))  # Use the absolute value, because the wall clock may have been set back.

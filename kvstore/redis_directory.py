@@ -116,7 +116,8 @@ class RedisDirectory:
         Raises:
             OverloadedError: Redis has no memory for new placements. Removals are still applied.
         """
-        # This also checks the format version. The placement scripts cannot, because they run in other Cluster slots.
+        # Ensuring the inventory also checks the format version. The placement scripts cannot, because they run in other Cluster
+        # slots.
         await self._ensure_inventory(report.address, reset=report.anew)
         tag = self._find_tag(report.address)
         if tag is None:

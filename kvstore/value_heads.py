@@ -1,7 +1,7 @@
 """Reads the first block of a value, its *head*. It is the only kind of block whose content changes under the same key.
 
 A client that must list its values puts a *marker* in the keys of their heads, because not every tier records a block's namespace.
-Its place is stored data, and is that of a tail's marker.
+The marker's position in the key is stored data, and is the same as in ``tail_keys``.
 """
 
 from __future__ import annotations
@@ -38,7 +38,8 @@ HEAD_MAGIC = b"kvfval01"
 NONCE_BYTES = 16
 _HEADER = struct.Struct(f"<8sQ{NONCE_BYTES}s32x")  # The padding aligns the value to a cache line.
 HEADER_BYTES = _HEADER.size
-_VERSION = struct.Struct(f"<8s24xQ{KEY_BYTES}s?7x")  # Earlier releases leave these fields zero, and ignore them.
+# The header's magic, timestamp, alias and immutability flag. Earlier releases leave the last three zero, and ignore them.
+_VERSION = struct.Struct(f"<8s24xQ{KEY_BYTES}s?7x")
 _STAMP = struct.Struct("<Q")
 _STAMP_START = 32
 ALIAS_START = 40

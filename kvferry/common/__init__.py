@@ -1,1 +1,5 @@
-"""Helpers that all components share and that are not API: logs, options, tracing, the terminal and the like."""
+"""Helpers that all components share and that are not API, such as logging, tracing, metrics and terminal output.
+
+An *option* is a setting that a flag, an environment variable or a TOML file can supply. Read ``options.py`` first, because every
+command starts there. ``protocol`` has the messages on which routers, sidecars and engines must agree.
+"""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 __all__ = ["compute_delay", "double_delay"]
 
-# More would overflow a float after about a thousand failures, and no limit is this far above its first delay.
+# Caps the exponent, which would overflow a float after about a thousand failures. Every delay reaches its limit before this.
 _MAX_DOUBLINGS = 64
 
 

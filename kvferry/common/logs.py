@@ -19,7 +19,7 @@ __all__ = ["LEVELS", "LogFormat", "add_context", "parse_level", "set_up", "shown
 
 LEVELS = ("debug", "info", "warning", "error", "critical")
 
-# These libraries log every request, and their debug output includes headers and signed URLs.
+# These HTTP client libraries log every request, and their debug output includes headers and signed URLs.
 _HTTP_CLIENTS = ("httpx", "httpx2", "httpcore", "httpcore2", "huggingface_hub", "urllib3")
 
 _context_sources: list[Callable[[], Mapping[str, str]]] = []
@@ -31,7 +31,7 @@ class LogFormat(Enum):
 
 
 class _Fields(str):  # noqa: SLOT000 - it needs an attribute
-    """The text of :func:`shown`, which keeps its values for the JSON formatter."""
+    """The ``key=value`` text that :func:`shown` returns. It also keeps the original values, for the JSON log formatter."""
 
     values: dict[str, object]
 
@@ -67,7 +67,8 @@ def _to_json(value: object) -> object:
 
 
 def _redact(text: str) -> str:
-    lowered = text.lower()  # The patterns cost more than the rest of formatting, and most records match none.
+    # The redaction patterns cost more than the rest of formatting, so run them only on records with a telltale word.
+    lowered = text.lower()
     if any(word in lowered for word in ("authorization", "bearer", "-key", "-token")):
         text = redact_headers(text)
     return redact(text) if "://" in text else text

@@ -12,7 +12,7 @@ import threading
 
 __all__ = ["create_memfd", "is_shrink_sealed", "memory_fence", "seal_size"]
 
-# From linux/memfd.h and linux/fcntl.h.
+# These constants come from linux/memfd.h and linux/fcntl.h.
 _MFD_CLOEXEC = 1
 _MFD_ALLOW_SEALING = 2
 _MFD_HUGETLB = 4

@@ -38,7 +38,7 @@ def raise_limit() -> None:
 
 
 def count_usable() -> int:
-    """Return the current limit without the reserve, which is an eighth of it and at least 64 files."""
+    """Return the open-file limit minus the reserve that new connections may not use: an eighth of it, and at least 64."""
     limit = _get_limit()
     return max(limit // 2, limit - max(_MIN_RESERVE, limit // 8))
 
@@ -49,12 +49,15 @@ def count_control_connections() -> int:
 
 
 def is_reserved(fd: int) -> bool:
-    """Return whether a new descriptor came from the reserve. The kernel assigns the lowest free number, so this counts files."""
+    """Return whether a new descriptor is one of those reserved for overload.
+
+    The kernel assigns the lowest free number, so a descriptor's number shows how many files are open.
+    """
     return fd >= count_usable()
 
 
 def refuse(sock: socket.socket) -> None:
-    """Close an accepted connection that :func:`is_reserved`, and log why."""
+    """Close a connection that was accepted while the process is near its open-file limit, and log why."""
     sock.close()
     log.warning("refused a connection: %s", create_limit_error("this process"))
 

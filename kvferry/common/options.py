@@ -184,7 +184,7 @@ class Option:
     def convert(self, text: str, source: str) -> Any:
         """Parse ``text``. Raises ConfigError naming ``source``, the flag or variable that supplied it."""
         if self.default in (None, "") and not text.strip() and self.parser is not str:
-            return self.default  # Templates render an unset value as `--disk-dir=`.
+            return self.default  # Deployment templates render an unset value as ``--disk-dir=``, so empty text means the default.
         try:
             value = self.parser(text)
             if self.positive and any(item <= 0 for item in (value if isinstance(value, tuple) else (value,))):
@@ -198,7 +198,10 @@ class Option:
 
 @dataclass(frozen=True)
 class _FileOption:
-    """The option that :func:`parse` adds to every command. It is not a field, so child processes do not inherit it."""
+    """The ``--config`` option that :func:`parse` adds to every command.
+
+    It is not a field, so child processes do not inherit it.
+    """
 
     config: Path | None = option(None, "TOML file of option values. Flags and environment variables override it.", metavar="FILE")  # noqa: RUF009
 
@@ -445,7 +448,7 @@ def _help_of(each: Option) -> str:
     if each.variables[-1] != ENV_PREFIX + each.name.upper():
         notes.append(f"env: {each.variables[-1]}")
     text = f"{each.help} ({'; '.join(notes)})" if notes else each.help
-    return text.replace("%", "%%")  # argparse applies %-formatting.
+    return text.replace("%", "%%")  # argparse applies %-formatting to help text, so percent signs must be escaped.
 
 
 def _read_arguments(parser: _Parser, options: Sequence[Option], argv: Sequence[str]) -> dict[str, str]:
@@ -508,7 +511,10 @@ def _is_set(variable: str, environ: Mapping[str, str]) -> bool:
 
 
 def _misspelled_variables(options: Sequence[Option], settings: Mapping[str, Any], environ: Mapping[str, str]) -> Iterator[str]:
-    """Yield a warning for each variable that closely resembles that of an unset option. Others may belong to another command."""
+    """Yield a warning for each environment variable that looks like a misspelling of an unset option's variable.
+
+    Other unknown variables may belong to another command.
+    """
     known = {*PROCESS_VARIABLES, *(name for each in options for name in each.variables)}
     unset = known - {name for each in options if each.name in settings for name in each.variables}
     candidates = [name.removeprefix(ENV_PREFIX) for name in unset]

@@ -1,4 +1,4 @@
-"""Does something for each member of a large fleet without holding the event loop."""
+"""Makes an async call for each member of a large fleet, in batches, so that starting them does not stall the event loop."""
 
 from __future__ import annotations
 

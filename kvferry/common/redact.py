@@ -5,7 +5,7 @@ import re
 __all__ = ["redact", "redact_headers"]
 
 _MASK = "***"
-# A name and a colon that are not the start of HOST:PORT.
+# Matches a URL's user name and the colon before its password, but not the start of HOST:PORT.
 _USER = r"[^\s:/?\[]*:(?!(?:\d*|PORT)(?:[/?#,\s'\"\]);:]|\.?$|\.\s))"
 # A URL inside other text ends at whitespace, unless that whitespace is part of a password.
 _EMBEDDED_URL = re.compile(rf"(?<=://)(?:(?=[^\s@]*\s){_USER}[^\n]{{0,256}}@)?\S+")

@@ -59,7 +59,8 @@ _MAX_REMEMBERED = 16_384
 
 _tracer: Tracer | None = None
 _own_provider: TracerProvider | None = None
-# Separate from OpenTelemetry's current span, so that an engine's start-up span cannot become the parent of background calls.
+# kvferry's current span is kept apart from OpenTelemetry's current span, so that an engine's start-up span cannot become the
+# parent of background calls.
 _current: ContextVar[Span | None] = ContextVar("span", default=None)
 _remembered: OrderedDict[str, Mapping[str, str]] = OrderedDict()
 
@@ -225,7 +226,7 @@ def _activate(span: Span) -> Iterator[None]:
     _current.set(span)
     try:
         yield
-    finally:  # A reset token would fail when another task closes an async generator.
+    finally:  # Set the previous span directly. ContextVar.reset would fail when another task closes an async generator.
         _current.set(previous)
 
 

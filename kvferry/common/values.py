@@ -51,7 +51,7 @@ E = TypeVar("E", bound=Enum)
 _DIGITS = r"\d+(?:_\d+)*"
 _NUMBER = rf"\+?(?:{_DIGITS}(?:\.\d*)?|\.\d+)(?:[eE][+-]?\d{{1,3}})?"
 _MAX_QUANTITY = 2**63 - 1
-_MIN_BYTES_PER_SECOND = 125_000  # A lower rate is almost certainly a missing unit.
+_MIN_BYTES_PER_SECOND = 125_000  # A data rate below this minimum almost certainly lacks its unit.
 
 _POWERS = {"k": 1, "m": 2, "g": 3, "t": 4, "p": 5}
 _SIZE_UNITS = {"": 1, "b": 1} | {
@@ -272,7 +272,7 @@ def parse_advertised(text: str) -> str:
     text = text.strip()
     if text.isdecimal() or re.fullmatch(r"\*?(:\d+)?", text):
         raise ValueError("expected HOST or HOST:PORT; the host is missing")
-    # Without brackets, a last group that can be a port is one: manifests write "$(POD_IP):7200".
+    # In an IPv6 address without brackets, a decimal last group is taken as the port, because manifests write "$(POD_IP):7200".
     host, _, port = text.rpartition(":")
     if _is_ipv6(text) and not (_is_ipv6(host) and port.isdecimal()):
         text = f"[{text}]"

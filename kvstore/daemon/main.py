@@ -42,9 +42,10 @@ def run(config: DaemonConfig) -> int:
     os.umask(0o077)
     open_files.raise_limit()
     _, max_locked = resource.getrlimit(resource.RLIMIT_MEMLOCK)
-    with contextlib.suppress(OSError, ValueError):  # A sandbox may forbid this, which only limits RDMA.
+    # A sandbox may forbid raising the locked-memory limit, which only limits RDMA.
+    with contextlib.suppress(OSError, ValueError):
         resource.setrlimit(resource.RLIMIT_MEMLOCK, (max_locked, max_locked))
-    gc.freeze()  # A full collection would otherwise stall all hand-offs to traverse every module.
+    gc.freeze()  # Exempt start-up objects from garbage collection. Traversing every module would stall all hand-offs.
     asyncio.run(_serve_until_signalled(config))
     return 0
 
@@ -65,9 +66,10 @@ async def _serve_until_signalled(config: DaemonConfig) -> None:
     with contextlib.suppress(asyncio.CancelledError):
         async with serve(config) as node:
             if config.ready_fd is not None:
-                with contextlib.suppress(OSError):  # The supervisor has stopped waiting.
+                with contextlib.suppress(OSError):  # Writing to --ready-fd fails if the supervisor has stopped waiting.
                     os.write(config.ready_fd, b"\n")
-            waiting = [asyncio.create_task(event.wait()) for event in (stop, node.drained)]  # asyncio.run cancels the other.
+            # Wait for a signal or the end of a drain. asyncio.run cancels whichever task remains.
+            waiting = [asyncio.create_task(event.wait()) for event in (stop, node.drained)]
             await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
             log.info("stopping")
 

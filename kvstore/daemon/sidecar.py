@@ -76,7 +76,8 @@ log = logging.getLogger(__name__)
 
 _PRIMARY = ""
 _STOP_SECONDS = 0.5
-# Half of the time after which a client or engine kills its embedded sidecar.
+# The time for flushing blocks to the lower tiers at shutdown. It is half the time after which a client or engine kills its
+# embedded sidecar.
 _FLUSH_SECONDS = 5.0
 # Idle time after which a channel to a peer is closed. It is longer than any call.
 _IDLE_SECONDS = 600.0
@@ -100,13 +101,15 @@ class Sidecar:
         self._config = config
         self._stack = stack
         self._pools: dict[str, _Pool] = {}
-        self._handlers: dict[str, dict[str, rpc.Handler]] = {}  # DaemonService, by pool and method
+        self._handlers: dict[str, dict[str, rpc.Handler]] = {}  # The handlers of DaemonService, by pool and method.
         self._servers = AsyncExitStack()
         self._group = asyncio.TaskGroup()
         self._tasks: set[asyncio.Task[Any]] = set()
         self._opening = asyncio.Lock()
-        self._store_ranks: defaultdict[int, RankGroup] = defaultdict(RankGroup)  # by engine, unless engines share their pools
-        self._shared_stores: dict[str, str] = {}  # the pool that each rank has instead of its own
+        # Groups the store pools that hold one engine's ranks. Engines that share their pools also share a group.
+        self._store_ranks: defaultdict[int, RankGroup] = defaultdict(RankGroup)
+        # Maps each rank's store name to the pool that the rank really uses, which may be shared.
+        self._shared_stores: dict[str, str] = {}
         self._placement = StorePlacement()
         self._first_rank: OpenRank | None = None
         self._data_port = stack.enter_context(closing(DataPort(config.data_listen, config.data_advertise)))
@@ -116,7 +119,8 @@ class Sidecar:
             stack.push_async_callback(remote.close)
         self._channels = Channels(SystemClock(), _IDLE_SECONDS)
         stack.push_async_callback(self._channels.close)
-        self._host = Path("/proc/sys/kernel/random/boot_id").read_text().strip()  # Containers on one host share it.
+        # The boot ID identifies the host, because all containers on one host see the same value.
+        self._host = Path("/proc/sys/kernel/random/boot_id").read_text().strip()
         self._incarnation = Incarnation(secrets.token_hex(8))
         self._order = Order(SystemClock())
         address = NodeAddress(NodeId(config.node), self._incarnation)
@@ -139,7 +143,8 @@ class Sidecar:
         """Open the primary pool and the listeners, and yield that pool's node. A failing background task ends the sidecar."""
         config = self._config
         async with self._servers:
-            if config.metrics_listen:  # A probe must not kill a sidecar that is allocating a large pool.
+            # Serve /health first, so that a liveness probe does not kill a sidecar that is allocating a large pool.
+            if config.metrics_listen:
                 await self._servers.enter_async_context(self._exporter.serving(config.metrics_listen))
             primary = await self._create_pool(CachePool, _PRIMARY, _without_tiers(config) if config.store_bytes else config)
             _warn_if_store_cannot_fit(config)
@@ -187,7 +192,8 @@ class Sidecar:
         store_nodes = await self._placement.choose_nodes(request) if store and store not in self._pools else ()
         self._require_serving()
         async with self._opening:
-            nbytes = mmap.PAGESIZE if config.pool_bytes == DEFAULT_POOL_BYTES else config.pool_bytes  # Attach grows the former.
+            # Unless --pool-bytes is set, a transfer pool starts with one page and grows when its rank attaches.
+            nbytes = mmap.PAGESIZE if config.pool_bytes == DEFAULT_POOL_BYTES else config.pool_bytes
             sized = replace(_without_tiers(config), pool_bytes=nbytes)
             nodes = find_nodes(request.pci_address)
             pool = await self._ensure_pool(BasePool, transfer, sized, nodes=nodes)
@@ -212,7 +218,7 @@ class Sidecar:
         return RankPools(transfer, store, connector, is_store_shared=bool(store and request.num_store_ranks))
 
     async def _open_pool(self, request: OpenPool, _: rpc.Call) -> OpenedPool:
-        """Serve OpenPool."""
+        """Serve the OpenPool RPC, which creates a client's store or weights pool on first use."""
         config = self._config
         name = f"{request.purpose.value}{request.local_rank}"
         self._require_serving()
@@ -252,9 +258,10 @@ class Sidecar:
     async def _ensure_store(
         self, name: str, rank: int, local_rank: int, num_ranks: int, nodes: tuple[NumaNode, ...], *, is_only: bool = False
     ) -> _Pool:
-        """Return the store pool of ``num_ranks`` ranks, with the memory and disks of all. The arguments describe the first.
+        """Return the store pool that ``num_ranks`` ranks share, with the memory and disks of all. It is created if needed.
 
-        The only pool also takes the existing directories of further ranks, because vLLM may not tell how many engines there are.
+        ``rank`` and ``local_rank`` are those of the first rank. With ``is_only``, the pool also takes the existing disk
+        directories of further ranks, because vLLM may not report how many engines there are.
         """
         if self._bucket is not None:
             await self._bucket.wait_for_start()
@@ -266,7 +273,8 @@ class Sidecar:
             disk_dirs += takewhile(Path.is_dir, further)
         try:
             pool = await self._ensure_pool(CachePool, name, config, disk_dirs, nodes)
-        except MemoryUnavailableError as error:  # The engine raises this, where the setting may have either spelling.
+        # The engine shows this error to the user, who may have set either store_bytes or --store-bytes, so name both.
+        except MemoryUnavailableError as error:
             hint = error.hint.replace("--pool-bytes", "store_bytes (--store-bytes), which is per rank")
             log.warning("the store cannot be created: %s: %s. %s", error.what, error.why, hint)
             raise MemoryUnavailableError(error.what, where=error.where, why=error.why, hint=hint) from error
@@ -311,7 +319,8 @@ class Sidecar:
                 finally:
                     memory_socket.arena = memory.arena
 
-            has_tiers = bool(config.disk_dir or config.object_url)  # A tier holds a view of the arena, which must then stay.
+            # A disk or object tier holds a view of the arena, so such a pool cannot grow or move.
+            has_tiers = bool(config.disk_dir or config.object_url)
             can_grow = not has_tiers and (config.grow_pool or self._config.pool_bytes == DEFAULT_POOL_BYTES)
             is_ordered = kind is CachePool and not _holds_weights(name)
             if is_ordered:
@@ -384,7 +393,8 @@ class Sidecar:
         await self._servers.enter_async_context(
             serve_framed(pool.sockets.path, [*attachment, *self._connector.outbound_handlers()])
         )
-        drain = [(api.DRAIN, self._handlers[name][api.DRAIN.method])]  # For the engine container's preStop hook.
+        # Drain is also served on the Unix socket, for the engine container's preStop hook.
+        drain = [(api.DRAIN, self._handlers[name][api.DRAIN.method])]
         server = await rpc.new_server([attachment, drain, self._connector.outbound_handlers()], is_local=True)
         rpc.bind(server, f"unix:{pool.sockets.control}")
         await server.start()
@@ -396,7 +406,7 @@ class Sidecar:
         statuses = []
         for node in nodes:
             statuses.append(node.status())
-            await asyncio.sleep(0)  # Let hand-offs run.
+            await asyncio.sleep(0)  # Yield between pools, so that reading their status does not delay hand-offs.
         return build_pool_list(request, statuses)
 
     def _dispatch(self, method: str, request: object, call: rpc.Call) -> object:
@@ -444,7 +454,7 @@ def _holds_weights(pool: str) -> bool:
 
 
 def _warn_if_store_cannot_fit(config: DaemonConfig) -> None:
-    """The store is allocated when an engine attaches, which can be minutes later."""
+    """Warn at start-up if memory is too small for the store, which is allocated only when an engine attaches."""
     if config.store_bytes and config.arena_dir is None:
         memory = available_memory()
         huge = free_huge_pages()

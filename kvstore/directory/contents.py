@@ -15,7 +15,7 @@ from kvferry.kvstore.disk.reported import ReportedKeys
 from kvferry.kvstore.pool.journal import Changes
 from kvferry.types import BlockId, NodeAddress
 
-# A step takes about 1.5 ms for each of the two journals and the scan.
+# Handling this many keys takes about 1.5 ms. A step does so for the pool's journal, the disk's journal and the scan.
 _KEYS_PER_STEP = 512
 
 
@@ -29,7 +29,10 @@ class Pool(Protocol):
 
 
 class Contents:
-    """Starts with an empty ``inventory``, and fills it from memory first. For a resync, create another."""
+    """Fills an ``inventory`` for the directory with a pool's blocks, first from memory and then from disk.
+
+    For a full resync, create a new instance.
+    """
 
     def __init__(self, address: NodeAddress, pool: Pool, disk: DiskIndex | None) -> None:
         self._pool = pool
@@ -39,7 +42,8 @@ class Contents:
         self._pool_position = -1
         self._disk_position = -1
         self._listing: Iterator[list[BlockKey]] | None = None
-        self._num_doubtful = 0  # How far to rotate the inventory, to find the keys whose removal was missed.
+        # How many of the inventory's keys must still be checked for removals that were missed when a journal overflowed.
+        self._num_doubtful = 0
 
     @property
     def has_work(self) -> bool:
@@ -80,7 +84,7 @@ class Contents:
                 self.inventory.update(key, is_stored=True)
 
     def _may_list(self) -> bool:
-        """The disk is listed only as fast as the directory takes its blocks, so that they do not pile up."""
+        """Return whether to list more of the disk. It is listed only as fast as the directory takes keys, so none pile up."""
         return self._listing is not None and self.inventory.num_unreported < 2 * _KEYS_PER_STEP
 
     def _follow_disk(self, disk: DiskIndex) -> None:

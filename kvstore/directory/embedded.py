@@ -58,7 +58,7 @@ class EmbeddedDirectory:
         self._clock = clock
         self._entries: dict[NodeAddress, _Entry] = {}
         self._placements = Placements()
-        self._next_expiry = math.inf  # No entry expires earlier, so most calls need not scan them.
+        self._next_expiry = math.inf  # No announcement expires before this time, so most calls need not scan them.
 
     async def announce(self, node: NodeInfo, ttl_seconds: float) -> None:
         """List ``node`` for the next ``ttl_seconds``. Raises OverloadedError at the node limit."""

@@ -32,7 +32,7 @@ class Inventory:
         self._reported.clear()
         self._xor = 0
         self._unreported = create_key_map()
-        self._removed = create_key_map()  # Reported, but no longer stored.
+        self._removed = create_key_map()  # The keys that the directory knows, but that the node no longer stores.
         self._resync = True
 
     def follow(self, changes: Changes) -> None:
@@ -50,7 +50,8 @@ class Inventory:
         if is_stored != (key in self._reported):
             (self._unreported if is_stored else self._removed).put(key)
         elif is_stored:
-            self._reported.add(key)  # It may have reached the disk since.
+            # Add the key again: if its block has reached the disk since, the set can store it more compactly.
+            self._reported.add(key)
 
     def rotate(self, max_keys: int) -> list[BlockKey]:
         """Return the oldest unreported keys and the oldest reported ones that are not on disk, and make them the newest."""
@@ -86,7 +87,10 @@ class Inventory:
         return False
 
     def confirm(self, report: InventoryReport, digest: InventoryDigest) -> bool:
-        """Work like :meth:`answered`, for a caller that starts a new inventory after a mismatch."""
+        """Record that the directory applied ``report``, and return whether its ``digest`` matches.
+
+        Unlike :meth:`answered`, it prepares no resync: after a mismatch, the caller creates a new inventory.
+        """
         for key in report.stored:
             self._unreported.pop(key)
             self._reported.add(key)

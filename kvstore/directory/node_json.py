@@ -29,7 +29,7 @@ _WORKER: dict[str, type] = {
     "layout": str,
     "fingerprint": str,
 }
-# Most nodes of a fleet share these.
+# Parsed layouts and fingerprints are cached, because most nodes of a fleet have the same ones.
 _parse_layout = lru_cache(maxsize=64)(Layout.from_json)
 _parse_fingerprint = lru_cache(maxsize=64)(Fingerprint.from_json)
 
@@ -44,7 +44,7 @@ def node_to_json(node: NodeInfo) -> str:
             "unix": node.endpoint.unix,
             "tcp": node.endpoint.tcp,
             "worker": node.worker and _encode_worker(node.worker),
-            # Omitted when unset, because the oldest readers accept only the fields above.
+            # The following fields are omitted when unset, because the oldest releases reject fields that they do not know.
             **({"draining": True} if node.draining else {}),
             **({"engine": _encode_engine(node.engine)} if node.engine else {}),
             **{name: value for name in _OPTIONAL if (value := getattr(node, name))},

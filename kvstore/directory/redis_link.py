@@ -78,7 +78,7 @@ class RedisLink:
             self._files = _read_files(parsed)
             self._call_seconds: float = parsed.options.get("socket_timeout", _CALL_SECONDS)
             self._client, self._close = _create_client(parsed, self._files, self._call_seconds)
-        except TypeError:  # The message names the parameter, which may be the tail of a password.
+        except TypeError:  # Do not quote redis-py's message: it names the unknown parameter, which may be the end of a password.
             why = "redis-py does not support one of the query parameters with this scheme"
             hint = "Check the parameter names, and percent-encode ? and & in a password."
             raise ConfigError(f"{self.peer} cannot be used", why=why, hint=hint) from None
@@ -89,7 +89,8 @@ class RedisLink:
         self._connection_limit = asyncio.Semaphore(_MAX_CONNECTIONS)
         self._checked_at = time.monotonic()
         self._check: asyncio.Task[None] | None = None
-        self._checking_client: tuple[Any, Close] | None = None  # It is kept, because loading its certificates is slow.
+        # The client that checks for a failover. It is reused, because loading its certificates is slow.
+        self._checking_client: tuple[Any, Close] | None = None
 
     async def run(self, scripts: Sequence[Script]) -> list[Any]:
         """Run the scripts in one concurrent round trip per server and return their results. Raises PeerUnavailableError."""
@@ -156,14 +157,16 @@ class RedisLink:
     async def _check_address(self) -> None:
         """Replace the client if it cannot see what a new connection writes. A former primary may go on accepting writes."""
         keys = (f"{{kvferry}}:check:{secrets.token_hex(8)}",)
-        with contextlib.suppress(Exception):  # The next call reports a server that is down.
+        # Ignore errors in this background check. The next real call reports a server that is down.
+        with contextlib.suppress(Exception):
             if self._checking_client is None:
                 self._checking_client = _create_client(self._url, _read_files(self._url), self._call_seconds)
             fresh, disconnect = self._checking_client
             try:
                 await self._run_once(fresh, [Script("redis.call('SET', KEYS[1], '', 'EX', 60)", keys)])
             except RedisError:
-                self._checking_client = None  # Its secrets may be outdated.
+                # Create a new client for the next check, because this one's password or certificates may be outdated.
+                self._checking_client = None
                 raise
             finally:
                 await disconnect()
@@ -177,7 +180,8 @@ class RedisLink:
 
         Only a failed call triggers this. Established connections stay valid, and the server may not have the new secret yet.
         """
-        with contextlib.suppress(ValueError):  # The files are being replaced. The next failed call tries again.
+        # Reading fails while the secret files are being replaced. The next failed call tries again.
+        with contextlib.suppress(ValueError):
             if (files := _read_files(self._url)) != self._files:
                 self._client, self._close = _create_client(self._url, files, self._call_seconds)
                 self._files = files

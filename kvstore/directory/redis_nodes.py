@@ -68,8 +68,8 @@ end
 for _, member in ipairs(redis.call('ZRANGEBYSCORE', expiry, '-inf', now)) do forget(member) end
 for _, member in ipairs(redis.call('ZRANGEBYSCORE', logged, '-inf', now)) do untrack(member) end
 """
-# Returns a true value if the node was not listed. A deletion comes first so that nodes stay listed when Redis is out of memory:
-# it rejects only the first write of a script.
+# This script lists a node, and returns a true value if the node was not listed. A deletion comes first so that nodes stay listed
+# when Redis is out of memory: it rejects only the first write of a script.
 ANNOUNCE = (
     PRUNE
     + """
@@ -85,9 +85,9 @@ return is_new and 'new'
 """
 )
 WITHDRAW = PRUNE + "forget(ARGV[1])"
-# Takes the ID and the microseconds of the reader's last entry. Returns the epoch, those of the newest entry, whether the list
-# that follows has all members, and the members to read again.
-# The first deletion does nothing, but lets the script write when Redis is out of memory, and makes it fail on a replica.
+# This script takes the ID and the microseconds of the last change that a reader has seen. It returns the data's epoch, the same
+# two values for the newest change, whether the list that follows has all nodes, and the nodes to read again. Its first deletion
+# does nothing, but lets it write when Redis is out of memory, and makes it fail on a replica.
 _LIST_CHANGES = (
     PRUNE
     + """
@@ -130,8 +130,9 @@ local newest = redis.call('XREVRANGE', changes, '+', '-', 'COUNT', 1)[1]
 return {redis.call('GET', epoch), {newest[1], newest[2][1]}, is_known and 0 or 1, members}
 """
 )
-# Returns the epoch, and then each member's announcement, or nil if it is not listed. A copy that is older than what a reader
-# receives is spoiled, or the reader would miss a change back to it.
+# This script returns the data's epoch, and then each node's announcement, or nil if it is not listed. Changes of earlier
+# releases' nodes are detected by comparison with a saved copy. A copy that differs from what the reader now receives is
+# invalidated, or the reader would miss a change back to it.
 _READ = (
     PRUNE
     + """
@@ -151,7 +152,7 @@ return found
 
 
 class NodeMirror:
-    """The nodes in Redis. ``run`` runs a script there, and ``peer`` names the server in logs.
+    """A local copy of the node announcements in Redis. ``run`` runs a script there, and ``peer`` names the server in logs.
 
     Attributes:
         epoch: Identifies the data that was last read.
@@ -162,8 +163,8 @@ class NodeMirror:
         self._run = run
         self._peer = peer
         self._cursor = [b"0-1", b""]
-        self._outdated: dict[bytes, None] = {}  # A call that is cancelled leaves these members to the next one.
-        self._text_hashes: dict[bytes, int] = {}  # By member, including those with invalid announcements.
+        self._outdated: dict[bytes, None] = {}  # The nodes that must be read again. A cancelled call leaves them to the next one.
+        self._text_hashes: dict[bytes, int] = {}  # A hash of each node's announcement, including the invalid ones.
         self._sorted: list[NodeInfo] = []
         self._listing: tuple[NodeInfo, ...] | None = ()
         self._lock = asyncio.Lock()
@@ -173,7 +174,8 @@ class NodeMirror:
         """Return the live nodes in order. A listing or a node that has not changed is the same object as before. O(changes)."""
         earlier_error = self._last_error
         async with self._lock:
-            if self._last_error and self._last_error is not earlier_error:  # Otherwise the callers' timeouts would add up.
+            # A caller that waited behind a failed update gets the same error. Otherwise the callers' timeouts would add up.
+            if self._last_error and self._last_error is not earlier_error:
                 raise copy.copy(self._last_error)
             try:
                 await self._update()

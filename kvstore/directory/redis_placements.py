@@ -101,8 +101,8 @@ end
 if before then found[#found + 1] = same; found[#found + 1] = before end
 return found
 """
-# Reads the shards after KEYS[1] until it has enough keys, and returns their number and the keys. It renews the marker, so that
-# no other node starts the same work.
+# This script reads a departed node's key lists (shards) after KEYS[1] until it has enough keys, and returns the number of shards
+# read and the keys. It renews the clean-up marker, so that no other node starts the same work.
 _READ_SHARDS = """
 redis.call('DEL', KEYS[1])
 redis.call('SET', KEYS[1], '', 'PX', ARGV[1])
@@ -112,7 +112,7 @@ for i = 2, #KEYS do
   if #found >= tonumber(ARGV[2]) or i == #KEYS then return {i - 1, found} end
 end
 """
-# Returns whether the tag still has placements.
+# This script deletes an inventory's key list, and returns whether the inventory still has placements.
 _FORGET_SHARDS = "redis.call('HDEL', KEYS[2], ARGV[1]) redis.call('DEL', KEYS[3]) return redis.call('HEXISTS', KEYS[1], ARGV[1])"
 _CLEAN = """
 local void = {}

@@ -31,7 +31,7 @@ class Backlog:
         self.missed = 0
         """Number of blocks that were evicted before they could be written."""
         self._waiting = create_key_map(0 if find_parent else KEY_BYTES)
-        self._offered: dict[BlockKey, Stored] = {}  # the waiting blocks that next() has returned
+        self._offered: dict[BlockKey, Stored] = {}  # The queued blocks that next() has already returned to a writer.
         self._urgent: dict[BlockKey, Stored] = {}
 
     def __len__(self) -> int:
@@ -39,7 +39,7 @@ class Backlog:
 
     @property
     def num_due(self) -> int:
-        """The number of blocks that are not held back."""
+        """The number of queued blocks that should be written now, which excludes those that write-back caching delays."""
         return len(self._urgent) + max(0, len(self._waiting) - self._spared)
 
     def hurry(self, blocks: Iterable[Stored]) -> None:
@@ -49,7 +49,7 @@ class Backlog:
             self._urgent[block.key] = self._offered.pop(block.key, block)
 
     def hold_back_none(self) -> None:
-        """Make every block due, from now on."""
+        """Turn off write-back caching, so that every queued block is written at once from now on."""
         self._spared = 0
 
     def follow(self, changes: Changes, written: Callable[[BlockKey], bool]) -> None:

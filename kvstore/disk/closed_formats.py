@@ -1,4 +1,4 @@
-"""Erases dead blocks in formats that no pool has open. Everything here blocks on the disk, and raises OSError."""
+"""Removes erased blocks from disk files that no pool has open. Everything here blocks on the disk, and raises OSError."""
 
 from __future__ import annotations
 
@@ -32,7 +32,10 @@ UNKNOWN_WEIGHTS = "unknown"
 
 @dataclass
 class Tally:
-    """A sweep's counts of blocks by weights. ``erased`` also has their tenant, and ``left`` whether they name one."""
+    """The blocks that an erase has removed from a disk and left on it.
+
+    ``erased`` counts by weights and tenant, and ``left`` by weights and by whether the record names a tenant.
+    """
 
     erased: Counter[tuple[str, int]] = field(default_factory=Counter)
     left: Counter[tuple[str, bool]] = field(default_factory=Counter)
@@ -75,13 +78,13 @@ def sweep_formats(drives: Mapping[Path, Drive], active: Container[Path], cutoffs
         if is_header(header):
             _sweep_format(header, parts, cutoffs, tally, is_whole=is_whole)
         else:
-            for files in parts:  # Opening the directory would discard them too.
+            for files in parts:  # Files with a corrupt header are emptied, as they would be when a pool opens the directory.
                 files.run(lambda path: os.truncate(path / "blocks", 0))
     return tally
 
 
 def redate_records(directory: Path, cutoffs: Cutoffs, stamp: int, swept_at: int) -> None:
-    """Give ``stamp`` to the records below ``cutoffs``, in a directory that had none at the file time ``swept_at``.
+    """Set the timestamp ``stamp`` on records that look erased, although an erase had removed all such records at ``swept_at``.
 
     An earlier release has written them since, after a downgrade. It numbers its records instead of stamping them.
     """
@@ -146,7 +149,8 @@ def _find_weights(fields: Mapping[str, object]) -> str:
 def _find_slot_bytes(path: Path, header: bytes) -> int:
     try:
         return measure_slot(Layout.from_json(json.dumps(json.loads(header)["layout"])).block_bytes)
-    except (ValueError, TypeError):  # The header has only digests of long values.
+    # The header has digests in place of long layout values, so derive the slot size from the files' sizes.
+    except (ValueError, TypeError):
         num_slots = ((path / "index").stat().st_size - DESCRIPTION_BYTES) // RECORD_BYTES
         return measure_slot(max(1, _measure_contents(path) // max(1, num_slots)))
 
@@ -175,7 +179,8 @@ def _write_records(path: Path, slots: Slots, records: bytes) -> None:
             end = start + count * RECORD_BYTES
             write_all(fd, records[start:end], DESCRIPTION_BYTES + first * RECORD_BYTES)
             start = end
-        os.utime(fd, ns=(used_at, used_at))  # It decides which format gives up its space first.
+        # Keep the index's modification time, which decides which inactive format gives up its space first.
+        os.utime(fd, ns=(used_at, used_at))
         os.fdatasync(fd)
 
     _change(path, "index", write)

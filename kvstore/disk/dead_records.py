@@ -1,4 +1,7 @@
-"""Finds the records that lie below a floor. A record's ``turn`` is the stamp of its write, or of a head's put. Pure."""
+"""Finds the disk records that an erase or ``remove_all`` covers. Pure.
+
+A record's ``turn`` is the timestamp of its write or, for a value's first block, of its put.
+"""
 
 from __future__ import annotations
 
@@ -11,9 +14,10 @@ from kvferry.kvstore.order.floors import Floor
 from kvferry.kvstore.value_heads import MARKER_BYTES
 
 Cutoffs = Mapping[Floor, int]
-"""Floors, each with the stamp before which this sidecar's copies are dead."""
+"""Maps each erase record (floor) to the timestamp before which this sidecar's copies in its scope are dead."""
 
-_MARKER_MASK = np.uint64((1 << 8 * MARKER_BYTES) - 1)  # A marker begins the second word of a key.
+# A value's tenant marker is in the low bytes of its key's second 64-bit word.
+_MARKER_MASK = np.uint64((1 << 8 * MARKER_BYTES) - 1)
 
 
 def select_erased(rows: Rows, slots: Slots, cutoffs: Cutoffs, weights: str) -> Mask:
@@ -59,7 +63,8 @@ def _find_roots(keys: Rows, parents: Rows) -> Slots:
     order = np.argsort(keys)
     found = order[np.minimum(np.searchsorted(keys[order], parents), len(keys) - 1)]
     ancestors: Slots = np.where(keys[found] == parents, found, np.arange(len(keys)))
-    for _ in range(len(keys).bit_length()):  # Each step doubles the distance.
+    # Pointer jumping: each step doubles the distance from a record to its known ancestor.
+    for _ in range(len(keys).bit_length()):
         further = ancestors[ancestors]
         if np.array_equal(further, ancestors):
             break

@@ -112,7 +112,8 @@ class DiskFiles:
             raise
         try:
             self._prepare(make_header(description))
-            self._linked = [fd for fd in (self._index, self._content) if os.fstat(fd).st_nlink]  # FUSE may not count links.
+            # A link count of 0 later shows that a file was deleted. Skip files that start at 0, as they may on FUSE.
+            self._linked = [fd for fd in (self._index, self._content) if os.fstat(fd).st_nlink]
         except OSError:
             self.close()
             raise
@@ -222,7 +223,8 @@ class DiskFiles:
             log.warning("repairing a flipped bit in the header of the disk cache. Check the drive.")
         size = self.slots * self.slot_bytes
         index_size = DESCRIPTION_BYTES + self.slots * RECORD_BYTES
-        os.ftruncate(self._index, min(index_size, os.fstat(self._index).st_size))  # The order is that which formats.py needs.
+        # Shrink the index first and grow it last, because formats.py derives the slot size from both files' sizes after a crash.
+        os.ftruncate(self._index, min(index_size, os.fstat(self._index).st_size))
         _reserve(self._content, size)
         os.ftruncate(self._content, size)
         _reserve(self._index, index_size)
@@ -230,7 +232,10 @@ class DiskFiles:
 
 
 def lock_for_sweep(directory: Path) -> int | None:
-    """Return a descriptor that makes pools wait for a directory until it is closed, or None if one has it. Raises OSError."""
+    """Lock a disk directory for an erase.
+
+    Pools wait until the returned descriptor is closed. Returns None if a pool is using the directory. Raises OSError.
+    """
     fd = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
     if _try_shared_lock(fd):
         return fd
@@ -267,7 +272,7 @@ def _read_slots(fd: int, memory: Bytes, blocks: Sequence[tuple[int, Record]], sl
         fill(_coalesce(blocks))
     except OSError:
         for place, record in blocks:
-            with contextlib.suppress(OSError):  # The checksums find the unreadable blocks.
+            with contextlib.suppress(OSError):  # Skip a block that cannot be read. It then fails its checksum.
                 fill([(place, record.slot, 1)])
 
 
@@ -289,7 +294,7 @@ def _check_format(folder: Path) -> str | None:
     """Return the reason if the directory holds a disk tier in a newer format, otherwise None."""
     try:
         feature = find_newer_format(read_header(folder))
-    except OSError:  # The error recurs when the index is opened for use.
+    except OSError:  # Ignore a read error here, because it recurs when the index is opened for use.
         return None
     return feature and f"it was written by a newer kvferry release and uses {feature}"
 

@@ -72,7 +72,8 @@ class FormatSpace:
         name = _PREFIX + hashlib.blake2b(make_header(description), digest_size=8).hexdigest()
         self.path = found or (directory / name if (directory / "index").exists() else directory)
         self.path.mkdir(mode=0o700, exist_ok=True)
-        self.reclaim(min(nbytes, _Inactive.measure(self.path).nbytes))  # The limit may have been lowered.
+        # Make room for the active format's existing files, in case --disk-bytes has been lowered.
+        self.reclaim(min(nbytes, _Inactive.measure(self.path).nbytes))
 
     @property
     def free_bytes(self) -> int:
@@ -102,7 +103,7 @@ class FormatSpace:
                 os.truncate(other.path / name, 0)  # Frees the space even if a reader has the file open.
                 (other.path / name).unlink()
         if other.path != self._directory:
-            with contextlib.suppress(OSError):  # Files that the tier did not write stay.
+            with contextlib.suppress(OSError):  # The directory stays if it has files that the disk tier did not write.
                 other.path.rmdir()
 
 

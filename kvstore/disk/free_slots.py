@@ -16,7 +16,8 @@ class FreeSlots:
 
     def __init__(self, num_slots: int) -> None:
         self._is_free = bytearray(num_slots)
-        self._has_free = bytearray((num_slots >> _GROUP_SHIFT) + 1)  # by group of slots
+        # One flag for each group of 4,096 slots, set if any of them is free.
+        self._has_free = bytearray((num_slots >> _GROUP_SHIFT) + 1)
         self._count = 0
 
     def __len__(self) -> int:

@@ -24,13 +24,14 @@ _CORRUPT = bytes(DESCRIPTION_BYTES)
 
 
 def seal_header(header: bytes) -> bytes:
-    """Add the seal to the result of ``make_header``, if its padding has room."""
+    """Add a checksum, encoded as whitespace, to an index header from ``make_header``, if its padding has room."""
     if header[_SEAL_START:].strip():
         return header
     return header[:_SEAL_START] + _compute_seal(header)
 
 
-@lru_cache(maxsize=32)  # A search takes up to 0.2 s, and each opening reads a header several times.
+# The result is cached: searching for a flipped bit takes up to 0.2 s, and opening a disk reads its header several times.
+@lru_cache(maxsize=32)
 def repair_header(header: bytes) -> bytes:
     """Return a stored header as it was written, or zeros if it is damaged beyond repair."""
     if len(header) < DESCRIPTION_BYTES or _has_valid_seal(header):

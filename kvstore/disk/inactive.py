@@ -36,7 +36,8 @@ class InactiveFormat:
                 if (path := find_format(directory, description)) is not None:
                     table = RecordTable((path / "index").stat().st_size // RECORD_BYTES)
                     for slots, rows in scan_index(path):
-                        table.load(slots[slots < len(table)], rows[slots < len(table)])  # The file may have grown.
+                        # Skip slots beyond the table, because the index file may have grown since it was measured.
+                        table.load(slots[slots < len(table)], rows[slots < len(table)])
                     self._tables[path] = table
 
     def __len__(self) -> int:

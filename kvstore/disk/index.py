@@ -78,7 +78,7 @@ class DiskIndex:
         self.slots = RecordTable(slots)
         self.reported = ReportedKeys(self.slots)
         self._find = self.slots.find
-        self._words = self.slots.rows.data  # It is faster than NumPy for single values.
+        self._words = self.slots.rows.data  # A memoryview is faster than NumPy for reading single values.
         self._children = Children(self.slots.rows)
         self.num_children: Mapping[BlockKey, int] = _Counts(self.slots, self._children, tails_only=False)
         self.num_tails: Mapping[BlockKey, int] = _Counts(self.slots, self._children, tails_only=True)
@@ -107,7 +107,7 @@ class DiskIndex:
 
     @property
     def is_writing(self) -> bool:
-        """Whether any slot is locked."""
+        """Whether any disk slot is locked because its block is being written."""
         return bool(self._locked)
 
     @property
@@ -135,7 +135,7 @@ class DiskIndex:
         self._locked.add(slot)
 
     def unlock(self, slot: int) -> None:
-        """End :meth:`lock`."""
+        """Allow a slot to be reused after its write has ended, and free it if its block was forgotten meanwhile."""
         self._locked.remove(slot)
         if not self.slots.is_used(slot):
             self._free_slot(slot)
@@ -167,7 +167,7 @@ class DiskIndex:
         return self._victims.select_leaves(slots)
 
     def get_ranks(self, slots: Slots) -> Slots:
-        """Return a number for each of ``slots``. Of two leaves, that with the higher one is evicted later."""
+        """Return the eviction rank of each of ``slots``. Of two leaf blocks, the one with the higher rank is evicted later."""
         return self._victims.get_ranks(slots)
 
     def select_forks(self, slots: Slots) -> Slots:
@@ -194,7 +194,7 @@ class DiskIndex:
         self._victims.release(key, self._find(key), class_)
 
     def keep(self, key: BlockKey, level: Keep) -> None:
-        """Set the level of the prefix that ends at ``key``, which need not be on disk yet."""
+        """Set how strongly the prefix that ends at ``key`` is protected from eviction. It need not be on disk yet."""
         if level:
             self._kept[key] = level
         else:
@@ -211,10 +211,12 @@ class DiskIndex:
         the parent is not on disk. A prefix that is longer than the quota therefore keeps its first blocks. Raises SlotBusyError
         if the slot that is needed is locked. Unless ``is_backdated``, the record's stamp is raised above all earlier ones.
         """
-        parent = None if block.parent == _NO_PARENT else block.parent  # A record cannot tell the two apart.
+        # A disk record stores "no parent" as a key of zeros, so a parent with that key counts as none.
+        parent = None if block.parent == _NO_PARENT else block.parent
         before = NONE if parent is None else self._find(parent)
         if tenant == NO_TENANT and before != NONE:
-            tenant = self._get_tenant(before)  # No request has used the block yet, but a whole prefix belongs to one tenant.
+            # A block that no request has used yet has no tenant. It takes its parent's, because a prefix belongs to one tenant.
+            tenant = self._get_tenant(before)
         at_quota = tenant in self._quotas and self._blocks[tenant] >= self._quotas[tenant]
         if (at_quota and parent is not None and before == NONE) or self._find(block.key) != NONE:
             return None
@@ -253,7 +255,8 @@ class DiskIndex:
 
     def walk(self, keys: Iterable[BlockKey]) -> Iterator[BlockKey]:
         """Yield ``keys`` and their descendants on disk, each once and after its parent. The index may change meanwhile."""
-        firsts = dict.fromkeys(keys)  # A cycle, which an engine may have supplied, can be entered only at one of these.
+        # An engine's keys may form a cycle. A walk can enter a cycle only at a starting key, so only those need a check.
+        firsts = dict.fromkeys(keys)
         stack = list(firsts)
         while stack:
             yield (key := stack.pop())

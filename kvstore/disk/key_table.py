@@ -32,9 +32,9 @@ class KeyTable:
         self._bytes = rows.reshape(-1).view(np.uint8).data[column * rows.itemsize :]
         self._row_bytes = rows.shape[1] * rows.itemsize
         self._size = _find_prime(2 * len(rows) + 1)
-        # The factor differs between processes, so that a client cannot choose keys that collide.
+        # The hash multiplier differs between processes, so that a client cannot choose keys that collide.
         self._factor = self._size // 3 + hash(b"disk index") % (self._size // 3)
-        self._array = np.zeros(self._size, np.int32)  # A slot plus one, or zero.
+        self._array = np.zeros(self._size, np.int32)  # Each cell holds a slot number plus one, or zero if it is empty.
         self._cells = self._array.data
 
     def find(self, key: bytes) -> int:
@@ -139,7 +139,7 @@ class Children:
     def __init__(self, rows: Rows) -> None:
         self._rows = rows
         self._first = KeyTable(rows, PARENT)
-        # For a first child, the second array holds the negated number of siblings, counting itself.
+        # Each slot's next and previous sibling. A first child has no previous one, and stores minus the number of children there.
         self._links = np.empty(len(rows), np.int32), np.empty(len(rows), np.int32)
         self._next, self._previous = (links.data for links in self._links)
 

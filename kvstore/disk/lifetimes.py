@@ -15,18 +15,20 @@ from kvferry.kvstore.eviction.adaptive.hazards import ReuseModel
 
 __all__ = ["Lifetimes"]
 
-# The model follows about this many of the keys on a full disk. Neighbors share their fate, so a small disk samples too.
+# The reuse model samples about this many of a full disk's keys. A small disk is sampled too, because neighboring blocks are
+# reused together.
 _MAX_SAMPLED = 4096
 _MAX_RATE = 1 / 8
-# It learns from the keys of this many turnovers of the disk, within bounds.
+# The reuse model learns from the keys of this many turnovers of the disk, within the bounds below.
 _WINDOW_DISKS = 32
 _MIN_WINDOW = 1 << 10
 _MAX_WINDOW = 1 << 15
-_FITS_PER_DISK = 8  # while as many blocks leave memory as the disk holds
-_MIN_FIT_INTERVAL = 128  # sampled keys
-_MODEL_SECONDS_PER_DISK = 64.0  # while the index is used once per slot
+_FITS_PER_DISK = 8  # The model is refitted this many times while one disk's worth of blocks leaves memory.
+_MIN_FIT_INTERVAL = 128  # The minimum number of sampled keys between two fits.
+_MODEL_SECONDS_PER_DISK = 64.0  # The reuse model works in seconds. This many pass on its clock for one index use per disk slot.
 _MAX_USES_PER_SLOT = 32
-# Shorter lifetimes move the order toward LRU. That limits what a noisy estimate costs where the classes hardly differ.
+# Learned lifetimes are scaled by this factor, which moves eviction toward LRU. That limits what a noisy estimate costs where the
+# classes hardly differ.
 _SHRINKAGE = 0.5
 
 
@@ -45,7 +47,8 @@ class Lifetimes:
         self._window = min(max(_WINDOW_DISKS * self._room, _MIN_WINDOW), _MAX_WINDOW)
         self._model = ReuseModel(class_shape, self._window)
         self._seconds_per_use = _MODEL_SECONDS_PER_DISK / num_slots
-        self._waiting: OrderedDict[BlockKey, tuple[int, int]] = OrderedDict()  # each sampled key's release and its time
+        # For each sampled key that has left memory, its release number in the reuse model and the time at which it left.
+        self._waiting: OrderedDict[BlockKey, tuple[int, int]] = OrderedDict()
         self._lifetimes = [0] * math.prod(class_shape)
 
     def begin(self, key: BlockKey, class_: int, now: int) -> int:

@@ -11,7 +11,7 @@ from kvferry.kvstore.disk.index import DiskIndex
 from kvferry.kvstore.disk.key_table import NONE
 from kvferry.kvstore.disk.rows import Mask, Slots, list_keys
 
-# Sorting this many takes about a millisecond.
+# At most this many prefixes are ranked, which takes about a millisecond of sorting.
 _MAX_RANKED_PREFIXES = 1 << 14
 
 

@@ -9,7 +9,7 @@ from kvferry.kvstore.disk.stripes import StripedFiles
 
 __all__ = ["prepare_changes", "read_keys"]
 
-_MAX_ERASED = 1024  # records at a time
+_MAX_ERASED = 1024  # The maximum number of index records to erase in one call.
 
 
 def read_keys(files: StripedFiles, index: DiskIndex, is_wanted: Callable[[], bool]) -> None:
@@ -21,7 +21,8 @@ def read_keys(files: StripedFiles, index: DiskIndex, is_wanted: Callable[[], boo
         if not is_wanted():
             return
         older = index.slots.load(slots, rows).tolist()
-        for first in range(0, len(older), _MAX_ERASED):  # A duplicate could outlive an eviction.
+        # Erase the older records of duplicate keys. Otherwise a restart could bring back a block that was evicted.
+        for first in range(0, len(older), _MAX_ERASED):
             files.forget([index.slots.read(slot) for slot in older[first : first + _MAX_ERASED]])
 
 
@@ -32,4 +33,4 @@ def prepare_changes(files: StripedFiles, index: DiskIndex) -> None:
         index.add_slots(slots)
     while evicted := index.keep_to_quotas(_MAX_ERASED):
         files.forget(evicted)
-    files.sync()  # What an earlier sidecar has erased may still be in the page cache.
+    files.sync()  # Sync the index, because an earlier sidecar's deletions may still be only in the page cache.

@@ -90,7 +90,8 @@ class RecordTable(Sequence[Record | None]):
             if not is_newer.any():
                 break
             order = np.flatnonzero(is_newer)
-            order = order[np.argsort(turns[rivals[order]], kind="stable")]  # The last assignment to a position stays.
+            # Sort by write time, so that the newest record wins: NumPy keeps the last assignment to a position.
+            order = order[np.argsort(turns[rivals[order]], kind="stable")]
             self._keys.replace_at(positions[order], rivals[order])
         older = np.setdiff1d(involved, current)
         self._is_used[older] = False

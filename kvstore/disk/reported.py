@@ -14,7 +14,7 @@ __all__ = ["ReportedKeys"]
 
 
 class ReportedKeys:
-    """A set that marks the slots of ``table``, and stores only the keys that were not in it when they were added.
+    """A compact set of keys. A key that is on disk takes one flag for its slot in ``table``, and only the rest are stored.
 
     Attributes:
         unmarked: The stored keys, as an ordered set.
@@ -55,7 +55,7 @@ class ReportedKeys:
         self.num_resets += 1
 
     def unmark(self, record: Record) -> None:
-        """Keep the key of a record that leaves its slot in the set, if it is in it."""
+        """Clear the flag of a disk slot whose record is being removed. If its key was in the set, store that key explicitly."""
         if self._marks[record.slot]:
             self._marks[record.slot] = False
             self._num_marked -= 1

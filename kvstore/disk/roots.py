@@ -32,7 +32,7 @@ def erase_root(directory: Path, description: bytes, key: BlockKey) -> Container[
     try:
         for slot in erased:
             os.pwrite(fd, NO_RECORD, DESCRIPTION_BYTES + slot * RECORD_BYTES)
-        os.fdatasync(fd)  # Records that look erased may be so only in the page cache.
+        os.fdatasync(fd)  # Sync even if nothing was written, because an earlier deletion may still be only in the page cache.
     finally:
         os.close(fd)
     return _KeySet(np.concatenate(others)) if any(map(len, others)) else ()

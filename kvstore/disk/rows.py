@@ -33,7 +33,7 @@ Rows = npt.NDArray[np.uint64]
 Slots = npt.NDArray[np.int64]
 Mask = npt.NDArray[np.bool_]
 
-# The columns. A key takes two.
+# The column of each field in a row of 64-bit words. A key takes two columns.
 KEY = 0
 PARENT = 2
 CHECKSUM = 4
@@ -67,7 +67,7 @@ def parse_rows(data: bytes, first: int = 0) -> tuple[Slots, Rows]:
 
 
 def compute_seals(rows: Rows) -> Rows:
-    """Return the XXH3-64 of each row. This takes a fraction of the time of calling xxhash for each, and not the GIL."""
+    """Return the XXH3-64 of each row. This takes a fraction of the time of calling xxhash for each, and releases the GIL."""
     total = np.full(len(rows), _START, np.uint64)
     for column, (left_secret, right_secret) in zip(_PAIRS, _SECRET, strict=True):
         left = rows[:, column] ^ left_secret

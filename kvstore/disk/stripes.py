@@ -24,13 +24,13 @@ __all__ = ["DirectoryError", "Drive", "StripedFiles"]
 
 T = TypeVar("T")
 
-# Each step takes this fraction of a directory's space from its inactive formats, up to the limit.
+# The active format grows in steps, each of which takes this fraction of a directory from inactive formats, up to the limit.
 _GROWTH_FRACTION = 1 / 64
 _MAX_GROWTH_BYTES = 256 << 20
 
 
 class DirectoryError(OSError):
-    """A failure of one ``directory``. It reads like its ``cause``."""
+    """An I/O failure in one ``directory`` of the disk tier. It has the errno and message of its ``cause``."""
 
     def __init__(self, directory: Path, cause: Exception) -> None:
         super().__init__(*((cause.errno, cause.strerror) if isinstance(cause, OSError) and cause.errno else (str(cause),)))
@@ -38,7 +38,7 @@ class DirectoryError(OSError):
 
 
 class Drive:
-    """Runs the work that touches one directory. This one runs it on the calling thread, for as long as it takes."""
+    """Runs the I/O of one disk directory. This base class runs it on the calling thread, without a timeout."""
 
     def run(self, work: Callable[[], T], *, is_slow: bool = False, undo: Callable[[T], object] | None = None) -> T:
         """Return the result of ``work``.

@@ -42,7 +42,8 @@ class Tiers:
         self.is_listing = True
         self.pool = pool
         self._position = -1  # Position in the disk's journal.
-        self._listing: Iterator[list[BlockKey]] = iter(())  # The blocks from before that position.
+        # Lists the blocks that were already on disk when this feed began to read the disk's journal.
+        self._listing: Iterator[list[BlockKey]] = iter(())
         self._num_resets: int | None = disk.reported.num_resets
 
     def from_now(self) -> Tiers:

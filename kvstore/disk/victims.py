@@ -14,15 +14,18 @@ from kvferry.kvstore.disk.slot_queues import NO_QUEUE, SlotQueues
 
 __all__ = ["Victims"]
 
-# A rank is a block's level, followed by its deadline: the time of its last use plus its lifetime.
+# A block's eviction rank has its protection level in the high bits, and its last use plus its lifetime in the low bits.
 _LEVEL_SHIFT = 60
 _TIME_MASK = (1 << _LEVEL_SHIFT) - 1
-_STAMP_SHIFT = 5  # Fits a turn in nanoseconds into half of that range. Earlier releases counted blocks instead.
+# This shift makes a record's nanosecond timestamp fit into a rank. Earlier releases' records have small counters instead.
+_STAMP_SHIFT = 5
 _SHARED = 1  # The queue of all tenants without a quota.
 
 
 class Victims:
-    """Chooses the leaf of the lowest level whose lifetime ends first. ``limited`` lists the tenants that have a quota.
+    """Chooses the next block to evict from disk: the least protected leaf whose lifetime ends first.
+
+    ``limited`` lists the tenants that have a quota.
 
     Without ``lifetimes``, that is the least recently used one. With them, a block has the longest lifetime while it is also in
     memory, because it would not be written again when it leaves.
@@ -72,7 +75,7 @@ class Victims:
         self._leaves.push(slot, self._queue_of.get(tenant, _SHARED))
 
     def remove_leaf(self, slot: int) -> None:
-        """Stop offering a block that got a child or was removed. It need not have been a leaf."""
+        """Stop offering a block for eviction, because it got a child or was removed. It need not have been a leaf."""
         self._leaves.remove(slot)
 
     def is_leaf(self, slot: int) -> bool:

@@ -16,7 +16,7 @@ _KEEP_SIZE = 0x01
 _PUNCH_HOLE = 0x02
 _ZERO_RANGE = 0x10
 _PIECE_BYTES = 4 << 20
-# A batch stays within a drive's time limit even if it must be overwritten.
+# Slots are zeroed in batches that finish within a drive's timeout, even if they must be overwritten byte by byte.
 _BATCH_BYTES = 256 << 20
 _MAX_BATCH_SLOTS = 4096
 
@@ -49,7 +49,7 @@ def zero_slots(fd: int, slots: Slots, slot_bytes: int) -> None:
 
 
 def _try_fallocate(fd: int, mode: int, offset: int, nbytes: int) -> bool:
-    """Return False if the file system lacks this mode, or the space for it."""
+    """Call fallocate(2). Return False if the file system lacks this mode, or the space for it."""
     if not _libc.fallocate(fd, mode, offset, nbytes):
         return True
     code = ctypes.get_errno()
@@ -59,7 +59,7 @@ def _try_fallocate(fd: int, mode: int, offset: int, nbytes: int) -> bool:
 
 
 def _overwrite(fd: int, offset: int, end: int) -> None:
-    buffer = np.frombuffer(mmap.mmap(-1, _PIECE_BYTES), np.uint8)  # O_DIRECT needs alignment.
+    buffer = np.frombuffer(mmap.mmap(-1, _PIECE_BYTES), np.uint8)  # An anonymous mapping is page-aligned, as O_DIRECT requires.
     while offset < end and (nbytes := os.preadv(fd, [buffer[: end - offset].data], offset)):
         piece = buffer[:nbytes]
         if piece.any():

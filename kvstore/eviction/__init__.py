@@ -1,4 +1,8 @@
-"""Eviction policies for the prefix cache."""
+"""Eviction policies for the prefix cache.
+
+A *policy* orders the cached blocks that no request holds. A block's *descendants* extend its prefix, and must be evicted before
+it. Read ``policy.py`` first. ``adaptive`` is the default policy.
+"""
 
 from __future__ import annotations
 

@@ -29,7 +29,8 @@ class Gdsf(Policy):
     """GDSF policy in which a block's recomputation cost grows with its position in the prefix."""
 
     def __init__(self, block_tokens: int) -> None:
-        self._cost_per_position = block_tokens / _BREAK_EVEN_TOKENS  # Relative to the first block, which costs 1.
+        # The extra recomputation cost per position in the prefix, relative to the first block, which costs 1.
+        self._cost_per_position = block_tokens / _BREAK_EVEN_TOKENS
         self._sequences: dict[Block, int] = {}
         self._counter = count()
         self._heap: list[tuple[float, int, Block]] = []  # An entry with an outdated sequence number is stale.
@@ -39,7 +40,7 @@ class Gdsf(Policy):
         self._prune_threshold = 64
 
     def add(self, blocks: Iterable[Block], now: float) -> None:
-        priority = 0.0  # Carries over from child to parent.
+        priority = 0.0  # The priority carries over from child to parent, so that a parent is never evicted first.
         for block in blocks:
             cost = 1 + block.place * self._cost_per_position
             priority = max(priority, self._child_priority.get(block.key, 0.0), self._clock + (1 + block.uses) * cost)

@@ -48,7 +48,7 @@ class Policy(ABC):
         """Return the number of evictable blocks."""
 
     def pass_time(self, now: float) -> None:  # noqa: B027 - optional
-        """Learn the current time, which the pool announces before it removes or evicts blocks."""
+        """Receive the current time, which the pool reports before it removes or evicts blocks."""
 
     def spare_latest(self, num_blocks: int) -> None:  # noqa: B027 - optional
         """Ask that a block stay while ``num_blocks`` others are evicted, so that a lower tier can copy it first.
@@ -57,10 +57,10 @@ class Policy(ABC):
         """
 
     def count_miss(self, keys: Sequence[BlockKey], num_found: int) -> None:  # noqa: B027 - optional
-        """Learn of a lookup that found only the first ``num_found`` of its keys. The others may never be stored again."""
+        """Record a lookup that found only the first ``num_found`` of its keys. The missed blocks may never be stored again."""
 
     def expect_values(self) -> None:  # noqa: B027 - optional
-        """Learn that the pool is storing a value: a chain that is useless unless it is whole."""
+        """Record that the pool is storing a value: a chain of blocks that is useless unless it is whole."""
 
     def find_class(self, key: BlockKey) -> int:
         """Return the class of a block that is cached or was evicted recently, as a flat index into ``class_shape``."""
@@ -82,14 +82,14 @@ class Policy(ABC):
         """Return the next time at which a block expires, or None."""
         return None
 
-    # Only for the built-in policies.
+    # The following methods are only for the built-in policies, whose queues are in the native core.
 
     def delegate(self, table: Table) -> None:
-        """Let the core order the blocks of an empty table. The pool then passes no blocks to this object."""
+        """Let the native core keep the eviction order of an empty block table. The pool then passes no blocks to this object."""
         self._table = table
 
     def follow_release(self, now: float) -> None:  # noqa: B027 - optional
-        """Learn that the core may have made blocks evictable."""
+        """Update the policy's state after the native core may have made blocks evictable."""
 
     def prepare_eviction(self, count: int) -> None:  # noqa: B027 - optional
-        """Learn that ``count`` blocks are about to be evicted."""
+        """Update the policy's state before ``count`` blocks are evicted."""

@@ -30,7 +30,7 @@ class S3Fifo(Policy):
     """S3-FIFO policy for a pool of ``blocks`` blocks. A block is in the main queue exactly when its ``uses`` is nonzero."""
 
     def __init__(self, blocks: int) -> None:
-        self._small: OrderedDict[Block, int] = OrderedDict()  # The values are insertion sequence numbers.
+        self._small: OrderedDict[Block, int] = OrderedDict()  # Both queues map each block to its insertion sequence number.
         self._main: OrderedDict[Block, int] = OrderedDict()
         self._ghosts: OrderedDict[BlockKey | None, None] = OrderedDict()
         self._max_small = int(blocks * _SMALL_FRACTION)

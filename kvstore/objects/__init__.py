@@ -1,1 +1,5 @@
-"""Object tier: the storage format, upload queue and client for KV blocks that all nodes share through an object store."""
+"""Object tier: the storage format, upload queue and client for KV blocks that all nodes share through an object store.
+
+A *run* is the consecutive blocks in one object, a *folder* is the name prefix for one layout and fingerprint, and the *ledger* is
+the object that records erases. Read ``runs.py`` first, and then ``bucket.py``.
+"""

@@ -47,7 +47,8 @@ _METADATA_SECONDS = 1.0
 _BACKGROUND_SECONDS = 30.0
 _PAGE_OBJECTS = 256
 _S3_VARIABLES = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN", "AWS_REGION", "AWS_DEFAULT_REGION")
-# obstore draws each delay between the first and twice the previous one. All five take 0.4 s on average, and a lookup has 1 s.
+# obstore draws each retry delay between the initial one and twice the previous one. Five retries take 0.4 s on average, which
+# fits into a lookup's timeout of 1 s.
 _RETRIES: RetryConfig = {"max_retries": 5, "backoff": {"init_backoff": timedelta(milliseconds=40), "base": 2}}
 
 
@@ -59,7 +60,7 @@ class BucketOperation(Enum):
     WRITE = "write"
     REMOVE = "remove"
     LIST = "list"
-    INSPECT = "inspect"  # Unlike HAS and READ, it keeps no prompt waiting.
+    INSPECT = "inspect"  # A background HEAD or GET. Unlike with HAS and READ, no request waits for it.
 
 
 class ObjectInfo(NamedTuple):
@@ -95,7 +96,7 @@ class Bucket:
             raise ConfigError(f"--object-url cannot be {self._url!r}", why=why, hint=hint) from None
 
     def close(self) -> None:
-        """Cancel the request that has no caller any more, if any."""
+        """Cancel the request, if any, that was left running after its caller timed out."""
         if self._straggler is not None:
             self._straggler.cancel()
 
@@ -141,7 +142,10 @@ class Bucket:
             return None
 
     async def may_read(self) -> bool:
-        """Return whether an object that is reported missing really is, by writing one and looking for it."""
+        """Return whether this client may read the bucket, by writing a test object and looking for it.
+
+        Without that permission, every object looks missing.
+        """
         name = f"probe-{secrets.token_hex(8)}"
         await self.write(name, [b"0"])
         try:
@@ -239,7 +243,10 @@ class Bucket:
         return result
 
     async def _outlive_caller(self, call: Awaitable[T]) -> T:
-        """Await a request. If the caller leaves and no other request is left over, it goes on, so that its token is kept."""
+        """Await a request, but let it finish if the caller is cancelled, so that an access token that it is fetching is kept.
+
+        Only one request at a time is left running.
+        """
         request = asyncio.ensure_future(call)
         request.add_done_callback(lambda _: request.cancelled() or request.exception())
         try:
@@ -277,11 +284,12 @@ def _describe(meta: ObjectMeta) -> ObjectInfo:
 def _open(url: str) -> ObjectStore:
     if url.startswith("file:"):
         return from_url(url, mkdir=True)
-    if url.startswith("gcs:"):  # fsspec's spelling, which obstore does not accept.
+    if url.startswith("gcs:"):  # Accept fsspec's gcs: scheme, which obstore knows only as gs:.
         url = url.replace("gcs:", "gs:", 1)
     store = from_url(url, retry_config=_RETRIES)
     for name in _S3_VARIABLES if isinstance(store, S3Store) else ():
-        if not os.environ.get(name, "").isprintable():  # obstore would panic on the first request, or sign it wrongly.
+        # With a control character in a credential, obstore would panic on the first request, or sign it wrongly.
+        if not os.environ.get(name, "").isprintable():
             raise ConfigError(f"{name} contains a line break or another control character", hint="Remove it from the secret.")
     parts = urlsplit(url)
     if (parts.password or parts.query) and not isinstance(store, HTTPStore):

@@ -14,7 +14,7 @@ LEDGER_NAME = "erasures"
 
 @dataclass(frozen=True)
 class Ledger:
-    """Any sidecar may overwrite it, and each puts back what it finds missing.
+    """The bucket's record of erases. Any sidecar may overwrite it, and each restores the erases that it finds missing.
 
     Attributes:
         floors: The stamp of each scope's latest erase.
@@ -36,7 +36,7 @@ class Ledger:
 
     @staticmethod
     def decode(data: bytes) -> Ledger:
-        """Return the first intact copy, or an empty ledger."""
+        """Parse the first intact one of the object's two checksummed copies. If both are corrupt, return an empty ledger."""
         for line in data.split(b"\n"):
             checksum, _, text = line.partition(b" ")
             if checksum != xxhash.xxh3_64_hexdigest(text).encode():

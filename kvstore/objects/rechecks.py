@@ -7,7 +7,8 @@ from collections.abc import Iterable
 
 from kvferry.keys import BlockKey
 
-# Each check is a request that the provider bills. A burst covers a prompt of 130,000 tokens in blocks of 16.
+# Checks that objects still exist are rate-limited, because the provider bills each. A burst covers a prompt of 130,000 tokens in
+# blocks of 16.
 _CHECKS_PER_SECOND = 10.0
 _MAX_BURST = 1024.0
 _MAX_WAITING = 1 << 16

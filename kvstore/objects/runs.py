@@ -45,7 +45,7 @@ class Origin(NamedTuple):
 
 
 UNKNOWN_ORIGIN = Origin(NO_TENANT, 0)
-"""That of the objects of earlier releases."""
+"""The objects of earlier releases record neither a tenant nor a timestamp."""
 
 
 def folder_of(layout: Layout, fingerprint: Fingerprint) -> str:
@@ -61,7 +61,7 @@ def name_of(folder: str, keys: Sequence[BlockKey]) -> str:
 
 
 def locate_extras(folder: str, page: BlockKey) -> str:
-    """Return the subfolder with the runs of extra pools that end in a page."""
+    """Return the subfolder for those objects of SGLang's extra pools (windows and states) that end at ``page``."""
     return f"{folder}/{get_page_id(page).hex()}"
 
 

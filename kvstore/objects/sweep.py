@@ -27,9 +27,9 @@ _CLOCK_MARGIN = 2 * SECOND  # Stores round modification times to seconds.
 
 
 class BucketSweep:
-    """Deletes the objects below the stamps of ``floors``. Raises KvferryError.
+    """Deletes the objects that were written before the erases in ``floors``. Raises KvferryError.
 
-    It passes the weights of each to ``on_erased``, with its tenant if it had to read that.
+    For each deleted object, it calls ``on_erased`` with the digest of the weights, and with the tenant if it had to read that.
 
     Attributes:
         left: The blocks that it has seen and kept, by weights and by whether they name a tenant.
@@ -57,7 +57,10 @@ class BucketSweep:
         await run_each(visit, names)
 
     async def remove_values(self, other_folders: set[str]) -> None:
-        """Delete the objects of all pools of values, which only earlier releases upload. It adds to ``other_folders``."""
+        """Delete the objects of all pools of values, which only earlier releases upload.
+
+        Folders that hold no values are added to ``other_folders``, and skipped from then on.
+        """
         for folder in filter(_FOLDER.fullmatch, await self._bucket.list_folders()):
             if folder in other_folders:
                 continue
@@ -68,7 +71,7 @@ class BucketSweep:
                 other_folders.add(folder)
 
     def find_stamp(self, name: str, tenant: int | None) -> int:
-        """Return the stamp below which an object of this tenant is dead, or with None that of any tenant."""
+        """Return the timestamp before which an object of ``tenant`` is erased. With None, only erases of all tenants count."""
         weights = _get_weights(name)
         scopes = (Scope(), Scope(tenant), Scope(None, weights), Scope(tenant, weights))
         return max(self._floors.get(scope, 0) for scope in scopes)
@@ -83,7 +86,8 @@ class BucketSweep:
                 await run_each(visit, [found for found in page if _NAME.fullmatch(found.name)])
 
     async def _visit(self, found: ObjectInfo, clock_lead: int | None) -> None:
-        # The store's own time saves a request, and overrules the stamp of a writer whose clock was ahead.
+        # The object's modification time can prove that it is erased without reading it. That time also overrules the timestamp of
+        # a writer whose clock was ahead.
         written_by = float("inf") if clock_lead is None else int(found.modified_at * SECOND) + clock_lead + _CLOCK_MARGIN
         if written_by < self.find_stamp(found.name, None):
             await self._remove(found)

@@ -21,7 +21,7 @@ ROW_WORDS = 3
 ROW_BYTES = 8 * ROW_WORDS
 FROM_PEER = 0
 FROM_EARLIER_RUN = 1
-"""The origins of changes. Higher numbers name the pools of this sidecar."""
+"""A change's origin is a peer, an earlier run of this sidecar or, with a higher number, one of this sidecar's pools."""
 
 _ORIGIN = 3
 _PREVIOUS = 4
@@ -30,7 +30,7 @@ _ENTRY = Struct("=5q")
 
 
 class Marks(NamedTuple):
-    """The attributes of a :class:`ChangeLog` that its saved changes do not restore."""
+    """The timestamps of a :class:`ChangeLog` that must be saved separately, because its entries do not imply them."""
 
     horizon: int = 0
     own_horizon: int = 0
@@ -49,7 +49,7 @@ class ChangeLog:
         own_end: The position after the last change that this sidecar made.
         own_start: The position after the last such change that the log has forgotten.
         horizon: The highest stamp that the log has forgotten.
-        own_horizon: The same among this sidecar's changes.
+        own_horizon: The highest stamp that the log has forgotten among this sidecar's own changes.
         fleet_horizon: The highest ``own_horizon`` of any sidecar.
         received: The highest stamp that a peer has sent.
         missed: Changes up to this stamp may have been forgotten before they reached this sidecar.
@@ -65,7 +65,8 @@ class ChangeLog:
         self.received = 0
         self.missed = 0
         self.capacity = capacity
-        self._memory = mmap.mmap(-1, capacity * _ENTRY.size, mmap.MAP_PRIVATE)  # Pages take memory once they are written.
+        # An anonymous mapping takes memory only as the log fills.
+        self._memory = mmap.mmap(-1, capacity * _ENTRY.size, mmap.MAP_PRIVATE)
         self._entries = np.frombuffer(self._memory, np.int64).reshape(capacity, -1)
         self._buckets = memoryview(mmap.mmap(-1, capacity * 8, mmap.MAP_PRIVATE)).cast("q")
 
@@ -94,13 +95,14 @@ class ChangeLog:
         return 0
 
     def append(self, head: BlockKey, stamp: int, origin: int) -> None:
-        """Add a change whose stamp is above that of :meth:`find`."""
+        """Add a put or delete, which must be later than any change that the log has for the same value."""
         low, high = _KEY.unpack(head)
         bucket = low % self.capacity
         previous = self._buckets[bucket]
         if previous and previous >= self.end - self.capacity:
             entry = _ENTRY.unpack_from(self._memory, previous % self.capacity * _ENTRY.size)
-            if entry[0] == low and entry[1] == high:  # A value that changes often must not lengthen the chain.
+            # Unlink the same value's previous entry, so that frequent changes of one value do not lengthen the hash chain.
+            if entry[0] == low and entry[1] == high:
                 previous = entry[_PREVIOUS]
         offset = self.end % self.capacity * _ENTRY.size
         if self.end > self.capacity:

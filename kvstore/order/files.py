@@ -1,4 +1,4 @@
-"""Reads and writes the files in which a sidecar keeps its floors and changes. docs/design/formats.md describes them."""
+"""Reads and writes the files in which a sidecar keeps its erases, puts and deletes. docs/design/formats.md describes them."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ STATE_FILE = "order.state"
 LOG_FILE = "order.log"
 IS_DELETE = 1
 IS_OWN = 2
-"""The flags of a record."""
+"""The flags of a record in the log file say whether it is a delete, and whether this sidecar made the change."""
 LEASE_KEY = BlockKey(bytes(KEY_BYTES))
-"""The key of the records that hold the end of a ``PutLease``."""
+"""A log record with this key is not a change. It holds the time until which puts may be acknowledged without a sync."""
 
 _FLAGS = IS_DELETE | IS_OWN
 _RECORD = Struct("<4q")
@@ -40,7 +40,7 @@ class SavedState:
     Attributes:
         stamp: The fleet's clock at the time of writing.
         wall_time: The host's clock at that time, in nanoseconds.
-        marks: Those of the logs of puts and of deletes.
+        marks: The marks of the put log and of the delete log.
         floors: Each floor with its cutoff.
         peers: The name of each known sidecar, by control address.
         boot_id: Names the boot of the host in which the monotonic clock read ``uptime`` seconds.
@@ -81,11 +81,11 @@ class SavedState:
         }
         text = json.dumps(fields).encode()
         line = b"%s %s\n" % (xxhash.xxh3_64_hexdigest(text).encode(), text)
-        return line + b"\n" + line  # One flipped bit must not undo an erase.
+        return line + b"\n" + line  # Store the state twice, so that one flipped bit cannot undo an erase.
 
     @staticmethod
     def decode(data: bytes) -> SavedState | None:
-        """Return the first intact copy, if there is one."""
+        """Parse the first intact one of the state file's two checksummed copies, or return None if both are corrupt."""
         for line in data.split(b"\n"):
             checksum, _, text = line.partition(b" ")
             if checksum != xxhash.xxh3_64_hexdigest(text).encode():

@@ -34,7 +34,10 @@ class Scope:
 
 @dataclass(frozen=True)
 class Floor:
-    """An erase. ``kept`` packs the heads that it spares, each with the stamp of the last floor that did not."""
+    """The record of an erase: what was stored in ``scope`` before ``stamp`` is dead.
+
+    ``kept`` packs the keys of the values that it spares, each with the timestamp of the last erase that did cover that value.
+    """
 
     scope: Scope
     stamp: int
@@ -49,7 +52,7 @@ class Floor:
         return self.kept_heads.get(head, self.stamp)
 
     def merge(self, other: Floor) -> Floor:
-        """Return the floor that has the effect of both."""
+        """Return one erase record that covers everything that this one or ``other`` covers."""
         later = max(self, other, key=lambda floor: floor.stamp)
         kept = (KEPT.pack(head, max(self.get_stamp(head), other.get_stamp(head))) for head in later.kept_heads)
         return replace(later, kept=b"".join(kept))

@@ -15,7 +15,7 @@ _MAX_IDLE = 10 * SECOND
 
 
 def may_be_outdated(version: Version, last_put: int, last_delete: int) -> bool:
-    """Return whether puts and deletes of unknown keys, up to these stamps, cast doubt on a value.
+    """Return whether a value may have been replaced or deleted by unknown changes, the latest of which had these timestamps.
 
     Earlier releases do not mark their immutable values, and an upgrade must not cost those.
     """
@@ -31,7 +31,7 @@ class DiskGaps:
     Attributes:
         applied: The stamp up to which the format has followed the logs.
         own: The stamps of the last put and the last delete of this sidecar that it has missed.
-        fleet: The same for all sidecars.
+        fleet: The stamps of the last put and the last delete of any sidecar that it has missed.
     """
 
     applied: int = 0
@@ -79,7 +79,7 @@ class PutLease:
         return self.saved > max(stamp, self.closed) or self.is_stuck
 
     def update(self, now: int, *, are_puts_saved: bool) -> None:
-        """Extend the lease while puts continue, and close it afterwards."""
+        """Extend the period in which puts need no sync while they keep arriving, and close it once they have stopped."""
         if now - self.last_put > _MAX_IDLE:
             if are_puts_saved:
                 self.closed = max(self.closed, self.end)

@@ -8,7 +8,7 @@ from kvferry.keys import BlockKey
 from kvferry.kvstore.order.floors import Floor, Scope
 from kvferry.types import NodeAddress
 
-MAX_KEPT = 1 << 16  # keeps a floor within the size limit of a control message
+MAX_KEPT = 1 << 16  # The maximum number of values that a remove_all can spare. Its record must fit into a control message.
 
 
 @dataclass(frozen=True, slots=True)

@@ -5,9 +5,10 @@ from __future__ import annotations
 from kvferry.clock import Clock
 
 SECOND = 10**9
-MIN_STAMP = 1 << 50  # The sequence numbers in the disk records of earlier releases are lower.
+# Every real timestamp is above this, and the sequence numbers in earlier releases' disk records are below it.
+MIN_STAMP = 1 << 50
 UNKNOWN_STAMP = 1  # Marks a copy of a value that an earlier release has stored on a peer.
-MAX_STAMP = 7 << 60  # The year 2225, which leaves the clock room within 63 bits.
+MAX_STAMP = 7 << 60  # The highest valid timestamp, in the year 2225. It leaves the clock room to run within 63 bits.
 
 
 class FleetClock:

@@ -50,7 +50,8 @@ __all__ = ["BlockPool"]
 _EXTRA_EVICTION_FRACTION = 1 / 256
 _MAX_EXTRA_EVICTIONS = 1024  # This bounds the time of one allocation in a large pool.
 
-# A lower tier may lag behind by this fraction of the blocks that it does not hold back.
+# New blocks are protected from eviction, so that the disk or bucket can copy them, until this fraction of the pool has been
+# evicted after them. Blocks that write-back caching delays are added to that.
 _COPY_WINDOW_FRACTION = 1 / 4
 
 _NO_HOLD = Hold(0.0, 0, [], {}, [], HoldState.ABSENT)
@@ -64,12 +65,13 @@ class BlockPool:
         """Create a pool of ``blocks`` blocks. ``policy`` defaults to S3-FIFO, and ``quotas`` are block limits per namespace."""
         self._size = blocks
         self._holds: dict[OwnerId, Hold] = {}
-        # Claims (blocks, deadline, start) that no other field shows yet. Most end before anything needs their records.
+        # Holds on engine-allocated blocks, as (blocks, deadline, start, bit mask), that are not in the block table yet. They are
+        # entered lazily, because most end before anything needs their records.
         self._claims: dict[OwnerId, tuple[Sequence[BlockId], float, float, int]] = {}
-        self._claimed = 0  # a bit per block
+        self._claimed = 0  # A bit mask of the blocks in _claims.
         self._spare = min(int(blocks * _EXTRA_EVICTION_FRACTION), _MAX_EXTRA_EVICTIONS)
         self.policy = S3Fifo(blocks) if policy is None else policy
-        # The core would bypass whatever a subclass of a built-in policy overrides.
+        # Use the native core only for the built-in policies themselves. It would bypass whatever a subclass overrides.
         is_native = native_pool.IS_AVAILABLE and "delegate" in vars(type(self.policy))
         self._table: BlockTable = NativeTable(blocks, self.policy, self._holds) if is_native else ObjectTable(blocks, self.policy)
         self._table.set_quotas(Quotas(quotas))
@@ -240,7 +242,7 @@ class BlockPool:
             ProtocolError: A block is in use, repeated or out of range, or the owner already holds blocks.
         """
         if owner in self._claims or owner in self._holds:
-            self._get_initial_state(owner, deadline)  # It raises.
+            self._get_initial_state(owner, deadline)  # This raises the ProtocolError for an owner that already holds blocks.
         mask = to_mask(blocks, self._size)
         if not blocks or (mask and mask.bit_count() != len(blocks)):
             raise ProtocolError(f"{owner} cannot claim {len(blocks)} blocks", why="the list of blocks is empty or has duplicates")
@@ -282,7 +284,7 @@ class BlockPool:
         return self._table.count_prefix(tuple(keys))
 
     def join_keys(self, keys: Sequence[BlockKey]) -> bytes:
-        """Concatenate keys of 16 bytes. For those of the latest lookup, that is one copy."""
+        """Concatenate 16-byte block keys. For the keys of the latest lookup, the native core needs only one copy."""
         return self._table.join_keys(tuple(keys))
 
     def find(self, keys: Sequence[BlockKey]) -> tuple[BlockId | None, ...]:
@@ -290,7 +292,10 @@ class BlockPool:
         return self._table.find(keys)
 
     def spare_for_copies(self, num_held_back: int = 0) -> None:
-        """Give a lower tier time to copy new blocks, which it begins once ``num_held_back`` newer ones have been stored."""
+        """Protect new blocks from eviction until a lower tier has had time to copy them.
+
+        That tier starts to copy a block once ``num_held_back`` newer ones have been stored.
+        """
         self.policy.spare_latest(num_held_back + int((self._size - num_held_back) * _COPY_WINDOW_FRACTION))
 
     def count_lookup(self, keys: Sequence[BlockKey]) -> None:
@@ -621,7 +626,7 @@ class BlockPool:
         return 0 <= block < self._size and self._table.are_empty((block,)) and not self._claimed >> block & 1
 
     def _record_claims(self) -> None:
-        """Turn the claims into ordinary holds."""
+        """Enter the holds that :meth:`claim` has deferred into the block table, as ordinary holds."""
         if not self._claims:
             return
         claims = self._claims

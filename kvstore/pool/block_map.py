@@ -34,12 +34,13 @@ __all__ = [
 S = TypeVar("S")
 
 MAX_CELLS = 8192
-"""Also the most slots that a map examines, so that its cost does not depend on the size of the tier."""
+"""The maximum number of cells in a map, and of slots that it samples. Its cost is thus independent of the tier's size."""
 
 DEFAULT_CELLS = 256
 _SAMPLES_PER_CELL = 8
 _UNKNOWN = 255
-_PROBE_NAMESPACE = re.compile(PROBE_PREFIX + "[0-9a-f]{32}")  # Each probe has its own, which is no tenant.
+# Each of a router's probe requests has its own namespace, which must not be shown as a tenant.
+_PROBE_NAMESPACE = re.compile(PROBE_PREFIX + "[0-9a-f]{32}")
 
 
 class CellState(IntEnum):
@@ -102,7 +103,8 @@ def build_map(tier: str, slots: Sequence[S], describe: Callable[[Sequence[S]], C
         return TierMap(tier, len(slots), start, end, 1)
     max_cells = min(wanted.max_cells or DEFAULT_CELLS, MAX_CELLS)
     per_cell = math.ceil((end - start) / max_cells)
-    stride = math.ceil((end - start) / min(_SAMPLES_PER_CELL * max_cells, MAX_CELLS))  # At most per_cell.
+    # The sampling stride is at most per_cell, so every full cell gets a sample.
+    stride = math.ceil((end - start) / min(_SAMPLES_PER_CELL * max_cells, MAX_CELLS))
     start_of_last = start + (end - start - 1) // per_cell * per_cell
     positions = np.arange(start, end, stride)
     sample = slots[start:end:stride]

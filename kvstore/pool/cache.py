@@ -26,9 +26,9 @@ __all__ = ["Cache"]
 
 MAX_PREFIXES = 256
 _MAX_USES = 3
-# Fraction of the pool. The remainder can still serve requests, at lower concurrency.
+# Hard pins may cover this fraction of the pool. The remainder can still serve requests, at lower concurrency.
 _MAX_HARD_PIN_FRACTION = 0.5
-_FREE = BlockState.FREE  # Looking up an enum member costs as much as the rest of a loop's step.
+_FREE = BlockState.FREE  # Hot loops use this alias, because looking up an enum member costs as much as the rest of an iteration.
 
 
 class Cache:
@@ -43,11 +43,13 @@ class Cache:
         self._prefixes = Prefixes(self._stored, blocks)
         self.retained = Retained()
         """The cached blocks without a pin whose retention has not ended."""
-        self._pinned: dict[Pin, OrderedDict[Block, None]] = {pin: OrderedDict() for pin in Pin}  # Cached blocks only.
+        # The pinned blocks that no owner holds, by their kind of pin.
+        self._pinned: dict[Pin, OrderedDict[Block, None]] = {pin: OrderedDict() for pin in Pin}
         self._hard_pins = 0
         self.pinned: set[BlockKey] = set()
         """The last key of each pinned prefix."""
-        self._pinned_tails: dict[BlockKey, tuple[BlockKey, ...]] = {}  # By the last key of their prefix.
+        # The keys of each pinned tail (a hybrid model's window or state), by the last key of its prefix.
+        self._pinned_tails: dict[BlockKey, tuple[BlockKey, ...]] = {}
         self._journal = self.tree.journal
         self._sequence = 0
 
@@ -149,7 +151,8 @@ class Cache:
             block.uses = max(block.uses, self._stored[child].uses)
             block.retained_until = max(block.retained_until, self._stored[child].retained_until)
             if block.pin is None and self._stored[child].pin is not None:
-                block.pin = Pin.SOFT  # The evicted original cannot have had a hard pin.
+                # This block replaces an evicted parent of a pinned block. Its pin was soft, because hard pins are never evicted.
+                block.pin = Pin.SOFT
 
     def add_released(self, blocks: Collection[Block], now: float) -> None:
         """Mark released blocks as cached. ``blocks`` must list children before parents."""
@@ -281,7 +284,7 @@ class Cache:
         ends: dict[Block, None] = {}
         for leaf in self.tree.leaves:
             block: Block | None = leaf
-            while block is not None and block not in ends:  # Go up through held blocks.
+            while block is not None and block not in ends:  # Walk toward the root until a block that no owner holds.
                 ends[block] = None
                 block = self._stored.get(block.parent) if block.parent and block.state is not _FREE else None
         leaves = [

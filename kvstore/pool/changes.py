@@ -9,7 +9,8 @@ from kvferry.kvstore.pool.table import BlockTable
 
 # During a listing, a position is negative and holds both the journal position and the next block ID, in its low bits.
 _ID_BITS = 32
-_MAX_SCANNED_BATCHES = 64  # per call, where the pool is empty
+# One call scans at most this many batches of block IDs, which bounds its time in the empty parts of a large pool.
+_MAX_SCANNED_BATCHES = 64
 
 
 def take_snapshot(table: BlockTable) -> Changes:
@@ -20,7 +21,7 @@ def take_snapshot(table: BlockTable) -> Changes:
 
 
 def read_changes(table: BlockTable, position: int, max_events: int) -> Changes:
-    """See :meth:`BlockPool.read_changes`."""
+    """Return the pool's next journal events, or the next part of a snapshot. See :meth:`BlockPool.read_changes`."""
     next_block = len(table.slots)
     if position < -1:
         position, next_block = divmod(~position, 1 << _ID_BITS)
@@ -31,7 +32,7 @@ def read_changes(table: BlockTable, position: int, max_events: int) -> Changes:
         changes = Changes(table.tree.journal.position, (), is_snapshot=True)
         next_block = 0 if table.tree.stored else len(table.slots)
     events = list(changes.events)
-    # Blocks are listed only behind the latest event, so that no older event can contradict the listing.
+    # A snapshot continues only once the journal has been read to its end, so that no older event can contradict it.
     for _ in range(_MAX_SCANNED_BATCHES):
         if next_block >= len(table.slots) or len(events) >= max_events:
             break

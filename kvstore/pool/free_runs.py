@@ -31,7 +31,7 @@ class FreeRuns:
         self._is_free = bytearray(_FREE * size + _USED)  # One byte per block, plus a sentinel that is never free.
         # First blocks of the runs of each length. A plain dict would scan deleted entries to find its first item.
         self._run_starts: dict[int, OrderedDict[int, None]] = {}
-        self._lengths: list[int] = []  # Sorted in ascending order.
+        self._lengths: list[int] = []  # The distinct lengths of the free runs, in ascending order.
         self._num_free = size
         self._is_indexed = False
 

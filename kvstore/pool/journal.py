@@ -13,7 +13,7 @@ from kvferry.keys import BlockKey
 
 __all__ = ["Changes", "Journal", "Removal", "Removed", "Stored"]
 
-# Replacing 1 MiB blocks at 1 GB/s fills this in about 30 s, far longer than the readers' polling interval of one second.
+# Replacing 1 MiB blocks at 1 GB/s fills the journal in about 30 s, far longer than the readers' polling interval of one second.
 _MAX_EVENTS = 1 << 16
 _BLOCKS_PER_EVENT = 16
 
@@ -100,7 +100,7 @@ class Journal:
         missing = self._position - position
         if not 0 <= missing <= len(self._keys):
             return None
-        # Reading from the left would walk the whole buffer.
+        # Iterate from the newest event, because reading from the oldest would walk the whole deque.
         num_skipped = max(0, missing - max_events)
         keys = list(islice(reversed(self._keys), num_skipped, missing))
         details = list(islice(reversed(self._details), num_skipped, missing))

@@ -16,9 +16,10 @@ from kvferry.kvstore.pool.key_map import create_key_map
 __all__ = ["KeyLinks", "RankGroup"]
 
 _MAX_PENDING = 256
-# Smaller tables are not pruned. This leaves time for a block that was just looked up to be computed and stored.
+# The table of links is pruned only above this size. This leaves time for a block that was just looked up to be computed and
+# stored.
 _MIN_LINKS = 1 << 16
-# An engine's hash finds a block in its GPU cache, which has only recently used ones. These are 8 million tokens, in 21 MB.
+# Engine hashes only locate blocks in the GPU cache, so recent ones suffice. This many cover 8 million tokens, in 21 MB.
 _MAX_ENGINE_HASHES = 1 << 19
 _ENGINE_HASH_BYTES = 8
 
@@ -33,7 +34,7 @@ class RankGroup:
 
 
 class KeyLinks:
-    """The links of one pool. Only the first rank keeps any.
+    """Maps one pool's block keys to the other ranks' keys and the engine's hashes. Only the first rank's pool stores any.
 
     Attributes:
         is_stored: Returns whether the pool has a key. Links of other keys are dropped over time.

@@ -18,14 +18,14 @@ from kvferry.stored import LookupPart, MissReason
 
 __all__ = ["Misses"]
 
-_MAX_KEYS = 1 << 16  # They take 3 MB.
+_MAX_KEYS = 1 << 16  # Remembering the miss causes of this many keys takes 3 MB.
 _EVICTION_DETAILS = {
     Removal.NEEDED: "the pool was full",
     Removal.EXPIRED: "unused for longer than the TTL",
     Removal.ASKED: "an operator requested the eviction",
     Removal.QUOTA: "the namespace reached its quota",
 }
-# A cause is packed as indexes into these two, its time, and then any other detail.
+# A miss cause is packed as an index into _REASONS, an index into _DETAILS and its time, followed by any free-form detail.
 _REASONS = tuple(MissReason)
 _DETAILS = ("", *_EVICTION_DETAILS.values())
 _CAUSE = struct.Struct("<BBd")

@@ -93,7 +93,8 @@ class ObjectTable(BlockTable):
         return taken
 
     def are_empty(self, blocks: Sequence[BlockId]) -> bool:
-        return len(self._empty) == len(self.slots) or self._empty.has(blocks)  # A transfer pool usually has no holds.
+        # Skip the per-block check if the whole pool is empty, as a transfer pool usually is.
+        return len(self._empty) == len(self.slots) or self._empty.has(blocks)
 
     def claim(self, owner: OwnerId, blocks: Sequence[BlockId]) -> None:
         self._empty.remove(blocks)
@@ -200,7 +201,7 @@ class ObjectTable(BlockTable):
         self._move_count(len(cached), BlockState.FREE, leased)
 
     def _remove_reader(self, blocks: Iterable[BlockId], now: float) -> list[Block]:
-        """Undo :meth:`_add_reader` for stored blocks and a holder outside quarantine. Return the blocks that have no other."""
+        """Remove a reader that is not in quarantine from stored blocks. Return the blocks that have no holder left."""
         entries = self.slots
         free = BlockState.FREE
         cached = []
@@ -234,7 +235,8 @@ class ObjectTable(BlockTable):
 
     def _return_to_cache(self, hold: Hold, now: float) -> None:
         """Release blocks from the last one backwards, so that the cache receives children before parents."""
-        num_stored = 0 if hold.is_joint or hold.is_unlinked else hold.shared  # These leading blocks all have their keys.
+        # The shared blocks at the start of the hold all have keys, unless they were written jointly or deleted meanwhile.
+        num_stored = 0 if hold.is_joint or hold.is_unlinked else hold.shared
         entries = [self.slots[block] for block in hold.blocks[num_stored:]]
         keys = hold.keys
         free = BlockState.FREE

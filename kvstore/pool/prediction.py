@@ -23,11 +23,11 @@ __all__ = ["SIZE_FACTORS", "HitPredictor"]
 SIZE_FACTORS = (0.25, 0.5, 1.0, 2.0, 4.0)
 _ACTUAL = SIZE_FACTORS.index(1.0)
 _ABSENT = len(SIZE_FACTORS)
-# The miniature of the actual size has at most this many keys.
+# The simulated miniature pool that stands for the actual size has at most this many keys.
 _MAX_SAMPLED = 256
-# The miniatures evict once this fraction of that one has been added.
+# The simulated pools evict in batches, whenever this fraction of the actual size has been added.
 _BATCH_FRACTION = 1 / 32
-_TIE_BREAK = 1e-13  # relative value that a key gains for each key that was released before it
+_TIE_BREAK = 1e-13  # A key's value falls by this fraction per later release, so that the oldest of equal keys is evicted first.
 _get_key: Callable[[Block], BlockKey] = attrgetter("key")
 
 

@@ -44,7 +44,7 @@ class Prefixes:
     def find(self, keys: Iterable[BlockKey], position: int) -> Prefix:
         """Return the longest stored prefix. ``position`` is that of the pool's journal, which moves with every change."""
         chain = tuple(keys)
-        # One request asks several times.
+        # Cache the latest result, because one request looks up the same keys several times.
         if self._latest is None or self._latest[0] is not chain or self._latest[1] != position:
             self._latest = chain, position, self._match(chain)
         return self._latest[2]
@@ -67,7 +67,7 @@ class Prefixes:
     def _match(self, keys: tuple[BlockKey, ...]) -> Prefix:
         blocks: list[Block] = []
         ids: list[BlockId] = []
-        matched: set[int] = set()  # the first block of each matched segment
+        matched: set[int] = set()  # The ID of the first block of each matched segment.
         unmatched: list[BlockKey] = []
         gaps: list[int] = []
         # Conversations that share a system prompt branch within a segment, so matching continues behind one that differs.
@@ -104,7 +104,8 @@ class Prefixes:
 
     def _add_segment(self, blocks: list[Block], ids: list[BlockId]) -> None:
         self.forget(blocks)
-        keys = [block.key for block in blocks if block.key is not None]  # The request's own keys would take further memory.
+        # Reuse the blocks' key objects. Keeping the request's equal copies would take more memory.
+        keys = [block.key for block in blocks if block.key is not None]
         segment = _Segment(tuple(keys), blocks, ids)
         for member in ids:
             self._segment_of[member] = segment

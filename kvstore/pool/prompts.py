@@ -189,7 +189,7 @@ def stem(stored: Mapping[BlockKey, E], key: BlockKey, counts: Callable[[E], bool
 
 
 def _find_stem(stored: Mapping[BlockKey, Entry], key: BlockKey, count_branches: Callable[[BlockKey], int]) -> BlockKey:
-    passed = {key}  # An engine may have supplied keys that form a cycle.
+    passed = {key}  # Track the visited keys, because an engine may have supplied keys that form a cycle.
     while (parent := stored[key].parent) and parent in stored and parent not in passed and count_branches(parent) <= 1:
         passed.add(key := parent)
     return key

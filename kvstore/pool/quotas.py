@@ -29,7 +29,8 @@ class Quotas:
     def __init__(self, most: Mapping[Namespace, int]) -> None:
         self.limits = dict(most)
         self._blocks: Counter[Namespace] = Counter()
-        # Ordered by time of release or unpinning. excess() skips entries that were since acquired, protected or moved.
+        # Each limited tenant's eviction candidates, ordered by time of release or unpinning. excess() skips entries that were
+        # since acquired, protected or moved.
         self._cached: dict[Namespace, OrderedDict[Block, None]] = {namespace: OrderedDict() for namespace in most}
 
     def blocks(self, namespace: Namespace) -> int:

@@ -16,7 +16,7 @@ __all__ = ["MAX_RETAINED_FRACTION", "Retained", "RetainedPrefixes"]
 MAX_RETAINED_FRACTION = 0.5
 """The fraction of a pool, or of a disk tier, that tenants without a quota may retain together."""
 
-_Group = tuple[Namespace, float]  # tenant, deadline
+_Group = tuple[Namespace, float]  # Retained blocks are grouped by tenant and deadline.
 
 
 class Retained:
@@ -85,7 +85,8 @@ class Retained:
             if (excess := sum(counts.values()) - max_blocks) <= 0:
                 break
             largest = max(counts, key=counts.__getitem__)
-            taken += self.take_first(min(excess, -(-counts[largest] // 8)), largest)  # Another may then be the largest.
+            # Take at most an eighth of this tenant's blocks at a time, because another tenant may then retain the most.
+            taken += self.take_first(min(excess, -(-counts[largest] // 8)), largest)
         return taken
 
     def _take(self, group: _Group, count: int | None) -> list[Block]:
@@ -100,7 +101,8 @@ class RetainedPrefixes:
     """The prefixes that a disk tier should retain, by their last keys. A block that several share counts for each."""
 
     def __init__(self) -> None:
-        self._ends: dict[BlockKey, tuple[float, int, Namespace]] = {}  # deadline, number of blocks, tenant
+        # Maps each retained prefix's last key to its deadline, number of blocks and tenant.
+        self._ends: dict[BlockKey, tuple[float, int, Namespace]] = {}
 
     def add(self, keys: Sequence[BlockKey], tenant: Namespace, deadline: float) -> None:
         """Retain a prefix, in place of those that it contains and outlasts, such as a conversation's earlier turns."""

@@ -28,7 +28,7 @@ class BlockTable(ABC):
     predictor: HitPredictor
     pinned: set[BlockKey]
 
-    # Counts.
+    # The following methods count blocks by state.
 
     @abstractmethod
     def counts(self) -> PoolCounts: ...
@@ -51,7 +51,7 @@ class BlockTable(ABC):
     @abstractmethod
     def count_idle(self, step: int, now: float, seconds: float) -> int: ...
 
-    # Lookups. Asking again for the same tuple is O(1) until the tree changes.
+    # The following methods look up keys. Repeating a lookup with the same tuple is O(1) until the tree changes.
 
     @abstractmethod
     def count_prefix(self, keys: tuple[BlockKey, ...]) -> int: ...
@@ -80,7 +80,7 @@ class BlockTable(ABC):
     @abstractmethod
     def list_prompts(self, known: Container[BlockKey]) -> tuple[tuple[BlockKey, ...], ...]: ...
 
-    # Holds.
+    # The following methods change which owners hold blocks.
 
     @abstractmethod
     def share(self, blocks: Sequence[BlockId], num_held: int, namespace: Namespace, *, counts: bool) -> None:
@@ -121,7 +121,7 @@ class BlockTable(ABC):
     def release(self, hold: Hold, now: float) -> None:
         """Remove a holder that is not in quarantine. Blocks that have no other become cached or empty."""
 
-    # The cache.
+    # The following methods manage cached blocks: expiry, quotas, pins and eviction.
 
     @abstractmethod
     def pass_time(self, now: float) -> None: ...

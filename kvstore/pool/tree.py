@@ -13,7 +13,7 @@ from kvferry.kvstore.pool.journal import Journal, Removal
 __all__ = ["Tree"]
 
 SCAN_BLOCKS = 2048
-"""The blocks in one step of a scan."""
+"""The number of blocks that a scan of the pool visits in one step."""
 
 
 class Tree:
@@ -40,8 +40,9 @@ class Tree:
         self.tails: dict[BlockKey, tuple[BlockKey, ...]] = {}
         self.anchors: dict[BlockKey, BlockKey] = {}
         self.journal = Journal()
-        self._child: dict[BlockKey, Block] = {}  # One child of each parent. Nearly all have no other.
-        self._boundaries: dict[BlockKey, BlockKey] = {}  # By the last key of their tails.
+        # One child of each parent key. The few parents that have several are also in forks.
+        self._child: dict[BlockKey, Block] = {}
+        self._boundaries: dict[BlockKey, BlockKey] = {}  # Maps the last key of each tail to the last key of its prefix.
         self.num_children: Mapping[BlockKey, int] = _ChildCounts(self._child, self.forks)
 
     def get_children(self, key: BlockKey) -> Collection[Block]:
@@ -96,7 +97,8 @@ class Tree:
             if parent in forks:
                 siblings = forks[parent]
                 del siblings[block]
-                child[parent] = siblings.popitem()[0]  # Unlike next(iter()), this does not rescan deleted entries.
+                # Pick any remaining child. Unlike next(iter()), popitem() does not rescan a dictionary's deleted entries.
+                child[parent] = siblings.popitem()[0]
                 siblings[child[parent]] = None
                 if len(siblings) == 1:
                     del forks[parent]
@@ -130,14 +132,15 @@ class Tree:
 
     def scan_ends(self, *, with_forks: bool) -> Iterator[list[BlockKey]]:
         """Yield the keys of the leaves, and optionally of the forks, in short batches between which the tree may change."""
-        keys = [key for block in list(self.leaves) if (key := block.key)]  # Copying a dictionary's keys is atomic.
+        # list() copies the dictionary's keys atomically, so no lock is needed.
+        keys = [key for block in list(self.leaves) if (key := block.key)]
         keys += self.forks if with_forks else ()
         for first in range(0, len(keys), SCAN_BLOCKS):
             yield keys[first : first + SCAN_BLOCKS]
 
     def find_descendants(self, keys: Iterable[BlockKey]) -> dict[BlockKey, Block]:
         """Return the stored blocks among ``keys`` and their descendants, parents before children. O(blocks found)."""
-        found: dict[BlockKey, Block] = {}  # Children before parents, until it is reversed.
+        found: dict[BlockKey, Block] = {}  # Blocks are collected children first, and reversed at the end.
         for first in keys:
             walked: dict[BlockKey, Block] = {}
             pending = [self.stored[first]] if first in self.stored else list(self.get_children(first))

@@ -22,7 +22,7 @@ from kvferry.common.protocol.sketches import Part
 __all__ = ["KEY_VARIABLE", "PARAM", "Action", "Engine", "Order", "Sketch", "choose_key"]
 
 PARAM = "kvferry_audit"
-"""The key in vLLM's ``kv_transfer_params``, and in SGLang's ``custom_params`` and ``meta_info``."""
+"""The key of audit messages in vLLM's ``kv_transfer_params``, and in SGLang's ``custom_params`` and ``meta_info``."""
 
 KEY_VARIABLE = "KVFERRY_AUDIT_KEY"
 VERSION = 2
@@ -32,9 +32,9 @@ STORE = "store"
 
 class Action(StrEnum):
     SKETCH = "sketch"
-    """Serve the request as usual, and sketch its prompt."""
+    """Serve the request as usual, and also sketch (summarize) its prompt's KV for the audit."""
     RELOAD = "reload"
-    """The same, without a hit in the engine's own prefix cache."""
+    """Serve the request and sketch its prompt's KV, but allow no hit in the engine's own prefix cache."""
     RECOMPUTE = "recompute"
     """Compute the prompt at the lowest priority and without the store, and sketch it."""
     PRIME = "prime"
@@ -42,7 +42,7 @@ class Action(StrEnum):
     EVICT = "evict"
     """Evict the prompt from vLLM's prefix cache, without computing it."""
     COLLECT = "collect"
-    """Return the next share of a sketch, and forget that."""
+    """Return the next part of a finished KV sketch to the router, and then drop that part."""
 
     @property
     def is_sketched(self) -> bool:
@@ -55,7 +55,7 @@ class Action(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Order:
-    """What an engine is to do with a request. ``id`` is random, and names the sketch."""
+    """A router's instruction to an engine to audit a request. ``id`` is random, and names the resulting KV sketch."""
 
     action: Action
     id: str
@@ -91,7 +91,7 @@ def choose_key(environ: Mapping[str, str], admin_digest: bytes | None) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Engine:
-    """What an engine says about itself. It has no host names or addresses.
+    """An engine's description of its limits and hardware, for audit reports. It has no host names or addresses.
 
     Attributes:
         block_tokens: The fewest tokens that end on a block boundary in all layers.
@@ -111,7 +111,7 @@ class Engine:
 
 @dataclass(frozen=True, slots=True)
 class Sketch:
-    """A prompt's KV on one instance, and how it got there.
+    """A summary of a prompt's KV on one instance, with where that KV came from, which the router compares in an audit.
 
     Attributes:
         obstacle: Why there are neither ``parts`` nor ``digests``, if so.
@@ -121,9 +121,9 @@ class Sketch:
         wait_seconds: Time from the request's arrival until the engine had that KV.
         output_tokens: The first output token, and later ones if ``digests`` include the KV of those before them.
         is_first_token_received: Whether the first output token came with the hand-off.
-        transfer_id: The same on both sides of a hand-off, if it is known.
+        transfer_id: An ID that both sides of a hand-off report, or "" if it is unknown.
         is_repeated: Whether some of the KV was computed twice, so that a copy may be of the other computation.
-        num_draft_tokens: On how many later tokens a drafter's KV may depend.
+        num_draft_tokens: The number of later tokens on which the KV of a speculative draft model may depend.
         skipped: The KV that ``parts`` leave out.
     """
 
@@ -162,7 +162,7 @@ class Sketch:
 
     @staticmethod
     def decode(fields: Mapping[str, Any]) -> Sketch:
-        """Raises ValueError, KeyError or TypeError unless ``fields`` is what :meth:`encode` returns."""
+        """Parse the output of :meth:`encode`. Raises ValueError, KeyError or TypeError if it is malformed."""
         engine = fields["engine"]
         sizes = [int(engine[name]) for name in ("block_tokens", "chunk_tokens", "max_tokens", "vocab_size")]
         details = {str(name): str(value) for name, value in dict(engine["details"]).items()}

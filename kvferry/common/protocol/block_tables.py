@@ -1,4 +1,4 @@
-"""Converts a block table once for everything that uses it. Pure.
+"""Converts a block table to a bit mask or an array, and caches the result for the table's other users. Pure.
 
 A hand-off checks, claims and plans the same table several times, and the ranks of a request usually have equal tables.
 """
@@ -16,7 +16,7 @@ from kvferry.types import BlockId
 
 __all__ = ["to_array", "to_mask"]
 
-_CACHE_SIZE = 8  # Equal tables are used within a few milliseconds of each other.
+_CACHE_SIZE = 8  # A small cache suffices, because equal block tables are used within milliseconds of each other.
 _MAX_BLOCKS_WITHOUT_NUMPY = 8
 
 
@@ -47,6 +47,7 @@ def _to_array(blocks: tuple[BlockId, ...], num_blocks: int) -> npt.NDArray[np.in
     if blocks and max(blocks) >= num_blocks:
         return None
     try:
-        return np.frombuffer(array("Q", blocks).tobytes(), np.int64)  # This takes half the time of np.array().
+        # Converting through ``array`` takes half the time of np.array().
+        return np.frombuffer(array("Q", blocks).tobytes(), np.int64)
     except OverflowError:
         return None

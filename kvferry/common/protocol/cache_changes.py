@@ -10,7 +10,7 @@ import msgspec
 __all__ = ["PATH", "CacheChanges"]
 
 PATH = "/v1/kvferry/cache"
-"""vLLM's API key guards all of ``/v1``."""
+"""The route is under ``/v1``, so that vLLM's API key protects it."""
 
 
 class CacheChanges(msgspec.Struct):
@@ -21,7 +21,7 @@ class CacheChanges(msgspec.Struct):
         is_snapshot: The cursor was unknown or too old, so this lists all blocks.
         is_complete: Every cached block could be hashed.
         stored: The :func:`kvferry.transfer.prefix_hashes.hash_blocks` hash of each block without a cache salt.
-        salted: The same for the other blocks. A salt may be secret, so it is not sent.
+        salted: The hashes of the blocks that have a cache salt. A salt may be secret, so it is not sent.
     """
 
     cursor: str

@@ -18,7 +18,7 @@ HEARTBEAT_SECONDS = 15.0
 HASH_BYTES = 8
 UNKNOWN_SALT = 1
 RUN_BLOCKS = 64
-"""A new run starts at every multiple of this many blocks of a prompt, and wherever prompts diverge."""
+"""Cached blocks are reported in runs. A new run starts at every multiple of this many blocks, and wherever prompts diverge."""
 
 
 class Run(msgspec.Struct, array_like=True, gc=False):
@@ -38,7 +38,7 @@ class Run(msgspec.Struct, array_like=True, gc=False):
 
 
 class Update(msgspec.Struct):
-    """The runs that have changed since the previous update.
+    """The runs of cached blocks that have changed since the engine's previous update to the router.
 
     Attributes:
         number: Counts the updates of a stream. 0 starts a snapshot, and after a gap the router must reconnect.
@@ -62,7 +62,7 @@ class Update(msgspec.Struct):
 
 
 def digest_salt(salt: str) -> int:
-    """Return what stands for a cache salt, which may be secret, or 0 for none."""
+    """Return a 64-bit hash to report in place of a cache salt, which may be secret. Returns 0 for no salt."""
     if not salt:
         return 0
     return int.from_bytes(hashlib.blake2b(salt.encode(errors="replace"), digest_size=8).digest())

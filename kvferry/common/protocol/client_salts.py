@@ -1,4 +1,4 @@
-"""The extra key in the block keys of prompts that ``Client.put`` stores. It is stored data. Pure."""
+"""Builds the salt that is hashed into the block keys of prompts that ``Client.put`` stores. Stored keys depend on it. Pure."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from kvferry.layout import Layout
 
 
 def describe_shard(layout: Layout) -> tuple[int, ...]:
-    """Return a rank's part of the model, as keys hash it."""
+    """Return the numbers that identify a rank's layers and heads, in the form that is hashed into block keys."""
     return layout.first_layer, layout.layers, layout.tensors, layout.held_heads.start, layout.heads, layout.head_dim
 
 

@@ -22,7 +22,7 @@ from kvferry.common.protocol.sketches import NUM_PROJECTIONS, Outcome, Part, Wro
 
 @dataclass(frozen=True, slots=True)
 class CopyVerdict:
-    """The result of :func:`compare_copy`. It is right only if all that was loaded has been compared.
+    """The result of comparing loaded KV with its source. The outcome is RIGHT only if all loaded KV was compared.
 
     Attributes:
         first: The first wrong page. Its ``error`` is 0, because digests do not show the size of a difference.
@@ -30,7 +30,7 @@ class CopyVerdict:
         num_tokens: How many of the ``num_loaded`` tokens were compared in all layers.
         num_pages: Number of compared blocks, with each tensor and head counted separately.
         groups: The kinds of KV that were compared.
-        gaps: Those that were not, or only in part.
+        gaps: The kinds of KV that were not compared, or only in part.
         has_first_token: Whether the hand-off's first output token was compared.
         wrong_token: That token as it was sent and as it was received, if they differ.
     """
@@ -49,7 +49,7 @@ class CopyVerdict:
 
 
 class _Source(NamedTuple):
-    """A request whose first ``num_common`` tokens are those of the copy."""
+    """A request that may have produced the copied KV. Its first ``num_common`` tokens equal those of the copy's prompt."""
 
     sketch: Sketch
     num_common: int
@@ -80,7 +80,7 @@ def compare_copy(copy: Sketch, sources: Sequence[Sketch], *, has_all_writers: bo
     if not copy.digests or not any(each.digests for each in sources):
         why = "the copy or its source has no digests" if sources else "the source of the copy was not audited"
         return CopyVerdict(Outcome.UNTESTED, why, num_loaded=copy.num_loaded)
-    # A sketch without tokens is that of a request which ended early, and may have stored anything.
+    # An audited request that reports no tokens has ended early, and may have written any prefix to the store.
     knows_sources = is_handoff or (has_all_writers and all(each.tokens for each in sources))
     verdict = _Comparison(copy, sources, knows_sources=knows_sources).run()
     return _compare_first_token(verdict, copy, sources[-1]) if is_handoff else verdict
@@ -117,7 +117,7 @@ class _Comparison:
             if num_common := _count_common(copy.tokens, each.tokens + each.output_tokens):
                 held = (digests for digests in each.digests if not digests.is_arrival)
                 self._sources.append(_Source(each, num_common, list_replicas(held)))
-        self._missed: dict[str, Mask] = {}  # the tokens that were not compared, by group
+        self._missed: dict[str, Mask] = {}  # For each kind of KV, a mask of the tokens that were not compared.
         self._num_pages = Counter[str]()
         self._num_wrong = 0
         self._differences: list[_Difference] = []
@@ -151,9 +151,11 @@ class _Comparison:
         ends = np.minimum(starts + kind.row_tokens, self._loaded.stop)
         is_equal = np.zeros(len(rows), bool)
         is_doubtful = (starts < self._loaded.start) | (not self._knows_sources)
-        is_ambiguous = np.zeros_like(is_equal)  # The sources differ, and a row's layers may come from several of them.
+        # Marks the KV rows on which the possible sources disagree. Such a row's layers may come from several sources.
+        is_ambiguous = np.zeros_like(is_equal)
         expected = np.zeros_like(values)
-        witnesses = np.full(len(rows), -1)  # For each row, the index in `originals` of a replica that it must equal.
+        # For each KV row, the index in ``originals`` of a source replica that the row must equal, or -1.
+        witnesses = np.full(len(rows), -1)
         originals: list[Replica] = []
         for source in self._sources:
             is_possible, is_writer, is_final = self._classify(source, starts, ends)
@@ -171,7 +173,8 @@ class _Comparison:
                 witnesses[is_certain] = len(originals)
                 originals.append(original)
         is_wrong = is_held & (witnesses >= 0) & ~is_equal & ~is_doubtful
-        if rows and is_wrong[-1] and is_ambiguous[-1]:  # Replicas of a ring or a last block differ in their unused bytes.
+        # Healthy replicas of a ring buffer or of a last block can differ in their unused bytes.
+        if rows and is_wrong[-1] and is_ambiguous[-1]:
             is_ambiguous[-1] = not _has_foreign_layer(replica, originals, rows[-1])
         is_wrong &= ~is_ambiguous
         is_compared = is_wrong | (is_held & is_equal)
@@ -184,7 +187,10 @@ class _Comparison:
             self._differences.append(_Difference(kind, rows[index], replica, originals[witnesses[index]]))
 
     def _find_copied(self, kind: Kind, replica: Replica) -> range:
-        """Return the loaded rows. One that the instance goes on to fill counts only if it was read on arrival."""
+        """Return the KV rows that the instance has loaded.
+
+        A partial row that the instance goes on to fill counts only if it was hashed on arrival.
+        """
         if kind.is_state:
             return self._loaded[-1:]
         stop, num_left = divmod(self._loaded.stop, kind.row_tokens)
@@ -193,15 +199,16 @@ class _Comparison:
         return range(self._loaded.start // kind.row_tokens, stop)
 
     def _classify(self, source: _Source, starts: np.ndarray, ends: np.ndarray) -> tuple[Mask, Mask, Mask]:
-        """Return the rows that may come from a request, those that it has contributed itself, and those that it never changed."""
+        """Return three masks of KV rows: those that ``source`` may have supplied, those it wrote, and those it never rewrote."""
         sketch = source.sketch
         is_possible = ends <= source.num_common
         is_final = np.full(len(ends), not sketch.is_repeated)
         if self._is_handoff:
             return is_possible, is_possible, is_final
-        if sketch.source == STORE:  # What it has read from the store may have the same damage.
+        # KV that the source request itself read from the store may be corrupt in the same way, so it proves nothing.
+        if sketch.source == STORE:
             is_possible &= (starts < sketch.num_cached) | (ends > sketch.num_cached + sketch.num_loaded)
-        # The last output token has no KV, and a drafter writes the rows before it again.
+        # The last output token has no KV, and a speculative draft model rewrites the KV of the tokens before it.
         num_computed = len(sketch.tokens) + max(0, len(sketch.output_tokens) - 1)
         is_final &= ends <= num_computed - max(0, sketch.num_draft_tokens - 1)
         return is_possible, is_possible & (ends > sketch.num_cached), is_final
@@ -209,7 +216,7 @@ class _Comparison:
     def _note_missed(self, kind: Kind, rows: range, is_missed: Mask) -> None:
         if is_missed.any():
             missed = self._missed.setdefault(kind.group, np.zeros(len(self._loaded), bool))
-            missed |= kind.is_state  # A state stands for all tokens.
+            missed |= kind.is_state  # A recurrent state covers all tokens, so skipping it leaves all of them unchecked.
             token_rows = np.arange(self._loaded.start, self._loaded.stop) // kind.row_tokens
             missed |= np.isin(token_rows, rows.start + np.flatnonzero(is_missed))
 
@@ -220,7 +227,7 @@ def _count_common(ours: Sequence[int], theirs: Sequence[int]) -> int:
 
 
 def _has_foreign_layer(copy: Replica, originals: Sequence[Replica], row: int) -> bool:
-    """Return whether a row is known to differ from all ``originals`` in one and the same layer."""
+    """Return whether there is a layer in which a copied KV row is known to differ from all of its possible sources."""
     found = [each.find(row) for each in (copy, *originals)]
     if not all({row, row + 1} <= set(each.edges) for each in chain.from_iterable(found)):
         return False
@@ -229,7 +236,7 @@ def _has_foreign_layer(copy: Replica, originals: Sequence[Replica], row: int) ->
 
 
 def _locate(difference: _Difference, block_tokens: int) -> WrongPage:
-    """Find the rank and the first layer in which a row differs."""
+    """Find the rank and the first layer in which a copied KV row differs from its source."""
     kind, row, copy, _ = difference
     name = _find_wrong_layer(difference)
     holders = [each for each in copy.find(row) if name is None or name in each.names]
@@ -245,7 +252,10 @@ def _locate(difference: _Difference, block_tokens: int) -> WrongPage:
 
 
 def _find_wrong_layer(difference: _Difference) -> Name | None:
-    """Compare the layers over the shortest span around the row that both have. Return None if that does not tell."""
+    """Return the first layer in which a copied KV row differs from its source, or None if the digests do not show it.
+
+    Per-layer digests cover spans of rows, so this compares the shortest span around the row that both sides have.
+    """
     _, row, copy, source = difference
     ours = copy.find(row)
     theirs = source.find(row)
@@ -258,7 +268,8 @@ def _find_wrong_layer(difference: _Difference) -> Name | None:
     wrong = [name for name in sums if (sums[name] - expected[name]) % 2**32]
     earlier = range(span.start, row)
     if len(wrong) > 1 and (copy.sum_layers(earlier)[0] != source.sum_layers(earlier)[0]).any():
-        return None  # The span begins with tokens that the instance has computed itself.
+        # The digested span starts with tokens that the instance computed itself, so a difference does not identify the layer.
+        return None
     return min(wrong, key=lambda name: re.sub("[0-9]+", lambda digits: digits[0].zfill(6), name[0]), default=None)
 
 

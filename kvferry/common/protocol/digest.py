@@ -62,7 +62,7 @@ def find_mismatch(prefill: bytes, decode: bytes) -> Mismatch | None:
     """Return why KV computed for the digest ``prefill`` does not fit a request with the digest ``decode``, or None if it fits."""
     if prefill == decode and len(decode) <= _MAX_BYTES and _UNKNOWN not in decode:
         return None
-    decode = decode or prefill[:_FIELD_BYTES]  # the digest is optional on the wire, which skips the token check only
+    decode = decode or prefill[:_FIELD_BYTES]  # A decode instance may send no digest. That skips only the check of the token IDs.
     for field, (subject, hint) in _EXPLANATIONS.items():
         ours = _read(prefill, field)
         theirs = _read(decode, field)

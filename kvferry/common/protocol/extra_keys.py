@@ -20,7 +20,7 @@ _END = 10
 
 
 class ExtraKeys(NamedTuple):
-    """The keys of one extra pool. ``name`` distinguishes it from all other pools and formats."""
+    """Derives the block keys of one of SGLang's extra KV pools. ``name`` distinguishes it from all other pools and formats."""
 
     name: str
     blocks_per_page: int

@@ -7,20 +7,20 @@ from enum import StrEnum
 from msgspec import Struct
 
 PATHS = ("/v1/kvferry/features", "/kvferry/features")
-"""A proxy may expose only ``/v1``, and a router may lack the key that vLLM requires there."""
+"""The report has two routes, because a proxy may expose only ``/v1``, and a router may lack the API key for ``/v1``."""
 MAX_REASON_LENGTH = 500
 
 
 class OptionalFeature(StrEnum):
-    """Something without which an engine still serves requests. The values are JSON values and metric labels."""
+    """A feature without which an engine still serves requests. The values are JSON values and metric labels."""
 
     FAILOVER = "failover"
-    """Trails, by which any request fails over or moves."""
+    """The engine records a trail of each response, from which another instance can resume it after a failure or a move."""
     TEXT_FAILOVER = "text_failover"
     """The token IDs in SGLang's chat streams, by which plain text fails over without a trail."""
     MOVES_WITH_KV = "moves_with_kv"
     MOVE_ADMISSION = "move_admission"
-    """The scheduler refuses a move for which it has no room."""
+    """The scheduler refuses to take over a running request from another instance if it has no room for the KV."""
     MOVES_AT_SHUTDOWN = "moves_at_shutdown"
     """After SIGTERM, the engine waits until its requests have moved."""
     CACHE_FEED = "cache_feed"
@@ -39,11 +39,11 @@ class OptionalFeature(StrEnum):
     GPUDIRECT = "gpudirect"
     STORE = "store"
     STORE_EVENTS = "store_events"
-    """The store's blocks in the engine's KV events."""
+    """The engine's KV events also report the blocks in kvferry's store."""
     KV_LOADS = "kv_loads"
-    """Any use of KV that this engine has not computed."""
+    """The engine can use KV that it has not computed itself, from a hand-off or the store."""
     WEIGHT_IDENTITY = "weight_identity"
-    """Without it, the engine shares no KV."""
+    """The engine can identify the weights that it runs. Otherwise it shares no KV."""
     PINNED_MEMORY = "pinned_memory"
     LOAD_RESERVE = "load_reserve"
     """vLLM keeps enough blocks free for the requests that have loaded their KV to run."""
@@ -72,7 +72,7 @@ class FeatureOff(Struct, frozen=True, order=True):
 
 
 class FeatureReport(Struct):
-    """What is off in any process of an instance.
+    """The optional features that are off in any process of an instance.
 
     Attributes:
         headers: The names of kvferry's headers that the request had. The response repeats those headers, so that the router

@@ -45,7 +45,7 @@ def _shorten_traits(difference: FieldDifference) -> FieldDifference:
     theirs = difference.theirs.split(", ")
     if difference.field != "dtype" or not ours[1:2] == theirs[1:2] == ["vLLM's"]:
         return difference
-    if ours[0] != theirs[0]:  # Other traits, such as the kernels' packing, follow from it.
+    if ours[0] != theirs[0]:  # Report only the dtype, because other differences, such as the kernels' packing, follow from it.
         return FieldDifference("--dtype", ours[0], theirs[0])
     here, there = (", ".join(each for each in one if each not in other) for one, other in ((ours, theirs), (theirs, ours)))
     return FieldDifference("dtype", here or "the default", there or "the default") if here or there else difference

@@ -55,7 +55,7 @@ class AvoidedRail:
 
 @dataclass(frozen=True, slots=True)
 class ReportLinks:
-    """A router's poll. ``after`` is the cursor of the last report that it received from this incarnation."""
+    """A router's poll for link measurements. ``after`` is the cursor of its last report from this run of the sidecar."""
 
     after: int = 0
     orders: tuple[ProbeOrder, ...] = ()
@@ -170,7 +170,7 @@ class CloseProbe:
 
 @dataclass(frozen=True, slots=True)
 class PortActivity:
-    """One end's part of a probe's cross traffic and counters."""
+    """The unrelated traffic, port counters and CPU waits that one end of a link observed during a probe."""
 
     cross_bytes_per_second: float = 0.0
     counters: Mapping[str, int] = field(default_factory=dict)

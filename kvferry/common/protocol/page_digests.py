@@ -20,11 +20,11 @@ MIN_SPAN_TOKENS = 16
 Sums = NDArray[np.uint32]
 Mask = NDArray[np.bool_]
 Name = tuple[str, str]
-"""A layer, and one of its tensors."""
+"""Identifies a KV tensor by the names of its layer and of the tensor within that layer."""
 
 
 class Kind(NamedTuple):
-    """What some layers cache.
+    """A kind of KV that a group of layers caches, such as attention KV or a recurrent state.
 
     Attributes:
         group: Its name for users, such as "attention".
@@ -41,15 +41,15 @@ class Kind(NamedTuple):
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Digests:
-    """One rank's digests of consecutive rows.
+    """One rank's hashes of consecutive rows of a prompt's KV. A row is the KV of one token or of a fixed group of tokens.
 
     Attributes:
         first_head: Counted over the whole model. Ranks that replicate a head give it the same number.
         shard: Tells apart the ranks that divide a head's tokens. The rows of the others count as zero.
         is_arrival: Whether the rows were read before the instance computed on them.
         edges: The first row of each span, and then the end of the last.
-        by_row: ``[rows, heads]``.
-        by_layer: ``[names, spans, heads]``.
+        by_row: The hashes summed over the layers, with the shape ``[rows, heads]``.
+        by_layer: The hashes summed over each span of rows, with the shape ``[names, spans, heads]``.
     """
 
     kind: Kind
@@ -80,7 +80,7 @@ class Digests:
 
     @staticmethod
     def decode(fields: Mapping[str, Any]) -> Digests:
-        """Raises ValueError, KeyError or TypeError unless ``fields`` is what :meth:`encode` returns."""
+        """Parse the output of :meth:`encode`. Raises ValueError, KeyError or TypeError if it is malformed."""
         kind = Kind(str(fields["group"]), int(fields["row_tokens"]), bool(fields["is_state"]), bool(fields["is_stored"]))
         names = tuple((str(layer), str(tensor)) for layer, tensor in fields["names"])
         edges = tuple(map(int, fields["edges"]))
@@ -103,7 +103,7 @@ def decode_integers(text: str) -> Sums:
 
 @dataclass(frozen=True, slots=True)
 class Replica:
-    """One whole copy of a head in an instance.
+    """The digests of one complete copy of a KV head in an instance, which may be spread over several ranks.
 
     Attributes:
         shares: The digests of each rank that has some of its layers or tokens. Within a share, later ones replace earlier ones.
@@ -117,7 +117,7 @@ class Replica:
         return frozenset[Name]().union(*(share[0].names for share in self.shares))
 
     def sum_layers(self, rows: range) -> tuple[Sums, Mask]:
-        """Return the digest of each row, and whether it is known."""
+        """Return the hash of each KV row, summed over all layers, and a mask of the rows that every rank has reported."""
         total = np.zeros(len(rows), np.uint32)
         is_complete = np.ones(len(rows), bool)
         for share in self.shares:
@@ -135,7 +135,7 @@ class Replica:
         return total, is_complete
 
     def find(self, row: int) -> list[Digests]:
-        """Return the digests that count for a row."""
+        """Return each rank's latest digests that cover a KV row."""
         found = []
         for share in self.shares:
             found += [each for each in share if row in each.rows][-1:]
@@ -143,7 +143,7 @@ class Replica:
 
 
 def list_replicas(digests: Iterable[Digests]) -> dict[tuple[Kind, int], list[Replica]]:
-    """Return the replicas of each head."""
+    """Group the ranks' digests into the complete copies of each KV head, keyed by the kind of KV and the head's number."""
     heads: dict[tuple[Kind, int], dict[object, dict[int, list[Digests]]]] = {}
     for each in sorted(digests, key=lambda each: (each.rank, each.is_arrival)):
         for head in range(each.first_head, each.first_head + each.by_row.shape[1]):

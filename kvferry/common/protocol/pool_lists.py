@@ -17,7 +17,10 @@ Sample = tuple[str, tuple[str, ...], int]
 
 @dataclass(frozen=True, slots=True)
 class ListPools:
-    """Requests the pools named ``nodes``, each with its latest ``max_handoffs``, or else what a scrape needs of them."""
+    """Requests the status of the pools named ``nodes``, each with its latest ``max_handoffs`` hand-offs.
+
+    With ``for_metrics``, it requests only what a metrics scrape needs.
+    """
 
     nodes: tuple[str, ...]
     max_handoffs: int = 0
@@ -26,7 +29,10 @@ class ListPools:
 
 @dataclass(frozen=True, slots=True)
 class PoolList:
-    """For metrics, ``pools`` has only the primary pool and the caches, and only what the savings are computed from.
+    """The response to ListPools.
+
+    For a metrics scrape, ``pools`` has only the primary pool and the cache pools, with only the fields from which the router
+    computes the prefill that caching has saved.
 
     Attributes:
         series: The name and the label values of each of ``values``, as JSON. It rarely changes, so a router parses it once.
@@ -50,13 +56,13 @@ def build_pool_list(request: ListPools, statuses: Iterable[NodeStatus]) -> PoolL
         elif "#" not in status.info.control:
             pools.append(NodeStatus(status.info, status.pool, (), (), engine_managed=True))
     decoding = [each for each in pools if each.info.engine and each.info.engine.worker.role is Role.DECODE]
-    pools = decoding or pools  # The stores of a decode instance save no prefill.
+    pools = decoding or pools  # Leave out a decode instance's stores, because their hits save no prefill.
     series = sorted(totals)
     return PoolList(tuple(pools), msgspec.json.encode(series), tuple(totals[each] for each in series))
 
 
 def list_samples(status: NodeStatus) -> Iterator[Sample]:
-    """Yield a pool's metrics. The values of a counter that repeats add up."""
+    """Yield a pool's metric samples. The caller must add up samples that have the same name and labels."""
     yield from _list_storage(status.info.address.node, status)
     yield from _list_traffic(status.info.address.node, status)
 

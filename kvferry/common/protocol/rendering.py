@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 RENDER_PATH = "/v1/kvferry/render"
-"""Renders requests as the API at ``?path=`` would, without running them.
+"""The route that templates and tokenizes requests as the API at ``?path=`` would, without running them.
 
 The body is a JSON array of at most ``MAX_REQUESTS`` requests. The response is a MessagePack array with the prompt of each as
 little-endian 32-bit token IDs, which are empty for a request that the engine refuses.

@@ -23,7 +23,7 @@ MIN_THRESHOLD = 0.2
 """A page with a smaller relative error is never reported by :func:`judge`."""
 
 _NOISE_FACTOR = 3.0
-_MAX_THRESHOLD = 0.6  # Beyond this, foreign pages would pass.
+_MAX_THRESHOLD = 0.6  # With a higher threshold on the relative error, pages of an unrelated prompt would pass as correct.
 
 Floats = NDArray[np.float32]
 
@@ -62,7 +62,7 @@ class Part:
 
     @staticmethod
     def decode(fields: Mapping[str, Any]) -> Part:
-        """Raises ValueError, KeyError or TypeError unless ``fields`` is what :meth:`encode` returns."""
+        """Parse the output of :meth:`encode`. Raises ValueError, KeyError or TypeError if it is malformed."""
         data = base64.b64decode(fields["data"], validate=True)
         blocks = tuple(map(int, fields["blocks"]))
         num_pages = len(data) // (4 + 2 * NUM_PROJECTIONS)
@@ -102,7 +102,7 @@ class WrongPage:
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """The result of a comparison.
+    """The result of comparing a prompt's KV with its source or with a recomputation.
 
     Attributes:
         first: The wrong page that is most likely to have caused the others.
@@ -141,7 +141,7 @@ class Verdict:
 
 
 def combine_verdicts(verdicts: Sequence[Verdict]) -> Verdict:
-    """Return the first verdict with the worst outcome, with the pages of all and the sensitivity of the least sensitive."""
+    """Merge audit verdicts: the first of the worst outcomes, the sums of the counts, and the lowest sensitivity."""
     if not verdicts:
         return Verdict(Outcome.UNTESTED, reason="nothing was compared")
     severities = (Outcome.RIGHT, Outcome.UNTESTED, Outcome.WRONG)
@@ -199,7 +199,10 @@ def judge(served: Sequence[Part], references: Sequence[Sequence[Part]], noise: f
 
 
 def _order(page: WrongPage, num_reused: int) -> tuple[int, str, int]:
-    """Order pages by cause. Wrong KV spoils the tokens that are computed from it, but only in later layers."""
+    """Return a sort key that puts first the wrong page that most likely caused the other errors.
+
+    Wrong KV spoils the tokens that are computed from it, but only in later layers.
+    """
     is_reused = not page.part.is_state and page.first_token + page.part.block_tokens <= num_reused
     layer = re.sub("[0-9]+", lambda digits: digits[0].zfill(6), page.part.layer)
     return page.first_token if is_reused else num_reused, layer, page.first_token

@@ -1,4 +1,6 @@
-"""Marks the keys of a hybrid model's tails, so that every tier and peer can tell them from the blocks of a prefix.
+"""Marks the keys of a hybrid model's tails (its sliding windows and recurrent states).
+
+Every tier and peer can then tell them from the blocks of a prefix.
 
 The marker is stored data; see docs/reference/compatibility.md. It leaves the first bytes random, which users see, and the last
 ones, which select a partition in Redis. One in 2^32 other keys has it by chance, which affects only ``kvferry blocks``.

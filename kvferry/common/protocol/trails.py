@@ -43,37 +43,44 @@ FEATURES_HEADER = "x-kvferry-features"
 In a request, it lists those that the router understands.
 """
 ACTION_HEADER = "x-kvferry-trail"
-"""Has an :class:`Action`, a space and the trail's ID in a request. It is in the response if the engine has obeyed.
+"""The request header with an :class:`Action`, a space and the trail's ID. The response has it too if the engine complied.
 
-A request that resumes with an :class:`Offer` has another space and that as JSON.
+A request that resumes with an :class:`Offer` appends another space and the offer as JSON.
 """
 FIELD = "kvferry_trail"
 """The field of a request that has the earlier records, as a string of JSON lines. It is also the last field of each event."""
 PROMPT_FIELD = "kvferry_prompt"
-"""The field of a request that has the answer to ``Action.PROMPT`` as a string, for an engine that would render other tokens."""
+"""The request field with the original prompt's token IDs as a string, for an engine that would tokenize it differently."""
 REFUSAL_STATUS = 409
 REFUSAL_KEY = "kvferry_difference"
-"""An engine that refuses a trail before its response has started sends that status, and this key in the body's ``error``."""
+"""The key in an error body's ``error`` that says why an engine refused to resume a stream. It comes with ``REFUSAL_STATUS``."""
 RECORD_KEY = b',"kvferry_trail":'
 SILENT_HEAD = b'data: {"kvferry_silent":true'
-"""All that precedes ``RECORD_KEY`` in a silent event. ``relay/events.cpp`` in the native core has a copy."""
+"""The bytes before ``RECORD_KEY`` in a silent event, which has a trail record but no output for the client.
+
+``relay/events.cpp`` in the native core has a copy.
+"""
 WITHHELD_PREFIX = b'data: {"error":{"kvferry_withheld":'
 """Starts the event that carries a :class:`Withheld`. It looks like an error, so that no relay passes it on unread."""
 OTHER_SAMPLES = "other_samples"
 AFTER_SAMPLE = "after_sample"
 """Keys of vLLM's ``kv_transfer_params`` when several samples move, each with a hand-off of its own.
 
-The parameters are those of the first unfinished sample. The first key has those of the others, by index. In each, the second key
-has the first sample's index. They wait for that one, and then find the prompt in the prefix cache.
+The top-level parameters are those of the first unfinished sample. ``OTHER_SAMPLES`` has the parameters of the remaining samples,
+by index. In each of those, ``AFTER_SAMPLE`` is the first sample's index. They wait for that sample, and then find the prompt in
+the prefix cache.
 """
 DISCARDS_OUTPUT = "discards_output"
 """Is true in a vLLM prefill request's ``kv_transfer_params`` if the router needs neither its text nor its block IDs."""
 
 MOVE_HEADROOM = 0.25
-"""The room that a moving request needs beyond its KV, as a fraction of that. It and the target's own requests go on growing."""
+"""The spare KV room that an instance needs to take over a running request, as a fraction of that request's KV.
+
+Both the moved request and the instance's own requests go on growing.
+"""
 
 MIN_LOGPROB = -9999.0
-"""JSON has no infinity, and vLLM's responses have no lower value than this."""
+"""Stands in for a log probability of minus infinity, which JSON cannot express. vLLM's responses use the same bound."""
 Logprobs = list[tuple[int, float, int | None, str | None]] | None
 """The token, log probability, rank and text of each candidate at one position."""
 
@@ -87,7 +94,7 @@ class Feature(StrEnum):
     UNHEALTHY = "unhealthy"
     """SGLang's ``/ready`` fails because its last ``/health`` did, and not because of a pause."""
     OFFERS = "offers"
-    """The engine makes and accepts an :class:`Offer`."""
+    """The engine can hand off and receive the KV of a running request, by way of an :class:`Offer`."""
     CACHE = "cache"
     """The engine serves :mod:`kvferry.common.protocol.cache_changes`."""
     RUNS = "runs"
@@ -97,25 +104,28 @@ class Feature(StrEnum):
     RENDER = "render"
     """The engine serves :mod:`kvferry.common.protocol.rendering`."""
     SILENT = "silent"
-    """The router keeps silent events from the client."""
+    """The router filters out events that carry only a trail record, so the client never sees them."""
     MOVE = "move"
     """The request to resume still runs on another instance, so an engine without room for it should refuse it."""
     PROOF = "proof"
-    """The engine records each :class:`Computation` and checks that of a trail. It also knows ``PROMPT`` and ``WITHDRAW``."""
+    """The engine records the weights and settings behind a stream, and resumes only streams whose record it can match.
+
+    It also supports ``Action.PROMPT`` and ``Action.WITHDRAW``.
+    """
 
 
 class Action(StrEnum):
     RECORD = "record"
     RESUME = "resume"
-    """Continue after the earlier records, and go on recording."""
+    """Resume the response after the trail records that the request carries, and go on recording."""
     PREFILL = "prefill"
     """Compute the KV of the prompt and of the earlier records' tokens, for a hand-off."""
     SNAPSHOT = "snapshot"
-    """Return one record with all output so far of the running request with this ID, which does not stream."""
+    """Return one trail record with all the output so far of the running, non-streaming request with this ID."""
     OFFER = "offer"
-    """Return an :class:`Offer` for the running request with this ID."""
+    """Offer to hand off the KV of the running request with this ID, and return that :class:`Offer`."""
     WITHDRAW = "withdraw"
-    """End that offer, because the request stays."""
+    """Cancel the offer to hand off a running request's KV, because the request stays on this instance."""
     PROMPT = "prompt"
     """Return the prompt's tokens of the running request with this ID, as a JSON array."""
 
@@ -157,7 +167,7 @@ class Computation(Struct, frozen=True, omit_defaults=True):
 
 
 class Output(Struct, array_like=True, omit_defaults=True):
-    """The tokens of one sequence that the engine's parsers got in one piece.
+    """The tokens of one sequence that the engine passed to its output parsers in a single step.
 
     Attributes:
         text: Their text, if the engine's API server does not detokenize them itself.
@@ -184,10 +194,10 @@ class Record(Struct, array_like=True, omit_defaults=True):
 
     Attributes:
         checksum: The CRC-32 of the text in the events.
-        outputs: Those that the engine has produced since the previous event.
+        outputs: The outputs that the engine has produced since the previous event.
         ids: The generated IDs and the creation time that first appear in this event, as JSON text.
         has_finished: Whether a sequence has its last token.
-        is_visible: False for that of a silent event. The router merges it into the previous one before it sends a trail.
+        is_visible: False for the record of a silent event. The router merges it into the previous record before it sends a trail.
     """
 
     checksum: int = 0
@@ -203,9 +213,9 @@ class Offer(Struct):
     """A decode instance's promise to hand off a request's KV for some seconds, even if the request ends.
 
     Attributes:
-        name: That of the hand-off.
+        name: The name of the hand-off.
         addresses: The source of each attention rank.
-        num_output_tokens: How many a snapshot has from now on, at least.
+        num_output_tokens: The minimum number of output tokens in any later snapshot of the request.
         is_suspended: The request waits meanwhile, and the receiver's trail must have exactly that many. Otherwise it goes on.
     """
 
@@ -216,7 +226,9 @@ class Offer(Struct):
 
 
 class Withheld(Struct):
-    """The ``events`` that end a failed or aborted stream. They would close its open items, so the router decides on them.
+    """The final ``events`` of a failed or aborted stream, which the engine holds back.
+
+    They would close the response's open items, so the router decides whether the client gets them.
 
     ``status`` is the failure's HTTP status, or 0 after an abort. ``difference`` is set if the engine has refused the trail.
     """

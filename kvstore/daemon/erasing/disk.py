@@ -22,11 +22,11 @@ from kvferry.kvstore.value_heads import VALUES_MODEL
 
 T = TypeVar("T")
 
-_SLICE = 256  # A few milliseconds on the event loop.
+_SLICE = 256  # Removing this many disk records blocks the event loop for a few milliseconds.
 
 
 class OpenSweep:
-    """One sweep of a tier that is serving. It raises OSError if a disk fails. Event loop only."""
+    """One pass that removes erased blocks from an open disk tier. It raises OSError if a disk fails. Event loop only."""
 
     def __init__(
         self, blocks: DiskBlocks, files: StripedFiles, drives: Mapping[Path, Drive], threads: DiskThreads, cutoffs: Cutoffs
@@ -40,12 +40,16 @@ class OpenSweep:
         self._has_values = blocks.store.fingerprint.model.startswith(VALUES_MODEL)
 
     async def run(self) -> Tally:
-        """Sweep the active format and then the others. Only the erased blocks of the others are counted."""
+        """Remove erased blocks from the files of the current block format, and then from those of inactive formats.
+
+        The result counts the erased blocks of the inactive formats only.
+        """
         active = Tally()
         if self._has_values or not all(floor.scope.marker for floor in self._cutoffs):
             await self._drop_dead(active)
             await self._zero_free_slots()
-        async with self._blocks.pause_writes():  # They take their space from the other formats.
+        # Pause writes, because they take their disk space from the inactive formats that are being swept.
+        async with self._blocks.pause_writes():
             sweep = partial(sweep_formats, self._drives, self._files.paths, self._cutoffs, is_whole=self._is_whole)
             tally = await self._run_on_thread(sweep)
         tally.left += active.left
@@ -60,7 +64,7 @@ class OpenSweep:
             await self._blocks.drop_erased(records)
 
     def _find_dead(self, table: RecordTable, tally: Tally) -> tuple[Slots, Rows]:
-        """Return the dead slots with their turns, which show whether the event loop has reused a slot since."""
+        """Return the slots of erased blocks with their write timestamps, which show whether a slot has been reused since."""
         weights = self._blocks.store.weights
         slots = table.list_used(0, len(table))
         turns = table.rows[slots, TURN]

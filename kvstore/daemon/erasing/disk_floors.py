@@ -14,7 +14,7 @@ from kvferry.kvstore.value_heads import VALUES_MODEL
 
 
 class DiskFloors:
-    """The sidecar's floors as they apply to the records of ``store``. Event loop only.
+    """Applies the sidecar's erase floors (the times before which data is dead) to one pool's disk records. Event loop only.
 
     Attributes:
         stamp: Returns a new reading of the fleet's clock.
@@ -26,13 +26,16 @@ class DiskFloors:
         self._store = store
         self._eraser = eraser
         self._floors = node.order.floors
-        self._last_head: dict[BlockKey, BlockKey] = {}  # of the block that was checked last
+        self._last_head: dict[BlockKey, BlockKey] = {}  # Maps the block that was checked last to the first block of its value.
 
     def __bool__(self) -> bool:
         return bool(self._floors)
 
     def count_live(self, records: Sequence[Record], namespace: Namespace = NO_NAMESPACE) -> int:
-        """Return how many leading records of a chain are alive. A request's namespace stands in for a missing tenant."""
+        """Return how many leading disk records of a prefix have not been erased.
+
+        A record that names no tenant is taken to belong to the request's ``namespace``.
+        """
         cutoffs: dict[int, int] = {}
         for index, record in enumerate(records):
             if record.tenant not in cutoffs:
@@ -49,9 +52,9 @@ class DiskFloors:
         return self._store.fingerprint.model.startswith(VALUES_MODEL) and self._node.is_dead(self._find_head(key))
 
     def find_put_stamp(self, key: BlockKey, tenant: int) -> int:
-        """Return the stamp for the record of a live value's head, or 0 for another block.
+        """Return the timestamp for the disk record of a live value's first block, or 0 for any other block.
 
-        It is that of the put, so that a floor or change that arrives after the write still applies to the record.
+        It is the time of the put, so that an erase or delete that arrives after the disk write still applies to the record.
         """
         version = self._node.gate.read_version(key) if self._node.store_or_none is self._store else None
         if version is None or not version.stamp:
@@ -66,13 +69,13 @@ class DiskFloors:
         self._eraser.repeat()
 
     def discard_unnamed(self, records: Sequence[Record]) -> None:
-        """Evict the blocks of dead records from memory if only the disk knows their tenant, as after the restore of a pin."""
+        """Evict erased blocks from memory if only their disk records name their tenant, as after a pinned prefix is restored."""
         keys = [each.key for each in records if each.tenant and (block := self._store.peek(each.key)) and not block.namespace]
         if keys and self._node.store_or_none is self._store:
             self._node.discard(keys)
 
     def _find_head(self, key: BlockKey) -> BlockKey:
-        """Return the head of a value's block, which alone shows whether the value is dead."""
+        """Return the key of the first block of the value that ``key`` belongs to. Only that block shows if the value is dead."""
         head = key
         for _ in range(self._store.layout.blocks):
             head = self._last_head.get(head, head)

@@ -1,4 +1,4 @@
-"""Runs one tier's sweep whenever there is a new floor, until it has succeeded, and reports its progress."""
+"""Removes erased data from one tier after each new erase, retries until that succeeds, and reports the progress."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ _MAX_RETRY_SECONDS = 30.0
 
 
 class Eraser:
-    """Calls ``sweep`` with the floors that it has not completed. It is retried after an error. Event loop only.
+    """Calls ``sweep`` with the erases (floors) that a tier has not applied yet, and retries after errors. Event loop only.
 
     Args:
         describe_obstacle: Returns why a sweep that is running cannot end, or "".
@@ -45,26 +45,27 @@ class Eraser:
         self._describe_obstacle = describe_obstacle
         self._swept: dict[Scope, Floor] = {}
         self._num_erased: Counter[Scope] = Counter()
-        self._finished: dict[Scope, Floor] = {}  # The next floor in each of these scopes starts a new count.
+        # The completed erases. The next erase of the same scope restarts its count of erased blocks.
+        self._finished: dict[Scope, Floor] = {}
         self._problem = ""
         self._wakeup = asyncio.Event()
         order.on_floor.append(self._note_floor)
         order.reporters.append(self.report)
 
     def count(self, weights: str, tenant: int | None, num_blocks: int) -> None:
-        """Count erased blocks of the fingerprint with this digest, for each erase that covers them."""
+        """Add erased blocks of one model (``weights``) and tenant to the progress count of each erase that covers them."""
         for scope in dict.fromkeys((Scope(), Scope(tenant), Scope(None, weights), Scope(tenant, weights))):
             if self._floors.get(scope) is not None:
                 self._num_erased[scope] += num_blocks
 
     def record(self, tally: Tally) -> None:
-        """Take in the result of a disk's sweep."""
+        """Add the blocks that a pass over a disk has erased to the progress counts, and note what the disk still has."""
         for (weights, tenant), num_blocks in tally.erased.items():
             self.count(weights, tenant, num_blocks)
         self.left = tally.left
 
     def repeat(self) -> None:
-        """Sweep for all floors again, because the tier may have data that earlier sweeps did not see."""
+        """Apply all erases again, because the tier may now have data that earlier passes did not see."""
         self._swept = {}
         self._wakeup.set()
 
@@ -83,7 +84,7 @@ class Eraser:
         return TierErasure(self._tier, is_done, num_erased, num_unattributed, problem, tuple(sorted(stored)))
 
     async def run(self) -> None:
-        """Sweep until cancelled."""
+        """Apply each new erase to the tier, with backoff after errors, until cancelled."""
         pause = 0.0
         while True:
             self._wakeup.clear()
@@ -116,9 +117,9 @@ class Eraser:
 
 
 async def wait_for_tier(order: Order, tier: str, floors: Iterable[Floor]) -> bool:
-    """Wait until a tier of every pool has applied ``floors`` or reports a problem, or until later floors replace them.
+    """Wait until ``tier`` of every pool has applied the erases in ``floors``, reports a problem, or has later erases instead.
 
-    Returns whether none has reported a problem.
+    Returns whether no pool has reported a problem.
     """
     is_done = True
     for floor in floors:

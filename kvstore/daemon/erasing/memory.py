@@ -18,8 +18,9 @@ from kvferry.kvstore.value_heads import VALUES_MODEL
 from kvferry.types import BlockId
 
 _ARENA_REGION = 0
-_PAUSE_SECONDS = 0.001  # for each BATCH_BYTES, which leaves the event loop about half of its time
-# No one waits for the memory after remove_all, and the puts that follow it overwrite many of the blocks anyway.
+_PAUSE_SECONDS = 0.001  # The pause after zeroing each BATCH_BYTES, which leaves the event loop about half of its time.
+# Zeroing starts later and runs slower after remove_all. No caller waits for it, and the following puts overwrite many of the
+# blocks anyway.
 _UNHURRIED_START_SECONDS = 5.0
 _UNHURRIED_PAUSE_SECONDS = 0.025
 _POLL_SECONDS = 0.1
@@ -29,13 +30,13 @@ _PATIENCE_SECONDS = 30.0
 class FreeMemory:
     """Zeroes blocks on the event loop, where nothing can allocate them meanwhile.
 
-    It starts once the sidecar's other reporters for memory and disks have evicted the dead blocks.
+    It starts once the memory and disk tiers report that they have evicted the erased blocks.
     """
 
     def __init__(self, node: CachePool) -> None:
         self._node = node
         self._waiting_since: float | None = None
-        self._erases: set[Floor] = set()  # the operator's floors when the sweep began
+        self._erases: set[Floor] = set()  # The operator's erases that were known when the current pass of zeroing began.
         self._checked_version = 0
         self.run = Eraser("free memory", node.order, self._sweep, self._describe_obstacle).run
 
@@ -51,11 +52,13 @@ class FreeMemory:
             self._waiting_since = node.clock.now()
             await wait_for_tier(node.order, "memory", cutoffs)
             self._waiting_since = None
-            await wait_for_tier(node.order, "disk", cutoffs)  # It evicts the blocks whose tenant only it knows.
+            # Wait for the disk tier too, because it evicts the blocks in memory whose tenant only its records name.
+            await wait_for_tier(node.order, "disk", cutoffs)
             await self._zero_pool(store, is_awaited=is_awaited)
             if store is node.store_or_none:
                 return
-        if store is None and node.last_worker is not None and not node.is_engine_managed:  # The next format inherits the arena.
+        # The pool is between two block formats. Fail and retry, because the next format inherits the arena's erased bytes.
+        if store is None and node.last_worker is not None and not node.is_engine_managed:
             raise PeerUnavailableError("the pool is changing its format", why="it is zeroed once an engine has attached")
 
     async def _zero_pool(self, store: Store, *, is_awaited: bool) -> None:
@@ -65,7 +68,7 @@ class FreeMemory:
         unsealed = await self._zero_free(store, range(store.layout.blocks), is_awaited=is_awaited)
         version = self._node.order.floors.version
         self._waiting_since = self._node.clock.now()
-        # The sweep for a later floor visits them again.
+        # Wait for the blocks that writers hold, unless a later erase has arrived: its pass will visit those blocks again.
         while unsealed and not (self._has_later_erase() if is_awaited else version != self._node.order.floors.version):
             await asyncio.sleep(_POLL_SECONDS)
             unsealed = await self._zero_free(store, unsealed, is_awaited=is_awaited)
@@ -104,6 +107,6 @@ class FreeMemory:
 
 
 def _split_uncached(blocks: Sequence[int], pool: BlockPool, _: float) -> tuple[list[BlockId], list[BlockId]]:
-    """Return the free and the held ones among those of ``blocks`` that have no key."""
+    """Split those of ``blocks`` that are not cached under a key into the free ones and the ones that an owner holds."""
     uncached = [block for block in map(pool.slots.__getitem__, blocks) if block.key is None]
     return [block.id for block in uncached if not block.holders], [block.id for block in uncached if block.holders]

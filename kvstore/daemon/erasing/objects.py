@@ -1,4 +1,4 @@
-"""Exchanges floors with the bucket, and deletes the objects below them.
+"""Exchanges erase records (floors) with a ledger object in the bucket, and deletes the objects that they cover.
 
 Finding a tenant's objects takes a request for each object, so the sidecars leave it to one of them, which the ledger names.
 That only saves requests: two that sweep at once do no harm, and one that stops renewing its claim is replaced.
@@ -25,13 +25,15 @@ from kvferry.kvstore.objects.sweep import BucketSweep
 from kvferry.kvstore.order.floors import Floor, Scope
 from kvferry.kvstore.order.stamps import SECOND
 
-_SYNC_SECONDS = 5.0  # This also keeps the token fresh, so that a lookup seldom waits for the identity provider.
+# How often the bucket's erase ledger is read. That also keeps the access token fresh, so that a lookup seldom waits for the
+# identity provider.
+_SYNC_SECONDS = 5.0
 _RETRY_SECONDS = 1.0
 _START_SECONDS = 2.0
 _CURRENT_SECONDS = 60.0
-_SETTLE_SECONDS = 0.3  # Of several claims within this time, the last one stands.
+_SETTLE_SECONDS = 0.3  # If several sidecars claim the job of sweeping the bucket within this time, the last claim stands.
 _CLAIM_SECONDS = 15.0
-# Longer than a sidecar can upload without hearing of a floor.
+# Uploads are remembered for this long, which is longer than a sidecar can go on uploading without learning of an erase.
 _RECENT_SECONDS = 2 * _CURRENT_SECONDS
 _MAX_RECENT = 1 << 16
 _SLICE = 1024
@@ -46,7 +48,7 @@ class _Upload:
 
 
 class BucketFloors:
-    """Connects ``order`` to ``bucket`` for all pools of the sidecar with the unique ``name``. Event loop only."""
+    """Applies a sidecar's erases to ``bucket``, for all of its pools. ``name`` must be unique in the fleet. Event loop only."""
 
     def __init__(self, order: Order, bucket: Bucket, name: str) -> None:
         self.order = order
@@ -67,27 +69,30 @@ class BucketFloors:
 
     @property
     def is_current(self) -> bool:
-        """Whether the bucket's floors were read recently enough to use it."""
+        """Whether the bucket's list of erases was read recently enough for uploads and restores to be safe."""
         return self._now() - self._read_at < _CURRENT_SECONDS
 
     async def run(self) -> None:
-        """Work until cancelled."""
+        """Exchange erases with the bucket and delete the erased objects, until cancelled."""
         if self.order.storage is not None:
             await self.order.storage.wait_until_loaded()
         async with asyncio.TaskGroup() as group:
             group.create_task(self._eraser.run())
             while True:
-                with contextlib.suppress(KvferryError):  # The bucket logs its errors.
+                with contextlib.suppress(KvferryError):  # The bucket client has logged the error, and the next round retries.
                     await self._sync()
                 self._has_tried.set()
                 await asyncio.sleep(_SYNC_SECONDS if self.is_current else _RETRY_SECONDS)
 
     async def wait_for_start(self) -> None:
-        """Wait briefly for the first reading. A floor that a sidecar learns later also covers what it has stored by then."""
+        """Wait briefly until the bucket's list of erases has been read once.
+
+        An erase that the sidecar learns of later would also drop what it has stored in the meantime.
+        """
         await wait_for_event(self._has_tried, max(0.0, self._started_at + _START_SECONDS - self._now()))
 
     async def catch_up(self, seconds: float) -> bool:
-        """Read the floors unless they are current, and return whether they are."""
+        """Read the bucket's list of erases unless that was done recently, and return whether the local copy is now current."""
         if not self.is_current:
             with contextlib.suppress(KvferryError, TimeoutError):
                 async with asyncio.timeout(seconds), self._syncing:
@@ -97,7 +102,7 @@ class BucketFloors:
 
     @contextlib.contextmanager
     def uploading(self, name: str, origin: Origin) -> Iterator[None]:
-        """Remember an upload, which another sidecar's sweep may pass before it lands."""
+        """Remember an upload for later erases, because another sidecar may sweep the bucket before the object arrives."""
         upload = _Upload(name, origin, self._now())
         while self._uploads and self._uploads[0].started_at < upload.started_at - _RECENT_SECONDS:
             self._uploads.popleft()
@@ -119,7 +124,10 @@ class BucketFloors:
         return ledger
 
     async def _sync(self) -> bool:
-        """Merge with the ledger, and take, renew or release the claim. Return whether this sidecar has it."""
+        """Merge the local erases with the bucket's ledger, and take, renew or release the claim to sweep the bucket.
+
+        Return whether this sidecar has the claim.
+        """
         async with self._syncing:
             found = await self._read()
             sweeper = found.sweeper
@@ -148,7 +156,7 @@ class BucketFloors:
             raise PeerUnavailableError(error.what, why=f"it cannot be listed (s3:ListBucket): {error.why}") from None
 
     async def _sweep_in_turn(self, floors: Mapping[Scope, int]) -> None:
-        """Return once this sidecar or another has swept the whole bucket for ``floors``."""
+        """Return once this sidecar or another has deleted all objects that the erases in ``floors`` cover."""
 
         def find_pending() -> dict[Scope, int]:
             return {scope: stamp for scope, stamp in floors.items() if self._swept.get(scope, 0) < stamp}
@@ -166,7 +174,8 @@ class BucketFloors:
                     self._note_swept(pending)
         except KvferryError:
             self._is_sweeping = False
-            await self._sync()  # Another sidecar may have the permission or the route that this one lacks.
+            # Release the claim to sweep, because another sidecar may have the permission or the route that this one lacks.
+            await self._sync()
             raise
         self._is_sweeping = False
         await self._sync()
@@ -183,7 +192,8 @@ class BucketFloors:
         await sweep.sweep_names(list({upload.name: None for upload in dead}))
 
     async def _measure_clock_lead(self) -> int | None:
-        found = await self.bucket.inspect(LEDGER_NAME)  # It has just been written.
+        # The ledger object has just been written, so its modification time is a reading of the object store's clock.
+        found = await self.bucket.inspect(LEDGER_NAME)
         return None if found is None else self.order.clock.stamp() - int(found.modified_at * SECOND)
 
     def _note_swept(self, swept: Mapping[Scope, int]) -> None:

@@ -1,4 +1,4 @@
-"""Sweeps the disk directories of pools that have not been opened, as after a restart without an engine or with fewer ranks."""
+"""Erases data in the disk directories of unopened pools, as after a restart without an engine or with fewer ranks."""
 
 from __future__ import annotations
 
@@ -18,12 +18,13 @@ from kvferry.kvstore.disk.closed_formats import Tally, sweep_formats
 from kvferry.kvstore.disk.dead_records import Cutoffs
 from kvferry.kvstore.disk.files import lock_for_sweep
 
-# A client opens its pool right after starting its sidecar. It then sweeps while it serves, instead of waiting for this sweep.
+# The sweep of unopened directories starts late, because a client opens its pool right after starting its sidecar. That pool can
+# then erase while it serves, instead of waiting for this sweep.
 _START_SECONDS = 1.0
 
 
 class UnopenedDisks:
-    """Sweeps the directories of the setting ``disk_dir``, except those that ``list_opened`` returns. Event loop only."""
+    """Removes erased data from the directories under ``disk_dir`` that ``list_opened`` does not return. Event loop only."""
 
     def __init__(self, order: Order, disk_dir: Path, list_opened: Callable[[], Collection[Path]]) -> None:
         self._storage = order.storage
@@ -33,7 +34,7 @@ class UnopenedDisks:
         self._eraser = Eraser("disk", order, self._sweep, lambda: NOT_RESPONDING if self._drive.is_hung else "")
 
     async def run(self) -> None:
-        """Work until cancelled."""
+        """Apply each new erase to the unopened disk directories, until cancelled."""
         await asyncio.sleep(_START_SECONDS)
         if self._storage is not None:
             await self._storage.wait_until_loaded()
@@ -49,7 +50,8 @@ class UnopenedDisks:
         try:
             tally = await in_own_thread(partial(self._sweep_together, directories, cutoffs, is_whole=True))
         except OSError:
-            for directory in directories:  # One drive's failure must not keep the bytes on the others.
+            # Retry each directory alone, so that one failed drive does not leave erased bytes on the working ones.
+            for directory in directories:
                 with contextlib.suppress(OSError):
                     await in_own_thread(partial(self._sweep_together, [directory], cutoffs, is_whole=False))
             raise
@@ -59,7 +61,8 @@ class UnopenedDisks:
         with contextlib.ExitStack() as locks:
             drives = {}
             for directory in directories:
-                if (fd := self._drive.run(partial(lock_for_sweep, directory))) is not None:  # Otherwise its pool sweeps it.
+                # Skip a directory that a pool has locked, because that pool erases its own data.
+                if (fd := self._drive.run(partial(lock_for_sweep, directory))) is not None:
                     locks.callback(os.close, fd)
                     drives[directory] = self._drive
             return sweep_formats(drives, (), cutoffs, is_whole=is_whole)

@@ -29,13 +29,14 @@ __all__ = ["LocalRank", "connect_ahead", "sends_to"]
 log = logging.getLogger(__name__)
 
 _LIST_SECONDS = 1.0
-# After this many equal listings, the interval grows by this factor. A new engine takes far longer to start.
+# After this many unchanged listings, the directory is polled _STABLE_FACTOR times less often. That costs nothing, because a new
+# engine takes far longer to start.
 _NUM_EQUAL_LISTINGS = 10
 _STABLE_FACTOR = 4
 # Every sidecar lists every node, so in a large fleet each does it less often.
 _NODES_PER_SECOND = 25
-# A peer is visited when its nodes or the local ranks change, and then at intervals that double. That retries failed links and
-# keeps the others from their idle timeout.
+# A peer's links are checked when its nodes or the local ranks change, and then at intervals that double. That retries failed
+# links and keeps working ones from their idle timeout.
 _FIRST_VISIT_SECONDS = 1.0
 _MAX_VISIT_SECONDS = 120.0
 _MAX_LINKS_PER_RANK = 256
@@ -61,7 +62,7 @@ class _Connector(Protocol):
 
 @dataclass(slots=True)
 class _Sidecar:
-    """What is known about a peer, for as long as it lists the same ``nodes``."""
+    """When to check the links to a peer next. The schedule restarts when the peer's listed ``nodes`` change."""
 
     nodes: frozenset[object]
     visit_at: float = 0.0
@@ -81,7 +82,7 @@ async def connect_ahead(directory: Directory, connector: _Connector, own: NodeAd
             if ranks := connector.list_ranks():
                 try:
                     listing = await directory.nodes()
-                except KvferryError as error:  # The announcer reports a directory that is down.
+                except KvferryError as error:  # The task that announces this sidecar already warns when the directory is down.
                     log.debug("cannot list the peers to connect to: %s", error)
                 else:
                     num_equal = num_equal + 1 if listing == previous else 0
@@ -108,16 +109,17 @@ def sends_to(source: RankPool, target: RankPool) -> bool:
 
 
 class _Ahead:
-    """Visits each peer in a task of its own, so that a frozen one delays no other."""
+    """Connects to each peer in a separate task, so that a frozen peer does not delay the rest."""
 
     def __init__(self, connector: _Connector) -> None:
         self._connector = connector
         self._ranks: list[LocalRank] = []
-        self._sidecars: dict[str, _Sidecar] = {}  # by control address
-        self._linked: dict[Engine, set[NodeAddress]] = {}  # the targets that count toward the limits
+        self._sidecars: dict[str, _Sidecar] = {}  # The keys are the peers' control addresses.
+        # For each local sender, the peers that it has connected to in advance. They count toward the limits on links.
+        self._linked: dict[Engine, set[NodeAddress]] = {}
 
     def update(self, ranks: list[LocalRank], listing: Iterable[NodeInfo]) -> None:
-        """Start the visits that are due, and end those to peers that have left or changed."""
+        """Start connecting to the peers that are due, and cancel the attempts for peers that have left or changed."""
         if ranks != self._ranks:
             self._ranks = ranks
             for sidecar in self._sidecars.values():
@@ -149,7 +151,7 @@ class _Ahead:
                     self._linked.setdefault(engine, set()).add(ticket.target)
         except (KvferryError, OSError) as error:
             log.info("could not connect ahead of the first hand-off: %s", logs.shown(peer=address, error=error))
-        except Exception:  # This must not end the sidecar.
+        except Exception:  # Connecting in advance is optional, so a bug in it must not end the sidecar.
             log.exception("internal error while connecting ahead: %s", logs.shown(peer=address))
 
     def _list_links(self, pools: Sequence[RankPool]) -> Iterator[tuple[Engine, Ticket]]:

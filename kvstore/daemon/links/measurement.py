@@ -45,7 +45,7 @@ from kvferry.transfer.transports.verbs import RdmaTransport
 from kvferry.transfer.verbs.device import Port
 from kvferry.types import Epoch, GrantId, NodeAddress, NodeId, Path
 
-# Long enough for one retransmission of a SYN.
+# The connect timeout allows for one retransmission of a SYN.
 _CONNECT_SECONDS = 1.5
 _WRITE_SECONDS = 1.0
 _NUM_PINGS = 5
@@ -57,9 +57,9 @@ _ROUND_SECONDS = 0.04
 _DELAY_MULTIPLE = 4
 _CONFIRMING_RATIO = 0.8
 _STARVED_FRACTION = 0.5
-# After this time, one round is enough, so a slow link is loaded no longer than a fast one.
+# Once a probe has taken this long, one timed write is enough, so a slow link is loaded no longer than a fast one.
 _BUDGET_SECONDS = 0.3
-# Peers rely on these four values, which let sidecars of any model probe each other.
+# All sidecars must use the same buffer size, epoch, layout and fingerprint for probes, whatever model they serve.
 SCRATCH_BYTES = 16 << 20
 EPOCH = Epoch(1)
 _LAYOUT = Layout(layers=1, tensors=2, heads=1, head_dim=128, dtype=DType("float32"), block_tokens=16, blocks=1024)
@@ -67,7 +67,7 @@ _FINGERPRINT = Fingerprint(model="link-probe", revision="1", dtype="float32", qu
 
 
 class _IgnoringGate:
-    """No one reads what a probe has written."""
+    """Ignores the receiver's notifications, because the data that a probe writes is never read."""
 
     def arrived(self, *args: object, **kwargs: object) -> None:
         pass
@@ -87,7 +87,7 @@ class Scratch:
         self.identity = Identity(address, _LAYOUT, _FINGERPRINT)
         self.endpoint = replace(endpoint, unix=str(unix))
         with contextlib.ExitStack() as stack:
-            # Reserved huge pages are sized for the pools, which may still have to grow.
+            # The probe buffer uses normal pages. The host's huge pages are sized for the pools, which may still have to grow.
             arena = stack.enter_context(contextlib.closing(create_arena(SCRATCH_BYTES, None, huge_pages=False)))
             self.regions = stack.enter_context(contextlib.closing(Regions(ports=ports)))
             self._region = self.regions.register(arena.array, arena.fd, readable=False)
@@ -150,7 +150,7 @@ def measure(
                 link.end()
     except KvferryError as error:
         result.error = error
-        # If the handshake works and a single packet then gets no answer, a long run queue is no explanation.
+        # If the handshake works but a single packet then gets no response, a long CPU run queue is not the cause.
         is_silent = "RDMA device is unreachable" in error.what
         starvation = read_starvation()
         result.cpu_wait_fraction = starvation.stalled if is_silent else starvation.total
@@ -158,7 +158,7 @@ def measure(
 
 
 def _start_interval(meter: StarvationMeter | None) -> Callable[[], Starvation]:
-    """Return a function that gives the starvation of this thread or its host since this call."""
+    """Return a function that reports how much this thread or its host has waited for a CPU since this call."""
     read_host = meter.start_interval() if meter else Starvation
     waited = read_cpu_wait()
     started = time.monotonic()
@@ -177,7 +177,7 @@ def _time_writes(link: TransportLink, window: int, result: Measurement, meter: S
     origin = np.zeros(1, np.uint64)
 
     def write(nbytes: int) -> float:
-        # A batch's own deadline would close the connection before its counters are read.
+        # Time the write out here. A deadline on the batch would close the connection before its counters are read.
         link.submit(Batch(next(ids), Op.WRITE, origin, origin, np.array([nbytes], np.uint64), Scope(GrantId(window), EPOCH)))
         deadline = time.monotonic() + _WRITE_SECONDS
         while not (done := link.poll(max(0.0, deadline - time.monotonic()))):
@@ -201,7 +201,10 @@ class _Round(NamedTuple):
 
 
 def _time_rounds(write: Callable[[int], float], latency: float, meter: StarvationMeter | None, usual_rate: float) -> _Round:
-    """Return the round that stands for the link. ``write`` sends a number of bytes, and returns the seconds that they took."""
+    """Time writes of growing size, and return the one that best represents the link's bandwidth.
+
+    ``write`` sends a number of bytes, and returns the seconds that they took.
+    """
     nbytes = _MIN_ROUND_BYTES
     rounds: list[_Round] = []
     end = time.monotonic() + _BUDGET_SECONDS
@@ -212,17 +215,18 @@ def _time_rounds(write: Callable[[int], float], latency: float, meter: Starvatio
         is_full = nbytes == SCRATCH_BYTES
         if (is_full or seconds >= _ROUND_SECONDS / 2) and latest.bytes_per_second >= _CONFIRMING_RATIO * usual_rate:
             return latest
-        # A round must be long compared with the latency and scheduling delays in it.
+        # A timed write must last long compared with the latency and the scheduling delays that it includes.
         delay = max(latest.cpu_wait_fraction * seconds, latency)
         min_seconds = min(max(_ROUND_SECONDS / 2, _DELAY_MULTIPLE * delay), _BUDGET_SECONDS / _NUM_ROUNDS)
         if seconds < min_seconds and not is_full:
-            # Too short to count. It has opened the congestion window, and shows that any slower round was an outlier.
+            # This write was too short to measure bandwidth, so start over with a larger one. It has opened the congestion window,
+            # and shows that any slower write before it was an outlier.
             nbytes = min(int(nbytes * min(2 * min_seconds / seconds, _MAX_GROWTH)), SCRATCH_BYTES)
             rounds = []
             continue
         rounds = sorted([*rounds, latest])
         typical = rounds[len(rounds) // 2]
-        # A lack of CPU only ever slows a round down, so then the faster of at least two counts.
+        # A lack of CPU can only slow a write down. On a starved host, use the fastest of at least two writes, not the median.
         is_starved = typical.cpu_wait_fraction > _STARVED_FRACTION
         min_rounds = 2 if is_starved else 1
         if len(rounds) == _NUM_ROUNDS or (len(rounds) >= min_rounds and time.monotonic() >= end):

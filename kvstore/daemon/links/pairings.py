@@ -14,7 +14,8 @@ _MIN_RATES = 2
 _MAX_RATES = 15
 # A port that has been down or missing for this long is taken to have been removed on purpose.
 _REMOVED_SECONDS = 600.0
-# An attempt on a rail that leads nowhere keeps both sidecars from other probes until it times out.
+# How long to stop probing a rail that is not wired to the peer. Each attempt blocks both sidecars' other probes until it times
+# out.
 _UNWIRED_SECONDS = 300.0
 
 
@@ -34,10 +35,10 @@ class _Peer:
 
 
 class Pairings:
-    """Learns from probes and transfers. Ports are given by name."""
+    """Learns from probes and transfers which of a peer's RDMA ports each local port reaches. Ports are given by name."""
 
     def __init__(self) -> None:
-        self._peers: dict[str, _Peer] = {}  # Least recently used first.
+        self._peers: dict[str, _Peer] = {}  # Peers are ordered from least to most recently used.
 
     def record(self, peer: str, port: str, peer_port: str, now: float, rate: float = 0.0) -> None:
         """Note that data has moved between two ports, at ``rate`` bytes per second if it was a probe."""
@@ -69,7 +70,7 @@ class Pairings:
     def list_rails(self, peer: str, ports: Sequence[str], peer_ports: Collection[str] | None, now: float) -> list[str]:
         """Return the local ports to report on, including those that reached the peer before one of the two ends went down.
 
-        ``peer_ports`` is None for a peer that has some, but is too old to list them.
+        ``peer_ports`` is None for a peer that has RDMA ports, but runs a release that does not list them.
         """
         known = self._get(peer)
         if set(peer_ports or ()) != set(known.ports):
@@ -84,7 +85,7 @@ class Pairings:
         return list(dict.fromkeys([*known.pairings, *(port for port in candidates if known.unwired_until.get(port, now) <= now)]))
 
     def select_faults(self, peer: str, failures: Iterable[Probe], now: float) -> list[Probe]:
-        """Return those failed probes of rails that have never worked which should have, and suspend the other rails.
+        """Given failed probes of rails that have never worked, return the real faults, and stop probing the rest for a while.
 
         A rail should work if the peer has a port of the same name that no other rail reaches, or if no rail works at all.
         """

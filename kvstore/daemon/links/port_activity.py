@@ -18,7 +18,8 @@ from kvferry.transfer.verbs.device import Port
 RECENT_SECONDS = 10.0
 """How long a flap or an error count is reported with a port's probes."""
 
-# Files with sent and received data, and their unit in bytes. InfiniBand's counters count 32-bit words.
+# The sysfs counters in which drivers report sent and received data, and their unit in bytes. InfiniBand's counters count 32-bit
+# words.
 _RDMA_COUNTERS = (
     ("counters/port_xmit_data", "counters/port_rcv_data", 4),
     ("hw_counters/rdma_tx_bytes", "hw_counters/rdma_rx_bytes", 1),
@@ -26,7 +27,7 @@ _RDMA_COUNTERS = (
     ("hw_counters/ip4OutOctets", "hw_counters/ip4InOctets", 1),
     ("hw_counters/hw_tx_bytes_cnt", "hw_counters/hw_rx_bytes_cnt", 1),
 )
-# Headers per payload byte at an MTU of 1,500.
+# The bytes on the wire per payload byte, including headers, at an MTU of 1,500.
 _WIRE_OVERHEAD = 1.05
 _MIN_LOSSES = 2
 
@@ -56,7 +57,10 @@ def _compute_rates(before: ByteCounts, after: ByteCounts, port: str, sent: int, 
 
 
 def read_byte_counts(rdma_ports: Iterable[Port], root: FilePath = FilePath("/")) -> ByteCounts:
-    """Read the counters. An RDMA port's can block on a firmware command, and a port without any uses its interface's."""
+    """Read the byte counters of all network interfaces and of ``rdma_ports``.
+
+    Reading an RDMA port can block on a firmware command. A port without byte counters uses those of its network interface.
+    """
     counts = {}
     with contextlib.suppress(OSError):
         for line in (root / "proc/net/dev").read_text(errors="replace").splitlines()[2:]:
@@ -73,10 +77,11 @@ def read_byte_counts(rdma_ports: Iterable[Port], root: FilePath = FilePath("/"))
 
 
 class ActivityReader:
-    """Measures one interval at a time. Its methods can block on a firmware command."""
+    """Measures a port's traffic and packet loss during one probe at a time. Its methods can block on a firmware command."""
 
     def __init__(self, root: FilePath = FilePath("/"), *, is_sender: bool) -> None:
-        # Unlike timeouts, sequence errors do not result from a long queue or a starved peer.
+        # Packet loss is measured by sequence errors. Unlike timeouts, those do not result from a long queue or a CPU-starved
+        # peer.
         self._errors = Signal.SEQUENCE_ERRORS if is_sender else Signal.OUT_OF_SEQUENCE
         self._packets = Signal.SENT_PACKETS if is_sender else Signal.RECEIVED_PACKETS
         self._root = root
@@ -125,7 +130,7 @@ class Carriers:
         self._interfaces: dict[str, tuple[int, int, float]] = {}
 
     def count_changes(self, interface: str, now: float) -> int:
-        """Return the number of changes in the current series of flaps, or 0 if none was noticed recently."""
+        """Return how often an interface's carrier has changed in the current series of flaps, or 0 if it has been stable."""
         total = (netlink.read_carrier_changes(interface) or 0) if interface else 0
         stable, last, changed_at = self._interfaces.get(interface, (total, total, -math.inf))
         if now - changed_at > RECENT_SECONDS:

@@ -74,7 +74,10 @@ class _Inbound:
 
 
 class Prober:
-    """Allocates the scratch buffer on first use. ``node`` is the primary pool, which gives only its addresses."""
+    """Sends link probes to peers and receives theirs.
+
+    It allocates its scratch buffer on first use, and takes only the sidecar's addresses from the primary pool ``node``.
+    """
 
     def __init__(
         self,
@@ -120,7 +123,8 @@ class Prober:
                 has_worked |= not probe.error
                 if path is Path.RDMA and self.pairings.get_peer_port(order.peer, rail) is None:
                     unpaired.append(probe)
-                elif path is not Path.SHM or not probe.error:  # Pods on one host usually cannot share memory.
+                # A failed shared-memory probe is not reported, because pods on one host usually cannot share memory.
+                elif path is not Path.SHM or not probe.error:
                     yield probe
                 max_rate = self._config.max_send_rate
                 await asyncio.sleep(max(_PAUSE_SECONDS, nbytes / max_rate if max_rate else 0))
@@ -190,7 +194,7 @@ class Prober:
         return scratch
 
     def _serve(self, scratch: Scratch, sock: socket.socket, _: object) -> None:
-        """Take a connection from the data port. The receiver counts its own refusals."""
+        """Serve a probe connection that the data port has accepted. The probe's receiver counts refused messages itself."""
         self._inbound_address = sock.getsockname()[0]
         scratch.receiver.serve(sock)
 
@@ -220,7 +224,7 @@ class Prober:
     async def _probe_rail(
         self, scratch: Scratch, peer: str, channel: grpc.aio.Channel, grant: ProbeGrant, route: tuple[Path, str]
     ) -> tuple[Probe, int]:
-        """Return the result and the number of bytes sent."""
+        """Probe one rail to a peer, and return the result and the number of bytes sent."""
         path, rail = route
         usual_rate = self.pairings.get_usual_rate(peer, rail)
 
@@ -244,7 +248,7 @@ class Prober:
             result.peer_rail = self.pairings.get_peer_port(peer, rail) or ""
         closing = CloseProbe(grant.window, path.value, result.peer_rail, result.bytes)
         remote = await rpc.call(channel, links.CLOSE_PROBE, closing, _RPC_SECONDS, peer)
-        is_port_down = isinstance(result.error, ConfigError)  # No lack of CPU explains that.
+        is_port_down = isinstance(result.error, ConfigError)  # A port that is down cannot be blamed on a lack of CPU.
         counters = self._read_counters(path.value, port) | Counter(local.counters)
         counters += Counter(remote.counters)
         counters += {signal.value: count for signal, count in result.counters.items()}

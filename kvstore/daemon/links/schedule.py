@@ -12,24 +12,29 @@ from kvferry.common.protocol.links import MAX_ORDERS, ProbeOrder
 __all__ = ["ProbeSchedule"]
 
 _MAX_HISTORY = 1024
-# An order that could not be carried out for this long after its lease is dropped.
+# A probe order that is still not carried out this long after its lease has ended is dropped.
 _GRACE_SECONDS = 60.0
-# Transfers trigger one probe in this time on average. A rail that has failed or nearly stopped may borrow from later periods.
+# Slow or failed transfers trigger one probe in this time on average. A rail that has failed or nearly stopped may borrow from
+# later periods.
 _TRIGGER_SECONDS = 3.0
 _MAX_BORROWED_SECONDS = 12.0
 SEVERE_RATIO = 0.25
-# While a router follows up on a rail, further triggers add nothing.
+# A slow transfer triggers no probe of a rail that was probed this recently, as happens while a router investigates it.
 _FRESH_SECONDS = 1.0
 
 
 class ProbeSchedule:
-    """The standing orders of the sidecar ``name``. Each pair has its own phase, which spreads probes over the interval."""
+    """The routers' standing probe orders for the sidecar ``name``.
+
+    Each pair of sidecars is probed at its own offset within the interval, which spreads the probes out.
+    """
 
     def __init__(self, name: str) -> None:
         self._name = name
-        self._orders: dict[ProbeOrder, float] = {}  # The values are the ends of the leases.
+        self._orders: dict[ProbeOrder, float] = {}  # Maps each probe order to the time at which its lease ends.
         self._probed_at: dict[tuple[str, str], float] = {}
-        self._triggers: dict[ProbeOrder, float] = {}  # The values are the rails' fractions of their usual rates.
+        # Maps each probe that a slow transfer has triggered to the fraction of its usual rate that the rail reached.
+        self._triggers: dict[ProbeOrder, float] = {}
         self._next_trigger_at = -math.inf
 
     def __len__(self) -> int:

@@ -96,7 +96,7 @@ class LinkService:
             await self._has_orders.wait()
             try:
                 self._sample_traffic(pairings)
-            except Exception:  # Monitoring must not end the sidecar.
+            except Exception:  # A bug in link monitoring must not end the sidecar.
                 log.exception("internal error in link monitoring")
             await asyncio.sleep(SAMPLE_SECONDS)
             if not self._schedule:
@@ -118,7 +118,9 @@ class LinkService:
         for (peer, rail, _), ratio in slow.items():
             if self._schedule.trigger(peer, rail, ratio):
                 self._has_work.set()
-            elif ratio < SEVERE_RATIO:  # Only a router knows how many sidecars already probe that peer.
+            # No router has ordered probes of this peer, so report a failed transfer instead. Only a router knows how many
+            # sidecars already probe the peer.
+            elif ratio < SEVERE_RATIO:
                 self._append(self._transfers, SentTransfer(peer, Path.RDMA.value, 0, 0.0, failed=True))
 
     async def _run_orders(self, prober: Prober) -> None:
@@ -143,10 +145,10 @@ class LinkService:
             except KvferryError as error:
                 probe = Probe(order.peer, "", error=describe_error(error), unreachable=isinstance(error, _NETWORK_ERRORS))
                 self._append(self._probes, replace(probe, cpu_wait_fraction=read_starvation().total))
-            except Exception:  # Monitoring must not end the sidecar.
+            except Exception:  # A bug in a link probe must not end the sidecar.
                 log.exception("internal error in a link probe: %s", logs.shown(peer=order.peer))
         self._schedule.mark_done(order, time.monotonic())
-        await asyncio.sleep(_CHECK_SECONDS / 20)  # An order that fails at once must not spin.
+        await asyncio.sleep(_CHECK_SECONDS / 20)  # Pause, so that a probe order that fails at once cannot cause a busy loop.
 
     async def _report(self, request: ReportLinks, _: rpc.Call) -> LinkReport:
         now = time.monotonic()
@@ -169,7 +171,7 @@ class LinkService:
         entries.append((self._cursor, time.monotonic(), observation))
 
     def _steer(self) -> None:
-        """Apply the current leases. This repeats while there are any, so that it also reaches new pools."""
+        """Steer KV off the rails that routers have asked to avoid. This repeats while a request lasts, to reach new pools too."""
         self._leases = {rail: until for rail, until in self._leases.items() if until > time.monotonic()}
         before = self._avoided
         self._avoided = set(self._leases)

@@ -17,7 +17,8 @@ from typing import NamedTuple
 
 _TICK_SECONDS = 0.02
 _TIMER_SLACK_SECONDS = 0.001
-_THROTTLED_UNITS = {"throttled_usec": 1e-6, "throttled_time": 1e-9}  # cgroup v2 and v1
+# The cpu.stat fields for throttled time in cgroup v2 and v1, with their units in seconds.
+_THROTTLED_UNITS = {"throttled_usec": 1e-6, "throttled_time": 1e-9}
 
 
 class Starvation(NamedTuple):
@@ -28,7 +29,7 @@ class Starvation(NamedTuple):
 
 
 class StarvationMeter:
-    """Measures only inside :meth:`watch`, which one thread must call. ``root`` contains /proc and /sys."""
+    """Measures lost CPU time inside :meth:`watch`, which only one thread may call. ``root`` contains /proc and /sys."""
 
     def __init__(self, root: Path = Path("/")) -> None:
         self._root = root
@@ -41,7 +42,7 @@ class StarvationMeter:
         """Measure during the context, and yield the result of :meth:`start_interval`. Contexts may overlap."""
         if not self._num_watchers:
             self._ticker = _Ticker(self._root)
-            # Without the thread, all time counts as lost.
+            # If the measuring thread cannot be started, the whole interval counts as CPU starvation.
             with contextlib.suppress(RuntimeError):
                 threading.Thread(target=self._ticker.run, name="kvferry-starvation", daemon=True).start()
         self._num_watchers += 1
@@ -83,7 +84,7 @@ class _Ticker:
         self._totals = _Totals(time.monotonic())
 
     def read(self, now: float) -> _Totals:
-        """Return the totals, including a stall from which the thread has not woken yet."""
+        """Return the time lost so far to late wake-ups and run queues, including a stall that has not ended yet."""
         at, late_seconds, queued_seconds = self._totals
         lateness = max(0.0, now - at - _TICK_SECONDS - _TIMER_SLACK_SECONDS)
         return _Totals(now, late_seconds + lateness, queued_seconds + self._queued_fraction * (now - at))

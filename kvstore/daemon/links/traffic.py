@@ -20,7 +20,7 @@ SAMPLE_SECONDS = 0.5
 _NUM_REPORTED_SAMPLES = 4
 _MAX_REPORTED_ROUTES = 128
 _MAX_ROUTES = 4096
-# Less data measures latency and scheduling, not bandwidth.
+# A sample with fewer bytes than this measures latency and scheduling, not bandwidth.
 _MIN_BYTES = 64 << 10
 _MIN_HISTORY = 3
 _MAX_HISTORY = 31
@@ -46,13 +46,16 @@ def find_sidecar(pool: str) -> str:
 
 
 class TrafficWatch:
-    """Call :meth:`sample` every :data:`SAMPLE_SECONDS`. In its results, a route leads to a sidecar, not to a pool."""
+    """Tracks the recent rate of each route: a local RDMA port, a peer sidecar and that peer's port.
+
+    Call :meth:`sample` every :data:`SAMPLE_SECONDS`.
+    """
 
     def __init__(self) -> None:
         self._totals: Sequence[Totals] = ()
         self._sampled_at: float | None = None
         self._samples: deque[tuple[float, dict[Route, _Moved]]] = deque(maxlen=_NUM_REPORTED_SAMPLES)
-        self._rates: dict[Route, deque[float]] = {}  # Least recently used first.
+        self._rates: dict[Route, deque[float]] = {}  # Each route's recent rates, least recently used route first.
 
     def sample(self, totals: Sequence[Totals], now: float) -> dict[Route, float]:
         """Return the fraction of its usual rate for each route that was slow since the last call, or 0 if a rail failed."""
@@ -86,7 +89,7 @@ class TrafficWatch:
         self._rates[route] = history
         if len(self._rates) > _MAX_ROUTES:
             del self._rates[next(iter(self._rates))]
-        # A small sample is slow only if a larger one should have taken less time.
+        # Round a small sample up to _MIN_BYTES, so that it looks slow only if even that much data should have been faster.
         rate = max(moved.nbytes, _MIN_BYTES) / moved.seconds
         # The lower quartile stands for the usual rate, so that a noisy route causes few probes.
         ratio = rate / sorted(history)[len(history) // 4] if len(history) >= _MIN_HISTORY else 1.0
@@ -97,7 +100,8 @@ class TrafficWatch:
 def _subtract(after: Totals, before: Totals) -> Iterator[tuple[Route, int, float]]:
     for route, (nbytes, seconds) in sorted(after.traffic.items() - before.traffic.items()):
         old_bytes, old_seconds = before.traffic.get(route, (0, 0.0))
-        if nbytes > old_bytes and seconds > old_seconds:  # Otherwise the totals have started again.
+        # A total that has fallen belongs to a new arena, whose counters restarted.
+        if nbytes > old_bytes and seconds > old_seconds:
             yield _to_sidecar(route), nbytes - old_bytes, seconds - old_seconds
 
 

@@ -30,11 +30,12 @@ CHECK_SECONDS = 10.0
 """Interval at which an unchanged inventory is compared with the directory's digest."""
 
 _REPORT_SECONDS = 1.0
-# A sidecar's own directory serves only its other pools, and takes more memory per block than the disk index does.
+# Larger disks are not reported to a sidecar's embedded directory. That directory serves only the sidecar's other pools, and takes
+# more memory per block than the disk index does.
 _MAX_SLOTS_IN_OWN_DIRECTORY = 1 << 18
 _MAX_BLOCKS_WITHOUT_READER = 1 << 16
-# After a loss of data, all sidecars report at once. Each pauses for the square of a report's latency over this time, so that
-# lookups and announcements never queue behind all of them.
+# After the directory loses its data, all sidecars report their blocks at once. Each then pauses for latency**2 /
+# _BUSY_LATENCY_SECONDS after a report, so that lookups and announcements never queue behind all of them.
 _BUSY_LATENCY_SECONDS = 0.05
 _MIN_PACED_KEYS = 512
 _MIN_PAUSE_SECONDS = 0.001
@@ -57,7 +58,7 @@ class Announcer:
         self._changed.set()
 
     async def run(self) -> None:
-        """Announce until cancelled."""
+        """Renew the node's directory entry until cancelled."""
         pause = ANNOUNCE_SECONDS
         failing = False
         while True:
@@ -77,7 +78,7 @@ class Announcer:
             await wait_for_event(self._changed, pause)
 
     def _choose_interval(self) -> float:
-        """If that saves round trips, all pools of a sidecar renew their entries at the same moments."""
+        """Return the time until the next announcement. If the directory batches them, all pools renew at the same moments."""
         if not getattr(self._directory, "batches_announcements", False):
             return ANNOUNCE_SECONDS
         return ANNOUNCE_SECONDS - asyncio.get_running_loop().time() % ANNOUNCE_SECONDS
@@ -92,7 +93,7 @@ class Announcer:
 
 
 class Reporter:
-    """Reports the blocks of ``content()``, which returns None while there is no pool generation.
+    """Reports a pool's stored blocks to the directory. ``content()`` returns them, or None while the pool has no format yet.
 
     An unreachable directory is logged once and retried indefinitely. A new generation or a digest mismatch causes a full resync.
     """
@@ -105,24 +106,26 @@ class Reporter:
         self._contents: Contents | None = None
         self._is_failing = False
         self._num_joins = 0
-        self._report_at = 0.0  # No report is sent earlier. The journals are read meanwhile, or they would overflow.
+        # The earliest time for the next inventory report. The pool's journals are still read before then, or they would overflow.
+        self._report_at = 0.0
         self._check_at = 0.0
         self._mismatch_at = float("-inf")
 
     async def run(self) -> None:
-        """Report until cancelled."""
+        """Report the pool's stored blocks to the directory until cancelled."""
         while True:
             seconds = await self._work()
             await asyncio.sleep(seconds)
 
     async def _work(self) -> float:
-        """Do one short step, and return the seconds until the next."""
+        """Do one short step of reading the pool's changes or reporting them, and return the seconds until the next step."""
         now = asyncio.get_running_loop().time
         if (contents := await self._open_contents()) is None:
             return _REPORT_SECONDS
         if contents.has_work:
             contents.step()
-        if (num_joins := getattr(self._directory, "num_joins", 0)) != self._num_joins:  # Only Redis counts them.
+        # Check the inventory whenever a node had to register again. Only the Redis directory counts such joins.
+        if (num_joins := getattr(self._directory, "num_joins", 0)) != self._num_joins:
             self._num_joins = num_joins
             self._check_at = now()
         is_due = self._is_failing or now() >= self._check_at or not contents.inventory.is_reported
@@ -177,7 +180,9 @@ class Reporter:
             self._contents = None
             is_repeat = now() - self._mismatch_at < CHECK_SECONDS
             self._mismatch_at = now()
-            if report.anew or is_repeat:  # The directory does not list this node yet, which an empty report does not show.
+            # A mismatch on a full resync, or twice in a row, means that the directory does not list this node yet, so wait. An
+            # empty report would not reveal that.
+            if report.anew or is_repeat:
                 return _REPORT_SECONDS
         if len(report.stored) + len(report.removed) < _MIN_PACED_KEYS:
             return 0.0

@@ -17,7 +17,7 @@ from kvferry.types import NodeAddress
 __all__ = ["ClosableDirectory", "GrpcDirectory", "open_directory"]
 
 _CALL_SECONDS = 2.0
-_HTTP_SERVER = "http1.x server"  # In gRPC's error.
+_HTTP_SERVER = "http1.x server"  # gRPC's error contains this text when it has connected to a plain HTTP server.
 
 
 class ClosableDirectory(Directory, Protocol):
@@ -67,7 +67,8 @@ def open_directory(target: str) -> ClosableDirectory:
             )
         return GrpcDirectory(target)
     try:
-        from kvferry.kvstore.redis_directory import RedisDirectory  # optional dependency
+        # The redis package is optional, so import it only when needed.
+        from kvferry.kvstore.redis_directory import RedisDirectory
     except ModuleNotFoundError as error:
         raise ConfigError(
             "a directory in Redis needs the redis package", why=str(error), hint="Install it: pip install 'kvferry[redis]'."

@@ -82,9 +82,9 @@ class Drain:
         return self._node.lifecycle.look(busy=busy, now=self._clock.now())
 
     def _count_holders(self) -> int:
-        """Return the largest count of any pool or the engine, because one request appears in several of them."""
+        """Return the number of unfinished requests: the maximum over the engine and the pools, which each see the same ones."""
         leases = {migration.lease for migration in self._migrations.values()}
-        # A hold with a cause belongs to a load that has already failed, and ends with the engine.
+        # A drain does not wait for the blocks of a failed direct load (a hold with a ``cause``). That hold ends with the engine.
         counts = (sum(each.owner not in leases and not each.cause for each in node.status().holdings) for node in self._pools)
         return max(self._num_requests, *counts)
 

@@ -27,7 +27,7 @@ class NodeEvent(Enum):
     FINISHED = auto()
     """The drain completed or timed out."""
 
-    DRAIN_ASKED = DRAIN_REQUESTED  # The released name.
+    DRAIN_ASKED = DRAIN_REQUESTED  # Earlier releases exported the event under this name.
 
 
 _S = NodeState

@@ -50,7 +50,7 @@ class Exporter:
         self._metrics = metrics = Metrics(SIDECAR_TABLE, SIDECAR_PREFIX)
         ProcessCollector(registry=metrics.registry)
         metrics.gauge("build_info").labels(__version__).set(1)
-        # increase() misses the first event of a series that does not start at 0.
+        # Create these series at 0, because PromQL's increase() misses the first event of a series that starts higher.
         self._received = metrics.counter("receives").labels(_COMPLETE)
         metrics.counter("receives").labels(Reason.CHECKSUM_MISMATCH.value)
         for traffic, path in product(TrafficClass, Path):
@@ -99,7 +99,8 @@ class Exporter:
         statuses = [node.status() for node in self._nodes]
         metrics.set_node_statuses(statuses)
         for node in self._nodes[:1]:
-            metrics.counter("refusals").labels(node.address.node, Port.DATA.value, Refusal.OPEN_FILES.value)  # Starts at 0.
+            # Create the series at 0, so that PromQL's increase() sees the first refusal.
+            metrics.counter("refusals").labels(node.address.node, Port.DATA.value, Refusal.OPEN_FILES.value)
         for state in (NodeState.STARTING, NodeState.READY, NodeState.DRAINING):
             metrics.gauge("state").labels(state.value).set(state is self._get_state())
         metrics.gauge("transfers_in_flight").set(sum(node.pushes.num_in_flight for node in self._nodes))
@@ -125,7 +126,8 @@ class Exporter:
         return Response(HTTPStatus.OK, CONTENT_TYPE_LATEST, generate_latest(metrics.registry))
 
     def count_sent(self, traffic: TrafficClass, report: HandoffReport, error: KvferryError | None) -> None:
-        if (series := self._sent.get(key := (traffic, report.path, _name_outcome(error)))) is None:  # labels() is slow.
+        # Cache each labelled series, because prometheus_client's labels() is slow.
+        if (series := self._sent.get(key := (traffic, report.path, _name_outcome(error)))) is None:
             metrics = self._metrics
             labels = (traffic.name.lower(), report.path.value)
             counters = metrics.counter("transfers").labels(*labels, key[2]), metrics.counter("transfer_bytes").labels(*labels)
@@ -149,7 +151,7 @@ class FabricMetrics:
 
     def __init__(self, metrics: Metrics) -> None:
         self._metrics = metrics
-        self._seen_at: dict[str, float] = {}  # by peer that has a label of its own
+        self._seen_at: dict[str, float] = {}  # When each peer that has its own metric label was last seen.
 
     def add(self, sample: Sample) -> None:
         metrics = self._metrics

@@ -43,7 +43,7 @@ class Usage:
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """The increases in the interval that ended at the monotonic time ``at``."""
+    """The increases of the network counters in the interval that ended at the monotonic time ``at``."""
 
     at: float
     ports: dict[str, Usage]
@@ -84,11 +84,11 @@ class FabricMonitor:
         self._connections.add(_POOL_SUFFIX.sub("", node), sock)
 
     async def run(self) -> None:
-        """Sample until cancelled."""
+        """Sample the network counters until cancelled."""
         while True:
             try:
                 await self.refresh()
-            except OSError as error:  # no free descriptor, for example
+            except OSError as error:  # Reading the counters can fail, for example for lack of a file descriptor.
                 log.debug("cannot read the fabric counters: %s", error)
             await asyncio.sleep(_INTERVAL_SECONDS)
 
@@ -108,7 +108,8 @@ class FabricMonitor:
         since = time.monotonic() - seconds
         peer = _POOL_SUFFIX.sub("", peer)
         total: Counter[Signal] = Counter()
-        netdevs: set[str] = set()  # Older samples count too, because an outage closes the connections.
+        # Collect a peer's interfaces from older samples too, because an outage closes the connections that name them.
+        netdevs: set[str] = set()
         for sample in self._samples:
             if peer or port:
                 usages = [each for each in (sample.peers.get(peer), sample.ports.get(port)) if each]
@@ -128,7 +129,7 @@ class FabricMonitor:
         return +total
 
     def diagnose(self, seconds: float, peer: str = "", port: str = "") -> Diagnosis:
-        """Classify the result of :meth:`get_deltas`."""
+        """Diagnose a network problem from the counter increases that :meth:`get_deltas` returns."""
         return classify(self.get_deltas(seconds, peer, port))
 
     def _read(self) -> Sample:

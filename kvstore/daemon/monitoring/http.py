@@ -42,7 +42,7 @@ async def serve_http(address: str, routes: Routes) -> AsyncIterator[int]:
 
     def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         active = [each for each in connections.values() if not each.is_closing()]
-        if len(active) >= _MAX_CONNECTIONS:  # Drop the oldest, so that idle connections cannot fail a liveness probe.
+        if len(active) >= _MAX_CONNECTIONS:  # Drop the oldest connection, so that idle connections cannot fail a liveness probe.
             active[0].transport.abort()
         task = asyncio.create_task(_serve_connection(routes, reader, writer))
         connections[task] = writer

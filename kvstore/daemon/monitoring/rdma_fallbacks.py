@@ -17,7 +17,10 @@ _MAX_PEERS = 1024
 
 
 class RdmaFallbacks:
-    """``expected`` are the ports that were active at start-up. Nothing is reported unless ``policy`` prefers RDMA to TCP."""
+    """Tracks why KV goes over TCP instead of RDMA.
+
+    ``expected`` are the RDMA ports that were active at start-up. Nothing is reported unless ``policy`` prefers RDMA to TCP.
+    """
 
     def __init__(self, policy: PathPolicy, expected: Sequence[Port], clock: Clock) -> None:
         network_paths = [path for path in policy.paths if path in (Path.RDMA, Path.TCP)]
@@ -37,11 +40,11 @@ class RdmaFallbacks:
                 del self._peers[next(iter(self._peers))]
 
     def explain(self, *, has_ports: bool, cause: str = "") -> str:
-        """Return what is wrong, or "".
+        """Return why KV is sent over TCP instead of RDMA, or "" if nothing is wrong.
 
         Args:
             has_ports: Whether every pool of the sidecar has an RDMA port in use.
-            cause: Why one has none, if the host has ever had a port.
+            cause: Why a pool has no RDMA port, if the host has ever had one.
         """
         if not self._is_enabled:
             return ""

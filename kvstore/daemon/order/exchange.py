@@ -1,4 +1,4 @@
-"""Sends a sidecar's clock, floors and changes to the other sidecars, and receives theirs.
+"""Exchanges clock readings, erase records (floors) and put and delete records (changes) with the other sidecars.
 
 A sidecar sends its own changes to every peer. It relays everything that it knows to its next few peers in the order of their
 addresses, so that a change or floor still spreads after its origin has gone. The directory only helps to find peers.
@@ -34,7 +34,8 @@ _LIST_SECONDS = 2.0
 _CATCH_UP_SECONDS = 10.0
 _FORGET_SECONDS = 600.0
 _TICK_SECONDS = 0.5
-# After a longer freeze, the sidecar's directory entry may have expired, and then remove_all does not wait for it.
+# A sidecar that was frozen for longer than this must catch up with its peers. Its directory entry may have expired, and then
+# remove_all does not wait for it.
 _MAX_FREEZE_SECONDS = TTL_SECONDS - ANNOUNCE_SECONDS
 # In a large fleet, each sidecar lists and calls its peers less often.
 _NODES_PER_SECOND = 25
@@ -49,7 +50,7 @@ _FLOOR_BYTES = 64
 
 @dataclass(eq=False)
 class _Sent:
-    """What one run of a peer has received: the logs up to ``ends``, and ``floors``."""
+    """What a peer has received since it last started: the change logs up to the positions ``ends``, and the erases ``floors``."""
 
     ends: list[int] = field(default_factory=lambda: [1, 1])
     floors: dict[Scope, Floor] = field(default_factory=dict)
@@ -58,11 +59,11 @@ class _Sent:
 
 @dataclass(eq=False)
 class Peer:
-    """Another sidecar.
+    """Another sidecar, with how much of the record of puts, deletes and erases it has received.
 
     Attributes:
         seen_at: When it last responded or was listed, on the event loop's clock.
-        delivered: The position in each log after which none of its runs has received the changes.
+        delivered: The position in each change log up to which the peer has received the changes, also before it restarted.
         pools: Its entries in the latest listing.
         error: Why the last call failed, if it did.
     """
@@ -82,12 +83,15 @@ class Peer:
 
     @property
     def is_released(self) -> bool:
-        """Whether it runs a release without SyncOrder."""
+        """Whether the peer runs an earlier release, which lacks the SyncOrder RPC."""
         return isinstance(self.error, ProtocolError)
 
 
 class Exchange:
-    """Exchanges ``order`` for the sidecar at ``address``. Set ``control`` before :meth:`run`. Event loop only."""
+    """Synchronizes the puts, deletes and erases in ``order`` with all peers of the sidecar at ``address``.
+
+    Set ``control`` before :meth:`run`. Event loop only.
+    """
 
     def __init__(self, order: Order, storage: Storage, directory: Directory, channels: Channels, address: NodeAddress) -> None:
         self.control = ""
@@ -112,7 +116,7 @@ class Exchange:
         return self._has_changes.is_set() and self._now() - self._ticked_at > _MAX_FREEZE_SECONDS
 
     async def run(self) -> None:
-        """Catch up, and then send news until cancelled."""
+        """Fetch the puts, deletes and erases that this sidecar has missed, and then send new ones to peers until cancelled."""
         await self._storage.wait_until_loaded()
         self._loaded.set()
         for control, name in list(self._storage.peers.items()):
@@ -133,13 +137,13 @@ class Exchange:
                 await wait_for_event(self._changed, _RETRY_SECONDS if behind else None)
 
     async def wait_until_current(self, *, for_values: bool) -> None:
-        """Wait until a sidecar that has just started has the fleet's floors, and ``for_values`` also its changes."""
+        """Wait until a newly started sidecar knows the fleet's erases, and with ``for_values`` also its puts and deletes."""
         if for_values:
             self._uses_values.set()
         await (self._has_changes if for_values else self._has_floors).wait()
 
     async def refresh_peers(self) -> str:
-        """List the fleet, and return why that failed, or ""."""
+        """Update the list of peers from the directory. Return why that failed, or ""."""
         try:
             async with asyncio.timeout(_CALL_SECONDS):
                 nodes = await self._directory.nodes()
@@ -147,7 +151,8 @@ class Exchange:
             return str(error) or "the call timed out"
         self._num_nodes = len(nodes)
         for peer in self.peers.values():
-            if peer.pools:  # The previous listing may be old, so it may have left only just now.
+            # Count a peer of the previous listing as seen now. That listing may be old, so the peer may only just have left.
+            if peer.pools:
                 peer.seen_at = self._now()
             peer.pools = []
         for info in nodes:
@@ -162,7 +167,10 @@ class Exchange:
         return ""
 
     async def send_to(self, peers: Iterable[Peer], *, wants_news: bool = False) -> None:
-        """Bring peers up to date, and with ``wants_news`` have them do the same. A failure sets the peer's ``error``."""
+        """Send peers the puts, deletes and erases that they lack.
+
+        With ``wants_news``, ask for theirs too. A failure sets the peer's ``error``.
+        """
         await asyncio.gather(*(self._send(peer, wants_news=wants_news) for peer in peers if not peer.is_released))
 
     async def flush(self) -> None:
@@ -170,7 +178,7 @@ class Exchange:
         await self.send_to([peer for peer in self.peers.values() if self._has_news(peer) and not peer.error])
 
     async def prepare_source(self, info: NodeInfo) -> bool:
-        """Send a pool's sidecar the floors that it lacks, before blocks are taken from it. Return whether it has them all."""
+        """Send a peer the erases that it lacks, before blocks are read from it. Return whether it now has them all."""
         if self._order.is_empty or (peer := self._find_peer(info)) is None:
             return True
         is_new = not peer.is_met or peer.incarnation != info.address.incarnation
@@ -179,9 +187,10 @@ class Exchange:
         return peer.error is None
 
     async def serve(self, update: OrderUpdate, _: rpc.Call) -> OrderReceipt:
-        """Serve SyncOrder."""
+        """Serve the SyncOrder RPC: apply a peer's puts, deletes and erases, and send back the local ones if it asks."""
         order = self._order
-        if update.receiver != self._address.node:  # The address may have passed to a sidecar of another fleet.
+        # Check the intended receiver, because a peer's old address may now belong to a sidecar of another fleet.
+        if update.receiver != self._address.node:
             raise PeerUnavailableError(f"this sidecar is not {update.receiver}")
         lead = order.clock.stamp() - update.clock
         if not self._loaded.is_set() and not await wait_for_event(self._loaded, _CALL_SECONDS / 2):
@@ -197,8 +206,10 @@ class Exchange:
         if update.wants_news:
             self._choose_relays()
             has_more = await self._send_briefly(peer)
-        order.clock.observe(update.clock)  # Only now, so that the peer could measure its lead over this sidecar's floors.
-        if update.floors:  # The sender may not be there to repeat them after a crash.
+        # Adopt the peer's clock only after sending it the local erases, so that it can measure how far ahead its clock was.
+        order.clock.observe(update.clock)
+        # Save received erases before responding. After a crash here, the sender may no longer be there to repeat them.
+        if update.floors:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(_CALL_SECONDS / 4):
                     await self._storage.save()
@@ -228,13 +239,15 @@ class Exchange:
     async def _request_news(self, peers: list[Peer]) -> None:
         await self.send_to(peers, wants_news=True)
         for _ in range(_NUM_START_RETRIES):
-            if all(peer.error for peer in peers):  # A busy peer may be the only one that knows of an erase.
+            # If no peer has responded, retry the slow ones: a busy peer may be the only one that knows of an erase.
+            if all(peer.error for peer in peers):
                 slow = [peer for peer in peers if isinstance(peer.error, DeadlineExceededError | OverloadedError)]
                 await self.send_to([peer for peer in slow if peer.pools], wants_news=True)
 
     async def _keep_listing(self) -> None:
         changed = self._order.watch()
-        while self._order.is_empty:  # Sidecars that have something to send will find this one.
+        # Do not poll the directory while there is nothing to send. Peers that have changes will find this sidecar themselves.
+        while self._order.is_empty:
             changed.clear()
             await changed.wait()
         while True:
@@ -243,12 +256,13 @@ class Exchange:
             await self._channels.close_idle(())
 
     def _find_peer(self, info: NodeInfo) -> Peer | None:
-        """Return the sidecar of a listed pool, or None if that is this one."""
+        """Return the peer sidecar that owns a pool in the directory, or None if the pool is local."""
         control = info.control.partition("#")[0]
         if control == self.control or info.address.incarnation == self._address.incarnation:
             return None
         peer = self._ensure_peer(control, info.sidecar or info.address.node)
-        if info.address.incarnation != peer.incarnation and peer.is_met:  # It has restarted, or the entry is old.
+        # The peer has restarted, or its directory entry is stale. Either way, contact it again.
+        if info.address.incarnation != peer.incarnation and peer.is_met:
             peer.is_met = False
             self._changed.set()
         return peer
@@ -264,7 +278,7 @@ class Exchange:
         return peer
 
     def _identify(self, peer: Peer, incarnation: str) -> None:
-        """Note which run of a peer has been heard from. A new one gets everything again."""
+        """Record a peer's incarnation. If the peer has restarted, all changes and erases are sent to it again."""
         peer.retry_at = 0.0
         if incarnation != peer.incarnation:
             if peer.incarnation:
@@ -300,7 +314,7 @@ class Exchange:
             self._changed.set()
 
     async def _send_briefly(self, peer: Peer) -> bool:
-        """Send news to a peer that waits for them, and return whether it should ask again."""
+        """Send changes to a peer that is catching up, within its call's timeout. Return whether it should ask for more."""
         if not self._has_news(peer) and peer.sent.floors_version == self._order.floors.version:
             return False
         before = list(peer.sent.ends)
@@ -325,7 +339,7 @@ class Exchange:
             self._changed.set()
 
     async def _send_page(self, peer: Peer, *, wants_news: bool) -> bool:
-        """Make one call, and return whether another is needed."""
+        """Send a peer one batch of puts, deletes and erases, and return whether another call is needed."""
         order = self._order
         sent = peer.sent
         version = order.floors.version
@@ -365,19 +379,22 @@ class Exchange:
         return not is_last or receipt.has_more or sent is not peer.sent
 
     def _find_skipped(self, peer: Peer) -> tuple[int, ...]:
-        """Return for each log the stamp of the last own change that it has forgotten before a peer received it, or 0."""
+        """Return, for the put log and the delete log, the timestamp of the last local change that was dropped unsent.
+
+        The timestamp is 0 if ``peer`` received every such change in time.
+        """
         positions = zip(self._order.logs, peer.delivered, strict=True)
         return tuple(changes.own_horizon if changes.own_start > position else 0 for changes, position in positions)
 
     async def _call(self, peer: Peer, update: OrderUpdate) -> OrderReceipt:
         if peer.is_met and not peer.error:
             return await rpc.call(self._channels.to(peer.control), api.SYNC_ORDER, update, _CALL_SECONDS, peer.name)
-        # A channel that has failed rejects calls until its back-off ends, even if the peer is back.
+        # Use a new gRPC channel. One that has failed rejects calls until its back-off ends, even if the peer is back.
         async with rpc.connect(peer.control) as channel:
             return await rpc.call(channel, api.SYNC_ORDER, update, _CALL_SECONDS, peer.name)
 
     def _select_floors(self, sent: _Sent) -> tuple[tuple[Floor, ...], bool]:
-        """Return the floors for the next message, and whether they are all that the peer lacks."""
+        """Return the erase records for the next message to a peer, and whether they are all that it lacks."""
         selected: list[Floor] = []
         nbytes = 0
         for floor in self._order.floors if sent.floors_version != self._order.floors.version else ():

@@ -1,4 +1,4 @@
-"""Stamps the values that a pool stores, and decides which blocks in its memory are dead.
+"""Timestamps the values that a pool stores, and decides which blocks in its memory are dead: replaced, deleted or erased.
 
 Every tier and peer delivers into memory, so checking a chain's first block there, before it is handed out, covers them all.
 """
@@ -33,7 +33,7 @@ _ERASE_SECONDS = 1.0  # A put that ends this soon after an erase may have begun 
 
 @lru_cache(maxsize=1024)
 def hash_tenant(namespace: Namespace) -> int:
-    """Return the ID by which floors and disk records name a namespace's tenant."""
+    """Return the ID by which erase records and disk records name a namespace's tenant."""
     return tenant_of(get_tenant(namespace))
 
 
@@ -67,7 +67,10 @@ class GatedPool(Protocol):
 
 
 class Gate:
-    """Applies the sidecar's order to ``node``. ``origin`` marks the pool's own changes. Event loop only."""
+    """Keeps the pool ``node`` from serving replaced, deleted or erased data.
+
+    ``origin`` identifies this pool's own entries in the sidecar's change logs. Event loop only.
+    """
 
     def __init__(self, node: GatedPool) -> None:
         self._node = node
@@ -77,7 +80,10 @@ class Gate:
         self._format_name = ""
 
     def stamp_put(self, head: BlockKey, block: BlockId) -> bool:
-        """Make a head that a client has just sealed the latest version of its value. Return whether to :meth:`save_put`."""
+        """Timestamp a value that a client has just stored, which makes it the latest version of its key.
+
+        Return whether the caller must await :meth:`save_put` before it acknowledges the put.
+        """
         order = self._order
         store = self._node.generation.store
         arena = self._get_arena()
@@ -104,7 +110,7 @@ class Gate:
             self._order.lease.is_stuck = bool(await self._order.storage.save())
 
     def update_disk_gaps(self, store: Store) -> DiskGaps:
-        """Return which changes the disk has missed in the format of ``store``."""
+        """Return how far the disk's files for ``store`` have missed puts and deletes that have since left the change logs."""
         disk = self._node.disk
         if disk is None or store.layout.order != CROSS_LAYER:
             return DiskGaps()
@@ -116,7 +122,11 @@ class Gate:
         return gaps
 
     def may_lend(self, key: BlockKey) -> bool:
-        """Return whether a block in memory may go to a peer, which may have forgotten a change that this pool has missed."""
+        """Return whether a block in memory may be sent to a peer.
+
+        A value may not if this pool could have missed its replacement or deletion, because the peer may have forgotten that
+        change too.
+        """
         order = self._order
         if not (order.puts.fleet_horizon or order.deletes.fleet_horizon) or (version := self.read_version(key)) is None:
             return True
@@ -125,7 +135,10 @@ class Gate:
         return not may_be_outdated(version, *self.update_disk_gaps(self._node.last_generation.store).fleet)
 
     def record_deletes(self, heads: Iterable[BlockKey]) -> None:
-        """Declare all versions so far dead, except those of values with a hard pin, for which the caller waits."""
+        """Record the deletion of these values for the whole fleet.
+
+        Hard-pinned values are skipped, and the caller waits for them.
+        """
         order = self._order
         stored = self._node.last_generation.store.ask(lambda pool, _: pool.stored())
         stamp = order.clock.stamp()
@@ -134,14 +147,14 @@ class Gate:
                 order.record(order.deletes, head, stamp, self.origin)
 
     def read_version(self, key: BlockKey) -> Version | None:
-        """Return the version of the head that memory has under ``key``, if it has one."""
+        """Return the version of the value whose first block is in memory under ``key``, or None if there is no such value."""
         store = self._node.last_generation.store
         if store.layout.order != CROSS_LAYER or (block := store.find((key,))[0]) is None:
             return None
         return read_version(self._get_arena(), store.layout, block)
 
     def describe_chain(self, first: BlockKey) -> tuple[Namespace, int]:
-        """Return the namespace and the stamp to send with a chain. Only a value has a stamp other than 0."""
+        """Return the namespace and the timestamp to send to a peer with a chain of blocks. For KV, the timestamp is 0."""
         block = self._node.last_generation.store.ask(lambda pool, _: pool.stored().get(first))
         version = self.read_version(first)
         return block.namespace if block else NO_NAMESPACE, version.stamp if version else 0
@@ -167,7 +180,7 @@ class Gate:
         return False
 
     def clear(self, keys: Sequence[BlockKey], namespace: Namespace = NO_NAMESPACE) -> bool:
-        """Discard a chain if its first block is dead. Return False if that block stays, because it is in use."""
+        """Discard a chain of blocks that was replaced, deleted or erased. Return False if its first block stays, being in use."""
         if not keys or not self.is_dead(keys[0], namespace):
             return True
         self._node.discard(keys[:1])
@@ -179,7 +192,7 @@ class Gate:
         return any(since <= self._order.erased_at[floor.scope] for floor in floors)
 
     async def require_source(self, source: NodeInfo, namespace: Namespace) -> bool:
-        """Exchange floors with a peer, and return whether that worked.
+        """Exchange erase records with a peer before taking its blocks, and return whether that worked.
 
         Raises PeerUnavailableError if it may send blocks that were erased.
         """
@@ -188,7 +201,8 @@ class Gate:
             return True
         weights = self._node.last_generation.store.weights
         for floor in self._order.floors:
-            # The drains and replicas of earlier releases do not name their tenant.
+            # Without a namespace, any tenant's erase may apply: the drains and replicas of earlier releases do not name their
+            # tenant.
             if floor.scope.covers(weights, hash_tenant(namespace) if namespace else floor.scope.tenant or 0):
                 why = "it is unreachable or runs an earlier release, so it has not applied an erase"
                 raise PeerUnavailableError("the peer may have erased blocks", where=Where(peer=str(source.address)), why=why)
@@ -214,17 +228,18 @@ class Gate:
         return keys[:1]
 
     def check_arrival(self, key: BlockKey, block: BlockId, *, is_source_current: bool) -> None:
-        """Drop a head that has just come from a peer into ``block``, unless it is known to be the latest one."""
+        """Drop a value's first block that a peer has just written into ``block``, unless it is known to be the latest version."""
         store = self._node.last_generation.store
         if (version := self.read_version(key)) is None or store.find((key,)) != (block,):
             return
         if self.is_dead(key) or self._is_doubtful(key, version, is_source_current=is_source_current):
             disk = self._node.disk
-            why = Removal.NEEDED if disk is not None and disk.may_have(key) else Removal.ASKED  # A disk keeps its own version.
+            # An explicit (ASKED) eviction would also remove the key from the disk, which must keep its own version.
+            why = Removal.NEEDED if disk is not None and disk.may_have(key) else Removal.ASKED
             store.ask(lambda pool, _: pool.evict((key,), why))
         elif version.stamp:
             self._order.note_put(key, version.stamp)
-        else:  # Otherwise the disk would date it by its own copy.
+        else:  # Mark the value's age as unknown. Without a timestamp, it would later be dated by its write to the local disk.
             write_stamp(self._get_arena(), store.layout, block, UNKNOWN_STAMP)
 
     def _is_replaced(self, store: Store, head: BlockKey, version: Version) -> bool:
@@ -237,12 +252,12 @@ class Gate:
         return is_old and may_be_outdated(version, *self.update_disk_gaps(store).own)
 
     def _is_doubtful(self, head: BlockKey, version: Version, *, is_source_current: bool) -> bool:
-        """Return whether this sidecar may have acknowledged a later change that its logs lack."""
+        """Return whether a peer's copy of a value may predate a local put or delete that the change logs no longer have."""
         order = self._order
         stamp = version.stamp
         if not is_source_current and may_be_outdated(version, order.puts.fleet_horizon, order.deletes.fleet_horizon):
             return True
-        # A put that replaced a version in the log was synced.
+        # A crash may have lost recent puts. A version that is in the log is safe, because a put that replaced it was synced.
         if stamp < order.lost_until and not version.is_immutable and order.puts.find(head) < max(stamp, UNKNOWN_STAMP):
             return True
         storage = order.storage

@@ -1,4 +1,4 @@
-"""Serves Erase and RemoveValues, each of which issues a floor and spreads it through the fleet."""
+"""Serves the Erase and RemoveValues RPCs. Each records a floor, the time before which data is dead, on all sidecars."""
 
 from __future__ import annotations
 
@@ -33,7 +33,8 @@ from kvferry.types import NodeAddress
 
 audit = logging.getLogger("kvferry.audit")
 
-_CALL_SECONDS = 3.0  # A client repeats its call, whose timeout would end its session.
+# RemoveValues returns after this long and the client repeats it, because a timed-out call would end the client's session.
+_CALL_SECONDS = 3.0
 _OPEN_SECONDS = 3.0
 _DISK_SECONDS = 10.0
 _FLUSH_SECONDS = 2.0
@@ -41,11 +42,11 @@ _RETRY_SECONDS = 0.5
 _POLL_SECONDS = 0.02
 _RESULT_SECONDS = 60.0
 _SLICE = 256
-_DISK_BATCH_BYTES = 4096 * KEY_BYTES  # Each batch syncs the index.
+_DISK_BATCH_BYTES = 4096 * KEY_BYTES  # Values are deleted from disk in large batches, because each batch syncs the index.
 
 
 class OrderService:
-    """Connects ``order`` to a sidecar's files, peers and callers. Event loop only."""
+    """Connects the record of puts, deletes and erases (``order``) to a sidecar's files, peers and RPCs. Event loop only."""
 
     def __init__(
         self,
@@ -69,7 +70,7 @@ class OrderService:
             self._storage.adopt(node.disk.directories)
 
     async def run(self) -> None:
-        """Work until cancelled."""
+        """Save puts, deletes and erases and exchange them with peers, until cancelled."""
         try:
             async with asyncio.TaskGroup() as group:
                 group.create_task(self._storage.run())
@@ -79,7 +80,7 @@ class OrderService:
                 task.cancel()
 
     async def wait_until_loaded(self) -> None:
-        """Wait until pools may open their disks."""
+        """Wait until the saved deletes and erases are loaded, after which pools may open their disks."""
         await self._storage.wait_until_loaded()
 
     async def flush(self) -> None:
@@ -89,7 +90,7 @@ class OrderService:
                 await asyncio.gather(self._save_last(), self.exchange.flush())
 
     async def erase(self, request: Erase, call: rpc.Call) -> Erasure:
-        """Serve Erase."""
+        """Serve the Erase RPC: start an erase unless the request only polls, and return each tier's progress."""
         order = self._order
         scope = request.scope
         await self.exchange.wait_until_current(for_values=False)
@@ -134,10 +135,11 @@ class OrderService:
         await self._storage.save_last(swept_version)
 
     async def _issue(self, scope: Scope, kept: Collection[BlockKey] = ()) -> str:
-        """Apply a new floor, and send it to all peers. Return why they could not be listed, or ""."""
+        """Record a new erase of ``scope``, and send it to all peers. Return why the peers could not be listed, or ""."""
         exchange = self.exchange
         listing_error = await exchange.refresh_peers()
-        await exchange.send_to(exchange.peers.values())  # The floor must lie above the clock of each.
+        # Synchronize clocks first, because the erase's timestamp must be later than every peer's clock.
+        await exchange.send_to(exchange.peers.values())
         floor = Floor(scope, self._order.clock.stamp(), b"".join(KEPT.pack(head, 0) for head in kept))
         self._order.add_floor(floor, floor.stamp)
         await exchange.send_to(peer for peer in exchange.peers.values() if not peer.error)
@@ -158,7 +160,10 @@ class OrderService:
         return RemovedValues(num_removed, tuple(problems))
 
     async def _wait_for_peers(self, listing_error: str) -> list[str]:
-        """Retry the listed peers that lack a floor, until the entry of one that has died would expire. Describe what is left."""
+        """Resend a remove_all to the listed peers that lack it, for as long as a dead peer's directory entry can last.
+
+        Return a message for each problem that remains.
+        """
         exchange = self.exchange
         loop = asyncio.get_running_loop()
         deadline = loop.time() + TTL_SECONDS + 1.0
@@ -186,7 +191,10 @@ def _may_have_values(peer: Peer) -> bool:
 
 
 def _is_disk_behind(node: CachePool) -> bool:
-    """Return whether a working disk has yet to apply this sidecar's changes, which would cast doubt on it once forgotten."""
+    """Return whether a working disk has yet to apply this sidecar's latest puts and deletes.
+
+    If those left the change logs unapplied, the disk's values could no longer be trusted.
+    """
     store = node.store_or_none
     if store is None or store.layout.order != CROSS_LAYER or node.disk is None or not node.disk.is_whole:
         return False
@@ -199,7 +207,7 @@ def _holds_values(node: CachePool) -> bool:
 
 
 async def _list_values(node: CachePool, marker: bytes) -> bytearray:
-    """Return the concatenated keys of the heads with ``marker`` that a pool has in memory or on a working disk."""
+    """Return the concatenated keys of one tenant's values (those with ``marker``) in a pool's memory or on its working disk."""
     if node.disk is not None:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_OPEN_SECONDS):
@@ -213,7 +221,7 @@ async def _list_values(node: CachePool, marker: bytes) -> bytearray:
 
 
 async def _remove_dead(node: CachePool, heads: bytearray) -> str:
-    """Remove those of ``heads`` that lie below a floor from a pool. Return why its disk may still have values, or ""."""
+    """Remove from a pool the values among ``heads`` that a remove_all covers. Return why its disk may still have some, or ""."""
     async for keys in _split(heads):
         if dead := list(filter(node.is_dead, keys)):
             node.discard(dead)
@@ -226,7 +234,8 @@ async def _remove_dead(node: CachePool, heads: bytearray) -> str:
         record = index.get(head) if (index := disk.index()) is not None else None
         return record is None or record.turn < node.order.floors.find_cutoff(store.weights, record.tenant, head)
 
-    for start in range(0, len(heads) or 1, _DISK_BATCH_BYTES):  # An empty batch still finds a failed drive.
+    # Run at least one batch, even an empty one, so that a failed drive is reported.
+    for start in range(0, len(heads) or 1, _DISK_BATCH_BYTES):
         dead = []
         async for keys in _split(heads[start : start + _DISK_BATCH_BYTES]):
             dead += filter(is_dead_on_disk, keys)

@@ -18,7 +18,7 @@ from kvferry.kvstore.order.messages import TierErasure
 from kvferry.kvstore.order.stamps import SECOND, UNKNOWN_STAMP, FleetClock
 from kvferry.node import NodeInfo
 
-_LOG_CAPACITY = 1 << 19  # A full log takes 24 MiB.
+_LOG_CAPACITY = 1 << 19  # The number of entries in each change log. A full log takes 24 MiB.
 _MAX_DISK_FORMATS = 1024
 
 
@@ -46,7 +46,7 @@ class OrderExchange(Protocol):
 
 
 class Order:
-    """The clock, floors and change logs of one sidecar. Event loop only.
+    """One sidecar's fleet clock, erase records (floors) and logs of puts and deletes (changes). Event loop only.
 
     Attributes:
         puts: The latest puts in the fleet.
@@ -60,7 +60,7 @@ class Order:
         issued_by: For a floor's scope, the latest monotonic time at which it can have been issued.
         on_floor: Called without arguments after the floors have changed.
         reporters: Each returns one tier's progress in erasing what a floor covers.
-        storage: None in a pool without a sidecar, like ``exchange``.
+        storage: Saves this state. Like ``exchange``, it is None in a pool without a sidecar.
     """
 
     def __init__(self, clock: Clock) -> None:
@@ -106,7 +106,10 @@ class Order:
         return max(self.puts.find(head), self.deletes.find(head), self.late.find(head) if self.late.end > 1 else 0)
 
     def ensure_disk_gaps(self, name: str) -> DiskGaps:
-        """Return the record of a disk's format. One that no file mentions has no values of this release yet."""
+        """Return the record of the changes that a disk's block format has missed, and create it if needed.
+
+        A format that no state file mentions has no timestamped values yet, and so has missed nothing.
+        """
         if name not in self.disk_gaps:
             while len(self.disk_gaps) >= _MAX_DISK_FORMATS:
                 del self.disk_gaps[min(self.disk_gaps, key=lambda each: self.disk_gaps[each].applied)]
@@ -131,7 +134,10 @@ class Order:
             self.notify()
 
     def note_horizons(self, horizons: Sequence[int], skipped: Sequence[int]) -> None:
-        """Find out from a peer's message, before its changes are received, whether this sidecar has missed any for good."""
+        """Work out from a peer's message whether any puts or deletes left the fleet's logs before they reached this sidecar.
+
+        Call this before the message's changes are added.
+        """
         has_stamped_values = self.puts.end > 1 or self.lost_until or (self.storage is not None and not self.storage.is_complete)
         for log, horizon, last_skipped in zip(self.logs, horizons, skipped, strict=False):
             missed = horizon if horizon > max(log.received, log.fleet_horizon) else last_skipped
@@ -139,14 +145,17 @@ class Order:
             log.fleet_horizon = max(log.fleet_horizon, horizon)
 
     def receive(self, log: ChangeLog, rows: Rows) -> None:
-        """Add changes from a peer. The old log of one that returns must not push out newer changes."""
+        """Add a peer's puts or deletes.
+
+        Very old ones go to a separate log, so that a returning peer cannot push out newer ones.
+        """
         if len(rows):
             is_late = rows[:, STAMP] <= self._get_late_limit(log)
             self.merge(self.late, rows[is_late])
             self.merge(log, rows[~is_late])
 
     def merge(self, log: ChangeLog, rows: Rows, origin: int = FROM_PEER) -> None:
-        """Add changes to one log."""
+        """Add puts or deletes to one change log, and advance the clock past their timestamps."""
         if len(rows):
             latest = int(rows[:, STAMP].max())
             self.clock.observe(latest)
@@ -156,14 +165,21 @@ class Order:
             self.notify()
 
     def measure_age(self, floor: Floor) -> int:
-        """Return the nanoseconds that have certainly passed since a known floor was issued. No host's time of day enters it."""
+        """Return a lower bound on the nanoseconds since a known erase was issued.
+
+        It does not depend on any host's time of day.
+        """
         return int((self._now() - self.issued_by[floor.scope]) * SECOND)
 
     def learn(self, floor: Floor, lead: int = 0, age: int = 0) -> None:
-        """Apply a floor that may be new. ``lead`` is the nanoseconds by which this clock is ahead of the sender's."""
+        """Apply an erase that was issued elsewhere.
+
+        ``lead`` is the nanoseconds by which the local clock is ahead of the sender's.
+        """
         self.clock.observe(floor.stamp)
         cutoff = self.clock.stamp()
-        # Values carry their stamps. An unread file may show that the floor was applied long ago.
+        # An erase that arrives late normally also covers what was stored since. That is not needed for remove_all, because values
+        # carry their timestamps. Nor is it done while a state file is unread, which may show that the erase was applied long ago.
         if floor.scope.marker or (self.storage is not None and not self.storage.is_complete):
             cutoff = min(cutoff, floor.stamp + lead)
         self.add_floor(floor, cutoff, age)

@@ -1,4 +1,4 @@
-"""Keeps a sidecar's floors and changes across restarts.
+"""Keeps a sidecar's erase records (floors) and its logs of puts and deletes (changes) across restarts.
 
 Every disk directory has a full copy, which a thread of its own writes, so that a drive can fail or hang. The socket directory has
 the floors and the sidecar's own latest changes. Those reach its page cache before they are acknowledged, so they outlive a crash.
@@ -37,15 +37,15 @@ _BATCH_SECONDS = 0.5
 _RETRY_SECONDS = 1.0
 _WAIT_SECONDS = 2.0
 _FULL_LOG_SECONDS = 10.0
-# The saved clock is at most this old.
+# The fleet clock's reading in the state file is refreshed at this interval.
 _CLOCK_SECONDS = 60
-_MERGE_ROWS = 4096  # About 2 ms.
-_RECENT_RECORDS = 1 << 15  # For each of puts and deletes.
+_MERGE_ROWS = 4096  # Merging this many saved changes blocks the event loop for about 2 ms.
+_RECENT_RECORDS = 1 << 15  # The socket directory keeps this many puts, and as many deletes.
 
 
 @dataclass(eq=False)
 class _Copy:
-    """The files in one directory.
+    """One directory's copy of the state file and the change log, and how current that copy is.
 
     Attributes:
         is_ours: The sidecar has locked the directory, and may write to it.
@@ -89,7 +89,8 @@ class RecentChanges:
             if self._fd is None:
                 self._fd = os.open(self._path, os.O_RDWR | os.O_CREAT, 0o600)
             os.pwrite(self._fd, files.encode_record(head, stamp, IS_OWN | is_delete), slot * RECORD_BYTES)
-        except OSError:  # Disks and peers still get the change. Saving the state file reports the cause.
+        # A failed write is tolerated: disks and peers still get the change, and saving the state file reports the cause.
+        except OSError:
             return
 
     def close(self) -> None:
@@ -99,7 +100,7 @@ class RecentChanges:
 
 
 class Storage:
-    """Loads and saves ``order``. ``disk_dir`` is the sidecar's setting. Event loop only.
+    """Loads and saves the record of puts, deletes and erases in ``order``. ``disk_dir`` is --disk-dir. Event loop only.
 
     Attributes:
         peers: The name of each known sidecar, by control address.
@@ -131,7 +132,7 @@ class Storage:
         return self._has_searched and self._local.is_read and all(copy.is_read for copy in self._copies.values())
 
     async def run(self) -> None:
-        """Work until cancelled."""
+        """Load the saved deletes and erases, and keep each directory's copy current, until cancelled."""
         with contextlib.closing(self.recent):
             async with asyncio.TaskGroup() as group:
                 group.create_task(self._keep(self._local))
@@ -148,7 +149,7 @@ class Storage:
             self._take_over_lease()
 
     def adopt(self, directories: Iterable[Path]) -> None:
-        """Keep a copy in each of a pool's disk directories from now on."""
+        """Keep a copy of the change logs and erase records in each of a pool's disk directories from now on."""
         for copy in map(self._ensure_copy, directories):
             copy.is_ours = True
             copy.changed.set()
@@ -168,7 +169,7 @@ class Storage:
         self.recent.add(head, stamp, is_delete=is_delete)
 
     def hurry(self) -> None:
-        """Start to save without waiting for further changes."""
+        """Start saving the latest changes now, instead of waiting to batch them with further ones."""
         for copy in (self._local, *self._copies.values()):
             copy.urgent.set()
 
@@ -197,7 +198,10 @@ class Storage:
         return f"{disks[0].directory}: {disks[0].error or 'the disk is not responding'}"
 
     async def save_last(self, swept_version: int) -> None:
-        """Record a clean stop. The disks have applied this version of the floors."""
+        """Save the final state at a clean stop.
+
+        ``swept_version`` is the version of the erase records that the disks have applied.
+        """
         order = self._order
         order.lease.last_put = 0
         if await self.save() or order.is_empty:
@@ -219,7 +223,11 @@ class Storage:
         order.lease.update(order.clock.stamp(), are_puts_saved=copy.ends[0] >= order.puts.own_end)
 
     def _take_over_lease(self) -> None:
-        """If an earlier run has left its lease open, only the socket directory can have its last puts."""
+        """Note which puts a crash may have lost.
+
+        An open lease means that the earlier run may have acknowledged puts without syncing them. Unless the socket directory
+        still has their records, they count as lost.
+        """
         order = self._order
         end = self._earlier_lease_end
         order.lease.end = max(order.lease.end, end)
@@ -284,7 +292,9 @@ class Storage:
             self.recent.resume(slots)
             if state is None or state.boot_id == self._boot_id:
                 self._recent_since = int(rows[0, STAMP])
-            if any(each.horizon for each in self._order.logs):  # The disks' older changes would push these out.
+            # If the logs are full, load the disks' copies first. Their older changes would push out the socket directory's newer
+            # ones.
+            if any(each.horizon for each in self._order.logs):
                 await self._wait_until(lambda: self._has_tried(self._copies.values()), _FULL_LOG_SECONDS)
         async with self._merging:
             for first in range(0, len(rows), _MERGE_ROWS):
@@ -324,14 +334,15 @@ class Storage:
         if state.boot_id == self._boot_id and state.uptime <= time.monotonic():
             return int((time.monotonic() - state.uptime) * SECOND)
         elapsed = time.time_ns() - state.wall_time
-        return max(elapsed, 2 * _CLOCK_SECONDS * SECOND)  # The earlier run may have issued stamps for that long.
+        # After a reboot, skip ahead by at least the time for which the earlier run may have issued timestamps without saving.
+        return max(elapsed, 2 * _CLOCK_SECONDS * SECOND)
 
     def _summarize(self) -> object:
         """Return a value that changes whenever the state file must be written again."""
         order = self._order
         stamp = order.clock.stamp()
         clock = (round((stamp - time.time_ns()) / SECOND), stamp // (_CLOCK_SECONDS * SECOND))
-        # The saved progress of the disks must stay well ahead of what the logs forget.
+        # Save after each quarter turn of a change log, so that the disks' saved progress stays ahead of what the logs drop.
         turnover = [(4 * (each.end - 1) // each.capacity, each.missed) for each in order.logs]
         gaps = (len(order.disk_gaps), order.lost_until, order.lease.closed)
         return order.floors.version, self._swept_version, dict(self.peers), clock, turnover, gaps
@@ -368,7 +379,8 @@ class Storage:
             return
         max_bytes = 2 * RECORD_BYTES * sum(each.capacity for each in order.logs)
         offset = copy.log_bytes if copy.log_bytes < max_bytes else 0
-        if not offset and any(each.horizon for each in order.logs):  # The new file will lack what the horizons stand for.
+        # A rewritten log file lacks the changes that have left the logs, so first save the timestamps up to which they have left.
+        if not offset and any(each.horizon for each in order.logs):
             copy.summary = None
             await self._write_state(copy)
 
@@ -386,7 +398,7 @@ class Storage:
 
         try:
             copy.log_bytes = await in_own_thread(write)
-        except FileNotFoundError:  # The drive was replaced.
+        except FileNotFoundError:  # The log file is gone because the drive was replaced, so write all of it again.
             offset = 0
             copy.log_bytes = await in_own_thread(write)
         copy.ends = ends
@@ -400,7 +412,8 @@ def _read_directory(directory: Path) -> tuple[SavedState | None, tuple[Rows, Row
     if data and state is None:
         log.warning("ignoring a corrupt record of erases: %s", logs.shown(path=directory / STATE_FILE))
     if state is not None and state.is_swept and state.floors:
-        with contextlib.suppress(OSError):  # The floors of a read-only drive must still be loaded.
+        # Ignore a failed write, because the erase records of a read-only drive must still be loaded.
+        with contextlib.suppress(OSError):
             redate_records(directory, dict(state.floors), state.stamp, (directory / STATE_FILE).stat().st_mtime_ns)
     return state, files.decode_records(files.read_file(directory / LOG_FILE))
 

@@ -1,4 +1,4 @@
-"""Removes a pool's dead blocks in the background. The gate hides them until then."""
+"""Removes a pool's replaced, deleted and erased blocks in the background. Until then, ``gate.py`` hides them from readers."""
 
 from __future__ import annotations
 
@@ -17,11 +17,11 @@ from kvferry.kvstore.value_heads import VALUES_MODEL, get_marker
 
 _BATCH_SECONDS = 0.1
 _RETRY_SECONDS = 0.5
-_SLICE = 256  # A few milliseconds.
+_SLICE = 256  # Checking this many keys blocks the event loop for a few milliseconds.
 
 
 class Sweeper:
-    """Follows the sidecar's floors and changes for ``node``. Event loop only."""
+    """Applies the fleet's erases, puts and deletes to the memory and disk of the pool ``node``. Event loop only."""
 
     def __init__(self, node: CachePool) -> None:
         self._node = node
@@ -29,13 +29,14 @@ class Sweeper:
         self._logs = (*node.order.logs, node.order.late)
         self._swept: dict[Scope, Floor] = {}
         self._num_erased: dict[Scope, int] = {}
-        self._overtaken: set[Scope] = set()  # A later floor arrived during their sweep, and continues its count.
-        self._held: dict[BlockKey, None] = {}  # dead blocks that are still in use
+        # The scopes that were erased again during their sweep. The next sweep continues their count of erased blocks.
+        self._overtaken: set[Scope] = set()
+        self._held: dict[BlockKey, None] = {}  # Deleted or erased blocks that cannot be freed yet, because they are in use.
         self._order.on_floor.append(self._void_writes)
         self._order.reporters.append(self.report)
 
     async def run(self) -> None:
-        """Sweep until cancelled."""
+        """Remove replaced, deleted and erased blocks from memory and disk, until cancelled."""
         async with asyncio.TaskGroup() as group:
             group.create_task(self._sweep_memory())
             group.create_task(self._sweep_disk())
@@ -123,7 +124,10 @@ class Sweeper:
         return num_discarded + len(held)
 
     async def _sweep_disk(self) -> None:
-        """Remove the heads that were written before their latest change. The disk tier itself applies floors."""
+        """Remove from disk the values that have been replaced or deleted since their write.
+
+        The disk tier itself applies erases.
+        """
         if (disk := self._node.disk) is None:
             return
         changed = self._order.watch()
@@ -151,7 +155,7 @@ class Sweeper:
                 self._node.gate.update_disk_gaps(store).applied = started
 
     def _read_changes(self, changes: ChangeLog, start: int, end: int) -> dict[BlockKey, int]:
-        """Return the stamps in a slice of a log, except for the changes that the pool has made itself."""
+        """Return the timestamp of each key in a slice of a change log, except for the changes that this pool has made itself."""
         rows, origins = changes.read(start, min(start + _SLICE, end))
         rows = rows[origins != self._node.gate.origin]
         return dict(zip(list_heads(rows), rows[:, STAMP].tolist(), strict=True))

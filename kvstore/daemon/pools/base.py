@@ -1,4 +1,4 @@
-"""What every pool has: an address in the cluster, an attached worker and a current generation."""
+"""What every pool has: an address in the cluster, an attached worker and a *generation*, its blocks for the current model."""
 
 from __future__ import annotations
 
@@ -64,13 +64,13 @@ class WorkerSession:
     device_engine: Engine | None = None
     """The sender for the device memory that the worker has exported for GPUDirect."""
     device_grants: DeviceGrants | None = None
-    """The grants on that memory, if the worker has also lent it for receiving."""
+    """The write grants on the worker's GPU memory, if it has also exported that memory for receiving."""
     device_views: dict[int, tuple[Engine, DeviceGrants]] = field(default_factory=dict)
-    """Both of those for each view of cache groups, which the worker lends separately."""
+    """The sender and the write grants for each set of KV cache groups (a *view*) that the worker exports separately."""
     _callbacks: dict[Callable[[], None], None] = field(default_factory=dict)
 
     def find_device(self, view: int) -> tuple[Engine | None, DeviceGrants | None]:
-        """Return the sender and the grants of a view of the worker's device memory, as far as it has lent that."""
+        """Return the sender and the write grants for one view of the worker's GPU memory. Each is None unless it was exported."""
         return self.device_views.get(view, (None, None)) if view else (self.device_engine, self.device_grants)
 
     def on_end(self, callback: Callable[[], None]) -> None:
@@ -96,7 +96,8 @@ def open_session(number: int, worker: WorkerInfo, clock: Clock, start: Callable[
         loop.call_soon_threadsafe(session.end, error)
 
     reader = DoorbellReader(worker.layout.layers, clock, on_failure)
-    reader.starts_on_use = worker.gives_blocks  # Only the connectors of earlier releases ring it.
+    # Start the doorbell thread of an engine only on first use, because only the connectors of earlier releases use it.
+    reader.starts_on_use = worker.gives_blocks
     session = WorkerSession(number, worker, reader, loop.create_future())
     try:
         start(reader)
@@ -138,7 +139,7 @@ def fit_layout(worker: WorkerInfo, arena_bytes: int, address: NodeAddress) -> La
 
 
 def supports_order(worker: WorkerInfo, pool: Layout) -> bool:
-    """Return whether a worker can address the blocks of ``pool``. One that asks for an order uses whichever it is given."""
+    """Return whether a worker can address the blocks of ``pool``. A worker that prefers an axis order accepts any."""
     return bool(worker.pool_order) or worker.layout.order == pool.order
 
 
@@ -180,22 +181,26 @@ class BasePool:
         self.lookups = Lookups(self.clock)
         self.pushes = OutgoingTransfers(self.address, self.clock, self.lookups.sent, self.on_sent)
         self.incoming = IncomingTransfers(lambda: self.generation.store, self.on_received)
-        self.list_held_loads: Callable[[], tuple[Holding, ...]] = tuple  # the holds in the engine's own cache
+        # Returns the blocks of the engine's own KV cache that failed direct loads still hold.
+        self.list_held_loads: Callable[[], tuple[Holding, ...]] = tuple
         self.mappings = Mappings()
-        self.has_fences = asyncio.Event()  # set while a worker that has left may still access the blocks that it held
+        # This event is set while a worker that has left may still access the blocks that it held.
+        self.has_fences = asyncio.Event()
         self.refusals = Refusals()
         self.lifecycle = Lifecycle()
         self.changed = asyncio.Event()
         self.drained = asyncio.Event()
         self.session_or_none: WorkerSession | None = None
         self.last_worker: WorkerInfo | None = None
-        self.generation_or_none: PoolGeneration | None = None  # None before the first worker and between generations
-        self.is_engine_managed = False  # whether the engine allocates the current generation's blocks
-        self._pending: asyncio.Future[None] | None = None  # a thread that is closing a generation or growing the arena
-        self._may_lack_arena = False  # Growing releases the old arena first, and has failed.
+        # The pool has no generation before the first worker, or while it changes its layout or model.
+        self.generation_or_none: PoolGeneration | None = None
+        self.is_engine_managed = False  # Whether the engine, and not the sidecar, allocates the pool's blocks.
+        # The result of a thread that is closing a pool generation or growing the arena.
+        self._pending: asyncio.Future[None] | None = None
+        self._may_lack_arena = False  # Stays set if growing the arena fails, because the old arena is released first.
         self._num_sessions = 0
-        self._closed_readers: list[DoorbellReader] = []  # their threads may still be exiting
-        self._new_deadline = asyncio.Event()  # wakes the sweeper
+        self._closed_readers: list[DoorbellReader] = []  # Closed doorbell readers whose threads may still be exiting.
+        self._new_deadline = asyncio.Event()  # Wakes the task that reclaims expired grants and leases.
         self._next_sweep = -math.inf
 
     def describe(self) -> NodeInfo:
@@ -343,7 +348,8 @@ class BasePool:
         self._loop = asyncio.get_running_loop()
         while True:
             self._new_deadline.clear()
-            self._next_sweep = math.inf  # A deadline that another thread adds during the sweep causes another one.
+            # If another thread adds a deadline while expired holds are being reclaimed, this makes it request another pass.
+            self._next_sweep = math.inf
             seconds = store.expire(self.pushes.owners()) if (store := self.store_or_none) else None
             seconds = _SWEEP_SECONDS if seconds is None else min(seconds, _SWEEP_SECONDS)
             self._next_sweep = self.clock.now() + seconds
@@ -353,7 +359,8 @@ class BasePool:
         """Close the current generation and join the doorbell threads."""
         if self.generation_or_none is not None:
             await asyncio.to_thread(self.generation_or_none.close)
-        with contextlib.suppress(TimeoutError):  # A transfer that is still connecting no longer reads the arena.
+        # The wait may time out safely, because a transfer that is still connecting will no longer read the arena.
+        with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_JOIN_SECONDS):
                 await self.pushes.quiet()
         self.pushes.close()
@@ -419,7 +426,7 @@ class BasePool:
         self.lookups.serve(self.generation_or_none.store)
 
     async def _finish_pending(self) -> None:
-        """Wait for the background thread, if any. If this call is cancelled, the next attachment waits instead."""
+        """Wait for the thread that closes a generation or grows the arena. If cancelled, the next attachment waits instead."""
         if (pending := self._pending) is not None:
             await asyncio.wait([pending])
             self._pending = None

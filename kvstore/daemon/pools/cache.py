@@ -26,7 +26,7 @@ from kvferry.node import NodeInfo, NodeStatus
 from kvferry.stored import Reuse
 from kvferry.types import BlockId, OwnerId, Pin, is_probe, request_of
 
-if TYPE_CHECKING:  # It needs an optional package.
+if TYPE_CHECKING:  # The object tier needs an optional package, so it is not imported at run time.
     from kvferry.kvstore.daemon.tiers.objects import ObjectTier
 
 __all__ = ["CachePool", "PrefetchOutcome"]
@@ -102,7 +102,7 @@ class CachePool(BasePool):
             self.note_use(keys)
 
     def note_use(self, keys: Sequence[BlockKey]) -> None:
-        """Keep a prefix that is read or extended in the object store."""
+        """Note that a prefix was read or extended, so that its objects in the bucket are renewed before they expire."""
         if self.objects is not None:
             self.objects.note_use(keys)
 
@@ -165,7 +165,7 @@ class CachePool(BasePool):
         return num_in_memory + (num_on_disk_alone or 0)
 
     async def retire_head(self, head: BlockKey) -> None:
-        """Return at a moment when neither memory nor any disk directory has the head of a value. It waits for readers.
+        """Remove a value's first block from memory and all disk directories, waiting for its readers, before it is replaced.
 
         Raises PeerUnavailableError if a directory that may have the head cannot be written.
         """
@@ -183,14 +183,17 @@ class CachePool(BasePool):
             self._end_deletions(store, (head,))
 
     def is_being_deleted(self, key: BlockKey) -> bool:
-        """Return whether a lookup that starts at ``key`` must miss. The writer of a block may still read it back."""
+        """Return whether a lookup from ``key`` must miss because a deletion is pending.
+
+        The block's writer may still read it back.
+        """
         if not self._deletions.is_pending(key, self.clock.now()):
             return False
         block = self.generation.store.ask(lambda pool, _: pool.stored().get(key))
         return block is None or block.writer is None
 
     def _end_deletions(self, store: Store, keys: Collection[BlockKey]) -> None:
-        """Admit readers again, except to the blocks whose deletion waits only for earlier readers."""
+        """Let readers find ``keys`` again after a deletion, except for blocks whose deletion still waits for earlier readers."""
         stored = store.ask(lambda pool, _: pool.stored())
         waiting = {key for key in keys if key in stored and stored[key].pin is not Pin.HARD}
         self._deletions.end(key for key in keys if key not in waiting)

@@ -8,7 +8,8 @@ from kvferry.keys import BlockKey
 
 __all__ = ["Deletions"]
 
-_SECONDS = 1.0  # Callers repeat a deletion more often than this while it finds readers.
+# A pending deletion blocks new readers for this long. Its caller retries sooner for as long as earlier readers remain.
+_SECONDS = 1.0
 
 
 class Deletions:

@@ -56,11 +56,12 @@ class DeviceGrants:
         self._clock = clock
         self._windows = windows
         self._settled = settled
-        self._whole: Any = np.zeros(1, np.uint64), np.full(1, self.layout.pool_bytes, np.uint64)  # as the core takes them
+        # The offset and length of the whole KV cache, as the arrays that the native core takes.
+        self._whole: Any = np.zeros(1, np.uint64), np.full(1, self.layout.pool_bytes, np.uint64)
         self._lock = threading.Lock()
         self._table = GrantTable(self.layout)
         self._writable: dict[GrantId, Epoch] = {}
-        self._failures: dict[GrantId, KvferryError] = {}  # until they are concluded
+        self._failures: dict[GrantId, KvferryError] = {}  # Each failed grant's error, until conclude() raises it.
         self._error: KvferryError | None = None
 
     def receive(self, request: Receive) -> Grant:
@@ -104,7 +105,7 @@ class DeviceGrants:
         for grant, epoch in list(self._writable.items()):
             self.quiet(grant, epoch)
 
-    # The receiver's Gate protocol.
+    # The following methods implement the Gate protocol, through which the receiver reports writes and failures.
 
     def arrived(self, grant: GrantId, epoch: Epoch, span: PagesReady, nbytes: int, source: Layout | None = None) -> None:
         self._step(self._table.arrived, grant, epoch, span, nbytes, self._clock.now(), source)

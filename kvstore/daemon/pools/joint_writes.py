@@ -23,13 +23,13 @@ __all__ = ["JointWrites"]
 
 log = logging.getLogger(__name__)
 
-# How long the blocks wait for their other parts. An engine's ranks write the same blocks in the same order.
+# How long partly written blocks wait for the other ranks' parts. An engine's ranks write the same blocks in the same order.
 _WAIT_SECONDS = 10.0
 
 
 @dataclass(eq=False, slots=True)
 class _Write:
-    """``missing`` are the parts that have no writer yet."""
+    """Blocks that several ranks are writing in parts. ``missing`` are the parts that have no writer yet."""
 
     owner: OwnerId
     store: Store
@@ -50,7 +50,8 @@ class JointWrites:
     def __init__(self, node: CachePool, release: Callable[[OwnerId], None]) -> None:
         self._node = node
         self._release = release
-        self._by_keys: dict[tuple[BlockKey, ...], list[_Write]] = {}  # Two engines may write the same blocks at once.
+        # A chain of keys can have several writes, because two engines may store the same blocks at once.
+        self._by_keys: dict[tuple[BlockKey, ...], list[_Write]] = {}
         self._by_writer: dict[OwnerId, _Write] = {}
         self._numbers = count(1)
         self._has_warned = False
@@ -88,7 +89,7 @@ class JointWrites:
         return True
 
     def forget(self, writer: OwnerId) -> None:
-        """Discard the write of a writer that is released without a commit, if it has one."""
+        """Discard the partly written blocks of a rank that is released without committing its part, if it has any."""
         if (write := self._by_writer.get(writer)) is not None:
             self._end(write)
 

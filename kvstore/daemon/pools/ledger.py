@@ -45,7 +45,7 @@ class DeadlockDetector:
 
     def __init__(self) -> None:
         self._failures: dict[OwnerId, tuple[float, float]] = {}
-        """The times of each owner's first and latest failure."""
+        """The times of each owner's first and latest failed allocation."""
 
     def refused(self, owner: OwnerId, blocks: int, waiting: Sequence[Grant], usable: int, now: float) -> Grant | None:
         """Record a failed allocation of ``blocks`` blocks, and return the grant to revoke, if any.

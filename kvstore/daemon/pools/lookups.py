@@ -29,7 +29,7 @@ _MAX_CHAIN_BYTES = 8 << 20
 _MAX_NAMESPACES = 64
 _FOLLOW_SECONDS = 5.0
 _BUSY_FOLLOW_SECONDS = 0.05
-_EVENTS_PER_STEP = 2048  # about 2 ms
+_EVENTS_PER_STEP = 2048  # Applying this many journal events blocks the event loop for about 2 ms.
 _MAX_LOST_KEYS = 1 << 15
 # vLLM turns a request ID into [SAMPLE_][ENDPOINT-]ID[-PROMPT][-RANDOM], such as cmpl-ID-0-83222783.
 _VLLM_PREFIX = re.compile(r"(\d+_)?([a-z]+-)*")
@@ -39,7 +39,7 @@ _VLLM_INTERNAL_ID = re.compile(r"([^-_]+[-_].+)-[0-9a-f]{8}(#\d+)?")
 
 @dataclass(slots=True)
 class _Use:
-    blocks: Counter[MissReason | None] = field(default_factory=Counter)  # None counts the hits.
+    blocks: Counter[MissReason | None] = field(default_factory=Counter)  # Blocks are counted by miss reason, and hits under None.
     sent_bytes: int = 0
 
 
@@ -164,7 +164,10 @@ class Lookups:
         return NamespaceUse(namespace, use.blocks[None], missed, blocks, quota, use.sent_bytes)
 
     def _apply_journal(self, store: Store) -> int:
-        """Apply the next events and return their number. Skipping those that have left the journal counts as a full step."""
+        """Apply the pool's next journal events to the record of miss causes, and return their number.
+
+        If the journal has overflowed, skip to its end and report a full batch.
+        """
         columns = store.ask(lambda pool, _: pool.tree.journal.read_columns(self._position, _EVENTS_PER_STEP))
         if columns is None:
             self._position = store.position

@@ -20,17 +20,19 @@ _TRANSIENT_ERRORS = (errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.ENOLCK)
 
 
 class Mappings:
-    """Event loop only.
+    """Tracks which engines (members) of a shared pool may still have its arena mapped. Event loop only.
 
-    A released worker never claims its lock, so the lock counts for every member that was waiting for the arena when it was taken.
+    A worker of an earlier release never says which lock is its own, so the lock counts for every member that was waiting for the
+    arena when it was taken.
     """
 
     def __init__(self) -> None:
         self._arena: Arena | None = None
         self._numbers = count(arena_locks.FIRST_UNCLAIMED)
-        self._unclaimed: dict[int, frozenset[int]] = {}  # the members that may have each lock
+        # For each lock on the arena that no worker has claimed, the engines that may hold it.
+        self._unclaimed: dict[int, frozenset[int]] = {}
         self._waiting: set[int] = set()
-        self._num_expected = 0  # workers that have attached, but not requested the arena
+        self._num_expected = 0  # Counts the workers that have attached, but have not requested the arena yet.
 
     def expect(self, membership: int) -> None:
         """Record that a worker has attached, and will request the arena once."""
@@ -38,7 +40,7 @@ class Mappings:
         self._num_expected += 1
 
     def leave(self, membership: int) -> None:
-        """Record that a member can no longer get blocks."""
+        """Record that an engine has left the shared pool, and can no longer get blocks."""
         self._waiting.discard(membership)
 
     @contextmanager
@@ -67,7 +69,8 @@ class Mappings:
     def is_mapped(self, membership: int) -> bool:
         """Return whether a worker of this member may still access the arena."""
         numbers = [number for number, members in self._unclaimed.items() if membership in members]
-        return any(map(self._is_locked, (*numbers, membership)))  # This order cannot miss a lock that is being claimed.
+        # Check the unclaimed locks first. A worker takes its new lock before it drops the old one, so this order misses neither.
+        return any(map(self._is_locked, (*numbers, membership)))
 
     def _is_locked(self, number: int) -> bool:
         return self._arena is not None and self._arena.fd >= 0 and arena_locks.is_locked(self._arena.fd, number)

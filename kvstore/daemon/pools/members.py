@@ -41,9 +41,10 @@ class Members:
         self._engines: dict[str, _Engine] = {}
         self._shared: tuple[WorkerSession, Attached] | None = None
         self._joining = asyncio.Lock()
-        # A late call to a restarted sidecar must not pass for one of a current member.
+        # Membership numbers start at random, so that a late call to a restarted sidecar cannot pass for a current engine's.
         self._numbers = count(1 + int(secrets.token_hex(4), 16))
-        self._fenced: dict[int, tuple[Store, list[OwnerId]]] = {}  # by membership
+        # The quarantined holds of each engine that has left but may still map the arena, by membership number.
+        self._fenced: dict[int, tuple[Store, list[OwnerId]]] = {}
 
     @asynccontextmanager
     async def attached(self, worker: WorkerInfo) -> AsyncIterator[tuple[WorkerSession, Attached]]:
@@ -66,7 +67,9 @@ class Members:
             self._engines[worker.engine_id] = engine
         self._node.mappings.expect(engine.membership)
         try:
-            names_holds = worker.engine_id or worker.role is Role.STORE  # The router names those of a prefill or decode worker.
+            # A store worker puts its membership number in its owner IDs. Those of a prefill or decode worker come from the
+            # router.
+            names_holds = worker.engine_id or worker.role is Role.STORE
             yield session, replace(attached, membership=engine.membership if names_holds else 0)
         finally:
             engine.num_workers -= 1
@@ -104,7 +107,10 @@ class Members:
             self._node.detach(session)
 
     def _is_of(self, owner: OwnerId, membership: int) -> bool:
-        """Return whether a member that has left had this hold. The last one had all whose names have no membership."""
+        """Return whether a hold belongs to an engine that has left.
+
+        The last engine to leave owns all holds that name no engine.
+        """
         is_unnamed = owner in (prefill_owner(request_of(owner)), decode_owner(request_of(owner)))
         return membership_of(owner) == membership or (is_unnamed and not self._engines)
 

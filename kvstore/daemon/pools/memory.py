@@ -47,7 +47,7 @@ __all__ = ["DeviceMemory", "PoolMemory", "find_nodes"]
 
 log = logging.getLogger(__name__)
 
-_REGION = 0  # The arena is the only region.
+_REGION = 0  # The arena is the pool's only registered memory region.
 
 
 class DeviceMemory(NamedTuple):
@@ -215,7 +215,8 @@ class PoolMemory:
         )
 
     def _needs_new_arena(self) -> bool:
-        return self.arena.fd < 0 or self._nodes != self._wanted_nodes  # Pages that a NIC has pinned cannot migrate.
+        # Another NUMA placement needs a new arena, because pages that a NIC has pinned cannot migrate.
+        return self.arena.fd < 0 or self._nodes != self._wanted_nodes
 
     def _allocate(self, nbytes: int) -> None:
         config = self._config
@@ -275,6 +276,6 @@ def _register_with_fallback(policy: PathPolicy, arena: Arena, settings: RdmaSett
 def _register(ports: Sequence[RdmaPort], arena: Arena) -> Regions:
     with contextlib.ExitStack() as stack:
         regions = stack.enter_context(contextlib.closing(Regions(ports=ports)))
-        regions.register(arena.array, arena.fd, readable=False)  # All transfers are writes.
+        regions.register(arena.array, arena.fd, readable=False)  # Peers get no read access, because all transfers are writes.
         stack.pop_all()
     return regions

@@ -18,21 +18,22 @@ _MAX_WAIT_SECONDS = 2.0
 
 
 class StorePlacement:
-    """Event loop only."""
+    """Chooses the NUMA nodes of a store pool from the GPUs of the ranks that share it. Event loop only."""
 
     def __init__(self) -> None:
-        self._gpu_nodes: dict[int, NumaNode | None] = {}  # by local rank
+        self._gpu_nodes: dict[int, NumaNode | None] = {}  # The NUMA node of each local rank's GPU.
         self._arrivals: defaultdict[int, asyncio.Event] = defaultdict(asyncio.Event)
 
     async def choose_nodes(self, request: OpenRank) -> tuple[NumaNode, ...]:
-        """Return the nodes for the store pool of a rank, which does not exist yet."""
+        """Return the NUMA nodes on which to allocate a rank's new store pool."""
         own = find_nodes(request.pci_address)
         if request.num_store_ranks <= 1:
             return own
         self._gpu_nodes[request.local_rank] = own[0] if own else None
         self._arrivals[request.local_rank].set()
         nodes = find_nodes(request.pci_address, is_shared=True)
-        has_several_engines = request.num_store_ranks > request.tp_size  # Each part then has a GPU in every engine.
+        # If several engines share the pool, a GPU of every engine uses each part of it, so no NUMA node is best for a part.
+        has_several_engines = request.num_store_ranks > request.tp_size
         if not own or has_several_engines or request.is_store_block_major:
             return nodes
         ranks = range(request.store_rank, request.store_rank + request.num_store_ranks)

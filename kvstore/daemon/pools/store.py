@@ -114,15 +114,17 @@ class Store:
         self._grants = GrantTable(layout)
         self._ledger = GrantLedger(layout, self._pool, self._grants, numbers, clock, windows, region, checks, self._checked)
         self.counted: set[GrantId] = set()
-        """The grants for which ``settled`` is called on every arrival."""
-        self._fences: dict[OwnerId, bool] = {}  # whether a peer may also still read the owner's blocks
-        self._void: dict[OwnerId, float] = {}  # the start of each hold that an erase has overtaken
+        """The grants for which the ``settled`` callback runs whenever pages arrive, and not only at the end."""
+        # The holds of departed workers that may still access their blocks. The value says whether a peer may still read them too.
+        self._fences: dict[OwnerId, bool] = {}
+        # The start time of each hold that began before an erase of its namespace. Its blocks are never cached.
+        self._void: dict[OwnerId, float] = {}
         self.copied_at = np.zeros(layout.blocks)
         """When each block was last filled from a tier or a peer. Its content may then be older than its ``stored_at``."""
         self.num_refusals = 0
         """The number of allocations that have failed for lack of free blocks."""
 
-    # Blocks held by the worker.
+    # The following methods manage the blocks that the worker holds.
 
     def acquire(
         self,
@@ -166,12 +168,15 @@ class Store:
     def seal_copies(
         self, owner: OwnerId, blocks: Sequence[BlockId], keys: Sequence[BlockKey], after: BlockKey | None = None
     ) -> None:
-        """Seal blocks that have come from a tier or a peer."""
+        """Cache blocks that were filled from a lower tier or a peer, and record that they are copies."""
         self.seal(owner, blocks, keys, after)
         self.copied_at.put(blocks, self._clock.now())
 
     def void_holds(self, is_erased: Callable[[Namespace, float], bool]) -> None:
-        """Ignore all further seals of the holds for whose namespace and start time ``is_erased`` is true."""
+        """Keep the holds that began before an erase from caching their blocks.
+
+        ``is_erased`` gets a hold's namespace and start.
+        """
         with self._lock:
             starts = {owner: self._pool.held_since(owner) for owner in self._pool.owners()}
             self._void = {owner: since for owner, since in starts.items() if is_erased(self._pool.namespace_of(owner), since)}
@@ -261,7 +266,7 @@ class Store:
                     self._pool.release(owner)
         self._notify(done)
 
-    # Cached blocks and leases.
+    # The following methods look up and lease cached blocks.
 
     def ask(self, question: Callable[[BlockPool, float], T]) -> T:
         """Call ``question(pool, now)`` under the lock and return its result. It may pin or evict blocks."""
@@ -325,7 +330,7 @@ class Store:
         with self._lock:
             self._pool.renew(owner, self._clock.now() + seconds)
 
-    # Grants.
+    # The following methods manage grants, which let a peer write blocks.
 
     def open_grant(self, request: OpenGrant, *, prefills_here: bool = False, counts: bool = True) -> Grant:
         """Allocate blocks for a whole prompt and let one peer write them until the deadline.
@@ -380,7 +385,8 @@ class Store:
                 raise refuse_receive(request, f"{error.what}: {error.why}") from None
             try:
                 return self._ledger.create(request.request, blocks, request.tokens, cached, deadline, every)[0]
-            except InternalError:  # The pool has checked the writable blocks, so the table has refused the cached ones.
+            # The pool has accepted the writable blocks, so the grant table must have rejected the blocks of the cached prefix.
+            except InternalError:
                 self._pool.release(owner)
                 why = f"it names a block twice, or one outside the pool of {self.layout.blocks}"
                 raise refuse_receive(request, why) from None
@@ -430,7 +436,7 @@ class Store:
             return self._grants.layers_in(grant, epoch)
 
     def find_usable_end(self, grant: GrantId) -> int:
-        """See :meth:`GrantTable.find_usable_end`."""
+        """Return the token up to which an incomplete grant's pages may be copied before it is verified, or 0 if none may."""
         with self._lock:
             return self._grants.find_usable_end(grant)
 
@@ -452,7 +458,8 @@ class Store:
             log.warning("reclaimed the blocks of an expired hold: %s", logs.shown(owner=owner))
         return min(deadlines) - now if deadlines else None
 
-    # The receiver's Gate protocol. Events for grants that have ended are ignored.
+    # The following methods implement the Gate protocol, through which the receiver reports writes and failures. Events for grants
+    # that have ended are ignored.
 
     def arrived(self, grant: GrantId, epoch: Epoch, span: PagesReady, nbytes: int, source: Layout | None = None) -> None:
         """Record a completed write."""
@@ -488,7 +495,7 @@ class Store:
             done = self._ledger.apply(self._grants.peer_failed(grant, epoch, error))
         self._notify(done)
 
-    # Status.
+    # The following methods report the pool's status.
 
     @property
     def available(self) -> int:

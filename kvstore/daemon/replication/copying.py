@@ -30,7 +30,7 @@ _STATUS_SECONDS = 5.0
 
 
 def name_copy(kind: str, node: CachePool, number: int) -> RequestId:
-    """Return a request ID that is unique at the peer. The pools of a sidecar have one incarnation, but each counts by itself."""
+    """Return a request ID for a copy between peers. It names the pool, because a sidecar's pools share one incarnation."""
     pool = node.control.partition("#")[2]
     return RequestId(f"{kind}-{node.address.incarnation}{pool}-{number}")
 

@@ -37,7 +37,7 @@ log = logging.getLogger(__name__)
 _PREFIX_SECONDS = 60.0
 _POLL_SECONDS = 1.0
 _TRIES = 3
-_MAX_REFUSED = 8  # rejected prefixes before another successor is tried
+_MAX_REFUSED = 8  # After a successor has rejected this many prefixes, the migration tries another node.
 _MAX_CANDIDATES = 8
 
 
@@ -61,15 +61,16 @@ class Migration:
         self._node = node
         self._directory = directory
         self._random = random
-        self._moved: set[BlockKey] = set()  # the last key of each migrated prefix
-        self._refused: dict[NodeAddress, dict[BlockKey, str]] = {}  # errors by successor and last key
-        self._last_successor: NodeAddress | None = None  # the last successor that accepted blocks
+        self._moved: set[BlockKey] = set()  # The last key of each migrated prefix.
+        # For each successor, why it rejected each prefix, by the prefix's last key.
+        self._refused: dict[NodeAddress, dict[BlockKey, str]] = {}
+        self._last_successor: NodeAddress | None = None  # The last node that accepted migrated blocks.
         self._prompts = 0
 
     async def run(self) -> None:
         """Migrate cached prefixes, including new ones, until cancelled or no successor accepts more."""
         try:
-            _ = self._node.generation  # Raises if no worker is attached.
+            _ = self._node.generation  # Reading the property raises if no worker is attached.
             for tries_left in reversed(range(_TRIES)):
                 if await self._try_successors():
                     return
@@ -83,7 +84,7 @@ class Migration:
             log.info("cache migration finished: %s", logs.shown(blocks=self.blocks, to=self.successor, why=self.why or None))
 
     async def _try_successors(self) -> bool:
-        """Try each candidate in turn. Return False if a later retry may make progress."""
+        """Try to migrate the cache to each candidate node in turn. Return False if a later retry may make progress."""
         try:
             candidates = await self._candidates()
         except KvferryError as error:
@@ -130,7 +131,7 @@ class Migration:
                         refused[prompt[-1]] = self.why = str(error)
                     if len(refused) >= max_refused:
                         return False
-                if not prompts and refused:  # They may fit later.
+                if not prompts and refused:  # Only rejected prefixes are left. Forget the rejections, because they may fit later.
                     _, self.why = refused.popitem()
                     refused.clear()
                     return False
@@ -160,10 +161,11 @@ class Migration:
             namespace, stamp = self._node.gate.describe_chain(keys[0])
             wanted = TakeOver(request, self._node.address, tuple(keys[:stored]), _PREFIX_SECONDS, namespace, stamp)
             async with contextlib.aclosing(rpc.stream(channel, api.TAKE_OVER, wanted, _PREFIX_SECONDS, str(target))) as tickets:
-                async for ticket in tickets:  # One ticket; the stream ends when the blocks are cached.
+                async for ticket in tickets:  # The successor sends one ticket, and ends the stream when it has cached the blocks.
                     missing = ticket.grant.tokens - ticket.grant.cached_tokens
                     if missing and (self._node.is_dead(keys[0]) or not self._node.gate.may_lend(keys[0])):
-                        return 0  # The successor has just sent its news.
+                        # The deletes and erases that the successor has just sent show that this prefix must not be migrated.
+                        return 0
                     if missing:
                         await self._node.pushes.copy(life, owner, ticket, _PREFIX_SECONDS, TrafficClass.BACKGROUND)
         self._moved.add(keys[stored - 1])
@@ -180,7 +182,8 @@ class MigrationReceiver:
     def __init__(self, node: CachePool, directory: Directory) -> None:
         self._node = node
         self._directory = directory
-        self._known: NodeInfo | None = None  # The last verified source. A drain cannot be undone.
+        # The last source that was verified as draining. The result stays valid, because a drain cannot be undone.
+        self._known: NodeInfo | None = None
 
     async def take(self, request: TakeOver) -> AsyncIterator[Ticket]:
         """Yield a ticket for the missing blocks of a prefix, and return once they are cached.

@@ -40,7 +40,8 @@ _DIRECTORY = "directory"
 _LOCATE_SECONDS = 0.25
 _LISTING_SECONDS = 1.0
 _MAX_PEERS = 3
-_MAX_READS = 2 * _MAX_PEERS  # Per prompt. A peer that evicted some blocks is retried for the rest.
+# The maximum number of peer reads for one prompt. A peer that has evicted some blocks is asked again for the rest.
+_MAX_READS = 2 * _MAX_PEERS
 # Total time for all reads. It ends before the caller's timeout so that a slow peer can be identified.
 _MAX_SECONDS = RESTORE_SECONDS - 1.0
 # A read's timeout is this base latency plus its size at the lowest useful throughput.
@@ -75,7 +76,8 @@ class StripedRead:
     namespace: Namespace
     asked: int = 0
     first_peer: NodeInfo | None = field(default=None, init=False)
-    _parts: dict[int, _ReceivedStripe] = field(default_factory=dict)  # by index of the first transferred block
+    # The received stripes, by the index of their first transferred block.
+    _parts: dict[int, _ReceivedStripe] = field(default_factory=dict)
 
     def take(self, first: int, there: int, owner: OwnerId, blocks: tuple[BlockId, ...], held: ExitStack) -> None:
         """Add a stripe that starts at key ``first`` and had ``there`` blocks cached. Closing ``held`` releases it."""
@@ -108,7 +110,8 @@ class PeerReader:
         self._numbers = count(1)
         self._listing: dict[NodeAddress, NodeInfo] = {}
         self._listed_at = float("-inf")
-        self._cooldowns: dict[NodeAddress | str, float] = {}  # expiry times
+        # The time until which each failed peer, or the directory, is skipped.
+        self._cooldowns: dict[NodeAddress | str, float] = {}
 
     async def bring(self, keys: Sequence[BlockKey], stored: int, namespace: Namespace = NO_NAMESPACE) -> int:
         """Read the blocks after ``keys[:stored]`` from the fastest peers, and return the new length of the cached prefix."""
@@ -126,12 +129,12 @@ class PeerReader:
                     num_cached = reading.seal(stored)  # Keep what arrived, even after cancellation.
             if reading.first_peer is None or store.count_prefix(keys[:1]):
                 return num_cached
-            # That peer had an outdated value, which was dropped on arrival.
+            # The peer that sent the first block had an outdated value, which was dropped on arrival. Try the other peers.
             offers = [offer for offer in offers if offer.peer is not reading.first_peer]
 
     async def _read_range(self, reading: StripedRead, first: int, end: int, offers: Sequence[Offer]) -> None:
         """Read as much of blocks [first, end) as is faster than recomputing."""
-        # too large for several grants
+        # A range of more than half the pool is too large for several concurrent grants, so it is read from one peer.
         pace = self._node.costs
         is_large = end - first > reading.store.layout.blocks // 2
         there = [one for one in offers if one.blocks > first and one.peer.address not in self._cooldowns]
@@ -185,7 +188,7 @@ class PeerReader:
             started = self._clock.now()
             report = None
             num_missing = count_missing(node, ticket)
-            if num_missing:  # A concurrent request may have fetched them.
+            if num_missing:  # A concurrent request may already have fetched all blocks of the stripe.
                 peer = stripe.peer
                 # Only the first stripe may come from disk, because a restore needs the preceding blocks.
                 saved = 0.0 if first else node.costs.saved(peer.address)
@@ -212,7 +215,8 @@ class PeerReader:
             return []
         try:
             async with asyncio.timeout(_LOCATE_SECONDS):
-                # A pool evicts a block before its ancestors, so a peer that has the missing blocks has the others too.
+                # Look up only the missing blocks. A pool evicts a prefix from its end, so a peer that has those has the earlier
+                # ones too.
                 replicas = [Replica(each.address, stored + each.blocks) for each in await self._directory.locate(keys[stored:])]
                 await self._refresh_listing(replicas, now)
         except (TimeoutError, KvferryError) as error:

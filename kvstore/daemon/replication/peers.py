@@ -30,13 +30,14 @@ __all__ = [
     "successors",
 ]
 
-# Minimum saving that justifies one more peer. Each costs about 2 ms of overhead.
+# The minimum saving in time that justifies striping a read over one more peer. Each peer costs about 2 ms of overhead.
 _EXTRA_PEER_SECONDS = 0.005
-_TICKS = 1_000_000  # Ticks per second. A block takes at least one tick.
+_TICKS = 1_000_000  # Stripes are planned in integer ticks, this many per second. Reading a block takes at least one tick.
 
 # Number of reads that trigger a replica. A read from a busy source counts twice.
 _MIN_READS = 3
-# Comparing a read with 32 others of 4,096 blocks takes 0.2 ms, and their keys use 8 MB.
+# These limits bound the history in which hot prefixes are detected. Comparing a read with 32 others of 4,096 blocks takes 0.2 ms,
+# and their keys use 8 MB.
 _MAX_READS = 32
 _MAX_BLOCKS = 4096
 

@@ -24,7 +24,7 @@ __all__ = ["ReadServer"]
 
 _MAX_READ_SECONDS = 10.0
 _MAX_READS = 32
-# With this many concurrent transfers, a 16 MiB read takes 2.4 times as long.
+# A source counts as busy from this many concurrent transfers on, at which a 16 MiB read takes 2.4 times as long.
 _BUSY_TRANSFERS = 3
 # Fraction of the reader's deadline that disk reads may use. The rest is left for sending.
 _DISK_SHARE = 0.5
@@ -43,7 +43,7 @@ class ReadServer:
         self._disk = disk
         self._disk_lock = asyncio.Lock()
         self._disk_cost = Cost()
-        self._relayed = 0  # blocks reserved by relays in flight
+        self._relayed = 0  # The number of blocks reserved for disk restores on behalf of peers.
         self._num_in_flight = 0
         self._numbers = count(1)
 
@@ -122,7 +122,7 @@ class ReadServer:
                 await relay.close()
 
     def _room(self, store: Store) -> int:
-        """Return how many blocks a new relay may use. Relays leave half of the available blocks to local requests."""
+        """Return how many blocks a disk restore for a peer may use. Half of the available blocks are left to local requests."""
         return max(0, (store.available + self._relayed) // 2 - self._relayed)
 
 

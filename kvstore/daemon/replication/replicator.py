@@ -50,7 +50,8 @@ __all__ = ["Fetcher", "Replicator"]
 log = logging.getLogger(__name__)
 audit = logging.getLogger("kvferry.audit")
 
-# One step takes about 0.6 s over loopback TCP while hand-offs limit background traffic to 1/16 of the link.
+# Prefixes are replicated in steps of this size. One step takes about 0.6 s over loopback TCP while hand-offs limit background
+# traffic to 1/16 of the link.
 _STEP_BYTES = 64 << 20
 _STEP_SECONDS = 10.0
 _MAX_CANDIDATES = 8
@@ -65,7 +66,8 @@ class Replicator:
         self._directory = directory
         self._random = random
         self._demand = HotPrefixTracker()
-        self._hot: asyncio.Queue[HotPrefix] = asyncio.Queue(1)  # Prefixes that become hot while it is full are skipped.
+        # One hot prefix can wait for replication. Prefixes that become hot while the queue is full are skipped.
+        self._hot: asyncio.Queue[HotPrefix] = asyncio.Queue(1)
 
     def was_read(self, request: ReadBlocks, *, busy: bool) -> None:
         """Record a foreground read by a peer, and queue the prefix if it became hot."""
@@ -103,7 +105,7 @@ class Replicator:
         if info is None or wanted.node == here:
             others = ", ".join(sorted(listing.keys() - {here})) or "none"
             raise InvalidRequestError(f"there is no other node {wanted.node!r}", why=f"known nodes: {others}", field="node")
-        if info.worker is not None:  # A node without a worker reports that itself.
+        if info.worker is not None:  # A target without a worker cannot be checked here, and rejects the copy itself.
             _require_usable(store, info.worker, info.address)
         audit.info("%s", logs.shown(did="copy", key=wanted.key, blocks=len(keys), to=info.address, by=by))
         whole = FetchBlocks(self._node.address, keys, False, namespace, wanted.copy_id, stamp)

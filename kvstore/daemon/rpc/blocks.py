@@ -29,7 +29,7 @@ audit = logging.getLogger("kvferry.audit")
 
 
 class BlocksService:
-    """Serves ``kvferry blocks`` for one pool. rpc.Handlers raise PeerUnavailableError until the first worker has attached."""
+    """Serves ``kvferry blocks`` for one pool. The handlers raise PeerUnavailableError until the first worker has attached."""
 
     def __init__(self, node: BasePool, keeper: Keeper | None = None) -> None:
         self._node = node
@@ -119,14 +119,14 @@ class BlocksService:
             audit.info("%s", logs.shown(did="evict-objects", key=wanted.object_keys[-1].hex(), blocks=blocks, by=call.peer))
             return blocks
         if self._disk and self._index() is None:
-            await self._disk.find_format_dirs()  # It may still be opening.
+            await self._disk.find_format_dirs()  # Wait for the disk tier, which may still be opening.
         catalog = Catalog(pool, self._index())
         first = await catalog.find_evictable(key) if key or not wanted.keys else None
         firsts = [first, *wanted.keys] if first else wanted.keys
         extras = await catalog.find_extras(firsts) if may_have_extras(self._node.last_generation.store.fingerprint) else []
         keys = [*firsts, *extras, *await catalog.find_tails(firsts)]
         blocks = 0
-        if wanted.keep_disk:  # The disk follows only evictions that were asked for.
+        if wanted.keep_disk:  # Evict as if for lack of room, because an explicit eviction would remove the blocks from disk too.
             blocks = self._node.last_generation.store.ask(lambda pool, _: pool.evict(keys, Removal.NEEDED))
         elif isinstance(self._node, CachePool):
             blocks = await self._node.delete(keys)

@@ -59,11 +59,13 @@ from kvferry.types import BlockId, OwnerId, RequestId, Role, decode_owner, reque
 
 __all__ = ["CacheServices"]
 
-_MAX_PULL_SECONDS = 15.0  # Longer than a source allows for one read.
+_MAX_PULL_SECONDS = 15.0  # The timeout of a read from a named source. It is longer than the source allows for one read.
 _ARENA_REGION = 0
-_MAX_LISTED_HEADS = 1 << 15  # bounds the time for which sorting and encoding a page hold the event loop
+# The page size of ListValues, which bounds how long sorting and encoding a page block the event loop.
+_MAX_LISTED_HEADS = 1 << 15
 _LIST_NODES_SECONDS = 1.0
-# A lease waits for the blocks of younger holds. Older ones may last indefinitely, or wait for that lease themselves.
+# A lease that lacks room waits only for holds that are younger than this. Older holds may last indefinitely, or may be waiting
+# for that lease themselves.
 _LASTING_HOLD_SECONDS = RESTORE_SECONDS + 1.0
 
 
@@ -180,7 +182,8 @@ class CacheServices:
             self._node.session.on_end(self._node.costs.worker_left)
             self._node.costs.begin(request.owner, self._node.clock.now())
             outcome = request.owner, request.namespace, request.keys, acquired.restored, waited
-            asyncio.get_running_loop().call_soon(self._node.lookups.answered, *outcome)  # This runs after the response.
+            # Record the lookup's statistics after the response has been sent.
+            asyncio.get_running_loop().call_soon(self._node.lookups.answered, *outcome)
             self._node.lookups.count_reuse(request, acquired)
         self.members.require(request.owner)
         self._retain(request)
@@ -195,7 +198,8 @@ class CacheServices:
     async def _seal(self, request: Seal, _: rpc.Call) -> Empty:
         is_value = await self._prepare_seal(request)
         self._store_blocks(request)
-        if is_value:  # A client seals a value only after a delete, which has been saved.
+        # This put need not be synced to disk: a client uses Seal for a value only after a delete, which has been saved.
+        if is_value:
             self._node.gate.stamp_put(request.keys[0], request.blocks[0])
         self._node.costs.computed(request.owner, len(request.blocks), self._node.clock.now())
         return Empty()
@@ -203,7 +207,10 @@ class CacheServices:
     # Clients that copy finished blocks do not feed the cost model: a copy would look like a fast prefill and disable peer reads.
 
     async def _lease(self, request: Lease, _: rpc.Call) -> tuple[BlockId, ...]:
-        """Serve Lease. It dials the source that its caller names, so serve it only on private sockets."""
+        """Serve Lease: restore and hold a cached prefix for reading.
+
+        The call connects to any source that its caller names, so serve it only on private sockets.
+        """
         node = self._node
         keys = request.keys
         node.require_allocator(engine=False)
@@ -231,7 +238,8 @@ class CacheServices:
                 await self._pull(request)
             wanted = Acquire(request.owner, keys, len(keys), request.namespace)
             named = Named(request.names, request.shard_salts) if request.names else None
-            # An engine leases only tails, and recomputes them rather than wait.
+            # An engine leases only tails (a hybrid model's window or state), and recomputes those rather than wait for a busy
+            # store.
             held = await self._restorer.acquire(wanted, hits_only=True, waits=request.after is None, named=named)
         self.members.require(request.owner)
         self._delay_value_after_freeze(request, held.blocks)
@@ -260,7 +268,7 @@ class CacheServices:
         return reserved
 
     async def _reserve_part(self, request: ReservePart, _: rpc.Call) -> Acquired:
-        if not request.keys:  # The client only asks whether this method exists.
+        if not request.keys:  # A client sends an empty request to find out whether the sidecar supports ReservePart.
             return Acquired((), 0)
         self._node.require_allocator(engine=False)
         if self._joint_writes.find(request) is None:
@@ -279,7 +287,7 @@ class CacheServices:
         self._node.generation.store.seal(request.owner, request.blocks, request.keys)
         must_save = is_value and self._node.gate.stamp_put(request.keys[0], request.blocks[0])
         self.forget(request.owner)
-        # This runs after the response, while the client prepares its next call.
+        # Release the blocks after the response has been sent, while the client prepares its next call.
         asyncio.get_running_loop().call_soon(self._node.pushes.release, request.owner, self._node.generation)
         if must_save:
             await self._node.gate.save_put()
@@ -303,7 +311,9 @@ class CacheServices:
         async with _limit_wait():
             try:
                 num_removed = await node.delete(keys, is_repeated=True)
-            except PeerUnavailableError:  # A put goes on without the failed drive, so the others must have the record.
+            # A put that replaces a value goes on despite a failed drive, so the working drives must have the record of this
+            # delete.
+            except PeerUnavailableError:
                 if storage is not None:
                     await storage.save()
                 raise
@@ -314,7 +324,8 @@ class CacheServices:
 
     async def _list_values(self, request: ListValues, call: rpc.Call) -> ListedValues:
         node = self._node
-        await self._delete_blocks((), call)  # This waits for the disk, and fails unless all of it is in service.
+        # An empty delete waits for the disk to open, and fails unless all of its directories are in service.
+        await self._delete_blocks((), call)
         catalog = Catalog(node.last_generation.store.ask(lambda pool, _: pool), node.disk.index() if node.disk else None)
         heads = await catalog.find_heads(request.marker, request.after, _MAX_LISTED_HEADS)
         return ListedValues(tuple(heads), not heads and await self._may_have_peers())
@@ -360,7 +371,10 @@ class CacheServices:
             raise OverloadedError("the sidecar is catching up with its peers", why="it was frozen", hint="Retry.")
 
     def _refuse_dead(self, key: BlockKey) -> tuple[()]:
-        """Miss a dead block. Raises OverloadedError instead if a peer may have a later version of its value."""
+        """Return a miss for a replaced, deleted or erased block.
+
+        Raises OverloadedError instead, so that the client retries, if a peer may have a newer version of the value.
+        """
         order = self._node.order
         version = self._node.gate.read_version(key)
         self._node.discard((key,))
@@ -377,9 +391,9 @@ class CacheServices:
             self._node.generation.store.ask(lambda pool, _: pool.retain(request.owner, seconds))
 
     async def _prepare_seal(self, request: Seal) -> bool:
-        """Require a current member, and return whether it seals a new value, whose earlier heads this removes.
+        """Validate a Seal or Commit, and return whether it stores a new value. If so, remove the value's earlier versions.
 
-        Seal right afterwards.
+        The caller must seal the blocks right afterwards, without awaiting anything.
         """
         if set(map(len, request.keys)) - {KEY_BYTES}:  # One bad key would make the directory reject the inventory.
             why = f"every block key must have {KEY_BYTES} bytes"
@@ -410,7 +424,10 @@ class CacheServices:
 
     @contextmanager
     def _anchor_tail(self, request: Lease) -> Iterator[None]:
-        """Hang a leased tail off its prefix. Restored blocks get the link when they are sealed, so that the disk records it."""
+        """Link a leased tail (a hybrid model's window or state) to its prefix.
+
+        Restored blocks get the link when they are sealed, so that the disk records it.
+        """
         store = self._node.generation.store
         keys = request.keys
         after = request.after

@@ -28,13 +28,13 @@ __all__ = ["Catalog"]
 
 T = TypeVar("T")
 
-_SLICE = 512  # A few milliseconds.
-_DISK_SLICE = 512  # Lookups on disk take microseconds each.
+_SLICE = 512  # Processing this many keys blocks the event loop for a few milliseconds.
+_DISK_SLICE = 512  # The number of lookups in the disk's index between yields to the event loop. Each takes microseconds.
 # A listing ranks at most this many prefixes on disk, the newest ones, and walks about this many blocks to rank them.
 _MAX_DISK_ENDS = 1 << 14
 _MAX_MEASURED_BLOCKS = 1 << 18
 _DEFAULT_PROMPTS = 100
-_MAX_PROMPTS = 10_000  # About 50 bytes each, well within the message size limit.
+_MAX_PROMPTS = 10_000  # A listed prefix takes about 50 bytes, so this many stay well within gRPC's message size limit.
 
 
 class Catalog:
@@ -48,8 +48,9 @@ class Catalog:
         self._pool = pool
         self._memory = pool.stored()
         self._disk = disk or DiskIndex(0)
-        self._num_unranked = 0  # Prefixes on disk that a listing has only counted.
-        self._depths: dict[BlockKey, float] = {}  # NaN if an ancestor is missing.
+        self._num_unranked = 0  # The number of prefixes on disk that a listing has counted without ranking them.
+        # The length of the prefix that ends at each key, or NaN if an ancestor is missing.
+        self._depths: dict[BlockKey, float] = {}
         self._matches: set[BlockKey] = set()  # Blocks that match the key filter, or whose ancestor does.
 
     def get(self, key: BlockKey) -> Entry | None:
@@ -84,7 +85,10 @@ class Catalog:
         return prompts.evictable(chain, last.hex(), self._count_children)
 
     async def find_extras(self, firsts: Collection[BlockKey]) -> list[BlockKey]:
-        """Return the blocks of extra pools that belong to ``firsts``, which need not be stored, or to their descendants."""
+        """Return the blocks of SGLang's extra pools (windows and states) for the pages ``firsts`` and their descendants.
+
+        ``firsts`` need not be stored.
+        """
         if not firsts:
             return []
         pages = set[BlockKey]()
@@ -183,7 +187,7 @@ class Catalog:
         return ends
 
     async def _list_disk_ends(self, wanted: ListPrompts) -> list[BlockKey]:
-        """Return the keys on disk at which a prefix may end, newest first, or with a key filter those that it may pass."""
+        """Return the keys on disk at which a prefix may end, newest first. With a key filter, return only possible matches."""
         disk = self._disk
         found = list[BlockKey]()
         if wanted.key:
@@ -236,7 +240,7 @@ class Catalog:
                 yield list_keys(self._disk.slots.rows[slots])
 
     def _skip_tail(self, first: BlockKey) -> BlockKey | None:
-        """Return the key, or for a block of a tail the key from which it hangs in memory, if any."""
+        """Return ``first``, or if that block is part of a hybrid model's tail, the last key of the tail's prefix, if known."""
         key: BlockKey | None = first
         passed: set[Block] = set()
         while key is not None and is_tail(key):
@@ -265,7 +269,7 @@ class Catalog:
         return depth
 
     async def _select_descendants(self, firsts: Collection[BlockKey], keys: Sequence[BlockKey]) -> set[BlockKey]:
-        """Return ``firsts``, and those of ``keys`` and of their ancestors that descend from one."""
+        """Return ``firsts``, and those of ``keys`` and their ancestors that descend from a key in ``firsts``."""
         descends = dict.fromkeys(firsts, True)
         async for batch in _slice(keys):
             for key in batch:

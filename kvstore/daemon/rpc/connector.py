@@ -1,6 +1,7 @@
 """Passes requests for KV to the local engine's ranks, whether they come over a channel or as ConnectorService's RPCs.
 
-A rank that posts its offers is served here. One of a released engine is called instead, and its own calls are relayed.
+A current rank posts its offers of KV to the sidecar, which serves them. A rank of an earlier release is called over gRPC instead,
+and its own calls are relayed.
 """
 
 from __future__ import annotations
@@ -41,13 +42,14 @@ _DEFAULT_SECONDS = 30.0
 _LOAD_SECONDS = 1.0
 _LOCATE_SECONDS = 5.0
 
-# A hand-off has one request for each rank and segment. The router asks for its outcome as soon as it has ended.
+# These limits bound the history of hand-off results. A hand-off has one request for each rank and segment. The router asks for
+# its outcome as soon as it has ended.
 _MAX_REQUESTS = 16384
 _MAX_HANDOFFS = 4096
 _POLL_SECONDS = 0.01
 
 _Key = tuple[object, ...]
-"""A rank and its reader, followed by the segment."""
+"""Identifies one request within a hand-off: the sending rank and the reader, followed by the segment."""
 
 
 class Outcomes:
@@ -55,10 +57,11 @@ class Outcomes:
 
     def __init__(self) -> None:
         self._answers: dict[RequestId, dict[_Key, Answer | None]] = {}
-        self._history: deque[tuple[RequestId, object]] = deque()  # the name and answers of each request, oldest first
+        # The hand-off name and the answers of each tracked request, oldest first.
+        self._history: deque[tuple[RequestId, object]] = deque()
 
     def track(self, rank: int, request: Request, ticket: Ticket | None, reply: Reply) -> Reply:
-        """Return a reply that also records the answer. Of a watch, only a refusal is recorded."""
+        """Wrap ``reply`` so that it also records the answer for GetHandoff. For a WATCH request, only a refusal is recorded."""
         if ticket is None and (request.action is not Action.WATCH or not request.digest):
             return reply
         key = (
@@ -68,7 +71,8 @@ class Outcomes:
             request.number,
             request.first_block,
         )
-        if (answers := self._answers.get(request.name)) is None or key in answers:  # A repeated request reuses the name.
+        # A repeated request means that the hand-off's name is being reused, so start a new record.
+        if (answers := self._answers.get(request.name)) is None or key in answers:
             answers = self._answers[request.name] = {}
         if ticket is not None:
             answers[key] = None
@@ -97,7 +101,8 @@ class Outcomes:
             if (error := answer.error) is not None:
                 raise type(error)(error.what, where=error.where, why=error.why, hint=error.hint)
             reports += answer.reports
-            seconds[key[:3]] += sum(each.transfer_seconds for each in answer.reports)  # Segments add up, while ranks overlap.
+            # The segments of one rank are sent in turn, so their times add up. Different ranks send concurrently.
+            seconds[key[:3]] += sum(each.transfer_seconds for each in answer.reports)
         return replace(
             max(reports, key=lambda report: report.transfer_seconds),
             request=name,
@@ -148,7 +153,7 @@ class ConnectorService:
         self._outcomes = Outcomes()
         self._log = HandoffLog()
         self._ticker = Ticker()
-        self._ranks: dict[int, _Rank] = {}  # by local rank
+        self._ranks: dict[int, _Rank] = {}  # The keys are local rank numbers.
 
     def inbound_handlers(self) -> rpc.Handlers:
         """Return the handlers for peers and routers."""

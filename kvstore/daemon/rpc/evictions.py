@@ -13,9 +13,9 @@ from kvferry.kvstore.pool.journal import Removed
 __all__ = ["EvictionFeed"]
 
 _POLL_SECONDS = 1.0
-# 72 KiB in one message.
+# This many evicted keys make a message of 72 KiB.
 _MAX_KEYS = 4096
-_MAX_EVENTS = 2048  # in one step of the event loop
+_MAX_EVENTS = 2048  # The number of journal events to read before yielding to the event loop.
 
 
 class EvictionFeed:

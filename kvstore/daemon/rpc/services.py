@@ -41,7 +41,7 @@ __all__ = ["PoolServices", "with_low_priority"]
 
 log = logging.getLogger(__name__)
 
-# The delay is bounded, because a loaded sidecar always has a hand-off open.
+# A weight transfer waits at most this many polls for KV transfers to end, because a loaded sidecar always has one open.
 _MAX_POLLS = 20
 _BUSY_POLL_SECONDS = 0.005
 

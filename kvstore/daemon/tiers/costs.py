@@ -14,11 +14,11 @@ __all__ = ["READ_OVERHEAD_SECONDS", "Cost", "CostModel", "ReadCounters"]
 READ_OVERHEAD_SECONDS = 0.005
 """Fixed cost of a remote read: about 1.4 ms for the directory lookup and 3.6 ms for a small shared-memory read."""
 
-_WEIGHT = 0.25  # weight of the newest sample in the moving averages
+_WEIGHT = 0.25  # The weight of the newest sample in the moving averages.
 # A source's estimate decays each time it is skipped, so that a source that was slow once is tried again.
 _DECAY = 0.98
 _MAX_PEERS = 256
-# An owner that neither seals nor releases its blocks, such as a client that has crashed, is forgotten after this many others.
+# The maximum number of prefills being timed. The oldest is dropped, such as that of a client that has crashed.
 _MAX_TIMED = 4096
 # The initial prefill estimate is high enough that every read looks worthwhile.
 _COMPUTING_SECONDS = 1.0
@@ -52,10 +52,12 @@ class CostModel:
 
     def __init__(self) -> None:
         self._computing: float | None = None
-        self._reading: OrderedDict[NodeAddress, Cost] = OrderedDict()  # least recently read first
+        # Each peer's read time per block, least recently read peer first.
+        self._reading: OrderedDict[NodeAddress, Cost] = OrderedDict()
         self._started: dict[OwnerId, float] = {}
-        self._filled: tuple[OwnerId | None, float] = None, -math.inf  # owner and time of the last seal
-        self._other_filled = -math.inf  # time of the last seal by a different owner
+        # The owner that most recently finished computing blocks, and when.
+        self._filled: tuple[OwnerId | None, float] = None, -math.inf
+        self._other_filled = -math.inf  # When an owner other than the latest one last finished computing blocks.
 
     def begin(self, owner: OwnerId, now: float) -> None:
         """Record that ``owner`` has acquired its blocks and starts prefill."""
@@ -83,7 +85,7 @@ class CostModel:
         self._started.pop(owner, None)
 
     def worker_left(self) -> None:
-        """Stop timing all owners."""
+        """Stop timing all prefills, because the worker has detached."""
         self._started.clear()
 
     def read(self, peer: NodeAddress, blocks: int, seconds: float) -> None:

@@ -99,20 +99,22 @@ class DiskTier:
         self._store: Store | None = None
         self._files: StripedFiles | None = None
         self._blocks: DiskBlocks | None = None
-        self._loading: DiskBlocks | None = None  # becomes _blocks once its index is open
+        self._loading: DiskBlocks | None = None  # Serves restores while the disk's index is loading, and then becomes _blocks.
         self._kept: dict[BlockKey, Keep] = {}
         self._kept_in: Store | None = None
         self._wakeup = asyncio.Event()
         self._queue = OperationQueue(self._wakeup)
         self._roots: DiskRoots | None = None
-        self._opening = asyncio.Lock()  # also held while a closed directory is changed
+        # This lock is held while the disk's files are opened, and while a closed directory is changed.
+        self._opening = asyncio.Lock()
         self._opening_since: float | None = None
         self._is_flushing = False
         self._is_idle = asyncio.Event()
         self._numbers = 0
-        self._has_timed_out = False  # a restore timed out and the disk has not responded since
+        self._has_timed_out = False  # Set if a restore has timed out and the disk has not responded since.
         self._is_disabled = False
-        self._failure = ""  # kept after reopening, until the first pending blocks are written
+        # Why the disk tier has failed. After a reopening, it stays set until the first pending blocks are written.
+        self._failure = ""
         self._eraser = Eraser("disk", node.order, self._sweep, self.describe_failure)
 
     def describe_failure(self) -> str:
@@ -155,11 +157,14 @@ class DiskTier:
         return self._drives.find_drive(path).run(partial(work, path))
 
     def wake(self) -> None:
-        """Look for new blocks now. A burst of puts could otherwise evict them before the next poll."""
+        """Look for new blocks to write to disk now. A burst of puts could otherwise evict them before the next poll."""
         self._wakeup.set()
 
     def keep(self, keys: Collection[BlockKey], level: Keep) -> None:
-        """Set the level of the prefixes that end at ``keys``, until the pool generation changes."""
+        """Set how strongly the prefixes that end at ``keys`` are protected from disk eviction.
+
+        The setting lasts until the pool's format changes.
+        """
         if self._kept_in is not (store := self._node.store_or_none):
             self._kept = {}
             self._kept_in = store
@@ -279,12 +284,13 @@ class DiskTier:
             return await blocks.restore(keys, stored, owner, came, namespace)
 
         try:
-            # A caller that follows the progress cannot handle a second start.
+            # Only a restore without a progress callback starts while the index is being read, because it may have to start again.
             is_early = came is ignore_progress
             stored = await self._queue.submit(restore, needs=IndexState.READING if is_early else IndexState.LINKING) or stored
             while not is_final and stored < len(keys) and self._measure_opening() < _MAX_READ_KEYS_SECONDS:
                 self._node.last_generation.store.release(owner, wanted=True)
-                # Each key is awaited once, because its block may be corrupt or the head of a value.
+                # Wait for each key's index record only once. If its block is corrupt or starts a value, wait for all records
+                # instead.
                 is_final = True
                 awaited = None if awaited == keys[stored] else keys[stored]
                 stored = await self._queue.submit(restore, needs=IndexState.LINKING, or_key=awaited) or stored
@@ -299,7 +305,7 @@ class DiskTier:
             self._abort_restores(owner)
 
     async def run(self) -> None:
-        """Process operations until cancelled."""
+        """Serve the disk tier's restores, writes and erases, until cancelled."""
         readmitting = asyncio.create_task(self._drives.readmit(self._check, _MIN_RETRY_SECONDS, _MAX_RETRY_SECONDS))
         try:
             async with asyncio.TaskGroup() as group:
@@ -350,7 +356,7 @@ class DiskTier:
         return self._has_timed_out or self._drives.is_only_drive_hung
 
     async def _sweep(self, cutoffs: Cutoffs) -> None:
-        """Remove what lies below some floors from all formats. Raises OSError unless that has reached every directory."""
+        """Remove erased data from the files of all block formats. Raises OSError unless every directory was reached."""
 
         async def sweep_open(blocks: DiskBlocks) -> int:
             assert self._files is not None  # noqa: S101 - the tier is serving
@@ -363,7 +369,8 @@ class DiskTier:
             drives = {directory: self._drives.by_directory[directory] for directory in directories}
             return sweep_formats(drives, (), cutoffs, is_whole=directories == self.directories)
 
-        # A removed value may have been written after its floor's stamp. Only its eviction from memory then frees its slots.
+        # Wait until memory has applied each remove_all. A removed value may have reached the disk after the remove_all's
+        # timestamp, and then only its eviction from memory frees its slots.
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_EVICTION_SECONDS):
                 await wait_for_tier(self._node.order, "memory", [floor for floor in cutoffs if floor.scope.marker])
@@ -405,7 +412,10 @@ class DiskTier:
         return num_removed if is_complete else None
 
     async def _restore_while(self, blocks: DiskBlocks, work: Callable[[], None]) -> None:
-        """Run a step of loading on a thread, and meanwhile the restores that need no later one. Raises the first error."""
+        """Run one stage of loading the disk index on a thread, and meanwhile serve the restores that the loaded part allows.
+
+        Raises the first error.
+        """
         step = asyncio.get_running_loop().run_in_executor(self._threads, self._threads.run_untimed, work)
         step.add_done_callback(lambda _: self._wakeup.set())
         step.add_done_callback(lambda _: step.cancelled() or step.exception())
@@ -424,7 +434,10 @@ class DiskTier:
             abandon(blocks, running)
 
     async def _serve(self, blocks: DiskBlocks) -> None:
-        """Start operations and writers until the generation changes or a directory returns. Raises the first error."""
+        """Run disk operations and writes until the pool's format changes or a failed directory recovers.
+
+        Raises the first error.
+        """
         running: RunningOperations = {}
         background: RunningOperations = {}
         writers: dict[asyncio.Task[None], Operation | None] = {}
@@ -478,7 +491,7 @@ class DiskTier:
             loop = asyncio.get_running_loop()
             self._opening_since = self._opening_since or loop.time()
             async with self._opening:
-                # Pending I/O uses descriptors that are about to be closed.
+                # Wait for pending I/O, because it uses descriptors that are about to be closed.
                 await in_own_thread(lambda: self._threads.is_quiet(None))
                 files, blocks = await loop.run_in_executor(self._threads, self._open, store, self._drives.usable)
                 if (storage := self._node.order.storage) is not None:
@@ -498,7 +511,7 @@ class DiskTier:
                 return blocks
 
     async def _load(self, files: StripedFiles, blocks: DiskBlocks) -> None:
-        """Load the index, unless the generation changes first."""
+        """Load the disk's index from its files, unless the pool changes to another layout or model first."""
         blocks.state = IndexState.READING
         self._loading = blocks
         is_wanted = True
@@ -527,7 +540,8 @@ class DiskTier:
     def _open(self, store: Store, directories: Sequence[Path]) -> tuple[StripedFiles, DiskBlocks]:
         """Open the files for the layout and fingerprint of ``store``, with an empty index."""
         self._close_files()
-        self._drives.lock(directories, afresh=self._is_disabled)  # A repair may have removed or replaced a directory.
+        # After a failure, lock the directories again, because a repair may have removed or replaced one.
+        self._drives.lock(directories, afresh=self._is_disabled)
         files = open_files(store, self._drives, directories, self._nbytes)
         self._files = files
         index = create_index(store, files.slots)

@@ -59,7 +59,7 @@ _EVENTS_PER_STEP = 512
 class IndexState(IntEnum):
     """How far a thread has loaded the index. Until it is OPEN, only restores may run, and they change nothing."""
 
-    READING = 0  # Some records are missing, and a newer one may replace any other.
+    READING = 0  # Not all index records have been read yet, so a record that was read may still be superseded.
     LINKING = 1
     OPEN = 2
 
@@ -92,7 +92,8 @@ class DiskBlocks:
         self.index = index
         self.state = IndexState.OPEN
         self.store = store
-        self.damaged: dict[Record, None] = {}  # Corrupt blocks wait here while the index opens.
+        # Blocks that failed their checksums. They are dropped once the index is fully loaded.
+        self.damaged: dict[Record, None] = {}
         self.stored = Tiers(store, index)
         self._written = 0
         self._restored = 0
@@ -109,14 +110,15 @@ class DiskBlocks:
         store.ask(lambda pool, _: pool.spare_for_copies(num_dirty))
         self._buffers = SlotBuffers(store.layout, files.slot_bytes, count_batch_slots(files.slot_bytes), store.stored_layout)
         self._restores: dict[OwnerId, Restore] = {}
-        self._unwritten: set[BlockKey] = set()  # blocks that have a slot, but whose contents are not on disk yet
-        self._unverified: dict[BlockKey, None] = {}  # blocks that were stored again while the disk had them
+        self._unwritten: set[BlockKey] = set()  # Blocks that have a disk slot, but whose contents are not written yet.
+        # Blocks that were stored again while the disk had them. Their disk copies are verified instead of rewritten.
+        self._unverified: dict[BlockKey, None] = {}
         # Removed records without a parent that a crash could bring back. Any of them may be the head of a value.
         self._unsynced: dict[BlockKey, list[Record]] = {}
         index.on_remove = self._note_removal
         self._placing = asyncio.Lock()
         self._slot_unlocked = asyncio.Event()
-        self._updates: deque[Callable[[], None]] = deque()  # of the index file
+        self._updates: deque[Callable[[], None]] = deque()  # The pending writes to the index file, in order.
         self._updating = threading.Lock()
 
     def use(self) -> DiskUse:
@@ -140,7 +142,7 @@ class DiskBlocks:
         return [record.slot for record in records if record and record.turn >= min_stamp]
 
     def write_back_all(self) -> None:
-        """Stop holding blocks back, as the write-back policy does."""
+        """Make all dirty blocks due for writing, including those that the write-back policy would delay."""
         self._backlog.hold_back_none()
 
     async def write(self) -> int:
@@ -153,7 +155,7 @@ class DiskBlocks:
         async with self._placing:
             placed = await self._place_group()
         if not placed:
-            await self._update(lambda: None)  # Repeats an update that has failed.
+            await self._update(lambda: None)  # An empty update retries any earlier write to the index file that has failed.
         num_written = 0
         while placed:
             checksums = await asyncio.get_running_loop().run_in_executor(self._threads, self._copy_out, placed)
@@ -162,7 +164,7 @@ class DiskBlocks:
         return num_written
 
     def keep(self, key: BlockKey, level: Keep) -> None:
-        """Set the level of the prefix that ends at ``key``, and write what the disk lacks of a kept one before other blocks."""
+        """Set the eviction protection of the prefix that ends at ``key``. If it is protected, write its missing blocks first."""
         self.index.keep(key, level)
         if not level:
             return
@@ -193,7 +195,9 @@ class DiskBlocks:
         if self._floors and (num_live := self._floors.count_live(records, namespace)) < len(records):
             if self.state is IndexState.OPEN:
                 self._forget_erased([each for each in records if not self._floors.count_live((each,), namespace)])
-                if not records[num_live].tenant:  # Only this request has shown whose they are.
+                # These records name no tenant, so the erase's sweep skipped them. This request has revealed the tenant, so sweep
+                # again.
+                if not records[num_live].tenant:
                     self._floors.sweep_again()
             del records[num_live:]
         if not records:
@@ -203,14 +207,18 @@ class DiskBlocks:
         except OutOfBlocksError:
             return stored
         first = held.cached_blocks  # Other requests may have extended the cached prefix.
-        if first < stored:  # Part of it was evicted because the caller did not lease it.
+        if first < stored:  # Part of the prefix in memory was evicted, because the caller did not lease it.
             return first
 
         def accepts(block: BlockId) -> bool:
-            """Refuse the head of a value while a newer one may be found. No other block changes under its key."""
+            """Refuse a value's first block while the unread part of the index may have a newer one.
+
+            No other block can be stale.
+            """
             if first or (version := read_version(self._arena, self.store.layout, block)) is None:
                 return True
-            if not version.stamp and records[0].turn > MIN_STAMP:  # An earlier release has stored it after a downgrade.
+            # An earlier release stored this value after a downgrade, without a timestamp. Date it by its disk record.
+            if not version.stamp and records[0].turn > MIN_STAMP:
                 write_stamp(self._arena, self.store.layout, block, records[0].turn)
             return not may_be_outdated
 
@@ -290,7 +298,7 @@ class DiskBlocks:
         return num_removed
 
     async def drop_erased(self, records: Sequence[Record]) -> None:
-        """Remove dead records. A block that has been stored again since is rewritten."""
+        """Remove the disk records of erased blocks. A block that has been stored again since the erase is rewritten."""
         self._forget_erased(records)
         await self._update(lambda: None)
 
@@ -331,11 +339,15 @@ class DiskBlocks:
     def _note_removal(self, record: Record) -> None:
         if self._floors and self.state is IndexState.OPEN:
             self._floors.note_removal(record)
-        if record.parent is None and self.state is IndexState.OPEN:  # Opening ends with a sync.
+        # Removals while the index loads need no tracking, because loading ends with a sync.
+        if record.parent is None and self.state is IndexState.OPEN:
             self._unsynced.setdefault(record.key, []).append(record)
 
     async def _sync(self) -> None:
-        """Make the removal of all roots so far durable. The write that reuses a slot may not have erased its record yet."""
+        """Make the removal of all blocks without a parent durable, so that a crash cannot bring back an old value.
+
+        A write that reuses such a slot may not have erased the old record yet, so this erases it too.
+        """
         removed = {key: list(records) for key, records in self._unsynced.items()}
         records = [record for each in removed.values() for record in each]
         left = [each for each in records if (new := self.index.slots[each.slot]) is None or new.key in self._unwritten]
@@ -372,10 +384,14 @@ class DiskBlocks:
         await self._update(partial(self._files.forget, records))
 
     async def _place_group(self) -> list[tuple[BlockId, Record]]:
-        """Give locked slots to the next blocks of the backlog. Inactive formats shrink before any block is evicted."""
+        """Assign and lock disk slots for the next blocks to write.
+
+        The files of inactive formats shrink before a block is evicted.
+        """
         files = self._files
         size = self._buffers.slots
-        # Groups start small, so that an idle disk gets work at once, and end small, so that all threads finish together.
+        # Groups of writes start small, so that an idle disk gets work at once, and end small, so that all threads finish
+        # together.
         num_shared = min(2 * len(self._unwritten) + size * self._num_threads, self._backlog.num_due)
         num_blocks = size * max(1, min(self._buffers.group_batches, num_shared // (size * self._num_threads)))
         while self.count_writes() and self.index.num_free < min(self._backlog.num_due, num_blocks):
@@ -398,10 +414,11 @@ class DiskBlocks:
                 break
             self._backlog.done(each)
         batches = (placed[first : first + size] for first in range(0, len(placed), size))
-        return [each for batch in batches for each in sorted(batch, key=lambda each: each[1].slot)]  # Neighbors share a request.
+        # Sort each batch by slot, so that adjacent slots are written in one I/O request.
+        return [each for batch in batches for each in sorted(batch, key=lambda each: each[1].slot)]
 
     def _place(self, block: Stored, namespace: Namespace) -> Record | None:
-        """Give a block a slot, unless it is dead: its new stamp would bring it back."""
+        """Give a block a disk slot, unless it was erased or deleted: the new record's timestamp would make it look alive."""
         floors = self._floors
         if floors and floors.is_dead_in_memory(block.key):
             return None
@@ -426,13 +443,14 @@ class DiskBlocks:
         return checksums
 
     async def _commit(self, records: Sequence[Record], checksums: Sequence[int]) -> int:
-        """Write the records of the copied blocks that are still in the pool, unlock all slots, and return the former's number."""
+        """Write the index records of the copied blocks that are still in the pool, and return their number. Unlock all slots."""
         await self._catch_up()
         self._apply_journal()
         written = [
             self.index.set_checksum(record, checksum)
             for record, checksum in zip(records, checksums, strict=True)
-            if self.index.slots.find(record.key) == record.slot and self._has_arena()  # A locked slot gets no other record.
+            # Comparing slots is enough, because a locked slot cannot have been given to another record.
+            if self.index.slots.find(record.key) == record.slot and self._has_arena()
         ]
         self._unwritten.difference_update(record.key for record in written)
         await self._update(partial(self._files.write_records, written))
@@ -464,9 +482,11 @@ class DiskBlocks:
         """Update the index and the backlog. Insertions and capacity evictions count as uses."""
         evicted = set[BlockKey]()
         expired = set[BlockKey]()
-        changed = set(self._unwritten if changes.is_snapshot else ())  # Their copies may hold another block's bytes.
+        # The blocks that left memory while they were being written. Their disk copies may hold another block's bytes.
+        changed = set(self._unwritten if changes.is_snapshot else ())
         on_disk = set[BlockKey]()
-        find_class = self.store.ask(lambda pool, _: pool.policy.find_class)  # It only reads, and so needs no lock.
+        # find_class only reads the eviction policy's state, so it may be called outside the store's lock.
+        find_class = self.store.ask(lambda pool, _: pool.policy.find_class)
         for event in changes.events:
             if isinstance(event, Stored):
                 if self.index.use(event.key):
@@ -491,7 +511,8 @@ class DiskBlocks:
         if obsolete:
             self._unwritten.difference_update(record.key for record in obsolete)
             self._updates.append(partial(self._files.forget, obsolete))
-            self._threads.submit(self._run_updates)  # If this fails, the next write repeats it and raises.
+            # If this update of the index file fails, the next write retries it and raises the error.
+            self._threads.submit(self._run_updates)
 
     async def _update(self, change: Callable[[], None]) -> None:
         """Change the index file, after all changes that were decided earlier."""

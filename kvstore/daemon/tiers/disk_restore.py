@@ -25,7 +25,7 @@ __all__ = ["Restore"]
 
 
 class Restore:
-    """Fills the last blocks of ``held``, which are all of the owner's blocks, with one of ``records`` each.
+    """Reads the blocks of ``records`` from disk into the last blocks of ``held``, which lists all of the owner's blocks.
 
     The restore ends without a block if ``accepts`` refuses the first one, once that is in the arena.
 
@@ -62,7 +62,7 @@ class Restore:
         self._is_aborted = False
 
     async def run(self, threads: Executor, max_batches: int, on_progress: Callable[[], None]) -> None:
-        """Keep at least ``max_batches`` submitted until the end or an abort. Raises OSError if the disk fails."""
+        """Read the blocks with at least ``max_batches`` in flight, until done or aborted. Raises OSError if the disk fails."""
         size = self._buffers.slots
         group_batches = self._buffers.group_batches
         batches = (self._blocks[first : first + size] for first in range(0, len(self._blocks), size))
@@ -99,7 +99,8 @@ class Restore:
         """Read a batch into the arena on this thread, and return the sorted indices of its corrupt blocks."""
         if self._is_aborted:
             return []
-        order = sorted(range(len(batch)), key=lambda index: batch[index][1].slot)  # Adjacent slots share one request.
+        # Sort by slot, so that adjacent slots are read in one I/O request.
+        order = sorted(range(len(batch)), key=lambda index: batch[index][1].slot)
         with self._buffers.borrow() as buffer:
             self._files.read_contents(buffer.memory, [(place, batch[index][1]) for place, index in enumerate(order)])
             with self._copying:
@@ -116,9 +117,13 @@ class Restore:
 
 
 async def _collect(reads: Sequence[Future[list[int]]]) -> list[list[int]]:
-    """Wait briefly for the last read, and then for the first. Return the leading results, or raise the first read's error."""
+    """Return the results of the leading disk reads that have finished, or raise the first read's error.
+
+    It waits briefly for the last read, to collect a whole group, and then for as long as the first one takes.
+    """
     last = asyncio.wrap_future(reads[-1])
-    last.add_done_callback(lambda _: last.cancelled() or last.exception())  # Its error is raised once it is the first.
+    # Keep asyncio from logging the last read's error. That error is raised when the read reaches the front of the queue.
+    last.add_done_callback(lambda _: last.cancelled() or last.exception())
     await asyncio.wait([last], timeout=GROUP_SECONDS)
     first = reads[0].result() if reads[0].done() else await asyncio.wrap_future(reads[0])
     return [first, *(read.result() for read in takewhile(lambda read: read.done() and not read.exception(), reads[1:]))]

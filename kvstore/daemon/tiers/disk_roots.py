@@ -23,9 +23,9 @@ __all__ = ["DiskRoots"]
 
 
 class DiskRoots:
-    """What the directories of ``drives`` hold in the format of ``store``.
+    """Tracks which first blocks of prefixes and values each disk directory may hold for ``store``.
 
-    One that has never been read may hold anything. Event loop only.
+    A directory that has never been read may hold anything. Event loop only.
     """
 
     def __init__(self, store: Store, drives: Mapping[Path, Drive]) -> None:
@@ -41,7 +41,10 @@ class DiskRoots:
         return [directory for directory, may_have in self._may_have.items() if may_have(key, min_stamp)]
 
     def follow(self, files: StripedFiles, blocks: DiskBlocks) -> None:
-        """Use the index of files that were just opened. It still describes a directory after that has failed."""
+        """Answer from the index of the files that were just opened.
+
+        That index still describes a directory after it has failed.
+        """
 
         def may_have(directory: Path, key: BlockKey, min_stamp: int) -> bool:
             return directory in map(files.find_directory, blocks.list_slots(key, min_stamp))

@@ -30,7 +30,7 @@ class DiskThreads(Executor):
         self._num_threads = 0
         self._queue: SimpleQueue[tuple[Callable[[], Any], Future[Any]] | None] = SimpleQueue()
         self._unfinished: set[Future[Any]] = set()
-        self._started_at: dict[int, float] = {}  # by thread
+        self._started_at: dict[int, float] = {}  # When each thread started its current work.
 
     def submit(self, fn: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Future[R]:
         done: Future[R] = Future()
@@ -53,7 +53,7 @@ class DiskThreads(Executor):
         return work()
 
     def measure_longest_wait(self) -> float:
-        """Return the seconds for which the oldest running work has run."""
+        """Return the seconds since the oldest disk operation that is still running began."""
         now = time.monotonic()
         return now - min(self._started_at.copy().values(), default=now)
 

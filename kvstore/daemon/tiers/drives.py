@@ -23,7 +23,7 @@ __all__ = ["Drives", "find_hung", "lock_working_folders"]
 
 log = logging.getLogger(__name__)
 
-# What a dead, detached, full or corrupt file system returns. Other errors at start-up are the operator's to fix.
+# The errors that a dead, detached, full or corrupt file system returns. Other errors at start-up are the operator's to fix.
 _DRIVE_ERRORS = (errno.EIO, errno.EROFS, errno.ENODEV, errno.ENXIO, errno.ESTALE, errno.ENOSPC, errno.EUCLEAN)
 _SWEEP_POLL_SECONDS = 0.02
 
@@ -40,7 +40,11 @@ async def find_hung(paths: Sequence[Path]) -> list[Path]:
 
 
 def lock_working_folders(paths: Sequence[Path], hung: Collection[Path] = ()) -> tuple[list[DiskFolder], dict[Path, str]]:
-    """Lock ``paths``, except on failed drives, for which it returns the causes. Raises ConfigError otherwise, or if all fail."""
+    """Lock the disk directories ``paths``.
+
+    Return the locked ones, and the cause for each one whose drive has failed. Raises ConfigError for any other error, or if all
+    directories fail.
+    """
     folders = []
     failed = dict.fromkeys(hung, NOT_RESPONDING)
     with contextlib.ExitStack() as stack:
@@ -57,12 +61,13 @@ def lock_working_folders(paths: Sequence[Path], hung: Collection[Path] = ()) -> 
 
 
 class Drives:
-    """Owns the locks of ``folders``. ``failed`` gives the cause for each further directory that is out of service.
+    """Owns the locks of a disk tier's ``folders``. ``failed`` gives the cause for each further directory that is out of service.
 
     At least one directory is always ``usable``. If that one fails too, the whole tier has failed.
 
     Attributes:
-        by_directory: Runs the work on each directory. Work on a single one is never abandoned, since no other would gain.
+        by_directory: Runs the I/O of each directory. With only one directory, I/O has no timeout, because no other could take
+            over.
     """
 
     def __init__(self, folders: Sequence[DiskFolder], failed: Mapping[Path, str]) -> None:
@@ -165,6 +170,7 @@ async def _wait_until_usable(path: Path) -> None:
 def _is_being_swept(path: Path) -> bool:
     try:
         DiskFolder(path).close()
-    except (OSError, ConfigError) as error:  # Locking the directory raises other errors again.
+    # Only a running erase matters here. Other errors recur when the pool locks the directory.
+    except (OSError, ConfigError) as error:
         return getattr(error.__cause__, "errno", None) == errno.EBUSY
     return False

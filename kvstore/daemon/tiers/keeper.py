@@ -36,29 +36,30 @@ log = logging.getLogger(__name__)
 _FILE = "pins"
 _POLL_SECONDS = 1.0
 _SETTLE_SECONDS = 2.0
-# While the disk is failed or still opening, its size cannot limit the retained prefixes.
+# The limit on retained blocks while the disk is failed or still opening, when its size is unknown.
 _MAX_WAITING_BLOCKS = 1 << 20
 
 
 class Keeper:
-    """Follows the pins and retentions of a pool that has the tier ``disk``. Event loop only."""
+    """Saves a pool's pins to a file, and protects its pinned and retained prefixes on ``disk``. Event loop only."""
 
     def __init__(self, node: CachePool, disk: DiskTier) -> None:
         self._node = node
         self._disk = disk
-        self._store: Store | None = None  # The generation whose file has been read.
+        self._store: Store | None = None  # The pool generation whose pin file has been read.
         self._pins: dict[BlockKey, SavedPin] = {}
-        self._written: dict[BlockKey, SavedPin] | None = None  # None if the file's contents are unknown.
-        self._index: DiskIndex | None = None  # The tier has a new one whenever its directories change.
+        self._written: dict[BlockKey, SavedPin] | None = None  # The pins that the pin file contains, or None if that is unknown.
+        # The disk index last seen. A new index means that the directories have changed and need the pin file again.
+        self._index: DiskIndex | None = None
         self._unrestored: list[BlockKey] = []
         self._retained = RetainedPrefixes()
         self._levels: dict[BlockKey, Keep] = {}
         self._wakeup = asyncio.Event()
-        self._synced = asyncio.Event()  # Set after the next pass to start.
+        self._synced = asyncio.Event()  # This event is set when the next synchronization of the pin file to start has finished.
         self._has_failed = False
 
     async def run(self) -> None:
-        """Work until cancelled."""
+        """Keep the pin file current and restore the saved pins, until cancelled."""
         async with asyncio.TaskGroup() as group:
             restoring = None
             while True:
@@ -81,7 +82,7 @@ class Keeper:
         self._wakeup.set()
 
     async def settle(self) -> Collection[BlockKey]:
-        """Wait briefly until the file has been read and reflects the pool. Return the last key of each saved pin."""
+        """Wait briefly until the pin file has been read and reflects the pool. Return the last key of each saved pin."""
         self.wake()
         await wait_for_event(self._synced, _SETTLE_SECONDS)
         return self._pins.keys()
@@ -151,7 +152,7 @@ class Keeper:
             self._pins[key] = SavedPin(pin, tuple(dict.fromkeys((*saved.tail, *pool.tree.tails.get(key, ())))))
 
     def _pin(self, pool: BlockPool, key: BlockKey) -> None:
-        if (saved := self._pins.get(key)) is None:  # It was unpinned during its restore.
+        if (saved := self._pins.get(key)) is None:  # The prefix was unpinned while it was being restored.
             return
         pool.add_tail(key, saved.tail)
         try:
@@ -182,7 +183,7 @@ class Keeper:
             keys = _find_chain(index, key)
             saved = self._pins.get(key)
             if keys and saved:
-                with contextlib.suppress(KvferryError):  # The worker has left.
+                with contextlib.suppress(KvferryError):  # The restore fails if the worker has detached.
                     await self._restore(store, index, keys, saved)
                 if store.count_prefix(keys) < len(keys) and (saved.pin is Pin.HARD or not self._node.serves(store)):
                     continue
@@ -192,7 +193,8 @@ class Keeper:
         limits, room = store.ask(lambda pool, _: (pool.quotas.limits, pool.num_unprotected))
         if saved.pin is Pin.SOFT and len(keys) + len(saved.tail) - store.count_prefix(keys) > room:
             return
-        # The disk knows only a hash of the tenant. Other blocks get their namespace from the first request that uses them.
+        # The disk records only a hash of the tenant, which is matched against the tenants with quotas. Other tenants' blocks get
+        # their namespace from the first request that uses them.
         record = index.get(keys[0])
         namespace = next((tenant for tenant in limits if record and tenant_of(tenant) == record.tenant), NO_NAMESPACE)
         for part in (saved.tail, keys):

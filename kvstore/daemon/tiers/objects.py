@@ -63,7 +63,7 @@ R = TypeVar("R")
 _POLL_SECONDS = 0.1
 # Assumed fixed latency of a restore: two S3 round trips.
 _LATENCY_SECONDS = 0.05
-# Half of the time budget of all sources. Blocks that arrive before the timeout are kept.
+# The timeout of a restore from the bucket: half of the budget of all sources. Blocks that arrive before it are kept.
 _READ_SECONDS = 2.0
 # One S3 connection delivers about 90 MB/s, so reads run in parallel within a memory limit.
 _MAX_READ_AT_ONCE = 16
@@ -97,10 +97,11 @@ class _Pool:
         self.has_only_values = store.fingerprint.model.startswith(VALUES_MODEL)
         self.rechecks = Rechecks(now)
         store.ask(lambda pool, _: pool.spare_for_copies())
-        self.slots = SlotBuffer(layout, layout.block_bytes, 1, store.stored_layout)  # Provides the format for downloaded objects.
+        # This buffer only describes how blocks are arranged in downloaded objects.
+        self.slots = SlotBuffer(layout, layout.block_bytes, 1, store.stored_layout)
         self.spare_buffers: list[SlotBuffer] = []
         self.window = UploadWindow(layout.block_bytes * RUN_BLOCKS)
-        self.written = self.restored = self.damaged = 0  # blocks
+        self.written = self.restored = self.damaged = 0  # These counters are in blocks.
         self.read_at_once = min(_MAX_READ_AT_ONCE, max(2, _MAX_READ_BYTES // (layout.block_bytes * RUN_BLOCKS)))
         self.max_reads = min(_MAX_TOTAL_READS, max(2, _MAX_TOTAL_READ_BYTES // (layout.block_bytes * RUN_BLOCKS)))
         self.num_reads = 0
@@ -132,7 +133,7 @@ class ObjectTier:
         self._threads = OwnThreads()
         self._thread_slots = asyncio.Semaphore(_THREADS)
         self._pool: _Pool | None = None
-        self._interrupted: dict[BlockKey, None] = {}  # the next block of each restore that ran out of time
+        self._interrupted: dict[BlockKey, None] = {}  # The first missing block of each restore that ran out of time.
         self._timed_out_at = -math.inf
         self._numbers = count(1)
         self._cost = Cost()
@@ -187,23 +188,27 @@ class ObjectTier:
             pool.restored += num_blocks
         seconds = self._clock.now() - started
         if not num_blocks:
-            if seconds < _READ_SECONDS or started < self._timed_out_at:  # Concurrent timeouts are one sample.
+            # Restores that time out together count as one sample of the bucket's speed.
+            if seconds < _READ_SECONDS or started < self._timed_out_at:
                 return
             self._timed_out_at = self._clock.now()
         self._cost.took(max(1, num_blocks), max(0.0, seconds - _LATENCY_SECONDS))
 
     async def has_run(self, folder: str, keys: Sequence[BlockKey]) -> bool:
-        """Return whether a format's ``folder`` has the run that ends ``keys``. A failing bucket has none."""
-        with contextlib.suppress(KvferryError):  # The bucket logs its errors.
+        """Return whether ``folder`` has the object whose last block is the last of ``keys``.
+
+        Returns False if the bucket fails.
+        """
+        with contextlib.suppress(KvferryError):  # A bucket error counts as a miss. The bucket client has logged it.
             if await self._bucket.has(name_of(folder, keys)):
                 return self._floors is None or await self._floors.catch_up(_READ_SECONDS)
         return False
 
     async def read_run(self, folder: str, keys: Sequence[BlockKey], block_bytes: int, started: float) -> Bytes | None:
-        """Download and verify a run of another format. Return None if it is missing, corrupt or late, and never delete it."""
+        """Download and verify an object of another layout. Return None if it is missing, corrupt or late, and never delete it."""
         name = name_of(folder, keys)
         seconds = started + _READ_SECONDS - self._clock.now()
-        with contextlib.suppress(KvferryError):  # The bucket logs its errors.
+        with contextlib.suppress(KvferryError):  # A bucket error counts as a miss. The bucket client has logged it.
             data = await self._bucket.read(name, seconds) if seconds > 0 and self._bucket.works(BucketOperation.READ) else None
             if data is None or await self._in_thread(lambda: is_intact(data, keys, block_bytes)):
                 return data
@@ -229,7 +234,7 @@ class ObjectTier:
             return 0
         has_extras = may_have_extras(pool.store.fingerprint)
         first_end = first_block // RUN_BLOCKS * RUN_BLOCKS + RUN_BLOCKS - 1
-        # HiCache stores batches, so its runs can end in any page.
+        # SGLang's HiCache stores a prefix in batches, so its objects can end at any page.
         ends = keys[first_block:] if has_extras else keys[first_end::RUN_BLOCKS]
         existed: list[bool | None] = []
 
@@ -239,7 +244,8 @@ class ObjectTier:
                 await self._bucket.remove(name)
                 existed.append(True)
 
-        await run_each(delete_runs, ends[::-1])  # From the end, so that a prefix whose deletion fails can still be found.
+        # Delete from the end of the prefix, so that the rest can still be found if the deletion fails.
+        await run_each(delete_runs, ends[::-1])
         if None in existed and True not in existed and not await self._bucket.may_read():
             why = "it accepted the deletion, but answers 403 to reads"
             raise PeerUnavailableError("cannot tell whether the object store had the prefix", why=why, hint="Grant s3:GetObject.")
@@ -273,12 +279,13 @@ class ObjectTier:
         try:
             read = partial(self._read, pool, keys, deadline=deadline, tenant=hash_tenant(namespace))
             restored = await fill(pool.store, self._arena, owner, keys, stored, read, namespace=namespace)
-        except KvferryError:  # The bucket logs its errors.
+        except KvferryError:  # A bucket error counts as a miss. The bucket client has logged it.
             return stored
         finally:
             pool.store.release(owner, wanted=True)
         self.record_restore(pool.store, len(restored), started)
-        if restored and self._clock.now() >= deadline - _LATENCY_SECONDS:  # A timer may fire slightly early.
+        # The comparison with the deadline has a margin, because a timer may fire slightly early.
+        if restored and self._clock.now() >= deadline - _LATENCY_SECONDS:
             self._note_interruption(keys, restored.stop)
         return restored.stop
 
@@ -311,7 +318,8 @@ class ObjectTier:
         uploads: dict[BlockKey, asyncio.Task[None]] = {}
         async with asyncio.TaskGroup() as group:
             while self._node.store_or_none is pool.store and self._bucket.works(BucketOperation.INSPECT, BucketOperation.WRITE):
-                max_uploads = MIN_UPLOADS if pool.num_reads else pool.window.size  # A request waits for the restore.
+                # Throttle uploads during a restore, because a request is waiting for its downloads.
+                max_uploads = MIN_UPLOADS if pool.num_reads else pool.window.size
                 for run in await self._find_due(pool, max_uploads - len(uploads), skip=uploads):
                     uploads[run[-1].key] = group.create_task(self._upload(pool, run))
                 if not uploads:
@@ -327,9 +335,9 @@ class ObjectTier:
             if await self._is_uploaded(pool, run, name) or await self._write(pool, run, name):
                 pool.backlog.remove(run)
                 return
-        except KvferryError:  # The bucket logs its errors.
+        except KvferryError:  # The bucket client has logged the failed upload.
             pool.window.record_failure()
-        await asyncio.sleep(_POLL_SECONDS)  # Delay the retry.
+        await asyncio.sleep(_POLL_SECONDS)  # Pause before a failed upload is retried.
 
     async def _is_uploaded(self, pool: _Pool, run: Run, name: str) -> bool:
         """Return whether the bucket has a run that is neither erased nor about to expire."""
@@ -369,10 +377,10 @@ class ObjectTier:
         blocks = [block for each in run if (block := pool.store.peek(each.key)) is not None]
         if self._floors is None or not blocks:
             return UNKNOWN_ORIGIN
-        tenant = hash_tenant(max(block.namespace for block in blocks))  # Some may have none yet.
+        tenant = hash_tenant(max(block.namespace for block in blocks))  # max() skips the blocks that have no namespace yet.
         stamp = self._floors.order.clock.stamp()
         age = self._clock.now() - min(block.stored_at for block in blocks)
-        # Rounding must not put a run that is alive below a floor.
+        # Rounding must not give live blocks a timestamp before the last erase, which would mark their object as erased.
         return Origin(tenant, max(stamp - int(age * SECOND), self._find_floor(pool, tenant)))
 
     def _find_floor(self, pool: _Pool, tenant: int) -> int:
@@ -422,7 +430,7 @@ class ObjectTier:
     async def _get(self, pool: _Pool, keys: Sequence[BlockKey], deadline: float, tenant: int) -> Bytes | None:
         """Download and verify a run for a request of ``tenant``. Return None if it is missing, corrupt, erased or late."""
         name = name_of(pool.folder, keys)
-        with contextlib.suppress(KvferryError):  # The bucket logs its errors.
+        with contextlib.suppress(KvferryError):  # A bucket error counts as a miss. The bucket client has logged it.
             if (data := await self._bucket.read(name, deadline - self._clock.now())) is None:
                 return None
             if await self._in_thread(lambda: is_intact(data, keys, pool.store.layout.block_bytes)):
@@ -443,7 +451,8 @@ class ObjectTier:
 def _gather(arena: Bytes, run: Run, blocks: Sequence[BlockId], pool: _Pool, origin: Origin) -> tuple[SlotBuffer, bytes]:
     """Copy blocks from the arena into a buffer, and return it with their checksum records."""
     try:
-        buffer = pool.spare_buffers.pop()  # Taken only now, so that runs that wait for a thread use no memory.
+        # Take a buffer only on the thread, so that uploads that wait for a thread use no memory.
+        buffer = pool.spare_buffers.pop()
     except IndexError:
         buffer = SlotBuffer(pool.store.layout, pool.store.layout.block_bytes, RUN_BLOCKS, pool.store.stored_layout)
     buffer.fill(arena, blocks)

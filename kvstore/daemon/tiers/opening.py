@@ -45,7 +45,8 @@ def open_tiers(
         stack.push_async_callback(disk.close)
     if config.object_url:
         bucket = floors.bucket if floors else _open_bucket(config.object_url, node.clock)
-        from kvferry.kvstore.daemon.tiers.objects import ObjectTier  # optional dependency
+        # The object tier needs the optional obstore package, so import it only when needed.
+        from kvferry.kvstore.daemon.tiers.objects import ObjectTier
 
         objects = ObjectTier(node, arena, bucket, node.clock, floors, node.is_dead)
         stack.push_async_callback(objects.close)
@@ -55,7 +56,8 @@ def open_tiers(
 def open_bucket_floors(url: str, order: Order, name: str) -> BucketFloors:
     """Return a sidecar's link to its bucket, which all its pools share. Raises ConfigError if that cannot be used."""
     bucket = _open_bucket(url, SystemClock())
-    from kvferry.kvstore.daemon.erasing.objects import BucketFloors  # optional dependency
+    # This module needs the optional obstore package, so import it only when needed.
+    from kvferry.kvstore.daemon.erasing.objects import BucketFloors
 
     return BucketFloors(order, bucket, name)
 

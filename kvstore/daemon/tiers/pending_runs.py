@@ -1,4 +1,4 @@
-"""The queue of a pool's complete runs that have not been uploaded. It keeps only the last key of each."""
+"""The queue of a pool's runs (the consecutive blocks of one object) that await upload. It keeps only their last keys."""
 
 from __future__ import annotations
 
@@ -14,11 +14,13 @@ from kvferry.kvstore.pool.journal import Removed, Stored
 from kvferry.kvstore.pool.key_map import create_key_map
 from kvferry.types import BlockId
 
-_MAX_EVENTS = 2048  # A few milliseconds.
+_MAX_EVENTS = 2048  # Applying this many journal events blocks the event loop for a few milliseconds.
 
 
 class PendingRuns:
-    """Follows ``store``, oldest run first. It leaves out values, whose objects could not be found without their heads.
+    """Queues the complete runs of blocks in ``store`` for upload, oldest first.
+
+    It leaves out values, whose objects could not be found without their first blocks.
 
     Event loop only.
     """
@@ -29,10 +31,11 @@ class PendingRuns:
         self._position = -1
         self._ends = create_key_map()
         self._values = create_key_map()
-        self._watched: dict[BlockKey, set[BlockKey]] = {}  # the keys of each run being copied, until one is evicted
+        # The keys of each run that is being copied for upload. The set is emptied if one of its blocks is evicted.
+        self._watched: dict[BlockKey, set[BlockKey]] = {}
 
     async def catch_up(self) -> None:
-        """Apply all of the pool's changes."""
+        """Update the upload queue from all blocks that the pool has stored and evicted since the last call."""
         while self._position != self._store.position:
             self._store.ask(self._apply_batch)
             if self._position != self._store.position:

@@ -16,9 +16,9 @@ from kvferry.types import OwnerId
 
 __all__ = ["Prefetcher"]
 
-# A quarter of the restorer's limit, so that requests can still restore.
+# Prefetches use at most a quarter of the restorer's concurrency, so that running requests can still restore.
 _MAX_AT_ONCE = 4
-# Fraction of the blocks that are neither held, pinned nor retained.
+# Prefetches may fill this fraction of the blocks that are neither held, pinned nor retained.
 _MAX_FRACTION = 0.5
 
 
@@ -81,7 +81,8 @@ class Prefetcher:
         try:
             held = await self._restorer.acquire(wanted, hits_only=True)
             outcome = PrefetchOutcome.RESTORED if held.cached_blocks > num_cached else PrefetchOutcome.MISSED
-        except KvferryError:  # The worker has left, or the keys are invalid. The request itself reports that.
+        # A prefetch fails if the worker has left or the keys are invalid. The actual request will report that error.
+        except KvferryError:
             pass
         finally:
             store.release(wanted.owner)

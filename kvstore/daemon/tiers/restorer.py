@@ -24,7 +24,7 @@ from kvferry.types import OwnerId, request_of
 __all__ = ["RESTORE_SECONDS", "Restorer", "Source"]
 
 RESTORE_SECONDS = 4.0
-"""Total time for all sources: half of the worker's RPC timeout."""
+"""The total time that a request waits for the disk, peers and the bucket: half of the worker's RPC timeout."""
 
 _MAX_AT_ONCE = 16
 _MAX_WAITING = 1024
@@ -43,7 +43,7 @@ class Source(Protocol):
 
 
 class Restorer:
-    """Serves Acquire, trying ``sources`` in order for missing blocks, and then what single ranks stored. Event loop only.
+    """Serves Acquire: restores missing blocks from ``sources`` in order, and then from per-rank stores. Event loop only.
 
     ``local`` is the source on this host.
     """
@@ -53,10 +53,12 @@ class Restorer:
         self._sources = sources
         self._local = local
         self._shards = ShardSource(node)
-        self._leases: dict[OwnerId, OwnerId] = {}  # for each waiting owner, the lease on its cached prefix
-        self._timeouts: dict[OwnerId, asyncio.Timeout] = {}  # by lease
-        self._in_flight: dict[asyncio.Future[None], Sequence[BlockKey]] = {}  # with the keys being restored
-        self._restored: dict[OwnerId, list[int]] = {}  # by lease, the blocks from disk, peers and objects
+        self._leases: dict[OwnerId, OwnerId] = {}  # For each waiting request, the lease that holds its cached prefix.
+        self._timeouts: dict[OwnerId, asyncio.Timeout] = {}  # The timeout of each running restore, by its lease.
+        # The keys of each running restore, by the future that signals its end.
+        self._in_flight: dict[asyncio.Future[None], Sequence[BlockKey]] = {}
+        # For each lease, the numbers of blocks restored from disk, peers and objects.
+        self._restored: dict[OwnerId, list[int]] = {}
         self._turns = asyncio.Semaphore(_MAX_AT_ONCE)
         self._numbers = count(1)
 
@@ -99,7 +101,7 @@ class Restorer:
             return take()
         self._node.session.on_end(self.worker_left)
         lease = self._leases[owner] = OwnerId(f"{request_of(owner)}/restoring-{next(self._numbers)}")
-        num_refusals = -1  # A request that never gets its turn counts as refused.
+        num_refusals = -1  # A request that times out before its restore can start is treated like one that found no free blocks.
         try:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(RESTORE_SECONDS) as self._timeouts[lease]:
@@ -109,7 +111,8 @@ class Restorer:
                             await self._restore(lease, request, named, hits_only=hits_only)
                         if not would_find_more():
                             break
-                        store.release(lease, wanted=True)  # Waiting requests must not keep the room from each other.
+                        # Release the prefix before waiting, or waiting requests could hold the blocks that each other needs.
+                        store.release(lease, wanted=True)
                         await asyncio.sleep(_RETRY_SECONDS)
             if self._leases.get(owner) != lease:
                 raise CancelledByCallerError(f"{owner} was cancelled", where=Where(stage=Stage.PREFILL))
@@ -145,7 +148,8 @@ class Restorer:
                 break
             await asyncio.wait({other})
             before = -1 if other.cancelled() else stored  # Do not repeat a restore that found nothing.
-        # Each request tries this itself, because the restore that it waited for may have had no tokens, like a prefetch.
+        # Converting blocks from per-rank stores needs the prompt's tokens. Each request therefore tries it itself: the restore
+        # that it waited for may have been a prefetch, which has none.
         if (
             self._should_restore(request, stored, hits_only=hits_only)
             and await self._shards.bring(request, stored, named) > stored
@@ -162,13 +166,14 @@ class Restorer:
                 if request.skip_peer_fetch and source is not self._local:
                     continue
                 if stored < len(keys) and await source.bring(keys, stored, namespace) > stored:
-                    if not stored:  # The next source may have a later version of a value.
+                    if not stored:  # Drop a restored value that is outdated, because the next source may have a newer version.
                         self._node.gate.clear(keys, namespace)
                     before = stored
                     stored = self._hold(lease, keys)
                     tier = 0 if source is self._local else 2 if source is self._node.objects else 1
                     self._restored.setdefault(lease, [0, 0, 0])[tier] += max(0, stored - before)
-            if not request.skip_peer_fetch:  # Otherwise waiting requests must still try the other sources.
+            # Only a restore that tried all sources counts as done. After a local one, waiting requests must try the rest.
+            if not request.skip_peer_fetch:
                 done.set_result(None)
             return stored
         finally:
@@ -180,7 +185,7 @@ class Restorer:
 
         The lease does not count as a cache hit. The request's own acquisition does.
         """
-        _ = self._node.generation  # This raises if the worker has left.
+        _ = self._node.generation  # Reading the property raises if the worker has detached.
         return len(self._node.lease(lease, keys, _LEASE_SECONDS, counts=False, extends=True))
 
     def _should_restore(self, request: Acquire, stored: int, *, hits_only: bool) -> bool:

@@ -41,7 +41,7 @@ __all__ = [
 BATCH_BYTES = 4 << 20
 """Number of bytes copied per batch."""
 GROUP_SECONDS = 0.05
-"""On a slow disk, the event loop takes what is done of a group of batches after this long."""
+"""On a slow disk, the event loop stops waiting for a whole group of batches after this long, and handles the finished ones."""
 _MAX_BATCH_SLOTS = 256  # Bounds the time that the event loop spends on a batch of small blocks.
 _MAX_GROUP_BATCHES = 8
 _HUGE_PAGE_BYTES = 2 << 20
@@ -155,7 +155,8 @@ def allocate_buffer(nbytes: int) -> Bytes:
     """Return page-aligned memory, in huge pages if it is large. Direct I/O then needs far fewer DMA segments."""
     if nbytes < _HUGE_PAGE_BYTES // 2:
         return np.frombuffer(mmap.mmap(-1, nbytes), np.uint8)
-    mapping = mmap.mmap(-1, nbytes + 2 * _HUGE_PAGE_BYTES, flags=mmap.MAP_PRIVATE)  # The margins are never touched.
+    # The extra space allows aligning the buffer to a huge page. It is never touched, and so takes no memory.
+    mapping = mmap.mmap(-1, nbytes + 2 * _HUGE_PAGE_BYTES, flags=mmap.MAP_PRIVATE)
     with contextlib.suppress(OSError):  # The kernel may lack transparent huge pages.
         mapping.madvise(mmap.MADV_HUGEPAGE)
     memory = np.frombuffer(mapping, np.uint8)

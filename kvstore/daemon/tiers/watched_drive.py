@@ -22,7 +22,7 @@ T = TypeVar("T")
 HANG_SECONDS = 5.0
 NOT_RESPONDING = "the drive is not responding"
 _SLOW_FACTOR = 6
-# A wait has several steps, so that a pause of the whole process costs only one of them.
+# The wait for a drive is split into steps, so that a freeze of the whole process uses up only one and is not taken for a hang.
 _NUM_STEPS = 5
 
 
@@ -30,7 +30,7 @@ class TimedDrive(Drive):
     """Runs work on the calling thread for as long as it takes, and reports whether any is overdue."""
 
     def __init__(self) -> None:
-        self._deadlines: dict[object, float] = {}  # by call
+        self._deadlines: dict[object, float] = {}  # The time at which each running call counts as hung.
 
     @property
     def is_hung(self) -> bool:
@@ -90,6 +90,7 @@ class WatchedDrive(Drive):
 
     def _clean_up_and_run(self, work: Callable[[], T]) -> T:
         while self._unclosed and not self._overdue:
-            with contextlib.suppress(OSError, IndexError):  # Another thread may have taken the last one.
+            # IndexError means that another thread has taken the last pending close.
+            with contextlib.suppress(OSError, IndexError):
                 self._unclosed.popleft()()
         return work()

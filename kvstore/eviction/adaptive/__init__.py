@@ -1,7 +1,10 @@
 """Eviction that learns from the traffic when each kind of prefix is used again.
 
-``history`` sorts released blocks into classes, ``hazards`` learns each class's chance of reuse by age, and ``policy`` evicts
-the blocks that promise the fewest hits per second of memory. ``guard`` falls back to LRU while that does better.
+``history`` sorts released blocks into classes, ``hazards`` learns each class's chance of reuse by age, and ``policy`` evicts the
+blocks that promise the fewest hits per second of memory. ``guard`` falls back to LRU while that does better.
+
+A *visit* is one use of consecutive blocks, and a *run* is the blocks of a visit that are still cached. A *class* groups visits by
+their kind, number of turns, pause and length. A *hazard* is the chance of reuse at a given age. Read ``policy.py`` first.
 """
 
 from kvferry.kvstore.eviction.adaptive.policy import Adaptive

@@ -9,11 +9,12 @@ from __future__ import annotations
 from bisect import bisect
 
 _EPOCHS_PER_POOL = 64
-# The debt is LRU's hits minus the policy's. These are in pool sizes: LRU takes over above the first, and past gains excuse
-# at most the second.
+# The *debt* is the hits that LRU would have had minus the policy's, in multiples of the pool size. LRU takes over above
+# _MAX_DEBT. The policy's past gains can offset at most _MAX_CREDIT.
 _MAX_DEBT = 0.5
 _MAX_CREDIT = 1.0
-# The model may lose these fractions of LRU's hits and of the released blocks. That pays for trying it again.
+# The deficit against LRU shrinks by these fractions of LRU's hits and of the released blocks, so that the learned policy is
+# eventually tried again.
 _FORGIVEN_PER_HIT = 0.02
 _FORGIVEN_PER_BLOCK = 0.005
 # If clients do not store again what they have missed, one wrong eviction costs every later hit, and LRU could not repair it by
@@ -23,7 +24,7 @@ _MAX_UNREPLACED = 0.25
 
 
 class LruGuard:
-    """Follows a pool of ``num_blocks`` blocks. Visits are numbered consecutively.
+    """Estimates the hits that LRU would get in a pool of ``num_blocks`` blocks. Visits (uses) are numbered consecutively.
 
     Attributes:
         num_cached: How many blocks the pool currently leaves to the policy.
@@ -33,8 +34,8 @@ class LruGuard:
         self.num_cached = num_blocks
         self._size = num_blocks
         self._epoch_blocks = max(1, num_blocks // _EPOCHS_PER_POOL)
-        self._starts = [0]  # the first visit of each epoch
-        self._counts = [0]  # the blocks whose latest visit is in each epoch
+        self._starts = [0]  # The number of the first visit in each epoch, which is a group of consecutive visits.
+        self._counts = [0]  # For each epoch, the number of blocks that were last used in it.
         self._end = 1
         self._debt = 0.0
         self._num_unreplaced = 0
@@ -58,7 +59,7 @@ class LruGuard:
         self._num_unreplaced = max(self._num_unreplaced - 2 * num_blocks, -self._size)
 
     def count_visits(self) -> int:
-        """Return the number of visits since that of the oldest block that LRU would have."""
+        """Return how many visits (uses of a prefix) ago the oldest block that LRU would still cache was used."""
         return self._end - self._starts[0]
 
     def add_visit(self, visit: int, num_blocks: int) -> None:
@@ -69,12 +70,12 @@ class LruGuard:
         self._debt -= _FORGIVEN_PER_BLOCK * num_blocks
 
     def supersede(self, visit: int, num_blocks: int) -> None:
-        """Record that blocks of a visit are about to get a later one."""
+        """Remove blocks from the count of their previous use, ``visit``, because they are being used again."""
         if (epoch := bisect(self._starts, visit) - 1) >= 0:
             self._counts[epoch] = max(0, self._counts[epoch] - num_blocks)
 
     def count_reuse(self, visit: int, num_blocks: int, *, is_hit: bool) -> None:
-        """Record that a request wanted blocks of a visit."""
+        """Update the deficit against LRU when a request wants blocks that were last used in ``visit``."""
         num_lru_hits = min(num_blocks, max(0, self.num_cached - self._count_later(visit)))
         self._debt = max(self._debt, -_MAX_CREDIT * self._size)
         self._debt += (1 - _FORGIVEN_PER_HIT) * num_lru_hits - is_hit * num_blocks
@@ -94,7 +95,8 @@ class LruGuard:
         while len(counts) > 1 and (not counts[0] or sum(counts) - counts[0] >= self._size):
             del starts[0]
             del counts[0]
-        if len(counts) > 4 * _EPOCHS_PER_POOL:  # Reuse has drained most of them.
+        # Merge neighboring epochs when there are many, which happens once reuse has nearly emptied most of them.
+        if len(counts) > 4 * _EPOCHS_PER_POOL:
             for epoch in reversed(range(1, len(counts))):
                 if counts[epoch - 1] + counts[epoch] <= self._epoch_blocks:
                     num_merged = counts.pop(epoch)

@@ -24,12 +24,12 @@ _INNER_EDGES = _EDGES[1:-1]
 _INNER_EDGE_LIST = _INNER_EDGES.tolist()
 BIN_AGES: list[float] = _EDGES[:-1].tolist()
 _NUM_BINS = len(_EDGES) - 1
-# in releases
+# The bounds on the number of releases between two fits of the model.
 _MIN_REFIT_INTERVAL = 16
 _MAX_REFIT_INTERVAL = 1024
 # A fit of more classes than this takes over 5 ms, and is spread over several calls.
 _CLASSES_PER_STEP = 512
-_GOLDEN_RATIO = 0.6180339887498949  # Its multiples sample evenly, whatever pattern the releases have.
+_GOLDEN_RATIO = 0.6180339887498949  # Multiples of the golden ratio sample releases evenly, whatever pattern those have.
 # Without data, every bin has this chance of reuse. Older bins are wider, so the policy starts as LRU.
 _PRIOR_HAZARD = 0.05
 # A group of classes corrects its hazards in three steps: at all ages, within two doublings of each age, and in each bin. A step
@@ -39,7 +39,9 @@ _STEPS = ((np.ones((_NUM_BINS, 1)), 2.0), ((1 - abs(_BINS[:, None] - _BINS) / 4)
 
 
 class ReuseModel:
-    """A class is a flat index into an array of ``shape``. The first feature is its kind.
+    """Learns the chance of reuse for each class of blocks, by age.
+
+    A class is a flat index into an array of ``shape``, whose axes are features. The first feature is the class's *kind*.
 
     Within a kind, each other feature multiplies the hazard by a factor, so a class learns from all that share any feature with
     it. The model is fitted to the latest ``window`` releases, and so follows a workload that changes.
@@ -55,8 +57,8 @@ class ReuseModel:
         self._shape = shape
         self._num_releases = self._num_reuses = self._next_fit = 0
         self._phase = 0.0
-        self._steps: Iterator[bool] = iter(())  # the rest of a fit
-        # Two rings, indexed by the number of a release and of a reuse.
+        self._steps: Iterator[bool] = iter(())  # The remaining steps of a fit that is spread over several calls.
+        # Two ring buffers of three arrays each: one for recent releases and one for recent reuses, indexed by their numbers.
         self._classes = np.zeros(self._window, np.intp)
         self._times = np.zeros(self._window)
         self._unused = np.zeros(self._window)
@@ -77,20 +79,27 @@ class ReuseModel:
         self._num_releases += 1
         if class_ not in self._seen:
             neighbor = min(self._seen, key=lambda other: abs(other - class_), default=class_)
-            self.values[int(class_)] = self.values[int(neighbor)]  # until a fit includes it
+            # A new class uses the estimates of its nearest known class until the next fit.
+            self.values[int(class_)] = self.values[int(neighbor)]
             self._seen.add(class_)
             self._next_fit = 0
         return number
 
     def sample_release(self, class_: int, now: float, num_cached: int) -> int:
-        """Like :meth:`add_release`, but skip enough releases, with the result -1, that the window spans twice ``num_cached``."""
+        """Like :meth:`add_release`, but record only a sample, so that the model's window spans 2 * ``num_cached`` releases.
+
+        Returns -1 for a release that is skipped.
+        """
         self._phase = (self._phase + _GOLDEN_RATIO) % 1
         if 2 * num_cached * self._phase > self._window and class_ in self._seen:
             return -1
         return self.add_release(class_, now)
 
     def add_reuse(self, release: int, fraction: float, age: float | None) -> None:
-        """Record that a fraction of a release's blocks was used again. With ``age`` None, only stop waiting for that."""
+        """Record that a fraction of a release's blocks was used again.
+
+        With ``age`` None, that fraction leaves the statistics without counting as a reuse.
+        """
         if release < self._num_releases - self._window:
             return
         self._unused[release % self._window] -= fraction
@@ -102,7 +111,7 @@ class ReuseModel:
             self._num_reuses += 1
 
     def refit(self, now: float) -> None:
-        """Update ``values`` if enough has happened since the last fit, or continue to do so."""
+        """Refit the reuse model and update ``values`` if enough blocks were released since the last fit, or continue a fit."""
         if next(self._steps, False):
             return
         if self._seen and self._num_releases >= self._next_fit:
@@ -133,7 +142,7 @@ class ReuseModel:
             return np.zeros(len(self.values))
         seen = np.array(sorted(self._seen), np.intp)
         rows = seen[:-1].searchsorted(np.arange(len(self.values)))
-        # A block is gone once its value has been too low, even if that rises again later.
+        # Take the running minimum over age: a block is evicted once its value is too low, even if that would rise later.
         lowest = np.minimum.accumulate(_compute_values(self._fit_hazards(seen, now)), axis=1)
         values = lowest[rows[self._classes[waiting]], _find_bins(now - self._times[waiting])]
         lifetimes: Floats = _EDGES[np.count_nonzero(lowest >= np.partition(values, -room - 1)[-room - 1], axis=1)]
@@ -184,7 +193,7 @@ def _find_bins(ages: Floats) -> Ints:
 
 
 def _fit_factors(groups: Ints, reused: Floats, expected: Floats) -> Floats:
-    """Return, by class and bin, how many times the expected reuses the class's group had. Sparse data gives about 1."""
+    """Return the ratio of actual to expected reuses in each class's group, by age bin. Sparse data gives about 1."""
     present, rows = np.unique(groups, return_inverse=True)
     reused, expected = (_count(len(present), rows[:, None], _BINS, each) for each in (reused, expected))
     factors = np.ones_like(reused)
@@ -194,7 +203,7 @@ def _fit_factors(groups: Ints, reused: Floats, expected: Floats) -> Floats:
 
 
 def _compute_values(hazards: Floats) -> Floats:
-    """Return the expected hits divided by the expected seconds in memory, from each bin up to the horizon that maximizes it."""
+    """Return the expected hits per second of keeping a block from each age bin on, for the best time to keep it."""
     survival = np.cumprod(1 - hazards, axis=1) / (1 - hazards)
     hits = survival * hazards
     seconds = survival * (1 - hazards / 2) * np.diff(_EDGES)

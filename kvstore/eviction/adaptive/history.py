@@ -32,29 +32,31 @@ class _Kind(IntEnum):
     """The windows and states of a hybrid model."""
 
 
-# After its kind, these are the features of a class.
+# Besides their kind, blocks are classified by their turns, the pause between those, and their length. These are the bin edges.
 _TURN_EDGES = (1, 2, 3, 5, 9, 17, 33, 65)
-_PAUSE_EDGES = (1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0)  # seconds
-_LENGTH_EDGES = (2, 8, 32, 128, 512)  # blocks
+_PAUSE_EDGES = (1.0, 2.0, 4.0, 8.0, 16.0, 32.0, 64.0, 128.0, 256.0)  # Pauses between turns are in seconds.
+_LENGTH_EDGES = (2, 8, 32, 128, 512)  # Lengths are in blocks.
 SHAPE = (len(_Kind), len(_TURN_EDGES) + 1, len(_PAUSE_EDGES) + 1, len(_LENGTH_EDGES) + 1)
 
 # A restore releases its blocks just before its request acquires them. That is one use, not two.
 _MIN_PAUSE_SECONDS = 0.025
 _MAX_AVERAGED_PAUSES = 8
-# The history has the keys of 2.5 pools and this many more. One that is not cached takes 8 bytes in the native core.
+# The history remembers 2.5 times the pool's number of keys, plus this many. An evicted key takes 8 bytes in the native core.
 _MIN_KEYS = 1 << 17
 _MIN_VISITS = 1 << 16
 _BLOCKS_PER_VISIT = 8
-_MIN_GRADUAL_BLOCKS = 1 << 17  # In such a pool, a fit that comes ten evictions later affects few of the blocks.
-# A pool counts as one of values for at least this many visits after the latest sign of one.
+# Pools of at least this size spread each model fit over several evictions. The delay affects only a small part of their blocks.
+_MIN_GRADUAL_BLOCKS = 1 << 17
+# After the latest sign that a pool stores values (chains that are useless unless whole), assume so for at least this many visits.
 _MIN_VALUE_VISITS = 4096
-# Without being told, it takes this many signs, each within the given number of visits of the one before.
+# Unless the pool reports that it stores values, the policy infers it from this many value-like misses, each within _MAX_SIGN_GAP
+# visits of the previous one.
 _MIN_SIGNS = 4
 _MAX_SIGN_GAP = 64
 
 
 class Group(NamedTuple):
-    """Consecutive released blocks whose latest visit has the number ``visit``. The fields from ``key`` on describe the first.
+    """Consecutive released blocks that were last used together, in ``visit``. The fields from ``key`` on describe the first.
 
     ``acquired_at`` is 0 unless the block has been cached since it was stored.
     """
@@ -70,7 +72,7 @@ class Group(NamedTuple):
 
 @dataclass(slots=True)
 class _Part:
-    """A slice of a chain. ``length`` counts only the new blocks, if it has any."""
+    """Consecutive blocks of a released prefix that get one class. ``length`` counts only the new blocks, if there are any."""
 
     num_blocks: int
     kind: _Kind
@@ -163,7 +165,10 @@ class History:
         return self._visits.get_class(self.find_visits((key,))[0])
 
     def _split(self, chain: Sequence[Group], skew: float) -> list[_Part]:
-        """Divide a chain where its past changes, and count the reuses. A session's next turn joins its earlier ones."""
+        """Split a released prefix where its blocks' history of use differs, and count the reuses.
+
+        The new blocks of a conversation's next turn stay in one part with its earlier turns.
+        """
         parts: list[_Part] = []
         before = None
         for group in chain:
@@ -187,7 +192,8 @@ class History:
                 if before is not None and (before.released_at, before.num_turns) == (past.released_at, past.num_turns):
                     size += parts.pop().num_blocks
                 elif group.place == 1 and parts and self.has_values and past.num_blocks > size:
-                    size += parts.pop().num_blocks  # The head of a value was read on its own first.
+                    # A value's first block was read on its own just before, so merge it with the rest of the value.
+                    size += parts.pop().num_blocks
                 parts.append(_Part(size, _Kind.REUSED, num_turns, pause, size, is_tail(group.key)))
             before = past
         last = parts[-1]
@@ -198,7 +204,10 @@ class History:
         return parts
 
     def _is_value(self, past: Visit) -> bool:
-        """Return whether a visit of which only the first key has returned is a value. Several in a row show that there are."""
+        """Return whether blocks of which only the first key was requested again should be treated as one value.
+
+        Several such requests in a row show that the pool stores values.
+        """
         if past.prompt_end > 1 and past.num_blocks >= past.prompt_end - 1:
             self._num_signs = self._num_signs + 1 if self._visits.latest - self._latest_sign <= _MAX_SIGN_GAP else 1
             self._latest_sign = self._visits.latest
@@ -232,7 +241,7 @@ class History:
 
 
 def _count_repeats(numbers: Iterable[int]) -> list[tuple[int, int]]:
-    """Return each visit of a chain with its number of keys. Unknown keys before a known one were forgotten, and join it."""
+    """Run-length encode the visit numbers of a prefix's keys. Forgotten keys (0) join the next known visit."""
     repeats: list[tuple[int, int]] = []
     for number, run in groupby(numbers):
         num_keys = len(list(run))

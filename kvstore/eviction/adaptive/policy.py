@@ -25,7 +25,8 @@ __all__ = ["Adaptive"]
 
 # The policy's clock advances by at least this much per release, so that it can learn from a trace with coarse timestamps.
 _MIN_TICK_SECONDS = 0.01
-_SPARED_VALUE = 1e3  # more hits per second than the model ever promises
+# The value of a block that a lower tier has yet to copy. It exceeds any hits per second that the model predicts.
+_SPARED_VALUE = 1e3
 
 
 class Adaptive(Policy):
@@ -40,7 +41,8 @@ class Adaptive(Policy):
         self._now = 0.0
         self._num_spared = 0
         self._num_evicted = 0
-        self._evictions: deque[tuple[int, float]] = deque()  # the total before each recent eviction, and its time
+        # For each recent eviction, the number of blocks evicted before it, and its time.
+        self._evictions: deque[tuple[int, float]] = deque()
         self._spared_since = 0.0
 
     def __len__(self) -> int:
@@ -69,7 +71,7 @@ class Adaptive(Policy):
         ahead = times - self._spared_since
         return np.where(ahead > 0, _SPARED_VALUE + ahead, values) if self._num_spared else values
 
-    # With the native core.
+    # The following methods are used when the native core ranks the blocks.
 
     def delegate(self, table: Table) -> None:
         super().delegate(table)
@@ -100,7 +102,7 @@ class Adaptive(Policy):
         if not ranking.follows_lru:
             self._history.model.refit(self._now)
 
-    # Without it.
+    # The following methods are the pure-Python fallback, used without the native core.
 
     @cached_property
     def _runs(self) -> Runs:
@@ -142,7 +144,10 @@ class Adaptive(Policy):
         self._history.guard.num_cached = num_cached
 
     def _follow_evictions(self, count: int) -> None:
-        """Stop sparing the blocks that have outlasted enough others, and then count an eviction that begins."""
+        """Count an eviction that is about to begin.
+
+        First end the protection of new blocks that have outlasted enough evictions for a lower tier to copy them.
+        """
         while self._evictions and self._num_evicted - self._evictions[0][0] >= self._num_spared:
             self._spared_since = self._evictions.popleft()[1]
         self._evictions.append((self._num_evicted, self._now))

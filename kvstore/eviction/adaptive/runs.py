@@ -20,7 +20,7 @@ Estimator = Callable[[NDArray[np.intp], NDArray[np.float64]], NDArray[np.float64
 _get_key = attrgetter("key")
 _get_parent = attrgetter("parent")
 _MIN_RANKED = 64
-_TIE_BREAK = 1e-13  # relative value that a run gains for each release before it
+_TIE_BREAK = 1e-13  # A run's value rises by this fraction per earlier release, so that the oldest of equal runs is evicted first.
 
 
 @dataclass(slots=True, eq=False)
@@ -42,12 +42,13 @@ class Runs:
     """The evictable blocks of a pool of ``num_blocks``. One call of :meth:`evict` ranks all runs, in NumPy."""
 
     def __init__(self, num_blocks: int) -> None:
-        self._run_of: dict[Block, _Run] = {}  # the latest run, also of blocks that are no longer cached
+        self._run_of: dict[Block, _Run] = {}  # Each block's latest run. A block keeps its entry when it is no longer cached.
         self._num_blocks = 0
-        self._num_anchored: Counter[BlockKey | None] = Counter()  # the runs below each key
+        # For each key, the number of runs that continue from it. Such a block cannot be evicted yet.
+        self._num_anchored: Counter[BlockKey | None] = Counter()
         self._runs: list[_Run] = []
-        self._cut: _Run | None = None  # the run of the latest victim
-        # One row per run.
+        self._cut: _Run | None = None  # The run from which the latest block was evicted.
+        # The following arrays have one element per run, so that NumPy can rank all runs at once.
         self._classes = np.zeros(num_blocks, np.intp)
         self._times = np.zeros(num_blocks)
         self._releases = np.zeros(num_blocks, np.intp)
@@ -102,7 +103,7 @@ class Runs:
             self._evict_in_order(self._rank(num_ranked, estimate_values), count, evicted)
             if len(evicted) == count:
                 return evicted
-        # The remaining runs wait for each other, which takes keys that form a cycle.
+        # Evict the remaining runs in any order. Each is another's parent, which happens only if keys form a cycle.
         while self._runs and len(evicted) < count:
             evicted += self._take(self._runs[-1], min(count - len(evicted), len(self._runs[-1].blocks)))
         return evicted
@@ -144,7 +145,10 @@ class Runs:
         return taken
 
     def _remove_leading(self, blocks: list[Block], first: int) -> int:
-        """Remove ``blocks`` from ``first`` on as far as they are a whole run, or most of its start. Return their number."""
+        """Remove ``blocks[first:]`` from the eviction order as far as they are one run, or at least its first half.
+
+        Return the number removed.
+        """
         run = self._run_of[blocks[first]]
         leading = blocks[first : first + len(run.blocks)]
         if 2 * len(leading) < len(run.blocks) or leading != run.blocks[: len(leading)]:

@@ -1,4 +1,4 @@
-"""The records of recent visits, packed so that they cost the garbage collector nothing. Pure."""
+"""The records of recent visits (uses of consecutive blocks), packed so that they cost the garbage collector nothing. Pure."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from kvferry.keys import BlockKey
 
 @dataclass(slots=True, eq=False)
 class Visit:
-    """One use of consecutive blocks that have the same past.
+    """One use of consecutive blocks that have the same history of earlier uses.
 
     Attributes:
         release: Its number in the model, or -1 if the model does not follow it.
@@ -94,7 +94,7 @@ class VisitTable:
         self._earlier: dict[BlockKey, int] = {}
 
     def find_visits(self, keys: Sequence[BlockKey]) -> list[int]:
-        """Return 0 for an unknown key."""
+        """Return the number of each key's latest visit, or 0 for an unknown key."""
         return [self._recent.get(key) or self._earlier.get(key, 0) for key in keys]
 
     def put(self, keys: Iterable[BlockKey], number: int) -> None:

@@ -25,7 +25,7 @@ from kvferry.types import BlockId, OwnerId, Pin, PoolCounts
 
 # evict_matching() chooses among this many prefixes, plus two for each block that it needs.
 _MIN_EXAMINED_LEAVES = 4096
-_MAX_LISTED_BLOCKS = 1 << 15  # A listing of prompts ends with the one that reaches this, to keep the event loop responsive.
+_MAX_LISTED_BLOCKS = 1 << 15  # A listing of prefixes stops once it has this many blocks, to keep the event loop responsive.
 
 
 class NativeTable(BlockTable):
@@ -39,7 +39,8 @@ class NativeTable(BlockTable):
         self.slots: Slots = Slots(self._core, holds)
         self.tree = TreeView(self.slots)
         self.pinned = set()
-        self._pinned_tails: dict[BlockKey, tuple[BlockKey, ...]] = {}  # by the last key of their prefix
+        # The keys of each pinned tail (a hybrid model's window or state), by the last key of its prefix.
+        self._pinned_tails: dict[BlockKey, tuple[BlockKey, ...]] = {}
         # The latest lookup, and the journal position at which it is valid.
         self._matched_keys: tuple[BlockKey, ...] = ()
         self._matched_at = 0
@@ -120,7 +121,8 @@ class NativeTable(BlockTable):
         return core.allocate(count, hold.blocks[-1] if hold.blocks else -1, hold.namespace, get_tenant(hold.namespace))
 
     def are_empty(self, blocks: Sequence[BlockId]) -> bool:
-        return self._core.num_empty == self._core.size or self._core.are_empty(blocks)  # A transfer pool usually has no holds.
+        # Skip the per-block check if the whole pool is empty, as a transfer pool usually is.
+        return self._core.num_empty == self._core.size or self._core.are_empty(blocks)
 
     def claim(self, owner: OwnerId, blocks: Sequence[BlockId]) -> None:
         self._core.claim(blocks)

@@ -16,7 +16,7 @@ from kvferry.types import BlockId, BlockState, OwnerId, Pin
 K = TypeVar("K")
 V = TypeVar("V")
 
-# The core's numbering.
+# These tuples list the enum members in the order in which the native core numbers them.
 STATES = (BlockState.FREE, BlockState.OWNED, BlockState.LEASED, BlockState.QUARANTINED)
 PINS = (None, Pin.SOFT, Pin.HARD)
 REMOVALS = (Removal.NEEDED, Removal.EXPIRED, Removal.ASKED, Removal.QUOTA)
@@ -30,7 +30,7 @@ def _view_field(name: str, members: Sequence[object] = ()) -> Any:
 
 
 class BlockView(Block):
-    """One block. Views of the same block are equal."""
+    """A live view of one block in the native core. Views of the same block are equal."""
 
     __slots__ = ("slots",)
 
@@ -145,7 +145,7 @@ class _Computed(Mapping[K, V]):
 
 
 class TreeView(Tree):
-    """The core's tree. Tails and anchors stay in Python."""
+    """A view of the native core's prefix tree. The links from prefixes to hybrid models' tails stay in Python."""
 
     def __init__(self, slots: Slots) -> None:
         super().__init__()
@@ -209,7 +209,7 @@ class _JournalView(Journal):
 
 
 class QuotasView(Quotas):
-    """The limits ``most``, and the usage that the core counts."""
+    """The tenants' block limits, ``most``, together with the usage that the native core counts."""
 
     def __init__(self, core: Table, most: Mapping[Namespace, int]) -> None:
         super().__init__(most)

@@ -33,7 +33,9 @@ class Chains:
         self._request = request
         self._pool = pool
         self._weights, self._lookahead = split_salt(request.key_salt)
-        self._others = set(fingerprints) if self._lookahead else set(fingerprints) - {pool}  # No shard's keys cover one.
+        # The fingerprints whose keys must be computed. Per-rank keys never include lookahead tokens, so a request whose keys do
+        # cannot reuse its own.
+        self._others = set(fingerprints) if self._lookahead else set(fingerprints) - {pool}
         self._block_tokens = block_tokens
         self._keys: dict[Fingerprint, Sequence[BlockKey]] = {pool: request.keys, **dict.fromkeys(self._others, ())}
         num_hashable = max(0, len(request.token_ids) // _TOKEN.itemsize - self._lookahead) // block_tokens
@@ -49,7 +51,7 @@ class Chains:
         return self._keys[fingerprint][:num_blocks]
 
     async def compute_all(self) -> Sequence[BlockKey]:
-        """Compute every chain, and return the leading keys of the request whose blocks they identify.
+        """Compute every rank's keys for the prompt, and return the request's leading keys that name the same blocks.
 
         That excludes keys with further inputs, such as an adapter or an image, for which the ranks' KV would be wrong.
         """

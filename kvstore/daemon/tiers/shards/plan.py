@@ -16,13 +16,17 @@ __all__ = ["group_replicas", "plan_slot", "plan_slots"]
 
 
 def plan_slots(whole: ShardFormat, shards: Sequence[ShardFormat]) -> list[list[tuple[ShardFormat, Plan]]]:
-    """Return the groups of :func:`group_replicas`, and each format's plan. Opaque formats form a group each, in their order."""
+    """Return the ranks' formats, grouped by the heads that they hold, each with the copies into a whole block.
+
+    Each opaque format is a group of its own, in rank order.
+    """
     if not any(each.piece_bytes for each in shards):
         return [[(each, plan_slot(each.layout, whole.layout)) for each in group] for group in group_replicas(whole, shards)]
     (piece_bytes, nbytes), *others = {(each.piece_bytes, each.layout.block_bytes) for each in shards}
     if others or nbytes % piece_bytes or nbytes * len(shards) != whole.layout.block_bytes:
         raise LayoutMismatchError(f"the ranks' pieces do not add up to blocks of {whole.layout.block_bytes} bytes")
-    part = Layout(1, 1, 1, piece_bytes, DType.UINT8, nbytes // piece_bytes)  # Each piece stands for one head of a token.
+    # Describe each opaque piece as one head of one token, so that the ordinary copy planner can interleave the pieces.
+    part = Layout(1, 1, 1, piece_bytes, DType.UINT8, nbytes // piece_bytes)
     joined = replace(part, heads=len(shards))
     size = len(shards)
     return [[(each, plan_slot(replace(part, tp_rank=rank, tp_size=size), joined))] for rank, each in enumerate(shards)]

@@ -59,7 +59,8 @@ class Rank:
 
     def read_disk(self, disk: InactiveFormat, keys: Sequence[BlockKey], whole: Bytes) -> int:
         """Read this rank's part of ``keys`` into whole blocks, and return how many leading ones were intact."""
-        slots = np.frombuffer(mmap.mmap(-1, len(keys) * disk.slot_bytes), np.uint8)  # Aligned for O_DIRECT.
+        # An anonymous mapping is page-aligned, as O_DIRECT requires.
+        slots = np.frombuffer(mmap.mmap(-1, len(keys) * disk.slot_bytes), np.uint8)
         return self.place(slots, disk.slot_bytes, whole, disk.read(slots, keys))
 
 
@@ -76,8 +77,9 @@ class Ranks:
             groups = []
         self.groups = [[Rank(shard, store.stored_layout, plan) for shard, plan in group] for group in groups]
         self.fingerprints = {shard.fingerprint for group in groups for shard, _ in group}
-        self.slots = SlotBuffer(store.layout, store.layout.block_bytes, 1, store.stored_layout)  # The format of whole blocks.
-        self._disk_calls: dict[asyncio.Future[Any], float] = {}  # Start times, oldest first.
+        # This buffer only describes how whole blocks are arranged.
+        self.slots = SlotBuffer(store.layout, store.layout.block_bytes, 1, store.stored_layout)
+        self._disk_calls: dict[asyncio.Future[Any], float] = {}  # The start time of each outstanding disk call, oldest first.
         self._opening = self.call_disk(partial(self._open_disks, directories)) if groups and directories else None
 
     def call_disk(self, work: Callable[[], R]) -> asyncio.Future[R]:

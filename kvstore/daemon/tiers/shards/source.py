@@ -41,7 +41,7 @@ _MAX_READ_AHEAD_BYTES = 128 << 20
 
 
 class ShardSource:
-    """Converts the blocks that the attached worker's ``shards`` stored. Event loop only."""
+    """Assembles whole blocks from what the engine's ranks stored while each had its own pool. Event loop only."""
 
     def __init__(self, node: CachePool) -> None:
         self._node = node
@@ -59,7 +59,7 @@ class ShardSource:
         store = ranks.store
         tenant = hash_tenant(request.namespace)
         if any(node.order.floors.find_stamp(each.digest(), tenant) for each in (store.fingerprint, *ranks.fingerprints)):
-            return stored  # The parts are older than any erase.
+            return stored  # Per-rank data predates every erase, so an erase of this tenant or model makes all of it unusable.
         chains = (
             NamedChains(request, store.fingerprint, ranks.shards, named)
             if named
@@ -107,20 +107,24 @@ class ShardSource:
     async def _probe(
         self, replicas: Sequence[Rank], chains: Chains, stored: int, min_blocks: int | None, *, has_disks: bool
     ) -> bool:
-        """Return whether a replica has the next block on disk, or ``min_blocks`` in objects. Costs one chain and lookup."""
+        """Return whether a conversion is worth starting: one rank has the next block on disk, or ``min_blocks`` in the bucket.
+
+        The check costs one rank's hashing and one lookup.
+        """
         for rank in replicas if has_disks else ():
             if rank.disk and (await chains.compute(rank.fingerprint, min_blocks or stored + 1))[stored] in rank.disk:
                 return True
         if min_blocks is None or (objects := self._node.objects) is None:
             return False
-        rank = replicas[self._num_object_misses % len(replicas)]  # Do not depend on one replica's objects forever.
+        # After each miss, ask for another rank that holds the same heads, in case this rank's objects are gone.
+        rank = replicas[self._num_object_misses % len(replicas)]
         exists = await objects.has_run(rank.folder, await chains.compute(rank.fingerprint, min_blocks))
         self._num_object_misses += not exists
         return exists
 
 
 class _Reader:
-    """Reads the first ``num_blocks`` of one request, one run at a time. ``started`` sets the deadline for ``objects``."""
+    """Assembles a request's first ``num_blocks`` from the ranks' parts. Reads of ``objects`` time out relative to ``started``."""
 
     def __init__(
         self, ranks: Ranks, chains: Chains, num_blocks: int, objects: ObjectTier | None, started: float, *, has_disks: bool
@@ -164,7 +168,10 @@ class _Reader:
         return whole, min(await asyncio.gather(*(self._read_part(group, run, whole) for group in self._ranks.groups)))
 
     async def _read_part(self, replicas: Sequence[Rank], run: range, whole: Bytes) -> int:
-        """Copy some heads into ``whole``, each replica continuing where the last stopped. Return the number of blocks."""
+        """Copy one group of heads into ``whole``, from the ranks that replicate them, and return the number of blocks.
+
+        Each rank continues where the previous one stopped.
+        """
         done = 0
         for read in (self._read_disk, self._read_object):
             for rank in replicas:
@@ -181,7 +188,7 @@ class _Reader:
     async def _read_object(self, rank: Rank, run: range, whole: Bytes) -> int:
         skip = run.start % RUN_BLOCKS
         size = rank.layout.block_bytes
-        if self._objects is None or run.stop % RUN_BLOCKS:  # An incomplete run was never uploaded.
+        if self._objects is None or run.stop % RUN_BLOCKS:  # Only complete runs of RUN_BLOCKS blocks were ever uploaded.
             return 0
         keys = self._chains[rank.fingerprint][run.start - skip : run.stop]
         if (data := await self._objects.read_run(rank.folder, keys, size, self._started)) is None:
