@@ -502,6 +502,7 @@ MOVED_NAMES: dict[str, dict[str, str]] = {
         "Taken": "kvferry.bench.transfer.workload:Timing",
         "Work": "kvferry.bench.transfer.workload:Workload",
     },
+    "kvferry.cli.checks.row": {"State": "kvferry.cli.checks.row:CheckState"},
     "kvferry.cli.up": {"until_ready": "kvferry.launch.runner:until_ready"},
     # kvferry.kvstore
     "kvferry.kvstore.daemon.announced": {

@@ -12,7 +12,7 @@ from rich.table import Table
 from kvferry import __version__
 from kvferry.cli.checks import gpu, memory, mtls, network, pair, rdma, software
 from kvferry.cli.checks.device_paths.check import DevicePathCheck
-from kvferry.cli.checks.row import Row, State
+from kvferry.cli.checks.row import CheckState, Row
 from kvferry.common.terminal import create_console, join_lines, styled
 from kvferry.config import DoctorConfig
 from kvferry.launch.status import EXIT_FAILED
@@ -21,7 +21,7 @@ from kvferry.types import Path
 
 __all__ = ["examine", "run"]
 
-_STYLES = {State.OK: "green", State.SLOW: "yellow", State.MISSING: "red", State.UNKNOWN: "dim"}
+_STYLES = {CheckState.OK: "green", CheckState.SLOW: "yellow", CheckState.MISSING: "red", CheckState.UNKNOWN: "dim"}
 
 
 def run(config: DoctorConfig) -> int:
@@ -52,7 +52,7 @@ def examine(config: DoctorConfig) -> list[Row]:
         needs_link = needs_rdma or (not accepts_tcp and bool(find_expected_ports(config.rdma)))
         peer_rows = list(pair.examine(config.listen, config.peer, config.wait, needs_link, config.rdma, devices))
     shared = memory.shared()
-    in_dev_shm = shared.state is not State.OK
+    in_dev_shm = shared.state is not CheckState.OK
     return [
         software.native_core(),
         shared,
@@ -85,7 +85,7 @@ def _show(console: Console, rows: Sequence[Row], missing: Sequence[Row]) -> None
     table.add_column("details", overflow="fold")
     for row in rows:
         # A missing optional feature is not an error, so it is not shown in red.
-        style = _STYLES[row.state] if row.needed or row.state is not State.MISSING else "dim"
+        style = _STYLES[row.state] if row.needed or row.state is not CheckState.MISSING else "dim"
         text = join_lines([row.why, styled(f"→ {row.hint}", "dim")] if row.hint else [row.why])
         table.add_row(styled(row.state.value, style), row.what, text)
     console.print(table)

@@ -7,7 +7,7 @@ from pathlib import Path
 from shlex import quote
 
 from kvferry.cli.checks.pcie import check_pcie, read_attribute
-from kvferry.cli.checks.row import Row, State
+from kvferry.cli.checks.row import CheckState, Row
 from kvferry.common.values import format_count
 from kvferry.transfer.fabric.diagnosis import Signal
 from kvferry.transfer.fabric.netlink import Dcb, read_dcb
@@ -40,14 +40,16 @@ def _check_counters(port: Port, root: Path) -> Row:
     source = "sysfs" if shows_counters(folder) else "RDMA netlink"
     if not signals:
         why = f"cannot tell why a link is slow: {source} has no counters that kvferry knows for this port"
-        return Row(what, State.UNKNOWN, why, f"Compare `rdma statistic show link {quote(str(port))}` here and on the host.")
+        return Row(what, CheckState.UNKNOWN, why, f"Compare `rdma statistic show link {quote(str(port))}` here and on the host.")
     why = f"{format_count(len(signals), 'kind')} of event from {source}"
     if Signal.SENT_PACKETS in signals:
-        return Row(what, State.OK, why)
+        return Row(what, CheckState.OK, why)
     command = f"rdma statistic set link {quote(str(port))} optional-counters "
     command += ",".join(f"rdma_{way}_{unit}" for way in ("tx", "rx") for unit in ("packets", "bytes"))
     hint = f"On the host, run `{command}`, if its kernel has them." if "mlx5" in port.driver else ""
-    return Row(what, State.UNKNOWN, f"{why}; cannot tell how much traffic the port carries, so diagnosis is less exact", hint)
+    return Row(
+        what, CheckState.UNKNOWN, f"{why}; cannot tell how much traffic the port carries, so diagnosis is less exact", hint
+    )
 
 
 def _check_roce(port: Port, root: Path) -> list[Row]:
@@ -55,7 +57,7 @@ def _check_roce(port: Port, root: Path) -> list[Row]:
     mtus = {folder: int(mtu) for folder in sorted(folders) if (mtu := read_attribute(folder / "mtu"))}
     if not mtus:
         why = "cannot tell: the port has no interface in this network namespace"
-        return [Row(f"{name} {port}", State.UNKNOWN, why, _ON_HOST) for name in ("MTU", "PFC", "ECN")]
+        return [Row(f"{name} {port}", CheckState.UNKNOWN, why, _ON_HOST) for name in ("MTU", "PFC", "ECN")]
     pfc = []
     ecn = []
     for netdev in sorted({lowest for folder in mtus for lowest in _list_lowest(folder)}):
@@ -65,7 +67,9 @@ def _check_roce(port: Port, root: Path) -> list[Row]:
             priority = dcb.dscp_priorities.get(port.traffic_class >> 2, 0)
         pfc.append(_check_pfc(f"PFC {port}", netdev.name, dcb, priority))
         ecn.append(_check_ecn(port, netdev, [priority] if dcb else range(_NUM_PRIORITIES)))
-    worst = [min(rows, key=lambda row: (State.SLOW, State.UNKNOWN, State.OK).index(row.state)) for rows in (pfc, ecn)]
+    worst = [
+        min(rows, key=lambda row: (CheckState.SLOW, CheckState.UNKNOWN, CheckState.OK).index(row.state)) for rows in (pfc, ecn)
+    ]
     return [_check_mtu(f"MTU {port}", mtus, port.settings.mtu), *worst]
 
 
@@ -80,22 +84,22 @@ def _check_mtu(what: str, mtus: dict[Path, int], wanted: int) -> Row:
     rdma_mtu = next((each for each in _RDMA_MTUS if each + _ROCE_HEADER_BYTES <= mtus[netdev]), 0)
     why = f"{netdev.name} has MTU {mtus[netdev]}, which allows an RDMA MTU of {rdma_mtu}"
     if rdma_mtu >= wanted:
-        return Row(what, State.OK, why)
+        return Row(what, CheckState.OK, why)
     command = "; ".join(f"ip link set {quote(each.name)} mtu 9000" for each in dict.fromkeys([*_list_lowest(netdev), netdev]))
     return Row(
-        what, State.SLOW, why, f"Raise it on the switches, then run `{command}` on each host, or set mtu in the CNI config."
+        what, CheckState.SLOW, why, f"Raise it on the switches, then run `{command}` on each host, or set mtu in the CNI config."
     )
 
 
 def _check_pfc(what: str, netdev: str, dcb: Dcb | None, priority: int) -> Row:
     if dcb is None:
         hint = "On the host, run `dcb pfc show dev INTERFACE` for the physical function."
-        return Row(what, State.UNKNOWN, f"cannot tell: {netdev} reports no DCB settings", hint)
+        return Row(what, CheckState.UNKNOWN, f"cannot tell: {netdev} reports no DCB settings", hint)
     if priority in dcb.pfc_priorities:
-        return Row(what, State.OK, f"enabled on {netdev} for priority {priority}, which KV traffic uses")
+        return Row(what, CheckState.OK, f"enabled on {netdev} for priority {priority}, which KV traffic uses")
     if not dcb.pfc_priorities:
         hint = f"Unless the fabric is lossy by design, run `dcb pfc set dev {quote(netdev)} prio-pfc {priority}:on`."
-        return Row(what, State.SLOW, f"disabled on {netdev}", f"{hint} The switches must use the same priority.")
+        return Row(what, CheckState.SLOW, f"disabled on {netdev}", f"{hint} The switches must use the same priority.")
     lossless = dcb.pfc_priorities[0]
     usual = 8 * lossless + 2  # DSCP 26 for priority 3
     mapped = [dscp for dscp, each in dcb.dscp_priorities.items() if each == lossless]
@@ -104,7 +108,9 @@ def _check_pfc(what: str, netdev: str, dcb: Dcb | None, priority: int) -> Row:
     hint = f"Pass {flag}." if mapped else f"Run `dcb app add dev {quote(netdev)} dscp-prio {dscp}:{lossless}` and pass {flag}."
     if not dcb.dscp_priorities:
         hint += f" If the switches use VLAN priorities, pass --rdma-service-level {lossless} instead."
-    return Row(what, State.SLOW, f"enabled on {netdev} for priority {lossless}, but KV traffic uses priority {priority}", hint)
+    return Row(
+        what, CheckState.SLOW, f"enabled on {netdev} for priority {lossless}, but KV traffic uses priority {priority}", hint
+    )
 
 
 def _check_ecn(port: Port, netdev: Path, priorities: Iterable[int]) -> Row:
@@ -115,9 +121,9 @@ def _check_ecn(port: Port, netdev: Path, priorities: Iterable[int]) -> Row:
         for each in priorities  # those that KV traffic may use
     ]
     if all(set(state.values()) == {"1"} for state in states):
-        return Row(what, State.OK, f"{netdev.name} sends CNPs and reacts to them")
+        return Row(what, CheckState.OK, f"{netdev.name} sends CNPs and reacts to them")
     if all("0" in state.values() for state in states):
         files = [quote(f"/sys/class/net/{netdev.name}/{name}") for state in states for name in state if state[name] == "0"]
-        return Row(what, State.SLOW, f"disabled on {netdev.name} for KV traffic", f"Run `echo 1 | tee {' '.join(files)}`.")
+        return Row(what, CheckState.SLOW, f"disabled on {netdev.name} for KV traffic", f"Run `echo 1 | tee {' '.join(files)}`.")
     tool = f"`mlxconfig -d {quote(port.device)} query | grep ROCE_CC`" if "mlx5" in port.driver else "the NIC vendor's QoS tool"
-    return Row(what, State.UNKNOWN, f"cannot tell: {netdev.name} does not show the setting", f"On the host, run {tool}.")
+    return Row(what, CheckState.UNKNOWN, f"cannot tell: {netdev.name} does not show the setting", f"On the host, run {tool}.")

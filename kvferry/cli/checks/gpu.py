@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from kvferry.cli.checks.row import Row, State, shown_bytes
+from kvferry.cli.checks.row import CheckState, Row, shown_bytes
 from kvferry.config.rdma_settings import DEFAULT_RDMA, RdmaSettings
 from kvferry.errors import KvferryError
 from kvferry.kvstore.arena import create_arena
@@ -46,10 +46,10 @@ def examine(rdma: RdmaSettings = DEFAULT_RDMA) -> list[Row]:
     try:
         import torch
     except ImportError as error:
-        return [Row("GPU", State.MISSING, f"cannot import torch: {error}", hint, needed=True)]
+        return [Row("GPU", CheckState.MISSING, f"cannot import torch: {error}", hint, needed=True)]
     accelerator = torch.accelerator.current_accelerator(check_available=True)
     if accelerator is None:
-        return [Row("GPU", State.MISSING, f"torch {torch.__version__} finds no accelerator", hint, needed=True)]
+        return [Row("GPU", CheckState.MISSING, f"torch {torch.__version__} finds no accelerator", hint, needed=True)]
     with suppress(ImportError):
         importlib.import_module("vllm._custom_ops")  # Test the copy kernel that the connector will use.
     rows: list[Row] = []
@@ -60,7 +60,7 @@ def examine(rdma: RdmaSettings = DEFAULT_RDMA) -> list[Row]:
             rows.extend(replace(row, what=f"GPU {index} {row.what}") for row in examine_device(open_device(cache), cache, rdma))
         except (RuntimeError, KvferryError) as error:
             hint = "The check needs 288 MiB of free device memory and its own CUDA context."
-            rows.append(Row(f"GPU {index}", State.MISSING, str(error), hint, needed=True))
+            rows.append(Row(f"GPU {index}", CheckState.MISSING, str(error), hint, needed=True))
     return rows
 
 
@@ -72,10 +72,10 @@ def examine_device(device: Device, cache: torch.Tensor, rdma: RdmaSettings = DEF
     nbytes = num_layers * num_slots * page_bytes
     with closing(create_arena(nbytes, None)) as arena, closing(Copier(device)) as copier:
         if copier.pin(arena.array):
-            yield Row("pinning", State.OK, f"pinned an arena of {shown_bytes(nbytes)}")
+            yield Row("pinning", CheckState.OK, f"pinned an arena of {shown_bytes(nbytes)}")
         else:
             yield Row(
-                "pinning", State.SLOW, "the arena cannot be pinned, so copies use pageable memory", "See docs/deploy/gpu.md."
+                "pinning", CheckState.SLOW, "the arena cannot be pinned, so copies use pageable memory", "See docs/deploy/gpu.md."
             )
         host = arena.array[:nbytes].reshape(num_layers, num_slots, page_bytes)
         copy = _scatter(cache, host)
@@ -84,7 +84,11 @@ def examine_device(device: Device, cache: torch.Tensor, rdma: RdmaSettings = DEF
             ("ordering", _check_ordering, "copies in both directions wait for earlier kernels"),
         ):
             failure = check(copier, copy, cache, host)
-            yield Row(what, State.MISSING, failure, _HINT, needed=True) if failure else Row(what, State.OK, success, needed=True)
+            yield (
+                Row(what, CheckState.MISSING, failure, _HINT, needed=True)
+                if failure
+                else Row(what, CheckState.OK, success, needed=True)
+            )
         yield from _measure_rates(copier, cache.view(-1), arena.array)
     yield _check_gpudirect(device, cache, rdma)
 
@@ -129,16 +133,16 @@ def _measure_rates(copier: Copier, memory: torch.Tensor, arena: Bytes) -> Iterat
         what = f"{method} rate, {page_bytes >> 10} KiB pages"
         copy = _scatter(cache, host)
         if failure := _check_bytes(copier, copy, cache, host):
-            yield Row(what, State.MISSING, failure, _HINT, needed=True)
+            yield Row(what, CheckState.MISSING, failure, _HINT, needed=True)
             continue
         down, up = (_measure_rate(partial(start, copy), device, host.nbytes) for start in (copier.download, copier.upload))
         why = f"{down / 1e9:.1f} GB/s to the host and {up / 1e9:.1f} GB/s to the device"
         if method == "per-page":
-            yield Row(what, State.OK, f"{why}; for comparison only")
+            yield Row(what, CheckState.OK, f"{why}; for comparison only")
         elif min(down, up) < _MIN_BYTES_PER_SECOND:
-            yield Row(what, State.SLOW, why, "Check the PCIe link width and NUMA placement.")
+            yield Row(what, CheckState.SLOW, why, "Check the PCIe link width and NUMA placement.")
         else:
-            yield Row(what, State.OK, why)
+            yield Row(what, CheckState.OK, why)
 
 
 def _measure_rate(start: Callable[[DeviceEvent], Future[None]], device: Device, nbytes: int) -> float:
@@ -162,7 +166,7 @@ def _check_gpudirect(device: Device, cache: torch.Tensor, rdma: RdmaSettings) ->
         ports = [port for port in select_ports(discover(), rdma) if port.active and not port.iwarp]
         fd, offset = device.export_dma_buf(cache.view(-1))
     except (RuntimeError, KvferryError) as error:
-        return Row("GPUDirect", State.MISSING, str(error), hint)
+        return Row("GPUDirect", CheckState.MISSING, str(error), hint)
     try:
         for port in ports:
             try:
@@ -175,7 +179,7 @@ def _check_gpudirect(device: Device, cache: torch.Tensor, rdma: RdmaSettings) ->
         os.close(fd)
     if not registered:
         return Row(
-            "GPUDirect", State.MISSING, "; ".join(refusals) or "the GPU exports a dma-buf, but no RDMA port is active", hint
+            "GPUDirect", CheckState.MISSING, "; ".join(refusals) or "the GPU exports a dma-buf, but no RDMA port is active", hint
         )
     why = "; ".join([f"registered GPU memory with {', '.join(registered)}", *refusals])
-    return Row("GPUDirect", State.OK, why, "Direct transfers skip the ports that refuse." if refusals else "")
+    return Row("GPUDirect", CheckState.OK, why, "Direct transfers skip the ports that refuse." if refusals else "")

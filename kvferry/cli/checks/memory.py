@@ -11,7 +11,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from kvferry.cli.checks.row import Row, State, shown_bytes
+from kvferry.cli.checks.row import CheckState, Row, shown_bytes
 from kvferry.errors import KvferryError
 from kvferry.kvstore.arena import ArenaKind, create_arena
 from kvferry.kvstore.machine_memory import available_memory, free_huge_pages
@@ -45,11 +45,11 @@ def shared() -> Row:
         with contextlib.closing(create_arena(mmap.PAGESIZE, None)) as arena:
             kind = arena.kind
     except KvferryError as error:
-        return Row(what, State.MISSING, error.why or error.what, error.hint, needed=True)
+        return Row(what, CheckState.MISSING, error.why or error.what, error.hint, needed=True)
     if kind is ArenaKind.FILE:
         why = "memfd_create is blocked, so arenas are files in /dev/shm and limited by its size"
-        return Row(what, State.SLOW, why, "Allow memfd_create in the sandbox or seccomp profile.", needed=True)
-    return Row(what, State.OK, f"arenas are shared by file descriptor ({kind.value})", needed=True)
+        return Row(what, CheckState.SLOW, why, "Allow memfd_create in the sandbox or seccomp profile.", needed=True)
+    return Row(what, CheckState.OK, f"arenas are shared by file descriptor ({kind.value})", needed=True)
 
 
 def available(pool_bytes: int, root: Path = _ROOT) -> Row:
@@ -58,7 +58,7 @@ def available(pool_bytes: int, root: Path = _ROOT) -> Row:
     enough = pool_bytes <= found.size
     why = f"{shown_bytes(found.size)} available ({found.limit}); the pools need {shown_bytes(pool_bytes)}"
     hint = "" if enough else "Lower --pool-bytes, or give the host or container more memory."
-    return Row("memory", State.OK if enough else State.MISSING, why, hint, needed=True)
+    return Row("memory", CheckState.OK if enough else CheckState.MISSING, why, hint, needed=True)
 
 
 def huge_pages(pool_bytes: int, root: Path = _ROOT) -> Row:
@@ -67,10 +67,12 @@ def huge_pages(pool_bytes: int, root: Path = _ROOT) -> Row:
     pages = free_huge_pages(root)
     free = pages.free * pages.page_bytes
     if pages.page_bytes and pool_bytes <= free:
-        return Row(what, State.OK, f"{shown_bytes(free)} free in {shown_bytes(pages.page_bytes)} pages")
+        return Row(what, CheckState.OK, f"{shown_bytes(free)} free in {shown_bytes(pages.page_bytes)} pages")
     why = f"{shown_bytes(free)} free, so a {shown_bytes(pool_bytes)} arena will use normal pages"
     num_pages = -(-pool_bytes // pages.page_bytes) if pages.page_bytes else 0
-    return Row(what, State.SLOW, why, f"Reserve enough for the pools: sysctl vm.nr_hugepages={num_pages}" if num_pages else "")
+    return Row(
+        what, CheckState.SLOW, why, f"Reserve enough for the pools: sysctl vm.nr_hugepages={num_pages}" if num_pages else ""
+    )
 
 
 def transparent_huge_pages(root: Path = _ROOT) -> Row:
@@ -80,10 +82,12 @@ def transparent_huge_pages(root: Path = _ROOT) -> Row:
     try:
         mode = switch.read_text().partition("[")[2].partition("]")[0]
     except OSError:
-        return Row(what, State.SLOW, "not supported for shared memory by this kernel")
+        return Row(what, CheckState.SLOW, "not supported for shared memory by this kernel")
     if mode in ("always", "within_size", "advise", "force"):
-        return Row(what, State.OK, f"enabled for shared memory ({mode})")
-    return Row(what, State.SLOW, f"disabled for shared memory ({mode})", f"Before starting sidecars, run: echo advise > {switch}")
+        return Row(what, CheckState.OK, f"enabled for shared memory ({mode})")
+    return Row(
+        what, CheckState.SLOW, f"disabled for shared memory ({mode})", f"Before starting sidecars, run: echo advise > {switch}"
+    )
 
 
 def dev_shm(pool_bytes: int, needed: bool, root: Path = _ROOT) -> Row:
@@ -93,14 +97,14 @@ def dev_shm(pool_bytes: int, needed: bool, root: Path = _ROOT) -> Row:
     try:
         status = os.statvfs(mount)
     except OSError as error:
-        return Row(what, State.MISSING, f"{error.strerror}", f"Mount a tmpfs at {mount}." if needed else "", needed)
+        return Row(what, CheckState.MISSING, f"{error.strerror}", f"Mount a tmpfs at {mount}." if needed else "", needed)
     free = status.f_bavail * status.f_frsize
     if not needed:
-        return Row(what, State.OK, f"{shown_bytes(free)} free; used only with --arena-dir {mount}")
+        return Row(what, CheckState.OK, f"{shown_bytes(free)} free; used only with --arena-dir {mount}")
     enough = pool_bytes <= free
     why = f"{shown_bytes(free)} free; the pools need {shown_bytes(pool_bytes)}"
     hint = "" if enough else f"Enlarge it with `mount -o remount,size=SIZE {mount}` or `docker run --shm-size`."
-    return Row(what, State.OK if enough else State.MISSING, why, hint, needed)
+    return Row(what, CheckState.OK if enough else CheckState.MISSING, why, hint, needed)
 
 
 def reading_peers() -> Row:
@@ -117,9 +121,9 @@ def reading_peers() -> Row:
     try:
         done = subprocess.run(child, capture_output=True, text=True, timeout=_CHILD_SECONDS, check=False)
     except subprocess.TimeoutExpired:
-        return Row(what, State.MISSING, f"process_vm_readv timed out after {_CHILD_SECONDS:g} s")
+        return Row(what, CheckState.MISSING, f"process_vm_readv timed out after {_CHILD_SECONDS:g} s")
     if done.returncode == 0 and done.stdout.strip() == secret.hex():
-        return Row(what, State.OK, "process_vm_readv is allowed")
+        return Row(what, CheckState.OK, "process_vm_readv is allowed")
     cause = os.strerror(done.returncode) if done.returncode > 0 and not done.stderr else done.stderr.strip()[-200:] or "no data"
     hint = "Needed only for memory outside an arena. Set kernel.yama.ptrace_scope=0 or grant the SYS_PTRACE capability."
-    return Row(what, State.MISSING, f"process_vm_readv failed: {cause}", hint)
+    return Row(what, CheckState.MISSING, f"process_vm_readv failed: {cause}", hint)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from kvferry import security
-from kvferry.cli.checks.row import Row, State, missing
+from kvferry.cli.checks.row import CheckState, Row, missing
 from kvferry.errors import ConfigError
 from kvferry.security.exposure import format_time, list_certificate_warnings
 
@@ -24,7 +24,7 @@ def examine(directory: Path | None, addresses: list[str]) -> Row:
     if (credentials := security.get_credentials()) is not None:
         bundle = credentials.get()
         why = f"{bundle.principal.name} has {bundle.principal.describe_roles()} until {format_time(bundle.expires_at)}"
-        return Row(_WHAT, State.OK, why, " ".join(list_certificate_warnings(credentials)), needed=True)
+        return Row(_WHAT, CheckState.OK, why, " ".join(list_certificate_warnings(credentials)), needed=True)
     is_exposed = any(address and not security.is_loopback(address) for address in addresses)
     why = "any host that reaches the cluster can control it and read or inject KV" if is_exposed else "keep listeners on loopback"
-    return Row(_WHAT, State.MISSING, f"off, so {why}", _HINT)
+    return Row(_WHAT, CheckState.MISSING, f"off, so {why}", _HINT)

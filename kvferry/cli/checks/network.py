@@ -9,7 +9,7 @@ import socket
 import tempfile
 from pathlib import Path
 
-from kvferry.cli.checks.row import Row, State
+from kvferry.cli.checks.row import CheckState, Row
 from kvferry.common.redact import redact
 from kvferry.common.values import format_count
 from kvferry.errors import KvferryError
@@ -30,8 +30,8 @@ def descriptor_passing() -> Row:
             _pass_descriptor(listener)
     except OSError as error:
         hint = "Sidecars and workers need unix sockets to share memory. Allow them in the sandbox, or set TMPDIR to a local disk."
-        return Row(what, State.MISSING, f"cannot pass a file descriptor: {error}", hint, needed=True)
-    return Row(what, State.OK, "file descriptor passing works", needed=True)
+        return Row(what, CheckState.MISSING, f"cannot pass a file descriptor: {error}", hint, needed=True)
+    return Row(what, CheckState.OK, "file descriptor passing works", needed=True)
 
 
 def loopback_tcp() -> Row:
@@ -44,8 +44,8 @@ def loopback_tcp() -> Row:
                 listener.settimeout(_TIMEOUT_SECONDS)
                 listener.accept()[0].close()
     except OSError as error:
-        return Row(what, State.MISSING, str(error), "The router needs TCP to reach sidecars and workers.", needed=True)
-    return Row(what, State.OK, "listening and connecting work", needed=True)
+        return Row(what, CheckState.MISSING, str(error), "The router needs TCP to reach sidecars and workers.", needed=True)
+    return Row(what, CheckState.OK, "listening and connecting work", needed=True)
 
 
 def open_files() -> Row:
@@ -54,9 +54,9 @@ def open_files() -> Row:
     _, limit = resource.getrlimit(resource.RLIMIT_NOFILE)
     why = f"limited to {limit:,} per process"
     if limit >= _MIN_OPEN_FILES or limit == resource.RLIM_INFINITY:
-        return Row(what, State.OK, why)
+        return Row(what, CheckState.OK, why)
     hint = "For hundreds of peers or streams, raise the hard limit: `ulimit -Hn` as root, or LimitNOFILE in the systemd unit."
-    return Row(what, State.SLOW, why, hint)
+    return Row(what, CheckState.SLOW, why, hint)
 
 
 def http_port(host: str, port: int) -> Row:
@@ -72,8 +72,10 @@ def http_port(host: str, port: int) -> Row:
             listener.listen()
     except OSError as error:
         why = f"the router cannot listen on {host}: {error}"
-        return Row(what, State.MISSING, why, "Choose another --host or --port, or stop the process that uses it.", needed=True)
-    return Row(what, State.OK, f"available on {host} for the router's HTTP API", needed=True)
+        return Row(
+            what, CheckState.MISSING, why, "Choose another --host or --port, or stop the process that uses it.", needed=True
+        )
+    return Row(what, CheckState.OK, f"available on {host} for the router's HTTP API", needed=True)
 
 
 def ipv6() -> Row:
@@ -82,8 +84,8 @@ def ipv6() -> Row:
         with socket.socket(socket.AF_INET6, socket.SOCK_STREAM) as one:
             one.bind(("::1", 0))
     except OSError as error:
-        return Row("IPv6", State.MISSING, str(error), "Needed only for peers that have no IPv4 address.")
-    return Row("IPv6", State.OK, "[::1] can be bound")
+        return Row("IPv6", CheckState.MISSING, str(error), "Needed only for peers that have no IPv4 address.")
+    return Row("IPv6", CheckState.OK, "[::1] can be bound")
 
 
 def directory(target: str) -> Row:
@@ -93,8 +95,8 @@ def directory(target: str) -> Row:
         num_nodes = asyncio.run(_count_nodes(target))
     except KvferryError as error:
         why = ": ".join(redact(part) for part in (error.what, error.why) if part)
-        return Row(what, State.MISSING, why, error.hint, needed=True)
-    return Row(what, State.OK, f"{redact(target)} is reachable and lists {format_count(num_nodes, 'node')}", needed=True)
+        return Row(what, CheckState.MISSING, why, error.hint, needed=True)
+    return Row(what, CheckState.OK, f"{redact(target)} is reachable and lists {format_count(num_nodes, 'node')}", needed=True)
 
 
 async def _count_nodes(target: str) -> int:

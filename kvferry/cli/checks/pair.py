@@ -12,7 +12,7 @@ from typing import Any
 from kvferry import security
 from kvferry.cli.checks.device_paths.check import DevicePathCheck
 from kvferry.cli.checks.peer_protocol import PartFailedError, Talk, meet
-from kvferry.cli.checks.row import Row, State, missing
+from kvferry.cli.checks.row import CheckState, Row, missing
 from kvferry.config.rdma_settings import DEFAULT_RDMA, RdmaSettings
 from kvferry.errors import PeerError, PermissionDeniedError, ProtocolError, VersionMismatchError
 from kvferry.transfer.protocol import json_values as checked
@@ -91,7 +91,7 @@ def _check_network(talk: Talk, needed: bool, settings: RdmaSettings, *, first: b
         yield tcp
         raise
     hint = "KV would use this path, because RDMA between the hosts does not work."
-    yield replace(tcp, state=State.SLOW, hint=hint) if rdma[-1].prevents_serving else tcp
+    yield replace(tcp, state=CheckState.SLOW, hint=hint) if rdma[-1].prevents_serving else tcp
     yield from rdma
 
 
@@ -103,7 +103,7 @@ def _check_tcp(talk: Talk, *, first: bool) -> Row:
     if first:
         _serve_measurement(talk)
     why = f"{rate / 1e9:.2f} GB/s outgoing on one connection, {round_trip * 1e6:.0f} µs round-trip latency"
-    return Row(f"TCP to {talk.peer}", State.OK, why)
+    return Row(f"TCP to {talk.peer}", CheckState.OK, why)
 
 
 def _measure(talk: Talk) -> tuple[float, float]:
@@ -156,12 +156,12 @@ def _check_rdma(talk: Talk, needed: bool, settings: RdmaSettings) -> Iterator[Ro
     usable = []
     for (port, gid), there in pair_up(ways, theirs):
         row = _check_pair(talk, port, gid, there)
-        usable += [f"{port} ↔ {there}"] if row.state is not State.MISSING else []
+        usable += [f"{port} ↔ {there}"] if row.state is not CheckState.MISSING else []
         yield row
     if usable:
-        yield Row(what, State.OK, f"usable port pairs: {', '.join(usable)}", needed=needed)
+        yield Row(what, CheckState.OK, f"usable port pairs: {', '.join(usable)}", needed=needed)
     else:
-        yield Row(what, State.MISSING, "no usable port pair; see the checks above", needed=needed)
+        yield Row(what, CheckState.MISSING, "no usable port pair; see the checks above", needed=needed)
 
 
 def pair_up(ways: Sequence[tuple[Port, Gid]], theirs: Sequence[tuple[str, str]]) -> list[tuple[tuple[Port, Gid], str]]:
@@ -217,10 +217,10 @@ def judge_mtu(what: str, here: int, there: int) -> Row:
     """Return the row for a port pair that passed the test. It is SLOW if the local MTU ``here`` differs from ``there``."""
     why = f"write/read test passed; local MTU {here}, remote MTU {there}"
     if here == there:
-        return Row(what, State.OK, why)
+        return Row(what, CheckState.OK, why)
     smaller = "this host's" if here < there else "the other host's"
     hint = f"Transfers use the smaller MTU. Raise it on {smaller} port, and check that the switches support it."
-    return Row(what, State.SLOW, why, hint)
+    return Row(what, CheckState.SLOW, why, hint)
 
 
 def _read_ports(fields: dict[str, Any]) -> list[tuple[str, str]]:

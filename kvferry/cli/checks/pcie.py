@@ -6,7 +6,7 @@ import re
 from dataclasses import dataclass
 from pathlib import Path
 
-from kvferry.cli.checks.row import Row, State
+from kvferry.cli.checks.row import CheckState, Row
 from kvferry.transfer.verbs.device import Port
 
 __all__ = ["check_pcie", "read_attribute"]
@@ -36,7 +36,7 @@ def check_pcie(port: Port, root: Path) -> Row:
     is_guest = "hypervisor" in read_attribute(root / "proc/cpuinfo").split()  # Emulated bridges report arbitrary links.
     links = {each: link for each in (device, *(() if is_guest else device.parents)) if (link := _read_link(each, "current"))}
     if device not in links:
-        return Row(what, State.UNKNOWN, "cannot tell: no PCIe link is visible", "On the host, check LnkSta in `lspci -vv`.")
+        return Row(what, CheckState.UNKNOWN, "cannot tell: no PCIe link is visible", "On the host, check LnkSta in `lspci -vv`.")
     device = min(links, key=lambda each: links[each].gigabits)  # Both ends report a link; this is the lower end.
     link = links[device]
     capable = _read_link(device, "max") or links[device]
@@ -44,14 +44,14 @@ def check_pcie(port: Port, root: Path) -> Row:
     downgrade = f" instead of {capable}" if link != capable else ""
     why = f"{device.name} runs at {link}{downgrade}, which carries {link.gigabits:.0f} Gb/s for a port of {port.gbps * 8:g} Gb/s"
     if link.gigabits >= port.gbps * 8:
-        return Row(what, State.OK, why)
+        return Row(what, CheckState.OK, why)
     if slot and not is_guest and (link.speed < min(capable.speed, slot.speed) or link.width < min(capable.width, slot.width)):
         hint = (
             f"Drain the host and retrain the link with `setpci -s {device.parent.name} CAP_EXP+10.w=20:20`, or reseat the card."
         )
     else:
         hint = "Use a faster card or slot (`dmidecode -t slot`), and check the slot's generation and bifurcation in the BIOS."
-    return Row(what, State.SLOW, why, hint)
+    return Row(what, CheckState.SLOW, why, hint)
 
 
 def read_attribute(file: Path) -> str:

@@ -8,7 +8,7 @@ from ipaddress import IPv4Address
 from pathlib import Path
 
 from kvferry.cli.checks import fabric
-from kvferry.cli.checks.row import Row, State, missing, shown_bytes
+from kvferry.cli.checks.row import CheckState, Row, missing, shown_bytes
 from kvferry.config.rdma_settings import DEFAULT_RDMA, RdmaSettings
 from kvferry.errors import ConfigError, KvferryError
 from kvferry.transfer.native.verbs import require_core
@@ -53,17 +53,17 @@ def _check_all(ports: tuple[Port, ...], pool_bytes: int, needed: bool, root: Pat
             "To test with soft-RoCE: modprobe rdma_rxe; rdma link add rxe0 type rxe netdev INTERFACE"
         )
         why = "no RDMA device found; transfers between hosts will use TCP"
-        return [_check_pyverbs(), Row(what, State.MISSING, why, hint if needed else "", needed)]
+        return [_check_pyverbs(), Row(what, CheckState.MISSING, why, hint if needed else "", needed)]
     core = _check_core()
     port_rows = {port: _check_port(port) for port in ports}
-    usable = [str(port) for port, row in port_rows.items() if row.state is not State.MISSING]
+    usable = [str(port) for port, row in port_rows.items() if row.state is not CheckState.MISSING]
     locked_memory = _check_locked_memory(pool_bytes, max(1, len(usable)), needed, root)
     rows = [core, _check_pyverbs(), locked_memory, *_check_gpu_direct(root)]
-    if usable and core.state is State.OK:
-        verdict = Row(what, State.OK, f"usable ports: {', '.join(usable)}", needed=needed)
+    if usable and core.state is CheckState.OK:
+        verdict = Row(what, CheckState.OK, f"usable ports: {', '.join(usable)}", needed=needed)
     else:
         hint = "Fix the checks above. To accept TCP, pass --require tcp here and --path tcp to the sidecar." if needed else ""
-        verdict = Row(what, State.MISSING, "no usable port, so transfers between hosts will use TCP", hint, needed)
+        verdict = Row(what, CheckState.MISSING, "no usable port, so transfers between hosts will use TCP", hint, needed)
     return [*rows, *port_rows.values(), *fabric.examine(ports, root), verdict]
 
 
@@ -73,7 +73,7 @@ def _check_core() -> Row:
         require_core()
     except ConfigError as error:
         return missing(what, error)
-    return Row(what, State.OK, "the native core was built with RDMA support")
+    return Row(what, CheckState.OK, "the native core was built with RDMA support")
 
 
 def _check_pyverbs() -> Row:
@@ -81,7 +81,7 @@ def _check_pyverbs() -> Row:
         _, description = choose_binding()
     except ConfigError as error:
         return missing("pyverbs", error)
-    return Row("pyverbs", State.OK, description, explain_installation())
+    return Row("pyverbs", CheckState.OK, description, explain_installation())
 
 
 def _check_locked_memory(pool_bytes: int, num_ports: int, needed: bool, root: Path) -> Row:
@@ -89,14 +89,14 @@ def _check_locked_memory(pool_bytes: int, num_ports: int, needed: bool, root: Pa
     what = "locked memory"
     _, limit = resource.getrlimit(resource.RLIMIT_MEMLOCK)  # The daemon raises its soft limit to the hard one.
     if limit == resource.RLIM_INFINITY or _has_ipc_lock(root):
-        return Row(what, State.OK, "unlimited")
+        return Row(what, CheckState.OK, "unlimited")
     why = f"limited to {shown_bytes(limit)}; the pools need {shown_bytes(pool_bytes * num_ports)}"
     if num_ports > 1:
         why += f", because it is registered on {num_ports} ports (see --rdma-devices)"
     if pool_bytes * num_ports <= limit:
-        return Row(what, State.OK, why)
+        return Row(what, CheckState.OK, why)
     hint = "Run `ulimit -l unlimited` (LimitMEMLOCK=infinity for systemd, --ulimit memlock=-1 for Docker, rdma.enabled for Helm)."
-    return Row(what, State.MISSING, why, hint, needed)
+    return Row(what, CheckState.MISSING, why, hint, needed)
 
 
 def _has_ipc_lock(root: Path) -> bool:
@@ -109,14 +109,14 @@ def _check_gpu_direct(root: Path) -> list[Row]:
     """Check whether the GPU driver can expose device memory to a NIC. Return no row on a host without a GPU."""
     what = "GPUDirect"
     if (root / "dev/kfd").exists():
-        return [Row(what, State.OK, "the amdgpu driver supports dma-buf")]
+        return [Row(what, CheckState.OK, "the amdgpu driver supports dma-buf")]
     driver = root / "proc/driver/nvidia/version"
     if not driver.exists():
         return []
     if "Open Kernel Module" in driver.read_text():
-        return [Row(what, State.OK, "the NVIDIA open kernel module supports dma-buf")]
+        return [Row(what, CheckState.OK, "the NVIDIA open kernel module supports dma-buf")]
     why = "the proprietary NVIDIA kernel module cannot export a dma-buf, and kvferry does not use nvidia-peermem"
-    return [Row(what, State.MISSING, why, "For the device path rdma, install NVIDIA's open kernel modules.")]
+    return [Row(what, CheckState.MISSING, why, "For the device path rdma, install NVIDIA's open kernel modules.")]
 
 
 def _check_port(port: Port) -> Row:
@@ -127,7 +127,7 @@ def _check_port(port: Port) -> Row:
     if port.numa_node is not None:
         about += f", NUMA node {port.numa_node}"
     if not port.active:
-        return Row(what, State.MISSING, about, "Check the cable and the switch, and run `ip link set INTERFACE up`.")
+        return Row(what, CheckState.MISSING, about, "Check the cable and the switch, and run `ip link set INTERFACE up`.")
     try:
         gids = _select_gids(port)
         with contextlib.closing(Adapter(port)) as adapter:
@@ -145,14 +145,16 @@ def _check_port(port: Port) -> Row:
     if adapter.max_sends < port.settings.queue_depth:
         why += f"; --rdma-queue-depth is reduced to the device's limit of {adapter.max_sends:,}"
     if not gids[0].is_local:
-        return Row(what, State.SLOW, why, "This GID belongs to another network namespace. Attach the port's network to the pod.")
+        return Row(
+            what, CheckState.SLOW, why, "This GID belongs to another network namespace. Attach the port's network to the pod."
+        )
     if port.driver == _SOFT_ROCE:
         hint = "Soft-RoCE does not enforce memory window bounds. Use it only for tests or with trusted peers."
-        return Row(what, State.SLOW, why, hint)
+        return Row(what, CheckState.SLOW, why, hint)
     if port.link_layer is LinkLayer.INFINIBAND and adapter.mtu < port.settings.mtu:  # RoCE has its own MTU check.
         hint = "Check the switch port's MtuCap with `smpquery portinfo LID PORT`, and the subnet manager's MTU limit."
-        return Row(what, State.SLOW, why, hint)
-    return Row(what, State.OK, why)
+        return Row(what, CheckState.SLOW, why, hint)
+    return Row(what, CheckState.OK, why)
 
 
 def _select_gids(port: Port) -> list[Gid]:

@@ -8,10 +8,10 @@ from typing import Any
 
 from kvferry.errors import KvferryError
 
-__all__ = ["Row", "State", "missing", "shown_bytes"]
+__all__ = ["CheckState", "Row", "missing", "shown_bytes"]
 
 
-class State(Enum):
+class CheckState(Enum):
     """The outcome of a check: the feature works (OK), works with reduced performance (SLOW), or is unavailable (MISSING)."""
 
     OK = "ok"
@@ -34,7 +34,7 @@ class Row:
     """
 
     what: str
-    state: State
+    state: CheckState
     why: str
     hint: str = ""
     needed: bool = False
@@ -42,12 +42,12 @@ class Row:
 
     @property
     def prevents_serving(self) -> bool:
-        return self.needed and self.state is State.MISSING
+        return self.needed and self.state is CheckState.MISSING
 
 
 def missing(what: str, error: KvferryError, about: str = "", *, needed: bool = False) -> Row:
     """Return a MISSING row that reports ``error``, preceded by the context in ``about``."""
-    return Row(what, State.MISSING, "; ".join(part for part in (about, error.what, error.why) if part), error.hint, needed)
+    return Row(what, CheckState.MISSING, "; ".join(part for part in (about, error.what, error.why) if part), error.hint, needed)
 
 
 def shown_bytes(size: int) -> str:

@@ -8,7 +8,7 @@ import re
 from importlib import metadata
 from pathlib import Path
 
-from kvferry.cli.checks.row import Row, State
+from kvferry.cli.checks.row import CheckState, Row
 from kvferry.errors import ConfigError
 
 __all__ = ["cores", "gpu", "native_core", "packages"]
@@ -25,10 +25,12 @@ def native_core() -> Row:
         try:
             require_core()
         except ConfigError:
-            return Row("native core", State.OK, "compiled and loaded, without RDMA, which needs libibverbs-dev at build time")
-        return Row("native core", State.OK, "compiled and loaded, with RDMA")
+            return Row(
+                "native core", CheckState.OK, "compiled and loaded, without RDMA, which needs libibverbs-dev at build time"
+            )
+        return Row("native core", CheckState.OK, "compiled and loaded, with RDMA")
     hint = "Install a C++17 compiler (g++ or clang++), reinstall kvferry, and leave KVFERRY_NATIVE unset."
-    return Row("native core", State.SLOW, f"transfers use the {describe_implementation()}", hint)
+    return Row("native core", CheckState.SLOW, f"transfers use the {describe_implementation()}", hint)
 
 
 def packages(extra: str, purpose: str) -> Row:
@@ -38,11 +40,11 @@ def packages(extra: str, purpose: str) -> Row:
     try:
         required = _list_requirements(extra)
     except metadata.PackageNotFoundError:
-        return Row(what, State.MISSING, "kvferry itself is not installed", hint)
+        return Row(what, CheckState.MISSING, "kvferry itself is not installed", hint)
     absent = [name for name in required if not _is_installed(name)]
     if absent:
-        return Row(what, State.MISSING, f"{purpose} needs {', '.join(absent)}", hint)
-    return Row(what, State.OK, f"all dependencies of {purpose} are installed")
+        return Row(what, CheckState.MISSING, f"{purpose} needs {', '.join(absent)}", hint)
+    return Row(what, CheckState.OK, f"all dependencies of {purpose} are installed")
 
 
 def cores(root: Path = _ROOT) -> Row:
@@ -52,8 +54,10 @@ def cores(root: Path = _ROOT) -> Row:
     usable = min(float(allowed), quota)
     why = f"{allowed}" + (f", of which the container's quota allows {quota:g}" if quota < allowed else "")
     if usable < 2:
-        return Row("cores", State.SLOW, why, "Allocate at least two cores so that copies and computation can run in parallel.")
-    return Row("cores", State.OK, why)
+        return Row(
+            "cores", CheckState.SLOW, why, "Allocate at least two cores so that copies and computation can run in parallel."
+        )
+    return Row("cores", CheckState.OK, why)
 
 
 def gpu(root: Path = _ROOT) -> Row:
@@ -64,8 +68,8 @@ def gpu(root: Path = _ROOT) -> Row:
     torch = next((metadata.version(name) for name in ["torch"] if _is_installed(name)), None)
     build = f"torch {torch}" if torch else "torch is not installed"
     if not names:
-        return Row("GPU", State.MISSING, f"no GPU found; the reference worker runs on the CPU ({build})")
-    return Row("GPU", State.SLOW, f"{', '.join(names)}: not used by the reference worker, which runs on the CPU ({build})")
+        return Row("GPU", CheckState.MISSING, f"no GPU found; the reference worker runs on the CPU ({build})")
+    return Row("GPU", CheckState.SLOW, f"{', '.join(names)}: not used by the reference worker, which runs on the CPU ({build})")
 
 
 def _list_requirements(extra: str) -> list[str]:

@@ -21,7 +21,7 @@ import redis
 
 from kvferry.cli import main
 from kvferry.cli.checks import memory, network, rdma, software
-from kvferry.cli.checks.row import Row, State
+from kvferry.cli.checks.row import CheckState, Row
 from kvferry.cli.doctor import examine
 from kvferry.config import DoctorConfig
 from kvferry.errors import ConfigError
@@ -119,13 +119,13 @@ def test_a_redis_that_answers(tmp_path: Path) -> None:
     server = RedisServer(tmp_path)
     try:
         deadline = time.monotonic() + 20
-        while (row := network.directory(server.url)).state is not State.OK and time.monotonic() < deadline:
+        while (row := network.directory(server.url)).state is not CheckState.OK and time.monotonic() < deadline:
             pass
     finally:
         server.kill()
-    assert row.state is State.OK, row
+    assert row.state is CheckState.OK, row
     assert "0 nodes" in row.why
-    assert network.directory(server.url).state is State.MISSING
+    assert network.directory(server.url).state is CheckState.MISSING
 
 
 @pytest.mark.skipif(shutil.which("redis-server") is None, reason="redis-server is not installed")
@@ -134,7 +134,7 @@ def test_redis_password_is_never_printed(url: str, tmp_path: Path, capsys: pytes
     monkeypatch.setenv("COLUMNS", "1000")  # Wrapping could split the password.
     server = RedisServer(tmp_path)
     try:
-        wait_until(lambda: network.directory(server.url).state is State.OK)
+        wait_until(lambda: network.directory(server.url).state is CheckState.OK)
         with redis.Redis.from_url(server.url) as client:
             client.config_set("requirepass", "s3cret")
         for password, status in (("s3cret", 0), ("wrong-s3cret", 1)):
@@ -162,7 +162,7 @@ def test_no_memfd_means_slow_arenas_that_dev_shm_bounds(monkeypatch: pytest.Monk
 
     monkeypatch.setattr("os.memfd_create", refused)
     rows = {row.what: row for row in examine(DoctorConfig(port=0, pool_bytes=1 << 50))}
-    assert rows["shared memory"].state is State.SLOW
+    assert rows["shared memory"].state is CheckState.SLOW
     assert rows["/dev/shm"].prevents_serving
     assert "remount" in rows["/dev/shm"].hint
 
@@ -180,31 +180,31 @@ def machine(root: Path, files: dict[str, str]) -> Path:
     return root
 
 
-@pytest.mark.parametrize(("free", "state"), [(1024, State.OK), (511, State.SLOW), (0, State.SLOW)])
-def test_huge_pages_have_to_hold_the_arena(free: int, state: State, tmp_path: Path) -> None:
+@pytest.mark.parametrize(("free", "state"), [(1024, CheckState.OK), (511, CheckState.SLOW), (0, CheckState.SLOW)])
+def test_huge_pages_have_to_hold_the_arena(free: int, state: CheckState, tmp_path: Path) -> None:
     info = f"MemAvailable: 1 kB\nHugepagesize: 2048 kB\nHugePages_Free: {free}\nHugePages_Rsvd: 0\n"
     row = memory.huge_pages(GIB, machine(tmp_path, {"proc/meminfo": info}))
     assert row.state is state
-    assert ("vm.nr_hugepages=512" in row.hint) is (state is State.SLOW)
+    assert ("vm.nr_hugepages=512" in row.hint) is (state is CheckState.SLOW)
 
 
 @pytest.mark.parametrize(
     ("text", "state"),
     [
-        ("always within_size advise [never] deny force\n", State.SLOW),
-        ("always within_size advise never [deny] force\n", State.SLOW),
-        ("always within_size [advise] never deny force\n", State.OK),
-        ("always [within_size] advise never deny force\n", State.OK),
-        ("[always] within_size advise never deny force\n", State.OK),
+        ("always within_size advise [never] deny force\n", CheckState.SLOW),
+        ("always within_size advise never [deny] force\n", CheckState.SLOW),
+        ("always within_size [advise] never deny force\n", CheckState.OK),
+        ("always [within_size] advise never deny force\n", CheckState.OK),
+        ("[always] within_size advise never deny force\n", CheckState.OK),
     ],
 )
-def test_transparent_huge_pages(text: str, state: State, tmp_path: Path) -> None:
+def test_transparent_huge_pages(text: str, state: CheckState, tmp_path: Path) -> None:
     root = machine(tmp_path, {"sys/kernel/mm/transparent_hugepage/shmem_enabled": text})
     assert memory.transparent_huge_pages(root).state is state
 
 
 def test_a_kernel_without_transparent_huge_pages(tmp_path: Path) -> None:
-    assert memory.transparent_huge_pages(tmp_path).state is State.SLOW
+    assert memory.transparent_huge_pages(tmp_path).state is CheckState.SLOW
 
 
 @pytest.mark.parametrize(
@@ -218,7 +218,7 @@ def test_a_kernel_without_transparent_huge_pages(tmp_path: Path) -> None:
 def test_reading_peers_that_is_refused(reader: str, said: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(memory, "_READER", reader)
     row = memory.reading_peers()
-    assert row.state is State.MISSING
+    assert row.state is CheckState.MISSING
     assert said in row.why
     assert not row.prevents_serving
 
@@ -246,7 +246,7 @@ def test_no_ipv6_does_not_prevent_serving(monkeypatch: pytest.MonkeyPatch) -> No
 
     monkeypatch.setattr("socket.socket.bind", refuse)
     row = network.ipv6()
-    assert row.state is State.MISSING
+    assert row.state is CheckState.MISSING
     assert not row.prevents_serving
     assert network.loopback_tcp().prevents_serving
 
@@ -306,8 +306,8 @@ def test_rdma_ports_that_cannot_be_used_say_why(tmp_path: Path) -> None:
     assert [what for what, row in rows.items() if row.prevents_serving] == ["RDMA"]
     assert "connection manager" in rows["RDMA siw0/1"].why
     assert "DOWN" in rows["RDMA mlx5_0/1"].why
-    assert "mlx5_1/1 cannot be opened" in rows["RDMA mlx5_1/1"].why or rows["pyverbs"].state is State.MISSING
-    assert rows["locked memory"].state is State.OK
+    assert "mlx5_1/1 cannot be opened" in rows["RDMA mlx5_1/1"].why or rows["pyverbs"].state is CheckState.MISSING
+    assert rows["locked memory"].state is CheckState.OK
 
 
 @pytest.mark.parametrize(("sends", "inline"), [(1025, 72), (1026, 71)])
@@ -325,30 +325,35 @@ def test_a_port_that_links_would_refuse_is_not_ok(
     root = machine(tmp_path, {"proc/self/status": ""})
     add_device(root, "mlx5_0", {0: ("10.0.1.1", "RoCE v2", "eth1")})
     rows = {row.what: row for row in rdma.examine(GIB, True, root)}
-    assert (rows["RDMA mlx5_0/1"].state, rows["RDMA"].state) == (State.MISSING, State.MISSING)
+    assert (rows["RDMA mlx5_0/1"].state, rows["RDMA"].state) == (CheckState.MISSING, CheckState.MISSING)
     assert f"support {sends} work requests and {inline} inline bytes" in rows["RDMA mlx5_0/1"].why
 
 
-@pytest.mark.parametrize(("limit", "state"), [(GIB, State.OK), (GIB - 1, State.MISSING)])
-def test_an_arena_has_to_be_locked_for_rdma(limit: int, state: State, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(("limit", "state"), [(GIB, CheckState.OK), (GIB - 1, CheckState.MISSING)])
+def test_an_arena_has_to_be_locked_for_rdma(
+    limit: int, state: CheckState, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("resource.getrlimit", lambda kind: (limit, limit))
     root = machine(tmp_path, {"proc/self/status": "CapEff:\t0000000000000000\n"})
     add_device(root, "siw0", {}, node="4: RNIC")
     (row,) = (row for row in rdma.examine(GIB, True, root) if row.what == "locked memory")
-    assert (row.state, row.prevents_serving) == (state, state is State.MISSING)
+    assert (row.state, row.prevents_serving) == (state, state is CheckState.MISSING)
 
 
 @pytest.mark.parametrize(
     ("files", "state"),
     [
         ({}, None),
-        ({"dev/kfd": ""}, State.OK),
-        ({"proc/driver/nvidia/version": "NVIDIA UNIX x86_64 Kernel Module"}, State.MISSING),
-        ({"proc/driver/nvidia/version": "NVIDIA UNIX Open Kernel Module for x86_64"}, State.OK),
-        ({"proc/driver/nvidia/version": "NVIDIA UNIX x86_64 Kernel Module", "sys/module/nvidia_peermem/x": ""}, State.MISSING),
+        ({"dev/kfd": ""}, CheckState.OK),
+        ({"proc/driver/nvidia/version": "NVIDIA UNIX x86_64 Kernel Module"}, CheckState.MISSING),
+        ({"proc/driver/nvidia/version": "NVIDIA UNIX Open Kernel Module for x86_64"}, CheckState.OK),
+        (
+            {"proc/driver/nvidia/version": "NVIDIA UNIX x86_64 Kernel Module", "sys/module/nvidia_peermem/x": ""},
+            CheckState.MISSING,
+        ),
     ],
 )
-def test_whether_cards_reach_gpus(files: dict[str, str], state: State | None, tmp_path: Path) -> None:
+def test_whether_cards_reach_gpus(files: dict[str, str], state: CheckState | None, tmp_path: Path) -> None:
     root = machine(tmp_path, {"proc/self/status": "", **files})
     add_device(root, "siw0", {}, node="4: RNIC")
     found = [row.state for row in rdma.examine(GIB, False, root) if row.what == "GPUDirect"]
@@ -356,26 +361,26 @@ def test_whether_cards_reach_gpus(files: dict[str, str], state: State | None, tm
 
 
 def test_gpus_are_named_by_what_their_drivers_show(tmp_path: Path) -> None:
-    assert software.gpu(tmp_path).state is State.MISSING
+    assert software.gpu(tmp_path).state is CheckState.MISSING
     root = machine(
         tmp_path, {"proc/driver/nvidia/gpus/0000:01:00.0/information": "Model: \t\t NVIDIA H200\nIRQ: 5\n", "dev/kfd": ""}
     )
     row = software.gpu(root)
-    assert row.state is State.SLOW
+    assert row.state is CheckState.SLOW
     assert row.why.startswith("NVIDIA H200, an AMD GPU: not used")
 
 
 @pytest.mark.parametrize(
     ("files", "state", "quota"),
     [
-        ({"sys/fs/cgroup/a/b/cpu.max": "150000 100000\n", "sys/fs/cgroup/a/cpu.max": "max 100000\n"}, State.SLOW, "1.5"),
-        ({"sys/fs/cgroup/a/b/cpu.max": "max 100000\n", "sys/fs/cgroup/a/cpu.max": "50000 100000\n"}, State.SLOW, "0.5"),
-        ({"sys/fs/cgroup/a/b/cpu.max": "1600000 100000\n"}, State.OK, None),
-        ({}, State.OK, None),
+        ({"sys/fs/cgroup/a/b/cpu.max": "150000 100000\n", "sys/fs/cgroup/a/cpu.max": "max 100000\n"}, CheckState.SLOW, "1.5"),
+        ({"sys/fs/cgroup/a/b/cpu.max": "max 100000\n", "sys/fs/cgroup/a/cpu.max": "50000 100000\n"}, CheckState.SLOW, "0.5"),
+        ({"sys/fs/cgroup/a/b/cpu.max": "1600000 100000\n"}, CheckState.OK, None),
+        ({}, CheckState.OK, None),
     ],
 )
 def test_cores_are_those_of_the_quota(
-    files: dict[str, str], state: State, quota: str | None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    files: dict[str, str], state: CheckState, quota: str | None, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("os.sched_getaffinity", lambda pid: set(range(8)))
     row = software.cores(machine(tmp_path, {"proc/self/cgroup": "0::/a/b\n", **files}))
@@ -387,16 +392,19 @@ def test_packages_that_are_absent_are_named(monkeypatch: pytest.MonkeyPatch) -> 
     wanted = ["rich>=13", 'pytest>=8; extra == "router"', "no-such-thing[x]>=1; extra == 'router'", 'nor-this; extra == "other"']
     monkeypatch.setattr("importlib.metadata.requires", lambda name: wanted)
     row = software.packages("router", "the router")
-    assert row.state is State.MISSING
+    assert row.state is CheckState.MISSING
     assert row.why == "the router needs no-such-thing"
     assert row.hint == "pip install 'kvferry[router]'"
 
 
 def test_only_what_is_needed_and_missing_prevents_serving() -> None:
     preventing = [
-        (state, needed) for state in State for needed in (False, True) if Row("x", state, "y", needed=needed).prevents_serving
+        (state, needed)
+        for state in CheckState
+        for needed in (False, True)
+        if Row("x", state, "y", needed=needed).prevents_serving
     ]
-    assert preventing == [(State.MISSING, True)]
+    assert preventing == [(CheckState.MISSING, True)]
 
 
 @pytest.mark.parametrize(("link", "words"), [(object, "with RDMA"), (None, "without RDMA")])

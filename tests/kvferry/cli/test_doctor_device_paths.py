@@ -15,7 +15,7 @@ from kvferry.cli.checks import pair
 from kvferry.cli.checks.device_paths import check, ranks
 from kvferry.cli.checks.device_paths.verdict import PATHS, Engine, Failure, Fault, Outcome, Rate, describe, recommend
 from kvferry.cli.checks.peer_protocol import Talk
-from kvferry.cli.checks.row import State
+from kvferry.cli.checks.row import CheckState
 from kvferry.common.options import parse
 from kvferry.config import DoctorConfig
 from kvferry.errors import ProtocolError
@@ -146,7 +146,7 @@ def test_rank_that_crashes_or_hangs_is_reported_and_replaced(monkeypatch, fault,
 @pytest.mark.parametrize("flags", [(), ("--device-path=auto",)])
 def test_peer_without_the_check_is_reported_and_still_served(create, meet, flags):
     ours, theirs = meet(create(1, *flags), None)
-    assert (ours["device paths"].state, ours["device paths"].prevents_serving) == (State.MISSING, bool(flags))
+    assert (ours["device paths"].state, ours["device paths"].prevents_serving) == (CheckState.MISSING, bool(flags))
     assert list(theirs) == ["TCP to 127.0.0.1", "RDMA to 127.0.0.1"]
 
 

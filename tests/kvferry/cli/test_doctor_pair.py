@@ -16,7 +16,7 @@ import pytest
 from kvferry.cli import main
 from kvferry.cli.checks import pair
 from kvferry.cli.checks.peer_protocol import Talk
-from kvferry.cli.checks.row import Row, State
+from kvferry.cli.checks.row import CheckState, Row
 from kvferry.errors import ConfigError, InternalError, PeerUnavailableError
 from kvferry.transfer.verbs.connection import QueueAddress
 from kvferry.transfer.verbs.device import Gid, Port, discover
@@ -83,13 +83,13 @@ def test_a_page_crosses_each_pair_of_ports(machine: Path) -> None:
     add(machine, "mlx5_0", "mlx5_1")
     for rows in both():
         assert list(rows) == ["TCP to 127.0.0.1", "RDMA mlx5_0/1 ↔ mlx5_0/1", "RDMA mlx5_1/1 ↔ mlx5_1/1", "RDMA to 127.0.0.1"]
-        assert {row.state for row in rows.values()} == {State.OK}
+        assert {row.state for row in rows.values()} == {CheckState.OK}
 
 
 def test_hosts_without_devices_still_measure_tcp(machine: Path) -> None:
     for needed in (True, False):
         for rows in both(needed):
-            assert [row.state for row in rows.values()] == [State.SLOW if needed else State.OK, State.MISSING]
+            assert [row.state for row in rows.values()] == [CheckState.SLOW if needed else CheckState.OK, CheckState.MISSING]
             assert "GB/s" in rows["TCP to 127.0.0.1"].why
             assert rows["RDMA to 127.0.0.1"].prevents_serving is needed
 
@@ -106,11 +106,11 @@ def test_a_pair_that_fails_is_told_on_both_sides_and_others_go_on(machine: Path,
     monkeypatch.setattr(pair, "Trial", Failing)
     sides = both()
     failed = sorted((rows["RDMA mlx5_0/1 ↔ mlx5_0/1"] for rows in sides), key=lambda row: row.why)
-    assert [row.state for row in failed] == [State.MISSING, State.MISSING]
+    assert [row.state for row in failed] == [CheckState.MISSING, CheckState.MISSING]
     assert failed[1].why == "the peer reports: bytes changed [2J; they differ"
     assert (failed[0].hint, failed[1].hint) == ("Look at the cable.", "On the peer: Look at the cable.")
     for rows in sides:
-        assert rows["RDMA mlx5_1/1 ↔ mlx5_1/1"].state is State.OK
+        assert rows["RDMA mlx5_1/1 ↔ mlx5_1/1"].state is CheckState.OK
         assert rows["RDMA to 127.0.0.1"].why == "usable port pairs: mlx5_1/1 ↔ mlx5_1/1"
 
 
@@ -122,19 +122,19 @@ def test_no_pair_that_works_prevents_serving_where_rdma_is_required(machine: Pat
     monkeypatch.setattr(pair, "Adapter", refused)
     for needed in (True, False):
         for rows in both(needed):
-            assert rows["RDMA mlx5_0/1 ↔ mlx5_0/1"].state is State.MISSING
+            assert rows["RDMA mlx5_0/1 ↔ mlx5_0/1"].state is CheckState.MISSING
             assert rows["RDMA to 127.0.0.1"].prevents_serving is needed
 
 
 @pytest.mark.parametrize(
     ("here", "there", "state", "whose"),
     [
-        (4096, 4096, State.OK, ""),
-        (1024, 4096, State.SLOW, "this host's"),
-        (4096, 1024, State.SLOW, "the other host's"),
+        (4096, 4096, CheckState.OK, ""),
+        (1024, 4096, CheckState.SLOW, "this host's"),
+        (4096, 1024, CheckState.SLOW, "the other host's"),
     ],
 )
-def test_mtus_that_differ_are_slow(here: int, there: int, state: State, whose: str) -> None:
+def test_mtus_that_differ_are_slow(here: int, there: int, state: CheckState, whose: str) -> None:
     row = pair.judge_mtu("x", here, there)
     assert row.state is state
     assert f"local MTU {here}, remote MTU {there}" in row.why

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from kvferry.cli import doctor, main
 from kvferry.cli.blocks.tables import new_console
-from kvferry.cli.checks.row import Row, State
+from kvferry.cli.checks.row import CheckState, Row
 from kvferry.cli.links import print_matrix
 from kvferry.common.printable import escape_unprintable
 from kvferry.proto import admin_pb2 as pb
@@ -32,7 +32,7 @@ def test_an_error_is_one_line(capsys):
 
 def test_doctor(capsys, monkeypatch):
     monkeypatch.setenv("COLUMNS", "200")
-    monkeypatch.setattr(doctor, "examine", lambda _: [Row(TEXT, State.MISSING, TEXT, TEXT, needed=True)])
+    monkeypatch.setattr(doctor, "examine", lambda _: [Row(TEXT, CheckState.MISSING, TEXT, TEXT, needed=True)])
     assert doctor.run(doctor.DoctorConfig()) == 1
     assert capsys.readouterr().out.count(LITERAL) == 4
 

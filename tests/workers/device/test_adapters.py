@@ -14,7 +14,7 @@ import pytest
 import torch
 
 from kvferry.cli.checks import gpu
-from kvferry.cli.checks.row import State
+from kvferry.cli.checks.row import CheckState
 from kvferry.layout import FUSED, NHD, DType, Layout
 from kvferry.workers.device import accelerator
 from kvferry.workers.device.accelerator import export_cuda_memory
@@ -174,7 +174,7 @@ def test_doctor_checks_and_times_each_method_at_real_page_sizes(monkeypatch, is_
 
 def test_doctor_passes_exactly_if_there_is_an_accelerator():
     rows = gpu.examine()
-    assert all(row.state is State.OK for row in rows if row.needed) == torch.accelerator.is_available()
+    assert all(row.state is CheckState.OK for row in rows if row.needed) == torch.accelerator.is_available()
 
 
 def test_threads_share_a_large_upload_on_the_host():

@@ -15,7 +15,7 @@ from kvferry import security
 from kvferry.cli.checks.device_paths.ranks import Ranks
 from kvferry.cli.checks.device_paths.verdict import PATHS, Engine, Failure, Fault, Outcome, Rate, describe, recommend
 from kvferry.cli.checks.peer_protocol import PartFailedError, Talk
-from kvferry.cli.checks.row import Row, State, missing
+from kvferry.cli.checks.row import CheckState, Row, missing
 from kvferry.common.options import to_arguments
 from kvferry.config import DoctorConfig
 from kvferry.errors import ConfigError
@@ -60,7 +60,7 @@ class DevicePathCheck:
         """Return the row for a peer that does not take part."""
         why = "not tested, because the other host runs without --gpu or has another kvferry version"
         hint = "Run the same version of kvferry doctor --gpu on both hosts."
-        return Row(_WHAT, State.MISSING, why, hint, needed=self._config.device_path is not None)
+        return Row(_WHAT, CheckState.MISSING, why, hint, needed=self._config.device_path is not None)
 
     def examine(self, talk: Talk) -> Iterator[Row]:
         """Yield a row for each path and cache layout, and a recommendation for each engine. Raises PeerError."""

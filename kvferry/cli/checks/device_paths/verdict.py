@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import Enum
 
-from kvferry.cli.checks.row import Row, State
+from kvferry.cli.checks.row import CheckState, Row
 from kvferry.types import DevicePath
 
 __all__ = ["PATHS", "Engine", "Failure", "Fault", "Outcome", "Rate", "describe", "recommend"]
@@ -82,11 +82,11 @@ def describe(outcome: Outcome, required: DevicePath | None) -> Row:
     for direction, rate in outcome.rates.items():
         data[direction] = {"bytes_per_second": list(rate.bytes_per_second), "carrier": rate.carrier}
     if failure is not None:
-        return Row(what, State.MISSING, failure.why, failure.hint, needed or failure.fault is Fault.CORRUPT, data)
+        return Row(what, CheckState.MISSING, failure.why, failure.hint, needed or failure.fault is Fault.CORRUPT, data)
     rates = [f"{direction} {_format_rate(rate)}" for direction, rate in sorted(outcome.rates.items(), reverse=True)]
     details = sorted({rate.detail for rate in outcome.rates.values()} - {""})
     why = "; ".join([*rates, "all bytes verified", *details])
-    return Row(what, State.SLOW if details else State.OK, why, needed=needed, data=data)
+    return Row(what, CheckState.SLOW if details else CheckState.OK, why, needed=needed, data=data)
 
 
 def recommend(outcomes: Sequence[Outcome], *, on_host: bool = False) -> Row:
@@ -95,7 +95,7 @@ def recommend(outcomes: Sequence[Outcome], *, on_host: bool = False) -> Row:
     what = f"device path for {staged.engine.value}"
     working = [each for each in direct if each.failure is None]
     if staged.failure is not None:
-        return Row(what, State.MISSING, "none, because every setting also needs the staged path")
+        return Row(what, CheckState.MISSING, "none, because every setting also needs the staged path")
     best = max(working, key=lambda each: each.slowest, default=staged)
     if best.slowest < _MIN_SPEEDUP * staged.slowest:
         best = staged
@@ -108,7 +108,7 @@ def recommend(outcomes: Sequence[Outcome], *, on_host: bool = False) -> Row:
         why += f", and auto {obstacle}" if obstacle else ", and auto falls back to staging if it fails"
     data = {"device_path": setting.value, "settings": _spell(staged.engine, setting, best.path), "host_memory": on_host}
     hint = "This was measured in host memory, and says nothing about GPUs." if on_host else ""
-    return Row(what, State.OK, f"{setting.value}: {why}", hint, data=data)
+    return Row(what, CheckState.OK, f"{setting.value}: {why}", hint, data=data)
 
 
 def _explain_against_auto(direct: Sequence[Outcome], best: Outcome) -> str:
