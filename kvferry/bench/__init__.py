@@ -1,4 +1,6 @@
 """The benchmarks behind ``kvferry bench``, one subpackage each.
 
 A subpackage has its options in ``config`` and its entry point in ``command.run``. The doorbell microbenchmark has no command.
+
+A *contender* is one of the systems or configurations that a benchmark compares. Read ``transfer/command.py`` first.
 """

@@ -2,6 +2,8 @@
 
 Exit status: 0 success, 1 failure, 2 invalid usage or configuration, 130 interrupted, 141 standard output closed.
 Each command imports its implementation after parsing its options, so ``--help`` is fast and needs no optional packages.
+
+Read this file first: it lists the commands.
 """
 
 from __future__ import annotations

@@ -1,6 +1,8 @@
 """The configuration of each command, as frozen dataclasses that ``options.parse`` fills from flags and variables.
 
 Class docstrings and help texts appear in ``--help`` and in docs/reference/; run docs/generate.py after changing them.
+
+Read ``daemon.py`` first for the sidecar, or ``router.py`` for the router.
 """
 
 from kvferry.config.choices import Bandwidth, Engine, PathPolicy, Placement, Quota, SharePrompts

@@ -1,6 +1,8 @@
 """Mutual TLS between kvferry processes: roles, credentials that reload, and warnings about plaintext.
 
 See docs/deploy/security.md.
+
+A *role* is what a certificate allows its holder to do. Read ``roles.py`` first, and then ``credentials.py``.
 """
 
 from kvferry.security.credentials import Credentials, configure, get_credentials

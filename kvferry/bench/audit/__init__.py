@@ -1,1 +1,4 @@
-"""``kvferry bench audit``: how reliably the KV audit tells planted faults from rounding, and what it costs."""
+"""``kvferry bench audit``: how reliably the KV audit tells planted faults from rounding, and what it costs.
+
+Read ``command.py`` first.
+"""

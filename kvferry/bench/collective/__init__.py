@@ -1,1 +1,4 @@
-"""``kvferry bench collective``: torch.distributed collectives, alone and next to KV traffic."""
+"""``kvferry bench collective``: torch.distributed collectives, alone and next to KV traffic.
+
+Read ``command.py`` first.
+"""

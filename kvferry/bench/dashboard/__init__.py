@@ -1,1 +1,4 @@
-"""The cost of the dashboard on a large cluster."""
+"""The cost of the dashboard on a large cluster.
+
+Read ``command.py`` first.
+"""

@@ -1,1 +1,4 @@
-"""The placement directory benchmark."""
+"""The placement directory benchmark.
+
+Read ``command.py`` first.
+"""

@@ -1,1 +1,4 @@
-"""The disk tier benchmark."""
+"""The disk tier benchmark.
+
+Read ``command.py`` first.
+"""

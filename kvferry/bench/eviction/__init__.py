@@ -1,1 +1,4 @@
-"""The eviction policy benchmark, which replays request traces."""
+"""The eviction policy benchmark, which replays request traces.
+
+Read ``command.py`` first.
+"""

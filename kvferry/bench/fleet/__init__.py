@@ -1,1 +1,4 @@
-"""The cost of a large fleet to one router and to Redis."""
+"""The cost of a large fleet to one router and to Redis.
+
+Read ``command.py`` first.
+"""

@@ -5,4 +5,6 @@
 - ``drivers`` is the code of their processes, and ``noop`` the verbs provider that moves no payload.
 - ``pools`` chooses and verifies blocks.
 - ``samples`` are reduced by ``results``, compared by ``ratios`` and ``targets``, and printed by ``report``.
+
+Read ``command.py`` first.
 """

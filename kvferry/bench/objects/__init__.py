@@ -1,1 +1,4 @@
-"""The object tier benchmark."""
+"""The object tier benchmark.
+
+Read ``command.py`` first.
+"""

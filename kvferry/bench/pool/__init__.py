@@ -1,1 +1,4 @@
-"""The benchmark of a large store pool: its sidecar's stalls, memory and time per agent turn."""
+"""The benchmark of a large store pool: its sidecar's stalls, memory and time per agent turn.
+
+Read ``command.py`` first.
+"""

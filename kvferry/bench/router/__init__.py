@@ -1,1 +1,4 @@
-"""The router benchmark: prefix hit ratio, CPU cost and scaling, over mock vLLM engines."""
+"""The router benchmark: prefix hit ratio, CPU cost and scaling, over mock vLLM engines.
+
+Read ``command.py`` first.
+"""

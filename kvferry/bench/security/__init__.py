@@ -1,1 +1,4 @@
-"""The cost of mTLS, HTTPS and API keys."""
+"""The cost of mTLS, HTTPS and API keys.
+
+Read ``command.py`` first.
+"""

@@ -1,1 +1,4 @@
-"""The SGLang benchmark."""
+"""The SGLang benchmark.
+
+Read ``command.py`` first.
+"""

@@ -1,1 +1,4 @@
-"""``kvferry bench store``: batch put and get through the Python client, Mooncake Store and Redis."""
+"""``kvferry bench store``: batch put and get through the Python client, Mooncake Store and Redis.
+
+Read ``command.py`` first.
+"""

@@ -2,4 +2,6 @@
 
 ``workload`` selects the pages, and ``memory`` holds and verifies them. ``runner`` schedules the rounds over the ``contenders``,
 each of which runs in two ``processes``. ``results`` aggregates the samples, and ``report`` and ``plot`` present them.
+
+Read ``command.py`` first.
 """

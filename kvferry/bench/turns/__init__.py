@@ -1,1 +1,4 @@
-"""The benchmark of agent turns: a few new tokens after a long cached conversation."""
+"""The benchmark of agent turns: a few new tokens after a long cached conversation.
+
+Read ``command.py`` first.
+"""

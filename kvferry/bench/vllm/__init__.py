@@ -1,1 +1,4 @@
-"""The end-to-end serving benchmark on vLLM."""
+"""The end-to-end serving benchmark on vLLM.
+
+Read ``command.py`` first.
+"""

@@ -1,1 +1,4 @@
-"""``kvferry bench weights``: weight distribution through the Python client and torch.distributed."""
+"""``kvferry bench weights``: weight distribution through the Python client and torch.distributed.
+
+Read ``command.py`` first.
+"""

@@ -1,4 +1,7 @@
-"""``kvferry blocks``: inspects block pools, manages cached prefixes and explains cache misses."""
+"""``kvferry blocks``: inspects block pools, manages cached prefixes and explains cache misses.
+
+Read ``options.py`` first for the subcommands, and then ``listing.py``.
+"""
 
 from __future__ import annotations
 

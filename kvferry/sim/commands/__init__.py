@@ -1,1 +1,4 @@
-"""The commands of ``kvferry sim``, and their tables and charts."""
+"""The commands of ``kvferry sim``, and their tables and charts.
+
+Read ``compare.py`` first.
+"""

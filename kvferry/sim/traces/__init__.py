@@ -1,4 +1,7 @@
-"""Reads request traces in Mooncake's JSON Lines format and Azure's CSV format."""
+"""Reads request traces in Mooncake's JSON Lines format and Azure's CSV format.
+
+A *trace* is a recorded sequence of requests with their arrival times and lengths. Read ``request.py`` first.
+"""
 
 from __future__ import annotations
 

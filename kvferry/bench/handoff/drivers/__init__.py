@@ -2,4 +2,6 @@
 
 With ``--baseline``, this package also runs on top of another checkout of kvferry. So it imports kvferry only by released names,
 and its messages hold only enums, built-in types and its own types.
+
+Read ``rank.py`` first.
 """

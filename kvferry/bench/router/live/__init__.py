@@ -1,1 +1,4 @@
-"""``kvferry sim live``: checks the simulator against real routers over mock engines."""
+"""``kvferry sim live``: checks the simulator against real routers over mock engines.
+
+Read ``command.py`` first.
+"""

@@ -1,1 +1,4 @@
-"""Adapters that give each transfer library the interface defined in ``base``."""
+"""Adapters that give each transfer library the interface defined in ``base``.
+
+Read ``base.py`` first.
+"""
