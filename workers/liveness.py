@@ -21,7 +21,8 @@ log = logging.getLogger(__name__)
 # Counting intervals, instead of reading the clock, leaves out the time in which the API server itself did not run.
 _NUM_INTERVALS = 10
 _HAS_CALL = "has_operator_call"
-# Any other route may be an operator's, because that errs towards keeping an engine.
+# Requests to these routes never excuse a blocked scheduler. Any other route counts as an operator's call, which errs towards
+# keeping the engine alive.
 _ORDINARY_ROUTE = re.compile(
     r"/v\d/(?!\w*lora_adapter)|/kvferry/|/is_\w+$|/flush_cache$"
     r"|(health|ready|metrics|_info|generate|invocations|tokenize|encode|pooling|classify|score|rerank|abort_requests?)$"
@@ -80,13 +81,14 @@ class LivenessMiddleware:
             if await self._times_out(ping):
                 log.error("%s, so /health fails", self._problem)
                 self._is_hung = True
-            await asyncio.gather(ping, return_exceptions=True)  # The engine itself reports a crash.
+            # A failed ping is ignored, because the engine reports a crash itself.
+            await asyncio.gather(ping, return_exceptions=True)
             if self._is_hung:
                 log.warning("the hung scheduler has responded or exited")
                 self._is_hung = False
 
     async def _times_out(self, ping: asyncio.Future[object]) -> bool:
-        # A call that starts well after the ping waits behind it, and so cannot be what delays it.
+        # An operator's call that starts well after the ping waits behind it, and so cannot be what delays it.
         latest_start = asyncio.get_running_loop().time() + self._interval
         num_missed = 0
         while num_missed < _NUM_INTERVALS:

@@ -24,11 +24,12 @@ log = logging.getLogger(__name__)
 
 _NUM_READERS = 4
 
-_Completion = tuple[int, bool, str, list[bool] | None]  # the batch, its success, its error and the result of each key
+# A completion has the batch's number, its success, its error and the result of each key.
+_Completion = tuple[int, bool, str, list[bool] | None]
 
 
 class _ChunkClient(Client):
-    """Stores values whose keys name their content."""
+    """A client for LMCache's chunks, whose keys are content hashes, so that a stored value is never stale."""
 
     def __init__(self, address: str, **options: Any) -> None:
         super().__init__(None, address, **options)
@@ -91,7 +92,9 @@ class KvferryAdapter:
     def submit_batch_delete(self, keys: Sequence[str]) -> int:
         def delete() -> list[bool]:
             self._client.delete_values(keys)
-            return [True] * len(keys)  # LMCache would otherwise count a chunk that the sidecar has evicted as stored forever.
+            # Every delete is reported as a success. LMCache would otherwise count a chunk that the sidecar has evicted as stored
+            # forever.
+            return [True] * len(keys)
 
         return self._submit(self._writer, delete)
 

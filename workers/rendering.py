@@ -21,7 +21,7 @@ _Render = Callable[[Any, str, Any], Awaitable[Sequence[int]]]
 
 
 def add_render_route(app: Any, paths: Collection[str], render: _Render) -> None:
-    """Add the route to an engine's FastAPI application, where its API key applies.
+    """Add the route that tokenizes requests to an engine's FastAPI application, where its API key applies.
 
     ``render`` gets the ASGI scope of the call, one of ``paths``, and a request to that API.
     """

@@ -25,7 +25,7 @@ from kvferry.common.memfd import create_memfd
 POLL_SECONDS = 0.1
 
 _VARIABLE = "_KVFERRY_SHUTDOWN_GATE"
-# A wrapper such as timeout(1) signals both its child and the process group, which is one request.
+# Signals within this interval count as one, because a wrapper such as timeout(1) signals both its child and the process group.
 _SAME_SIGNAL_SECONDS = 0.5
 
 
@@ -67,7 +67,7 @@ class ShutdownGate:
         self._append(_GateEvent.OPEN)
 
     def guard_process(self) -> None:
-        """Put the gate before this process's handler of SIGTERM. Main thread only."""
+        """Defer this process's SIGTERM handler while the gate is closed. Main thread only."""
         pid = os.getpid()
         if pid in self._read()[_GateEvent.JOIN]:
             return
@@ -86,7 +86,7 @@ class ShutdownGate:
         signal.signal(signal.SIGTERM, handle)
 
     def guard_loop(self) -> None:
-        """Do the same for a process whose running event loop has one handler for SIGTERM and SIGINT."""
+        """Defer SIGTERM while the gate is closed, in a process whose event loop has one handler for SIGTERM and SIGINT."""
 
         def handle() -> None:
             if not self._defer_signal():
@@ -96,19 +96,19 @@ class ShutdownGate:
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, handle)
 
     def watch(self) -> None:
-        """In the owner, start the thread that stops it once the instance is leaving and the gate is open."""
+        """In the process that owns the gate, start the thread that stops it once SIGTERM has arrived and the gate is open."""
 
         def wait() -> None:
             while not self.is_leaving or self.is_closed:
                 time.sleep(POLL_SECONDS)
-            if self.owner not in self._read()[_GateEvent.OPEN]:  # Otherwise it is already stopping.
+            if self.owner not in self._read()[_GateEvent.OPEN]:  # An owner that has opened the gate itself is already stopping.
                 _interrupt()
 
         if self.owner == os.getpid():
             threading.Thread(target=wait, name="kvferry-shutdown", daemon=True).start()
 
     def _defer_signal(self) -> bool:
-        """Take note of a SIGTERM, and return whether this process must go on."""
+        """Record a SIGTERM, and return whether this process must keep running."""
         now = time.monotonic()
         if self._signalled_at is None:
             self._signalled_at = now
@@ -144,7 +144,7 @@ def find_gate() -> ShutdownGate | None:
     with suppress(KeyError, OSError):
         name, owner, fd = os.environ[_VARIABLE].split()
         path = Path(f"/proc/{owner}/fd/{fd}")
-        if name in str(path.readlink()):  # Ray copies the environment to other hosts.
+        if name in str(path.readlink()):  # The memfd's name is checked, because Ray copies the environment to other hosts.
             return ShutdownGate(int(owner), path)
     return None
 
@@ -157,6 +157,6 @@ def _interrupt() -> None:
 def _is_alive(pid: int) -> bool:
     try:
         state = Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[0]
-    except OSError as error:  # A shortage of descriptors must not look like a death.
+    except OSError as error:  # Running out of file descriptors must not make a process look dead.
         return not isinstance(error, FileNotFoundError | ProcessLookupError)
     return state not in (b"Z", b"X")

@@ -20,14 +20,14 @@ def register() -> None:
 
     open_journal()
     guard_launchers()
-    with suppress(ValueError):  # It is already registered; vLLM may load a plugin more than once.
+    with suppress(ValueError):  # The connector may already be registered, because vLLM can load a plugin more than once.
         KVConnectorFactory.register_connector("KvferryConnector", "kvferry.workers.vllm.connector", "KvferryConnector")
-    # A Dynamo worker imports this module before it creates the engine's arguments, which is when vLLM loads plugins.
+    # A Dynamo worker imports its table of protocols before it creates the engine's arguments, which is when vLLM loads plugins.
     if protocols := sys.modules.get("dynamo.vllm.kv_connector_protocols"):
         from kvferry.workers.stacks import dynamo
 
         dynamo.register(protocols)
-    # An API server has imported this module by now, and builds its application later. An endpoint plug-in cannot replace this
+    # An API server has imported vLLM's launcher by now, and builds its application later. An endpoint plug-in cannot replace this
     # patch: vLLM loads one only if VLLM_PLUGINS names it, which turns all unnamed plug-ins off, and otherwise warns about it.
     if hasattr(launcher := sys.modules.get("vllm.entrypoints.launchers.app"), "init_entrypoints_middleware"):
         from kvferry.workers.engine_check import intercept

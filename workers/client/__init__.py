@@ -1,11 +1,15 @@
 """The Python client, which ``kvferry`` exports. docs/start/client.md is its manual.
 
-``api`` has the public classes, and ``operations`` what they share. They run the coroutines of ``store``, ``values``, ``weights``
-and ``paged_cache`` as ``jobs``, on sidecar pools that a ``session`` keeps attached; ``transfer`` is that of a paged cache, and
-``sharing`` picks the store pool of replicated ranks. ``spec``, ``value_format`` and ``manifest`` define the stored formats.
-``arrays``, ``dlpack``, ``tensors`` and ``stream`` view the caller's memory and the pools. ``direct_cache`` opens a cache to the
-direct device paths, ``aliasing`` checks destinations that share memory, and ``forks`` protects forked children. torch and Paddle
-are imported only if the caller asks for their tensors. ``groups`` and ``group_loads`` serve caches with several block tables.
+Read ``api`` first. It has the blocking and asyncio clients, and ``operations`` validates and starts each call for both. A call
+runs as a *job* on a background event loop. A *spec*, defined in ``spec``, describes the model and the shape of its KV.
+
+- ``store`` puts and gets KV blocks, and *values*, which are byte strings of any size.
+- ``handoff`` sends KV from one registered paged cache to another.
+- ``weights`` publishes and fetches model weights, in the format that ``manifest`` defines.
+- ``sidecar`` runs the jobs, and keeps the client attached to its sidecar's pools.
+- ``memory`` views and copies the caller's tensors.
+
+torch and Paddle are imported only if the caller uses their tensors.
 """
 
 from kvferry.workers.client.api import AsyncClient, Client, Engine

@@ -27,7 +27,10 @@ class Client(BaseClient):
         self.close()
 
     def close(self) -> None:
-        """Abort all operations and detach. An embedded sidecar exits. A receive whose blocks are held is not awaited."""
+        """Abort all operations and detach.
+
+        An embedded sidecar exits. This does not wait for a failed direct receive that can still write its blocks.
+        """
         self._close_and_wait()
 
     def put(self, tokens: Integers, kv: KV, *, retention_seconds: float = 0.0, timeout: float | None = None) -> int:

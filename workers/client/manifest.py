@@ -19,13 +19,17 @@ from kvferry.workers.client.spec import get_dtype_name, is_foreign
 __all__ = ["BLOCK_BYTES", "Entry", "Handle", "build_manifest", "check_state_dict", "parse_manifest", "require_same_tensors"]
 
 BLOCK_BYTES = 1 << 20
-# The unit of one read between sidecars. Larger segments cost less CPU time, but a source allows only 10 s per read.
+# Sidecars read weights from each other in segments of this many blocks. Larger segments cost less CPU time, but a source allows
+# only 10 s per read.
 _SEGMENT_BLOCKS = 128
 _ALIGNMENT = 64
 
 
 class Entry(NamedTuple):
-    """One tensor in the stream. Tied tensors have the same ``offset``. ``is_torch`` is how readers get it by default."""
+    """The place of one tensor in the published bytes.
+
+    Tied tensors have the same ``offset``. ``is_torch`` says whether readers get a torch tensor or a numpy array by default.
+    """
 
     dtype: str
     shape: tuple[int, ...]
@@ -36,7 +40,7 @@ class Entry(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Handle:
-    """Locates one publication.
+    """Locates one published set of weights.
 
     Attributes:
         nonce: Enters the block keys, so that two publications of one version never mix.
@@ -70,7 +74,7 @@ class Handle:
         return math.ceil(self.nbytes / BLOCK_BYTES)
 
     def list_segments(self) -> list[tuple[BlockKey, ...]]:
-        """Return the block keys of each segment."""
+        """Return the weights' block keys, split into the segments that sidecars read from each other in one call."""
         keys = [
             BlockKey(hashlib.blake2b(f"{self.nonce}/{n}".encode(), digest_size=KEY_BYTES).digest())
             for n in range(self.num_blocks)

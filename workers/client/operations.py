@@ -50,7 +50,8 @@ __all__ = ["BaseClient", "Engine", "Keys"]
 
 Keys = Sequence[str | bytes]
 
-_VALUE_BLOCK_BYTES = "64KiB"  # The aliases in stored values depend on it.
+# This default must not change, because values with other block sizes store the key that they would have with it.
+_VALUE_BLOCK_BYTES = "64KiB"
 _PAGE_BYTES = 4096
 
 _serving: set[BaseClient] = set()
@@ -136,7 +137,7 @@ class BaseClient:
             raise InvalidRequestError("an embedded sidecar serves only one rank", field="ranks_per_sidecar")
         stored = spec or make_value_spec(_parse_block_bytes(value_block_bytes))
         sharing = plan_sharing(stored, local_rank, ranks_per_sidecar)
-        if spec is None:  # Any number of clients share a pool of values.
+        if spec is None:  # Any number of clients without a spec can share one store pool.
             sharing = Sharing(local_rank, local_rank, 1)
         FORK_GUARD.admit_client()
         self._spec = spec
@@ -268,7 +269,8 @@ class BaseClient:
             engine.role, "", engine.model or fingerprint.model, engine.model_dir, engine.context, layout, fingerprint
         )
         worker = replace(worker, pci_address=find_pci_address(pages[0]))
-        replica = math.ceil((self._context.local_rank - spec.tp_rank) / spec.tp_size)  # The sidecar expects distinct ranks.
+        # Each replica gets its own DP rank, because the sidecar refuses duplicate ranks.
+        replica = math.ceil((self._context.local_rank - spec.tp_rank) / spec.tp_size)
         rank = OpenRank(engine.kind, spec.tp_rank, self._context.local_rank, spec.tp_size, 1, wants_store=False, dp_rank=replica)
         rank = replace(rank, pci_address=worker.pci_address)
         views = None
@@ -280,7 +282,7 @@ class BaseClient:
             if self._transfer is not None or self._is_registering:
                 raise InvalidRequestError("this client already has a registered cache", field="cache")
             if engine.kind != Engine().kind:
-                go_first()  # A serving engine keeps its cores busy.
+                go_first()  # The client's thread gets priority, because a serving engine keeps its cores busy.
             self._is_registering = True
             try:
                 direct = await open_paths(path, pages, layout, views) if is_direct else None
@@ -337,7 +339,7 @@ class BaseClient:
             _serving.add(self)
 
     def _close(self) -> Future[None]:
-        if self._jobs.is_inherited:  # The resources are the parent's.
+        if self._jobs.is_inherited:  # A forked child must not release the resources of its parent.
             self._closing = Future()
             self._closing.set_result(None)
         elif self._closing is None:
@@ -392,7 +394,7 @@ def _make_no_spec_error() -> InvalidRequestError:
 
 
 def _materialize(keys: Keys) -> Keys:
-    """Return keys that can be read twice."""
+    """Turn an iterator of keys into a list, so that it can be read twice."""
     return list(keys) if isinstance(keys, Iterator) else keys
 
 

@@ -21,7 +21,7 @@ __all__ = ["KVSpec", "KeySpace", "get_dtype_name", "get_numpy_dtype", "is_foreig
 
 _ABBREVIATIONS = {"fp16": "float16", "half": "float16", "bf16": "bfloat16", "fp32": "float32", "fp64": "float64"}
 _BYTE_DTYPES = ("uint8", "int8", "float8_e4m3fn", "float8_e4m3fnuz", "float8_e5m2", "float8_e5m2fnuz")
-# numpy lacks these types. A record with one field of the type's name stands for each.
+# numpy lacks bfloat16 and FP8. Each is represented by a structured dtype with one field that has the type's name.
 _RECORDS = {name: np.dtype([(name, "u2" if name == "bfloat16" else "u1")]) for name in ("bfloat16", *_BYTE_DTYPES[2:])}
 
 
@@ -126,7 +126,7 @@ class KVSpec:
 
     @cached_property
     def shard(self) -> tuple[int, ...]:
-        """This rank's part of the model, as keys hash it. Ranks that hold the same heads have the same value."""
+        """The heads and layers that this rank holds, as block keys hash them. Ranks with the same heads have the same value."""
         return describe_shard(self.layout)
 
     @cached_property
@@ -135,11 +135,12 @@ class KVSpec:
             return Fingerprint(self.model, "", self.dtype_name)
         if self.model.dtype == self.dtype_name:
             return self.model
-        return replace(self.model, dtype=f"{self.model.dtype}, KV in {self.dtype_name}")  # Layouts conflate 8-bit formats.
+        # The fingerprint names the KV dtype, because a layout treats all 8-bit formats as uint8.
+        return replace(self.model, dtype=f"{self.model.dtype}, KV in {self.dtype_name}")
 
 
 class KeySpace:
-    """Derives the block keys of one namespace, model, shard and weight version. The derivation is stored data."""
+    """Derives the block keys of one namespace, model, shard and weight version. Stored data depends on the derivation."""
 
     def __init__(self, spec: KVSpec, namespace: Namespace, weight_version: str) -> None:
         self.namespace = namespace

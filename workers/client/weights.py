@@ -50,7 +50,7 @@ __all__ = ["Weights", "WeightsSession"]
 
 K = TypeVar("K")
 
-# Peers compare both in the handshake. The blocks are opaque, so any shape of the right size would do.
+# Peers compare this layout and fingerprint in the handshake. The blocks are opaque, so any shape of the right size would do.
 _LAYOUT = Layout(layers=1, tensors=1, heads=1, head_dim=BLOCK_BYTES // 4, dtype=DType.FLOAT32, block_tokens=1, order=CROSS_LAYER)
 _FINGERPRINT = Fingerprint("kvferry weights", "1", "bytes")
 
@@ -134,7 +134,7 @@ class WeightsSession(PoolSession):
         self._lock = asyncio.Lock()
         self._control = ""
         self._min_blocks = 0
-        self._published = ExitStack()  # holds the latest publication, so that only older ones are evicted
+        self._published = ExitStack()  # This holds the latest published weights, so that only older ones are evicted.
         self._published_handle: Handle | None = None
         self._opened: dict[ExitStack, tuple[Handle, Attachment]] = {}
 
@@ -208,7 +208,8 @@ class WeightsSession(PoolSession):
         held = (handle, self._published_handle, *(opened for opened, _ in self._opened.values()))
         self._min_blocks = max(min_blocks, sum({each.nonce: each.num_blocks for each in held if each is not None}.values()))
         attachment = await self.use()
-        # Open weights of a lost attachment have no holds, so only a larger pool, which is new memory, keeps them intact.
+        # The sidecar no longer protects weights that were opened before it was lost. Requesting a larger pool forces new memory,
+        # which leaves them intact.
         lost = (earlier.attached.layout.blocks + 1 for _, earlier in self._opened.values() if earlier is not attachment)
         self._min_blocks = max([self._min_blocks, *lost])
         while attachment.attached.layout.blocks < self._min_blocks:

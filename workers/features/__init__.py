@@ -1,4 +1,8 @@
-"""Tells the routers which of an engine's optional features are off, and why. Any thread of any of its processes may report."""
+"""Tells the routers which of an engine's optional features are off, and why.
+
+Start with :func:`report_off`, which any thread of any of the engine's processes may call. ``journal`` shares the reports between
+those processes, and ``route`` serves them to routers.
+"""
 
 from __future__ import annotations
 

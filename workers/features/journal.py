@@ -1,8 +1,8 @@
 """Shares the reports of features between the processes of one engine on one host.
 
-The reports matter most when kvferry's patches do not fit, so they use nothing of the engine. Its first process creates a memfd,
-whose path the others inherit in their environment. Each appends its changes as JSON lines. A reader thus never waits for a busy
-scheduler, all API servers give the same answer, and nothing outlives the engine.
+The reports matter most when kvferry's patches do not fit, so they use nothing of the engine. The engine's first process creates a
+memfd, whose path the others inherit in their environment. Each appends its changes as JSON lines. A reader thus never waits for a
+busy scheduler, all API servers give the same answer, and nothing outlives the engine.
 """
 
 from __future__ import annotations
@@ -38,14 +38,14 @@ _decoder = msgspec.json.Decoder(_Change)
 
 
 class Journal:
-    """One process's access to the file at ``path``, which has the unique ``name``. Thread-safe."""
+    """One process's access to the shared log of feature reports at ``path``, which has the unique ``name``. Thread-safe."""
 
     def __init__(self, name: str, path: str) -> None:
         self._name = name
         self._fd = os.open(path, os.O_RDWR | os.O_APPEND)
         self._lock = threading.Lock()
         self._own: dict[str, FeatureOff | None] = {}
-        self._unexported: dict[str, str] = {}  # This process's latest line for each feature.
+        self._unexported: dict[str, str] = {}  # This has the process's latest report of each feature, until it is exported.
         self._latest: dict[tuple[str, int, str], _Change] = {}
         self._num_bytes_read = 0
 
@@ -62,7 +62,7 @@ class Journal:
 
     def export_changes(self) -> list[str]:
         """Return this process's changes since the last call, for :meth:`import_change` in an API server on any host."""
-        if not self._unexported:  # This runs twice in every engine step.
+        if not self._unexported:  # The common case takes no lock, because it runs twice in every engine step.
             return []
         with self._lock:
             lines = list(self._unexported.values())
@@ -74,7 +74,7 @@ class Journal:
             self._append(line)
 
     def list_off(self) -> list[FeatureOff]:
-        """Return what is off in any process, without duplicates."""
+        """Return the features that are off in any process, without duplicates."""
         with self._lock:
             unread = os.pread(self._fd, os.fstat(self._fd).st_size - self._num_bytes_read, self._num_bytes_read)
             lines = unread[: unread.rfind(b"\n") + 1]
@@ -90,7 +90,7 @@ class Journal:
         return change.journal == self._name and not Path(f"/proc/{change.pid}").exists()
 
 
-_journals: dict[int, Journal] = {}  # By process ID, because a fork must not repeat its parent's reports.
+_journals: dict[int, Journal] = {}  # Journals are keyed by process ID, because a fork must not repeat its parent's reports.
 
 
 def find_journal() -> Journal | None:

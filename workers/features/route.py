@@ -13,7 +13,7 @@ from kvferry.workers.resume.asgi import Message, Receive, Send
 
 
 class ReportEndpoint:
-    """The ASGI application of the route. Starlette would call a plain function with its own ``Request``."""
+    """Serves the list of disabled features over ASGI. It is a class, because Starlette passes a function a ``Request``."""
 
     async def __call__(self, scope: Message, _: Receive, send: Send) -> None:
         ours = (ACTION_HEADER.encode(), FEATURES_HEADER.encode())

@@ -18,7 +18,7 @@ from kvferry.workers.features import report_off
 
 log = logging.getLogger(__name__)
 
-# This bounds the time that an update takes from an engine step, and from a router's event loop.
+# Limiting the size of an update bounds the time that it takes from an engine step, and from a router's event loop.
 _MAX_RUNS_PER_UPDATE = 512
 _MAX_SUBSCRIBERS = 256
 # A subscriber that has not requested its next update for this long is forgotten. If it returns, it gets a snapshot.
@@ -29,7 +29,10 @@ Reply = Callable[[bytes], None]
 
 @dataclass(slots=True)
 class _Subscriber:
-    """``reply`` is set while it waits. ``status`` is what its last update said besides the runs."""
+    """A router's subscription to the cache feed.
+
+    ``reply`` is set while it waits for an update. ``status`` has the ``is_complete`` and ``removed_at`` of its last update.
+    """
 
     unsent_keys: set[int]
     number: int = 0
@@ -39,7 +42,7 @@ class _Subscriber:
 
 
 class FeedLog:
-    """The cache of one data-parallel rank. The arguments are those of :class:`EventReader`."""
+    """Mirrors one data-parallel rank's prefix cache for its subscribers. The arguments are those of :class:`EventReader`."""
 
     def __init__(self, *, has_copies: bool, group: int = 0) -> None:
         self._reader = EventReader(has_copies=has_copies, group=group)
@@ -54,7 +57,7 @@ class FeedLog:
         try:
             self._reader.apply(map(_to_dict, events), time.monotonic())
             self._reader.tree.settle()
-        except Exception as error:  # The engine must outlive its feed.
+        except Exception as error:  # An error in the cache feed must not crash the engine.
             log.exception("cannot follow the prefix cache")
             self.turn_off(f"the engine's KV events caused a {type(error).__name__}")
         changed = self._reader.tree.take_changed_keys()
@@ -72,7 +75,8 @@ class FeedLog:
         subscriber = self._subscribers.pop(name, None) or _Subscriber(set(self._reader.tree.list_keys()))
         subscriber.reply = reply
         self._subscribers[name] = subscriber
-        if len(self._subscribers) > _MAX_SUBSCRIBERS:  # An idle engine does not notice that routers have left.
+        # The oldest subscriber is dropped, because an idle engine does not notice that routers have left.
+        if len(self._subscribers) > _MAX_SUBSCRIBERS:
             oldest = self._subscribers.pop(next(iter(self._subscribers)))
             if oldest.reply is not None:
                 oldest.reply(b"")

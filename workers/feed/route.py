@@ -65,7 +65,7 @@ async def write_frames(updates: AsyncGenerator[bytes, None], write: Callable[[by
 
 
 class FeedEndpoint:
-    """The ASGI application of the route."""
+    """The ASGI application that streams one data-parallel rank's cache updates to a router."""
 
     def __init__(self, schedulers: Schedulers) -> None:
         self._schedulers = schedulers

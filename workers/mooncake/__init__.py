@@ -1,5 +1,6 @@
-"""Mooncake Store's Python API on the client's values, for engines that know no other store. docs/start/mooncake.md is its manual.
+"""Mooncake Store's Python API on kvferry's store, for engines that support no other. docs/start/mooncake.md is its manual.
 
-``store`` has the API, ``memory`` views the caller's pointers, ``client`` reaches the sidecar and ``settings`` configures that.
-``__main__`` runs a command with ``overlay`` on its path, where ``mooncake.store`` is ours. Nothing else puts it there.
+Start with ``store``, which has the API. ``memory`` views the caller's pointers, ``client`` reaches the sidecar, and ``settings``
+configures the client. ``__main__`` runs a command with the folder ``overlay`` on its Python path, which replaces
+``mooncake.store`` with this implementation. No other process is affected.
 """

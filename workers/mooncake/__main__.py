@@ -15,7 +15,8 @@ def _main(command: list[str]) -> None:
         sys.exit("usage: KVFERRY_MOONCAKE_NAMESPACE=NAME python -m kvferry.workers.mooncake COMMAND [ARGUMENT...]")
     path = filter(None, (str(Path(__file__).with_name("overlay")), os.environ.get("PYTHONPATH")))
     try:
-        read_client_options()  # An engine would report a mistake only after loading its model.
+        # The settings are checked now, because an engine would report a mistake only after loading its model.
+        read_client_options()
         os.execvpe(command[0], command, {**os.environ, "PYTHONPATH": os.pathsep.join(path)})  # noqa: S606 - the user's command
     except (ConfigError, OSError) as error:
         sys.exit(f"cannot run {command[0]}: {error}")

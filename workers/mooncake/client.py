@@ -22,22 +22,23 @@ from kvferry.workers.client.store.values import Parts
 
 __all__ = ["MooncakeClient"]
 
-_LEASE_SECONDS = 10.0  # the default of Mooncake's master
+_LEASE_SECONDS = 10.0  # A read protects a value for this long, as Mooncake's master does by default.
 _CLEAR_SECONDS = 600.0
 
 
 class MooncakeClient(Client):
-    """The values of one of Mooncake's tenants within a namespace. Their heads have a marker, so other clients do not see them."""
+    """Stores the values of one Mooncake tenant in a namespace. Their keys carry a marker, so other clients do not see them."""
 
     def __init__(self, address: str, tenant: str, **options: Any) -> None:
         super().__init__(None, address, **options)
         self._values.are_immutable = True
         self._scope = hashlib.sha256(json.dumps(["mooncake", self._namespace, tenant]).encode()).digest()
         self._lock = threading.Lock()
-        self._read_at: OrderedDict[BlockKey, float] = OrderedDict()  # oldest first
+        # This has the time at which each leased value was last read, oldest first.
+        self._read_at: OrderedDict[BlockKey, float] = OrderedDict()
 
     def add(self, values: Mapping[str, Parts]) -> None:
-        """Store the values whose keys have none."""
+        """Store each value, unless its key already has one."""
         keys = list(values)
         heads = self._hash_heads(keys)
         aliases = self._hash_aliases(keys)
@@ -65,7 +66,7 @@ class MooncakeClient(Client):
         return sizes
 
     def remove(self, key: str, *, keeps_leased: bool) -> bool | None:
-        """Return whether the sidecar had the value, or None if its lease keeps it."""
+        """Delete a value, and return whether the sidecar had it. Return None if a recent read still protects it."""
         [head] = self._hash_heads([key])
         with self._lock:
             self._expire_leases()
@@ -75,7 +76,7 @@ class MooncakeClient(Client):
         return self.delete_value(key)
 
     def clear(self, *, keeps_leased: bool) -> tuple[int, bool]:
-        """Call :meth:`Values.remove_all` for this client's marker. Return its count, and False because no peer has any left."""
+        """Remove this tenant's values from the fleet. Return how many this sidecar had, and False, as no peer has any left."""
         with self._lock:
             self._expire_leases()
             if not keeps_leased:

@@ -15,7 +15,7 @@ from kvferry.workers.device.pages import Bytes
 
 __all__ = ["HostBuffers"]
 
-_Span = tuple[int, int]  # the first address, and the one after the last
+_Span = tuple[int, int]  # A span has its first address, and the address after its last.
 
 
 class HostBuffers:
@@ -26,7 +26,7 @@ class HostBuffers:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._spans: list[_Span] = []  # sorted, and replaced instead of changed, so that readers need no lock
+        self._spans: list[_Span] = []  # The sorted list of buffers is replaced instead of changed, so that readers need no lock.
 
     def register(self, address: int, nbytes: int) -> None:
         if nbytes <= 0:

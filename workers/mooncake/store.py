@@ -22,7 +22,7 @@ log = logging.getLogger(__name__)
 
 T = TypeVar("T")
 
-_Table = Sequence[Sequence[int]]  # the pointers or sizes of each key's buffers
+_Table = Sequence[Sequence[int]]  # A table has the pointers or the sizes of each key's buffers.
 
 _OK = 0
 _NO_AVAILABLE_HANDLE = -200
@@ -60,7 +60,7 @@ class MooncakeDistributedStore:
         """
         if len(arguments) == 1 and isinstance(arguments[0], dict):
             tenant_id = arguments[0].get("tenant_id", tenant_id)
-        elif len(arguments) > 10:  # the position of tenant_id
+        elif len(arguments) > 10:  # tenant_id is the eleventh positional argument in Mooncake's signature.
             tenant_id = str(arguments[10])
         self.close()
         client = MooncakeClient(find_socket_dir(), tenant_id, **read_client_options())
@@ -97,7 +97,10 @@ class MooncakeDistributedStore:
     def batch_put_from(
         self, keys: Sequence[str], buffer_ptrs: Sequence[int], sizes: Sequence[int], config: object = None
     ) -> list[int]:
-        """Store each buffer. A key that is repeated gets its last one here, but its first in the method for several buffers."""
+        """Store each buffer.
+
+        A repeated key gets its last buffer, whereas :meth:`batch_put_from_multi_buffers` keeps the first.
+        """
 
         def put(client: MooncakeClient) -> list[int]:
             latest = dict(zip(keys, self._view(keys, _as_table(buffer_ptrs), _as_table(sizes)), strict=True))
@@ -160,7 +163,7 @@ class MooncakeDistributedStore:
         codes = dict.fromkeys(valid, _OK)
         try:
             client.add(valid)
-        except ContextLengthError:  # Only the values that are too large fail.
+        except ContextLengthError:  # The values are retried one by one, so that only those that are too large fail.
             codes = {key: self._call(operator.methodcaller("add", {key: value})) or _OK for key, value in valid.items()}
         return [codes[key] if key and count_bytes(value) else _INVALID_PARAMS for key, value in pairs]
 

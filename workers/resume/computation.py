@@ -1,7 +1,7 @@
-"""Decides whether an instance can continue the computation that a trail names. Pure.
+"""Decides whether an instance can continue a response with the same model, prompt and settings. Pure.
 
-The check has two halves. The API server compares what it knows once it has resolved the request, and adopts the trail's limit
-and sampling settings. The scheduler compares the weights and the adapter, because those can change while the request waits.
+The check has two halves. The API server compares what it knows once it has resolved the request, and adopts the earlier token
+limit and sampling settings. The scheduler compares the weights and the adapter, because those can change while the request waits.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _EXPLANATIONS: dict[str, str] = {
 
 
 def digest_prompt(tokens: Sequence[int], media: Iterable[str] = ()) -> str:
-    """Return the value of ``Computation.prompt``. ``media`` identifies the content that the tokens do not describe."""
+    """Return the digest by which instances compare a prompt. ``media`` identifies content that the tokens do not describe."""
     state = xxhash.xxh3_128(msgspec.msgpack.encode(list(media)))
     state.update(pack_prompt(tokens))
     return state.hexdigest()

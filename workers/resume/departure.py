@@ -13,14 +13,15 @@ from contextlib import contextmanager
 
 from kvferry.workers.resume.servers import ServerGroup
 
-# Routers of earlier releases close a request before they send the prefill that hands its KV off.
+# An instance stays up this long after its last request, because routers of earlier releases close a request before they send the
+# prefill that hands its KV off.
 _SETTLED_SECONDS = 1.5
 _POLL_SECONDS = 0.2
 _LEAVE = "leave"
 
 
 class Departure:
-    """One API server's part in stopping its instance. Event loop only."""
+    """Counts one API server's requests from routers, and waits until no server of its instance has any. Event loop only."""
 
     def __init__(self, servers: ServerGroup) -> None:
         self.is_leaving = False
@@ -46,7 +47,8 @@ class Departure:
         ``has_handoffs`` returns whether the engine keeps KV for another instance to fetch. Cancel this if the engine dies.
         """
         self._servers.start()
-        while await self._is_needed(has_handoffs):  # noqa: ASYNC110 - the state is in other processes
+        # This polls, because the other API servers and the engine are separate processes.
+        while await self._is_needed(has_handoffs):  # noqa: ASYNC110
             await asyncio.sleep(_POLL_SECONDS)
 
     async def _is_needed(self, has_handoffs: Callable[[], Awaitable[bool]] | None) -> bool:
@@ -54,7 +56,8 @@ class Departure:
             return True
         if has_handoffs is None:
             return False
-        return await has_handoffs() or await self._is_any_busy()  # A request may have arrived meanwhile.
+        # The servers are checked again, because a request may have arrived meanwhile.
+        return await has_handoffs() or await self._is_any_busy()
 
     async def _is_any_busy(self) -> bool:
         self.is_leaving = True

@@ -1,4 +1,4 @@
-"""Turns an engine's events into the client's, across all instances that serve a stream. Pure.
+"""Makes a resumed stream look unbroken: drops the events that the client has, and restores the IDs that it knows. Pure.
 
 The patterns match the fields of all four APIs. Quotes inside JSON strings are escaped, so generated text cannot match.
 """
@@ -26,7 +26,7 @@ class EventLog:
     The engine draws new IDs when it builds those events again. They appear in the same order, which tells what each replaces.
 
     Attributes:
-        checksum: That of the text so far.
+        checksum: The CRC-32 of the events' text so far.
         num_repeats: The events that are still to come although the client has them.
         renamed: The client's value for each ID that differs from it, both as JSON text.
     """

@@ -46,10 +46,10 @@ class Adapter(Protocol):
     """What the middleware needs of an engine."""
 
     def start(self, middleware: ResumeMiddleware) -> set[Feature]:
-        """Hook into the engine, which is ready, and return what it can do. This is called once, on the event loop."""
+        """Hook into the engine, which is ready, and return its features. This is called once, on the event loop."""
 
     def list_conditions(self) -> list[Feature]:
-        """Return what holds only for now, such as that the engine is leaving."""
+        """Return the engine's temporary states, such as that it is shutting down."""
 
     def can_record(self, path: str) -> bool: ...
 
@@ -60,7 +60,7 @@ class Adapter(Protocol):
         """Offer the KV of a running request, or return None if that is not possible."""
 
     def note_event(self, stream: Stream, event: bytes) -> None:
-        """Take note of an event of a resumed stream, before it is sent."""
+        """Let the engine see an event of a resumed stream whose IDs were replaced, before it is sent."""
 
 
 class ResumeMiddleware:
@@ -112,7 +112,7 @@ class ResumeMiddleware:
         return Feature.RESUME in (self._features or ()) and path.endswith(PATHS) and self._adapter.can_record(path)
 
     async def _find_answer(self, action: str, trail_id: str) -> bytes | None:
-        """Return the answer to a query from whichever API server has the request."""
+        """Return the answer to a router's query from whichever API server has the request."""
         if trail_id in self._streams:
             return await self._encode_answer(action, trail_id)
         found = await self.servers.find(_QUERY, action, trail_id)
@@ -150,7 +150,8 @@ class ResumeMiddleware:
                 error = {"message": f"{FIELD}: is not the trail of a stream", "type": "BadRequestError", "code": 400}
                 await respond(send, 400, json.dumps({"error": error}).encode())
                 return
-        if action is not Action.PREFILL:  # The request whose KV it hands off may still run here.
+        # A prefill is not registered under its stream's ID, because the moving request with that ID may still run here.
+        if action is not Action.PREFILL:
             self._streams[trail_id] = stream
         token = CURRENT.set(stream)
         try:
@@ -164,7 +165,8 @@ class ResumeMiddleware:
         """Run the application, and pass the events of its response through ``stream``."""
         is_streaming = False
         has_started = False
-        in_order = asyncio.Lock()  # With several prompts, other tasks than the response's send the silent events.
+        # Sends need a lock. With several prompts, tasks other than the response's also send progress events to the router.
+        in_order = asyncio.Lock()
 
         async def send_silent() -> None:
             if is_streaming and (event := stream.take_silent_event()):
@@ -185,7 +187,7 @@ class ResumeMiddleware:
                 if body and stream.events.renamed:
                     self._adapter.note_event(stream, body)
                 if is_streaming and not body:
-                    await asyncio.sleep(0)  # Repeating a long stream must not hold up the others.
+                    await asyncio.sleep(0)  # Replaying a long stream must not block the server's other requests.
                     return
                 message = {**message, "body": body if is_streaming else body + stream.close()}
             async with in_order:
@@ -197,7 +199,7 @@ class ResumeMiddleware:
             stream.send_silent = send_silent
         try:
             await self._app(scope, receive, send_rewritten)
-        except Exception:  # Some routes let an engine's failure break the connection, which would not tell its cause.
+        except Exception:  # Some routes let an engine's failure break the connection, so the router is sent the cause first.
             if is_streaming and (ending := stream.close()):
                 await send({"type": "http.response.body", "body": ending, "more_body": True})
             if not stream.difference:
@@ -205,7 +207,7 @@ class ResumeMiddleware:
             if is_streaming:
                 await send({"type": "http.response.body", "body": b""})
         finally:
-            stream.send_silent = None  # Breaks the reference cycle.
+            stream.send_silent = None  # This breaks the reference cycle between the stream and its sender.
         if stream.difference and not has_started:
             error = {"message": describe_difference(stream.difference), "code": REFUSAL_STATUS, REFUSAL_KEY: stream.difference}
             await respond(send, REFUSAL_STATUS, json.dumps({"error": error}).encode())

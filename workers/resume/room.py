@@ -27,7 +27,7 @@ class Occupancy(NamedTuple):
 
 
 class Room:
-    """Keeps the headroom of each admitted request free from further moves, until that request ends."""
+    """Admits moving requests, and reserves room for each to grow. Later moves cannot use that room until the request ends."""
 
     def __init__(self) -> None:
         self._headroom: dict[Hashable, float] = {}

@@ -25,7 +25,7 @@ from kvferry.workers.session.managed import derive_token
 log = logging.getLogger(__name__)
 
 _LENGTH = struct.Struct("!Q")
-_CREDENTIALS = struct.Struct("iII")  # struct ucred
+_CREDENTIALS = struct.Struct("iII")  # This is the layout of struct ucred, which SO_PEERCRED returns.
 _END = {"type": "kvferry.end"}
 _DISCONNECT = {"type": "http.disconnect"}
 
@@ -91,7 +91,7 @@ class SocketGroup(ServerGroup):
             log.exception("a call from another API server failed")
 
     async def _serve_scope(self, scope: Message, connection: _Connection) -> None:
-        # Applications cancel their calls of `receive`, which must not happen in the middle of a frame.
+        # Messages are read into a queue, because applications may cancel `receive`, which must not interrupt the read of a frame.
         inbox = asyncio.Queue[Message]()
 
         async def fill_inbox() -> None:
@@ -102,7 +102,7 @@ class SocketGroup(ServerGroup):
 
         async def receive() -> Message:
             message = await inbox.get()
-            if message == _DISCONNECT:  # Every listener gets it.
+            if message == _DISCONNECT:  # The disconnect is put back, so that every caller of `receive` gets it.
                 inbox.put_nowait(message)
             return message
 
@@ -115,7 +115,7 @@ class SocketGroup(ServerGroup):
 
 
 class _Connection:
-    """Frames of MessagePack in both directions."""
+    """A Unix connection between two API servers, which carries length-prefixed MessagePack frames in both directions."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._reader = reader
@@ -165,7 +165,10 @@ async def _relay(address: str, scope: Message, receive: Receive, send: Send) -> 
 
 
 async def _connect(address: str) -> _Connection:
-    """uvloop cannot connect to an abstract address. A Unix socket connects at once, so this needs no loop."""
+    """Connect to another API server with a plain socket, because uvloop cannot connect to an abstract address.
+
+    A Unix socket connects at once, so this does not block.
+    """
     connected = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM | socket.SOCK_NONBLOCK)
     try:
         connected.connect(address)

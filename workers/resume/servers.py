@@ -14,7 +14,7 @@ from kvferry.workers.resume.asgi import App, Message, Receive, Send
 
 Handler = Callable[..., Awaitable[Any]]
 
-_CALL = "kvferry.call"  # The ASGI scope type of a call.
+_CALL = "kvferry.call"  # This ASGI scope type marks a call from another API server.
 _CALL_SECONDS = 30.0
 
 
@@ -24,7 +24,7 @@ class PeerAnswer(NamedTuple):
 
 
 class ServerGroup:
-    """One API server's view of its instance. Event loop only.
+    """Lets one API server call the other API servers of its instance. Event loop only.
 
     Attributes:
         peers: The other servers. One that is not running raises OSError.

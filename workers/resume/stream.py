@@ -1,4 +1,4 @@
-"""One request that has a trail: the outputs that it repeats, those that it records, and the bytes that go to the router. Pure."""
+"""The state of one resumable request: its replayed output, its newly recorded output, and the bytes for the router. Pure."""
 
 from __future__ import annotations
 
@@ -25,19 +25,22 @@ from kvferry.workers.resume.events import EventLog
 __all__ = ["Stream"]
 
 _EVENT_END = b"}\n\n"
-# A silent event is sent when the KV fills another block of this size, because a move computes a partial block again anyway.
+# Output that produces no client event is reported to the router once it fills a block of this many tokens. More often would not
+# help, because a move recomputes a partial block anyway.
 _BLOCK_TOKENS = 16
 
 _encode = msgspec.json.Encoder().encode
 
 
 class Stream:
-    """A request with an ``action`` and the ``earlier`` records. The engine's adapter reports to it.
+    """A request that the router can resume elsewhere. The engine's adapter reports its outputs to this object.
+
+    ``action`` says whether to record, resume or prefill it, and ``earlier`` has the records of its output on previous instances.
 
     Attributes:
         earlier_outputs: What the engine must take as already generated, in the order in which its parsers must get it.
         earlier_ids: The IDs and the creation time that the client has seen, as JSON text. The response's own ID comes first.
-        offer: Where to get their KV and the prompt's, instead of from a prefill instance.
+        offer: Where to get the KV of the prompt and the earlier output, instead of from a prefill instance.
         send_silent: Sends the result of :meth:`take_silent_event`. It is None unless the router accepts such events.
         earlier_prompt: The prompt's tokens on the previous instance, if the router has sent them. They replace the engine's own.
         prompt_tokens: The engine's prompt, if another instance can adopt it. The adapter sets this, and need not copy the tokens.
@@ -61,13 +64,16 @@ class Stream:
         self.withdraw_offer: Callable[[], None] = lambda: None
         self._earlier_computations = {each.prompt: each.computation for each in self.earlier_outputs if each.computation}
         self._computations = dict(self._earlier_computations)
-        self._num_recorded = last.num_prompt_tokens + last.num_output_tokens if earlier else None  # None before the first event
+        # This counts the tokens that the router's records cover. It is None before the first event.
+        self._num_recorded = last.num_prompt_tokens + last.num_output_tokens if earlier else None
         self._num_prompt_tokens = last.num_prompt_tokens
         self._num_output_tokens = last.num_output_tokens
         self._has_finished = last.has_finished
         self._pending: list[Output] = []
-        self._num_parsed = self._num_awaited = -1  # The output tokens at the last `flush`, and those of `flush_at`.
-        self._is_taking_over = bool(earlier)  # The router waits for the first new record before it ends a move.
+        # These are the numbers of output tokens that the parsers have finished, and that `flush_at` waits for.
+        self._num_parsed = self._num_awaited = -1
+        # A resumed stream reports its first new output at once, because the router waits for that before it completes a move.
+        self._is_taking_over = bool(earlier)
         self._rest = b""
         self._failure: tuple[int, str] | None = None
         self._withheld: list[bytes] = []
@@ -78,13 +84,16 @@ class Stream:
         return [token for each in self.earlier_outputs if (each.prompt, each.sample) == (prompt, sample) for token in each.tokens]
 
     def get_earlier_computation(self, prompt: int) -> Computation | None:
-        """Return what produced a prompt's latest earlier output. There is none without output, or from an earlier release."""
+        """Return the model and settings behind a prompt's latest earlier output.
+
+        The result is None if the prompt has no output, or if an earlier release recorded it.
+        """
         return self._earlier_computations.get(prompt)
 
     def add_output(self, output: Output, num_prompt_tokens: int = 0) -> None:
         """Record a new output, before the parsers get it. Give a prompt's length with its first output.
 
-        The output's computation is recorded only if it has changed.
+        The output's model and settings are recorded only if they have changed.
         """
         if output.computation == self._computations.get(output.prompt):
             output.computation = None
@@ -96,34 +105,35 @@ class Stream:
         self._has_finished |= output.finish_reason is not None
 
     async def flush(self) -> None:
-        """Call this when the parsers have finished with an output, which may have produced no event."""
+        """Report output that has produced no client event to the router. Call this when the parsers have finished an output."""
         self._num_parsed = self._num_output_tokens
         if self._pending and self.send_silent:
             await self.send_silent()
 
     async def flush_at(self, num_output_tokens: int) -> None:
-        """Complete the router's trail once the parsers have finished with this many tokens, which may be now."""
+        """Send the router all unreported output once the parsers have finished ``num_output_tokens`` tokens, which may be now."""
         self._num_awaited = num_output_tokens
         if self._num_parsed == self._num_output_tokens:
             await self.flush()
 
     def take_silent_event(self) -> bytes:
-        """Return an event for the outputs that have produced none, or nothing if it is not due."""
+        """Return a router-only event for the output that has produced no client event, or b"" if none is due yet."""
         if self._num_recorded is None or self._failure or self.events.num_repeats:
             return b""
         num_tokens = self._num_prompt_tokens + self._num_output_tokens
-        fills_block = (num_tokens - 1) // _BLOCK_TOKENS > max(0, self._num_recorded - 1) // _BLOCK_TOKENS  # The last has no KV.
+        # The last token is not counted, because it has no KV yet.
+        fills_block = (num_tokens - 1) // _BLOCK_TOKENS > max(0, self._num_recorded - 1) // _BLOCK_TOKENS
         is_awaited = self._is_taking_over or self._num_output_tokens == self._num_awaited
         if not fills_block and not (self._pending and is_awaited):
             return b""
         return self._append_record(SILENT_HEAD, (), is_visible=False)
 
     def fail(self, status: int, message: str) -> None:
-        """Withhold all further events. ``status`` is 0 for an abort. The first failure counts."""
+        """Mark the stream as failed, and withhold its further events. ``status`` is 0 for an abort. The first failure counts."""
         self._failure = self._failure or (status, message)
 
     def refuse(self, difference: str) -> None:
-        """Refuse the trail. Whatever the engine responds from now on, the router gets only the name of the difference."""
+        """Refuse to resume the stream. Whatever the engine responds from now on, the router gets only the ``difference``."""
         if self._failure is None:
             self.difference = difference
             self.fail(REFUSAL_STATUS, describe_difference(difference))
@@ -134,7 +144,7 @@ class Stream:
         return b"".join([self._rewrite_event(block + b"\n\n") for block in blocks])
 
     def close(self) -> bytes:
-        """Return the end of the response. Nothing follows it."""
+        """Return the final event that reports a failure or a refusal to the router, or b"" if there is none."""
         if self.events.num_repeats:
             self.refuse(Difference.EVENTS)
         if self._is_closed or self._failure is None:

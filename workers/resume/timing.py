@@ -19,7 +19,7 @@ class _Stopwatch:
         self._seconds: float | None = None
 
     def stop(self) -> float:
-        """Return the seconds until the first call."""
+        """Stop the stopwatch, and return the elapsed seconds. Later calls return the same value."""
         if self._seconds is None:
             self._seconds = time.monotonic() - self._started
         return self._seconds
@@ -29,7 +29,7 @@ _STOPWATCH: ContextVar[_Stopwatch | None] = ContextVar("kvferry_stopwatch", defa
 
 
 class TokenizeTimer:
-    """ASGI middleware around ``app``, which passes each tokenized prompt to the method ``submit`` of ``client``.
+    """ASGI middleware that times a request until ``app`` passes its tokens to the method ``submit`` of ``client``.
 
     Some streams start before that call. Their time ends at the start of the response.
     """

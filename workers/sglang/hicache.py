@@ -131,9 +131,7 @@ class KvferryStorage(HiCacheStorage):
     get = set = batch_get = batch_set = _refuse_legacy_call
 
     def _use_earlier_format(self) -> None:
-        """Fall back to the format of an earlier release's sidecar: a store pool per rank, or one for ranks with the
-        same latent.
-        """
+        """Fall back to an earlier sidecar's format: a store pool per rank, or one for the ranks with the same latent."""
         config = self._config
         self._num_joint_ranks = 1
         if getattr(config, "rank_replicated", False) and self._share.num_ranks > 1:

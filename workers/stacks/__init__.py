@@ -1,1 +1,5 @@
-"""Adapters to serving stacks that carry the traffic themselves. Each module is named after its stack and imports no other."""
+"""Adapters to serving stacks that route the traffic themselves.
+
+``dynamo`` and ``ray_serve`` make those stacks accept the vLLM connector, and ``verl`` moves a trainer's weights to its rollout
+workers. The modules are independent, so read only that of your stack.
+"""

@@ -31,8 +31,8 @@ def register(protocols: Any) -> None:
     resolve = getattr(protocols, "_resolve_multi_connector_protocol", None)
 
     class KvferryProtocol(table["NixlConnector"]):  # type: ignore[misc,name-defined,valid-type]
-        # In a MultiConnector, Dynamo prefers a child with this flag to LMCache, and refuses two such children.
-        # So it is safe to set only if kvferry can be hidden beside NIXL.
+        # In a MultiConnector, Dynamo prefers a child with produces_kv_transfer_params to LMCache, and refuses two such children.
+        # The flag is therefore set only if Dynamo's choice can be patched to ignore kvferry beside NIXL.
         produces_kv_transfer_params = resolve is not None
 
         def decode_request_kv_transfer_params(self, prefill_response: Any) -> dict[str, Any]:

@@ -37,7 +37,7 @@ class KvferryBackend(DefaultConnectorBackend):
 
 def register() -> None:
     """Register the backend for the whole Ray cluster. Call this before deploying; a replica loads vLLM's plugins too late."""
-    with suppress(ValueError):  # An earlier application has registered it.
+    with suppress(ValueError):  # An earlier application may have registered the backend.
         KVConnectorBackendFactory.register_backend("KvferryConnector", f"{__name__}:{KvferryBackend.__name__}")
 
 

@@ -83,7 +83,8 @@ class _Board:
         """Post an exception, so that the other ranks fail at once instead of timing out."""
         try:
             yield
-        except (Exception, GeneratorExit) as error:  # After a cancellation, a pending read would block the post.
+        except (Exception, GeneratorExit) as error:
+            # A cancellation is not posted, because a pending read of the TCPStore would block the post.
             with suppress(DistError):
                 self.post(f"{_FAILED}{str(error) or 'its loader stopped early'}")
             raise
@@ -109,13 +110,13 @@ class KvferryCheckpointEngine(CheckpointEngine):
         self._timeout = timedelta(seconds=timeout)
         self._host = ray.util.get_node_ip_address().strip("[]")
         listen = f"[{self._host}]:0" if ":" in self._host else f"{self._host}:0"
-        # The sidecar starts on first use, which the other trainer ranks never make.
+        # The sidecar starts on first use, so trainer ranks other than the first never start one.
         self._client = AsyncClient(sidecar={"listen": listen, "data_listen": listen, **(sidecar or {})}, timeout=timeout)
         self._board: _Board | None = None
-        self._peers: Sequence[int] = ()  # the ranks whose posts this one waits for
+        self._peers: Sequence[int] = ()  # This rank waits for the messages of these ranks.
 
     def prepare(self) -> dict[str, Any]:
-        """Return this worker's host. The first trainer rank also opens the store for this update, and returns its port."""
+        """Return this worker's host. The first trainer rank also opens the TCPStore for this update, and returns its port."""
         if not self._is_master:
             return {"host": self._host}
         listener = socket.create_server((self._host, 0), family=socket.AF_INET6 if ":" in self._host else socket.AF_INET)
@@ -144,7 +145,7 @@ class KvferryCheckpointEngine(CheckpointEngine):
             self._board = _Board(TCPStore(trainer["host"], trainer["port"], timeout=self._timeout), rank)
 
     def finalize(self) -> None:
-        """Close the store. The sidecar keeps its pool and connections for the next update."""
+        """Close the update's TCPStore. The sidecar keeps its pool and connections for the next update."""
         self._board = None
 
     async def close(self) -> None:
@@ -154,13 +155,14 @@ class KvferryCheckpointEngine(CheckpointEngine):
     async def send_weights(self, weights: Iterable[tuple[str, torch.Tensor]], global_steps: int | None = None) -> None:
         """Publish the weights, and return once every rollout worker has taken all of them."""
         if not self._is_master:
-            for _ in weights:  # Each tensor is gathered by a collective of all trainer ranks.
+            for _ in weights:  # The other trainer ranks must iterate too, because a collective gathers each tensor.
                 pass
             return
         board = self._get_board()
         with board.report_failure():
             for number, bucket in enumerate(_fill_buckets(weights, self._bucket_size)):
-                await self._wait_for_workers(board)  # A larger bucket replaces the pool that holds the previous one.
+                # Workers must have the previous bucket first, because a larger bucket replaces the pool that holds it.
+                await self._wait_for_workers(board)
                 board.post(await self._client.publish_weights(f"step-{global_steps}/{number}", bucket))
                 bucket.clear()
             await self._wait_for_workers(board)

@@ -36,7 +36,10 @@ class BlocksHeldError(RuntimeError):
 
 
 def expose_groups(setting: DevicePath, cache: GroupedCache) -> dict[int, View] | None:
-    """Return the views of cache groups, or None if they must be staged. Raises ConfigError if a direct path is required then."""
+    """Describe cache groups for the direct paths, or return None if they must be staged.
+
+    Raises ConfigError instead if ``setting`` requires a direct path.
+    """
     try:
         return cache.describe_views()
     except ConfigError as error:
@@ -50,7 +53,7 @@ def expose_groups(setting: DevicePath, cache: GroupedCache) -> dict[int, View] |
 async def open_paths(
     setting: DevicePath, pages: Sequence[DevicePages], layout: Layout, views: Mapping[int, View] | None = None
 ) -> DirectPaths:
-    """Return the paths of a cache, with a copier of their own. Raises ConfigError if a required path cannot serve it."""
+    """Open a cache's direct paths, with a copier of their own. Raises ConfigError if a required path cannot serve it."""
     copier = Copier(open_device(pages[0]))
     opened = list[DirectPaths]()
 

@@ -1,4 +1,4 @@
-"""The credits of a load into cache groups, and the block counts that its senders add to their metadata. Pure.
+"""Splits a load into cache groups into batches, and checks the block counts that its senders report. Pure.
 
 A load proceeds in rounds. Each early round takes the first group's blocks that have been written since, and the last takes all
 that is left. An offer ends when the shares of its requests, ``1 / num_segments`` each, add up to 1. The number of rounds is not
@@ -31,12 +31,14 @@ _MAX_ROUNDS = 256
 
 
 def add_lengths(tables: Sequence[Indices], metadata: bytes) -> bytes:
-    """Return a sender's metadata behind its block counts. An offer has only that of the first group."""
+    """Prefix a sender's metadata with its block count in each group. The offer itself has only that of the first group."""
     return struct.pack(f"<{len(tables)}I", *map(len, tables)) + metadata
 
 
 class GroupCredits(PartlyDirectCredits):
-    """Fills the blocks in ``tables`` from ``sources``, which are the ranks ``ranks``, with a credit for each batch.
+    """Plans the batches of receive slots, called credits, that fill the blocks in ``tables`` from ``sources``.
+
+    ``ranks`` has the tensor-parallel position of each source.
 
     Raises:
         LayoutMismatchError: The sources lack some of this rank's shards.
@@ -53,9 +55,10 @@ class GroupCredits(PartlyDirectCredits):
         self._shares = cache.assign(ranks)
         self._has_direct = False
         self._max_slots = max_slots
-        self._round = 1  # the next one, or 0 after the last
-        self._num_planned = 0  # the leading blocks of the first group that earlier rounds cover
-        self._turns: deque[tuple[int, Sources]] = deque()  # the index of a source, its request, and those that are released
+        self._round = 1  # This is the number of the next round of requests, or 0 after the last round.
+        self._num_planned = 0  # Earlier rounds have requested this many leading blocks of the first group.
+        # Each queued batch has the index of its source, and that source's request followed by the releases of unneeded sources.
+        self._turns: deque[tuple[int, Sources]] = deque()
         self._metadata: dict[int, bytes] = {}
         if not self._has_blocks():
             raise InvalidRequestError("this rank has no array in any group that has blocks", field="other_blocks")
@@ -65,7 +68,7 @@ class GroupCredits(PartlyDirectCredits):
         return not (self._round or self._turns)
 
     def list_whole(self) -> list[Credit]:
-        """Return a credit for each view that a direct path can fill. Their requests announce that more follow."""
+        """Return one transfer for each set of arrays that a direct path can fill. Its requests announce that more will follow."""
         whole = []
         sources = self._sources
         for view, shares in groupby(sorted(self._shares, key=self._get_view), self._get_view):
@@ -105,7 +108,10 @@ class GroupCredits(PartlyDirectCredits):
         return Credit(packed.build_copies, packed.num_slots, requests, on_metadata=on_metadata)
 
     def read_metadata(self) -> bytes:
-        """Undo :func:`add_lengths` for the first source that wrote any. Raises LayoutMismatchError if its blocks do not fit."""
+        """Return the first non-empty metadata among the sources, without the block counts that precede it.
+
+        Raises LayoutMismatchError if a source's block counts differ from this rank's.
+        """
         header = struct.Struct(f"<{len(self._tables)}I")
         if min(map(len, self._metadata.values()), default=0) < header.size:
             raise ProtocolError("the sender did not report its cache groups", where=WHERE)
@@ -127,19 +133,21 @@ class GroupCredits(PartlyDirectCredits):
             return
         self._round = 0 if is_last else self._round + 1
         self._num_planned = end
-        # As no block counts as missing, a request's share is the one that it states, and it gets the metadata.
+        # The requests declare all blocks as cached. The sender then counts each by the fraction of the offer that it states, and
+        # not by its blocks, and replies with the metadata.
         sources = [(address, replace(request, num_cached=count, first_block=count)) for address, request in self._sources]
         idle = {index: source for index, source in enumerate(sources) if is_last and index not in batches}
         if self._has_direct:
             self._turns += [(index, ((at, replace(request, action=Action.FINISH)),)) for index, (at, request) in idle.items()]
         releases = [(at, replace(request, is_redundant=True)) for at, request in idle.values() if not self._has_direct]
-        page_sources = {share.source for share in self._shares if not share.group}  # Only they have early rounds.
+        # Only the sources of the first group get requests before the last round.
+        page_sources = {share.source for share in self._shares if not share.group}
         # The sources take turns, so that their transfers overlap.
         for index, source in sorted((index, source) for source, own in batches.items() for index in range(len(own))):
             (address, request) = sources[source]
             own = batches[source]
             num_segments = len(own) * (divisor if source in page_sources else 1)
-            number = index + (num_segments - len(own)) * is_last  # Only the very last request has the last number.
+            number = index + (num_segments - len(own)) * is_last  # Only a source's very last request has the last segment number.
             request = replace(request, number=number, num_segments=num_segments, end_block=end * (not is_last), pieces=own[index])
             self._turns.append((source, ((address, request), *releases)))
             releases = []

@@ -1,8 +1,8 @@
 """Describes a cache whose arrays differ in shape or in their block tables, and packs it for hand-offs.
 
-A piece's ``layer`` is the index of an array among those of all groups. With ``num_shards`` 0 its units are whole blocks, and
-otherwise the rows in front of the sharded axis. Both sides number a group's blocks so that its table ends at ``MAX_BLOCKS``,
-which aligns a sliding window with the end of a longer one.
+A *piece* is a run of one array's data. Its ``layer`` is the index of an array among those of all groups. With ``num_shards`` 0
+its units are whole blocks, and otherwise the rows in front of the sharded axis. Both sides number a group's blocks so that its
+table ends at ``MAX_BLOCKS``, which aligns a sliding window with the end of a longer one.
 """
 
 from __future__ import annotations
@@ -82,7 +82,7 @@ class GroupRank(NamedTuple):
 
 
 class Share(NamedTuple):
-    """The ``shards`` of one ``part`` of an ``array`` that a rank takes from a ``source``. No shards stand for whole pages."""
+    """The ``shards`` of one ``part`` of an ``array`` that a rank takes from a ``source``. An empty range means whole pages."""
 
     group: int
     array: int
@@ -92,7 +92,10 @@ class Share(NamedTuple):
 
 
 class _Array(NamedTuple):
-    """``pages`` are bytes ``[blocks, page_bytes]``. A page has ``num_rows`` rows, each of which has all ``parts``."""
+    """One array of a cache group, as bytes ``[blocks, page_bytes]``.
+
+    A page has ``num_rows`` rows, and each row consists of ``parts`` that are sharded separately.
+    """
 
     group: int
     pages: DevicePages
@@ -107,11 +110,11 @@ class _Array(NamedTuple):
 
 
 class GroupedCache:
-    """The ``groups`` of the rank that ``spec`` names. Raises InvalidRequestError if they are invalid.
+    """The validated cache ``groups`` of the rank that ``spec`` names. Raises InvalidRequestError if they are invalid.
 
     Attributes:
-        layout: That of a staging pool without blocks. Its slots are opaque, and equal at every tensor-parallel size.
-        fingerprint: The spec's, with a digest of the arrays' shapes in the whole model.
+        layout: The layout of a staging pool without blocks. Its slots are opaque, and equal at every tensor-parallel size.
+        fingerprint: The spec's fingerprint, with a digest of the arrays' shapes in the whole model.
         num_blocks: The number of slots that the whole cache would fill.
         views: The number of each array's view. Arrays share one if they have the same group, rows and shards in the whole model.
     """
@@ -146,7 +149,8 @@ class GroupedCache:
         numbers = {form: number for number, form in enumerate(dict.fromkeys(forms), 1)}
         self.views = [numbers[form] for form in forms]
         self._cells = Cells(replace(self.layout, blocks=1))
-        self._view = lru_cache(_MAX_CACHED_VIEWS)(self._view_units)  # A copy measures each new array.
+        # Views are cached, because the copier measures each array object that it has not seen before.
+        self._view = lru_cache(_MAX_CACHED_VIEWS)(self._view_units)
         self._assign = lru_cache(_MAX_CACHED_SOURCES)(self._list_shares)
 
     def check_blocks(self, blocks: Integers, *, distinct: bool = False) -> Indices:
@@ -154,7 +158,7 @@ class GroupedCache:
         return check_blocks(blocks, self._limits[0], distinct=distinct)
 
     def check_others(self, others: Sequence[Integers]) -> list[Indices]:
-        """Like :meth:`check_blocks`, for each further group."""
+        """Return a validated copy of the block IDs of each group after the first. Raises InvalidRequestError."""
         if not isinstance(others, list | tuple) or len(others) != len(self._limits) - 1:
             what = f"other_blocks must be a list with the blocks of each of the {len(self._limits) - 1} further groups"
             raise InvalidRequestError(what, field="other_blocks")
@@ -164,7 +168,10 @@ class GroupedCache:
         return tables
 
     def require_equal_lengths(self, tables: Sequence[Indices], sent: Sequence[int], source: GroupRank) -> None:
-        """Raise LayoutMismatchError unless a ``source`` with ``sent`` blocks in each group had the KV for ``tables``."""
+        """Raise LayoutMismatchError unless a ``source`` has ``sent`` as many blocks in each group as ``tables`` expect.
+
+        A sliding-window group may have sent more.
+        """
         for group in {each.group for index, each in enumerate(self._arrays) if source.holds(index) and len(each.pages)}:
             if sent[group] < len(tables[group]) or (sent[group] > len(tables[group]) and not self._are_windows[group]):
                 raise make_length_error(group, sent[group], len(tables[group]))
@@ -176,7 +183,10 @@ class GroupedCache:
     def plan(
         self, shares: Sequence[Share], tables: Sequence[Indices], span: range, max_slots: int, *, has_others: bool
     ) -> dict[int, list[tuple[Piece, ...]]]:
-        """Return batches of at most ``max_slots`` slots by source, for a ``span`` of the first group and maybe all others."""
+        """Return each source's pieces, in batches of at most ``max_slots`` staging slots.
+
+        They cover the blocks in ``span`` of the first group, and with ``has_others`` all blocks of the other groups.
+        """
         pieces: dict[int, list[SizedPiece]] = {}
         for _, index, source, part, shards in shares:
             array = self._arrays[index]
@@ -192,18 +202,23 @@ class GroupedCache:
         }
 
     def describe_views(self) -> dict[int, View]:
-        """Return the views in which this rank has arrays. Raises ConfigError if one is not a range of layers."""
+        """Describe each set of this rank's arrays with the same form as one plain KV cache, for the direct paths.
+
+        Raises ConfigError if the rank's arrays in a set are not consecutive.
+        """
         arrays: dict[int, list[_Array]] = {}
         for number, array in zip(self.views, self._arrays, strict=True):
             arrays.setdefault(number, []).append(array)
         return {number: _describe_view(own, self.rank) for number, own in arrays.items() if any(len(each.pages) for each in own)}
 
     def is_direct(self, share: Share) -> bool:
-        """Return whether a view can address a share. It cannot tell the sections of a page apart."""
+        """Return whether a direct path can transfer these shards. It cannot address separately sharded sections within a page."""
         return not share.shards or len(self._arrays[share.array].parts) == 1
 
     def pack(self, pieces: Sequence[Piece], tables: Sequence[Indices], num_written: int = MAX_BLOCKS) -> Packed:
-        """Find ``pieces`` in the blocks of ``tables``, and place them. Raises LayoutMismatchError unless this rank has them.
+        """Locate ``pieces`` in the blocks of ``tables``, and assign them staging slots.
+
+        Raises LayoutMismatchError unless this rank has all of them.
 
         Only ``num_written`` leading entries of the first table are valid.
         """
@@ -283,7 +298,7 @@ def _describe(described: CacheArray, group: int, name: str, rank: GroupRank) -> 
 
 
 def _describe_view(arrays: Sequence[_Array], rank: GroupRank) -> View:
-    """Return a pool with a layer for each array, a token for each row and a head for each shard.
+    """Describe arrays as a KV cache for a direct path, with a layer per array, a token per row and a head per shard.
 
     A page with several sections is one head, of which the model has as many as there are ranks with different pages.
     """
@@ -327,7 +342,10 @@ def _view_bytes(rows: Array) -> DevicePages:
 
 
 def _choose_layout(arrays: Sequence[_Array], spec: KVSpec) -> Layout:
-    """Make a slot a multiple of the largest page, and no larger than a block of the first group if that is possible."""
+    """Choose the staging pool's layout.
+
+    A slot is a multiple of the largest page, and if possible no larger than a block of the first group.
+    """
     largest = max(each.whole_bytes for each in arrays)
     wanted = min(_SLOT_BYTES, sum(each.whole_bytes for each in arrays if not each.group))
     token_bytes = -(-largest * max(1, wanted // largest) // spec.block_tokens)
@@ -336,7 +354,7 @@ def _choose_layout(arrays: Sequence[_Array], spec: KVSpec) -> Layout:
 
 
 def _assign_shards(parts: Sequence[Part], reader: GroupRank, sources: Sequence[GroupRank | None]) -> list[tuple[int, int, range]]:
-    """Return the last three fields of each :class:`Share` of an array. None stands for a source that lacks the array."""
+    """Return (source, part, shards) for each read that ``reader`` needs of an array. A source is None if it lacks the array."""
     wanted = [reader.find_shards(part.num_shards) for part in parts]
     held = [[source.find_shards(part.num_shards) if source else range(0) for part in parts] for source in sources]
     if wanted in held:

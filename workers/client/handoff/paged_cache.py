@@ -42,7 +42,7 @@ __all__ = ["IncomingHandoff", "OutgoingHandoff", "PagedCache", "TransferSession"
 _MAX_NAME = 200
 _MAX_NOTE_BYTES = 4096
 _MAX_METADATA_BYTES = 1 << 20
-# Requests and grants outlast the hand-off's own deadline, so that it is the one that the caller sees.
+# The sidecar's timeouts exceed the hand-off's own by this much, so that the caller sees its own deadline expire first.
 _GRACE_SECONDS = 5.0
 _MAX_SECONDS = 1e9
 
@@ -60,7 +60,7 @@ class _Source(NamedTuple):
 
 
 class _Receiver(NamedTuple):
-    """Describes a load, or without a ``plan`` only calls to senders."""
+    """The arguments of a receive. Without a ``plan``, it only notifies the senders and transfers no KV."""
 
     what: str
     watched: Sources
@@ -153,7 +153,10 @@ class PagedCache:
         return IncomingHandoff(session, _Receiver(f"receiving {name}", watches, plan, event, timeout, bool(staged)))
 
     def expect(self, name: str, *, timeout: float | None = None) -> Job[bytes]:
-        """Wait for a receiver of ``name`` before :meth:`send`, so as not to compute KV that has no room. Returns its note."""
+        """Wait until a receiver requests ``name``, and return its ``note``.
+
+        Call this before :meth:`send` to avoid computing KV for which the receiver has no room.
+        """
         work = partial(self._session.expect, _check_name(name))
         return Job(self._session.context.jobs, f"waiting for the receiver of {name}", work, timeout)
 
@@ -201,9 +204,9 @@ class PagedCache:
 
 
 class _Handoff(CacheJob):
-    """A hand-off that the engine runs. It is done only when the engine has stopped accessing the cache.
+    """A send or receive that the hand-off engine runs. It is done only when that engine has stopped accessing the cache.
 
-    Its task ends with the engine's verdict, so that closing the client never waits for a peer.
+    Its asyncio task ends as soon as success or failure is known, so that closing the client never waits for a peer.
     """
 
     def __init__(self, session: TransferSession, what: str, timeout: float | None) -> None:
@@ -251,7 +254,8 @@ class OutgoingHandoff(_Handoff):
         self._num_blocks = num_blocks
         self._num_written = [0] * session.worker.layout.layers
         self._table = np.empty((len(self._num_written), self._num_blocks), np.int64)
-        self._events: list[tuple[int, DeviceEvent]] = []  # of the writes that are not fully posted, with their ends
+        # Each write whose blocks are not all offered yet has its end position and its device event here.
+        self._events: list[tuple[int, DeviceEvent]] = []
         self._metadata = b""
         self._out = Outgoing(terms, lambda reports, error: self._verdict.set_result((reports, error)))
         super().__init__(session, f"sending {terms.name}", timeout)
@@ -343,7 +347,8 @@ class IncomingHandoff(_Handoff):
         return self._load.metadata
 
     def _stop(self) -> None:
-        what = self._error.what if self._error else f"{self._what} was aborted"  # Operators see it as the cause of a hold.
+        # Operators see this text as the reason why the blocks are still held.
+        what = self._error.what if self._error else f"{self._what} was aborted"
         self._session.engine.receiver.abort(self._load, CancelledByCallerError(what))
 
     def _conclude(self, task: asyncio.Task[list[HandoffReport]]) -> None:
@@ -361,7 +366,8 @@ class IncomingHandoff(_Handoff):
             self._report(load)
 
     def _report(self, load: Incoming) -> None:
-        if load.error is not None and load.plan is not None:  # Some senders may have no request in flight.
+        # A failed load is declined at every sender, because some may have no request in flight that would tell them.
+        if load.error is not None and load.plan is not None:
             engine = self._session.engine
             declines = tuple((address, Request(each.name, Action.DECLINE, each.local_rank)) for address, each in load.watched)
             engine.run(engine.receiver.load, Incoming(load.name, None, declines, None, lambda _: None))

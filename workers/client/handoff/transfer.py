@@ -37,7 +37,7 @@ __all__ = ["CacheJob", "TransferSession"]
 
 log = logging.getLogger(__name__)
 
-_FLUSH_SECONDS = 1.0  # lets the response to the last Pull reach its receiver
+_FLUSH_SECONDS = 1.0  # Closing waits this long, so that the response to the last Pull RPC reaches its receiver.
 
 
 class CacheJob(Job[list[HandoffReport]]):
@@ -47,7 +47,7 @@ class CacheJob(Job[list[HandoffReport]]):
 
 
 class TransferSession(PoolSession):
-    """The transfer pool of one rank. With ``groups``, its slots hold pieces of cache groups instead of blocks.
+    """Keeps one rank attached to its staging pool. With ``groups``, the slots hold packed cache groups instead of blocks.
 
     Attributes:
         address: The source under which receivers reach this rank, as of its latest attachment.
@@ -71,7 +71,8 @@ class TransferSession(PoolSession):
         self.handoffs: set[CacheJob] = set()
         self._direct = direct
         self.copier = direct.copier if direct else Copier(open_device(pages[0]))
-        self.copier.device.bind_thread()  # The event loop frees the caller's events, even if it never submits a copy.
+        # The event loop's thread needs the device, because it frees the caller's events even if it never submits a copy.
+        self.copier.device.bind_thread()
         self._address_suffix = f"/{groups.tp_rank}/{groups.tp_size}/{groups.missing:x}" if groups else ""
         pages = () if groups else pages
         self._duplicates = find_duplicates(enumerate(pages))
@@ -86,13 +87,14 @@ class TransferSession(PoolSession):
         self._expected: dict[RequestId, Future[bytes]] = {}
 
     async def expect(self, name: RequestId) -> bytes:
-        """Return the note of the first receiver that requests ``name``. Giving up ends the hand-off."""
+        """Return the note of the first receiver that requests ``name``. Cancelling the wait withdraws the hand-off."""
         await self.use()
         if (note := self._expected.get(name)) is None:
             note = self._expected[name] = Future()
             self.engine.run(self.engine.post, Expect(name))
         waiting = asyncio.wrap_future(note)
-        waiting.add_done_callback(lambda each: each.cancelled() or each.exception())  # The caller may have given up by then.
+        # The exception is retrieved here, because the caller may have been cancelled before it arrives.
+        waiting.add_done_callback(lambda each: each.cancelled() or each.exception())
         try:
             return await asyncio.shield(waiting)
         except asyncio.CancelledError:

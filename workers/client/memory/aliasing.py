@@ -59,7 +59,7 @@ class _View(NamedTuple):
         return False
 
     def place(self, memory: Bytes, start: int) -> npt.NDArray[Any]:
-        """Return the same view, as integers, of ``memory``, which stands for the addresses from ``start`` on."""
+        """Return an integer array with this tensor's strides in scratch ``memory``, which stands for addresses from ``start``."""
         unit = math.gcd(self.itemsize, 8)
         return np.ndarray((*self.shape, self.itemsize // unit), f"u{unit}", memory, self.address - start, (*self.strides, unit))
 
@@ -89,7 +89,7 @@ def require_no_conflicts(state_dict: Mapping[str, Array], entries: Mapping[str, 
 
 
 def _group_by_span(views: Mapping[str, _View]) -> Iterator[dict[str, _View]]:
-    """Split views into groups whose spans do not meet."""
+    """Split tensors into groups, such that the address ranges of different groups do not overlap."""
     group: dict[str, _View] = {}
     end = ("", 0)
     for name, view in sorted(views.items(), key=lambda item: (item[1].device, item[1].span.start)):
@@ -119,7 +119,7 @@ def require_tied_head(model: Any, entries: Mapping[str, Entry], read: Callable[[
 
 
 def _has_tied_head(model: Any) -> bool:
-    # The parameters decide where they can, because vLLM may tie or untie them contrary to the configuration.
+    # The actual parameters are checked if possible, because vLLM may tie or untie the head contrary to the configuration.
     if any(_HEAD in name.split(".") for name, _ in model.named_modules(remove_duplicate=False)):
         pairs = find_duplicates(model.named_parameters(remove_duplicate=False))
         return any((_HEAD in first.split(".")) != (_HEAD in second.split(".")) for first, second in pairs)
@@ -127,14 +127,14 @@ def _has_tied_head(model: Any) -> bool:
 
 
 def find_duplicates(tensors: Iterable[tuple[K, Array]]) -> list[tuple[K, K]]:
-    """Return the keys of each tensor that is the same view as an earlier one, and of that earlier one."""
+    """Return a pair (key, earlier key) for each tensor that views exactly the same memory as an earlier one."""
     first: dict[_View, K] = {}
     pairs = ((key, first.setdefault(_View.of(tensor), key)) for key, tensor in tensors if tensor.nbytes)
     return [(key, earlier) for key, earlier in pairs if key != earlier]
 
 
 def require_equal_pages(duplicates: Iterable[tuple[K, K]], read: Callable[[K], npt.NDArray[Any]]) -> None:
-    """Raise LayoutMismatchError unless the parts of a cache that are one tensor are to receive the same KV."""
+    """Raise LayoutMismatchError if layers of a cache that share one tensor would receive different KV."""
     if not all(np.array_equal(read(first), read(second)) for first, second in duplicates):
         why = "one tensor stands for several layers, or for both K and V, and their KV differs"
         raise LayoutMismatchError("the cache cannot hold this KV", why=why, hint="Allocate a tensor for each.", field="cache")

@@ -43,7 +43,7 @@ Array: TypeAlias = Any
 
 # Below this run length, numpy's strided loop beats building one extent per run.
 _MIN_RUN_BYTES = 512
-_BYTES_PER_THREAD = 8 << 20  # For less, starting a thread costs more time than it saves.
+_BYTES_PER_THREAD = 8 << 20  # For fewer bytes, starting a copy thread costs more time than it saves.
 _MAX_THREADS = 4
 
 
@@ -127,7 +127,7 @@ def require_writable(array: Array, name: str) -> None:
 
 @dataclass(frozen=True, slots=True)
 class _DeviceEvent:
-    """An event that binds the thread that uses it, because a client's threads serve all devices."""
+    """A device event that makes its device current before each use, because a client's threads serve all devices."""
 
     device: Device
     event: DeviceEvent

@@ -18,8 +18,8 @@ from kvferry.workers.client.spec import get_numpy_dtype
 __all__ = ["view_tensor"]
 
 # The numbers and structures are those of dlpack.h.
-_HOST_DEVICES = (1, 3, 11)  # plain memory, and memory pinned by CUDA or ROCm
-_GPU_DEVICES = (2, 10)  # CUDA and ROCm
+_HOST_DEVICES = (1, 3, 11)  # These DLPack device types are plain memory, and memory pinned by CUDA or ROCm.
+_GPU_DEVICES = (2, 10)  # These DLPack device types are CUDA and ROCm.
 _KINDS = {0: "int", 1: "uint", 2: "float", 4: "bfloat", 5: "complex"}
 _BYTE_TYPES = {6: "bool", 10: "float8_e4m3fn", 11: "float8_e4m3fnuz", 12: "float8_e5m2", 13: "float8_e5m2fnuz"}
 _READ_ONLY = 1
@@ -87,7 +87,7 @@ def _export(tensor: Any) -> object:
 
 
 def _view_capsule(capsule: object) -> npt.NDArray[Any]:
-    """The capsule is not marked as consumed, so it frees the tensor when the last view of it is gone."""
+    """View a DLPack capsule as an array. It is not marked as consumed, so it frees the tensor once the last view is gone."""
     if _get_name(capsule) == _VERSIONED:
         managed = _VersionedTensor.from_address(_get_pointer(capsule, _VERSIONED))
         if managed.version[0] != 1:

@@ -19,7 +19,7 @@ class BlockStream:
 
     def __init__(self, memory: Bytes, blocks: Sequence[BlockId], block_bytes: int) -> None:
         starts = [place for place, block in enumerate(blocks) if not place or block != blocks[place - 1] + 1]
-        self._offsets = np.array(starts) * block_bytes  # of each run of consecutive blocks
+        self._offsets = np.array(starts) * block_bytes  # Each run of consecutive blocks starts at one of these byte offsets.
         self._runs = [
             memory[blocks[start] * block_bytes : (blocks[end - 1] + 1) * block_bytes]
             for start, end in zip(starts, [*starts[1:], len(blocks)], strict=True)

@@ -54,7 +54,8 @@ class KVTensors:
             page = [("block_tokens", layout.block_tokens), ("heads", layout.heads)]
             middle = {"blocks": None, **dict(page[::-1] if spec.head_major else page)}
         self._axes = {"layers": layout.layers, "tensors": layout.tensors, **middle, "head_dim": layout.head_dim}
-        self._parts: dict[tuple[int, ...], Array] = {}  # by index into [layers, tensors], with the block axis first
+        # Each array is keyed by its index into [layers, tensors], and is viewed with the block axis first.
+        self._parts: dict[tuple[int, ...], Array] = {}
         for index, array in self._walk(kv, (), name):
             if writable:
                 require_writable(array, name)

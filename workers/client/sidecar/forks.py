@@ -24,13 +24,13 @@ _GRPC_THREAD = b"event_engine"
 
 
 class ForkGuard:
-    """What the clients of a process, and of its ancestors, have done with gRPC."""
+    """Tracks whether this process or an ancestor has started gRPC, and turns off gRPC's fork handlers."""
 
     def __init__(self) -> None:
         self._has_client = False
         self._has_started_grpc = False
         self._is_grpc_inherited = False
-        self._hazard = ""  # why gRPC's fork handlers may be on
+        self._hazard = ""  # If gRPC's fork handlers may still be on, this says why.
 
     def admit_client(self) -> None:
         """Turn off gRPC's fork handlers. Raises InvalidRequestError in a child that has inherited a running gRPC."""

@@ -27,7 +27,8 @@ class Job(Generic[T]):
 
     Attributes:
         future: The outcome, for ``add_done_callback``. Callbacks run on the client's thread and must not block.
-        outcome: Resolves as soon as :meth:`result` would not block. That is before ``future`` only if blocks are held.
+        outcome: Resolves as soon as :meth:`result` would not block. That is before ``future`` only for a failed direct receive,
+            whose blocks may still be written.
     """
 
     _may_be_held = False

@@ -39,7 +39,9 @@ class PoolSession(Session):
         self._users: set[asyncio.Task[Any]] = set()
 
     async def use(self) -> Attachment:
-        """Return the attachment. The next one waits for the calling task to end, because it may reuse the same blocks.
+        """Return the attachment to the pool, and register the calling task as its user.
+
+        After the sidecar is lost, attaching again waits for all users to end, because the new attachment may reuse their blocks.
 
         Only the first attachment is awaited. While a lost sidecar is away, this raises PeerUnavailableError at once.
         """
@@ -53,7 +55,7 @@ class PoolSession(Session):
         return self.attachment
 
     async def close(self) -> None:
-        """Detach, which releases all holds. No other task may be using the attachment."""
+        """Detach, which releases all blocks that the client holds. No other task may be using the attachment."""
         await self.detach()
         if self.attachment is not None:
             self.attachment.arena.close()
@@ -79,7 +81,7 @@ class PoolSession(Session):
                 lost.arena.close()
 
     async def leave_arena(self) -> None:
-        """End any other access to a lost session's arena, which the sidecar may then give to another process."""
+        """End any other access to a lost session's shared memory, which the sidecar may then give to another process."""
 
     async def _await_first(self) -> None:
         self.context.jobs.follow_progress(self.context.socket_dir)
@@ -88,8 +90,8 @@ class PoolSession(Session):
         try:
             await self.wait()
         except asyncio.CancelledError:
-            if self._is_unreachable:  # This explains more than the caller's timeout would.
-                self._started.set()  # Later calls fail at once.
+            if self._is_unreachable:  # An error about the missing sidecar explains more than the caller's timeout would.
+                self._started.set()  # Later calls then fail at once, instead of waiting for the sidecar.
                 raise self._make_unavailable("Start `kvferry daemon` with this --socket-dir.") from None
             raise
         if attaching.done():

@@ -47,7 +47,7 @@ __all__ = ["MAX_KEYS", "Blocks", "Named", "StoreSession", "confirm_read", "count
 
 T = TypeVar("T")
 
-MAX_KEYS = 1 << 17  # keeps a call within the size limit of a control message
+MAX_KEYS = 1 << 17  # This many keys keep a call within the size limit of a control message.
 # A copy of this size takes about a millisecond, so it is not worth two thread switches.
 _MAX_INLINE_BYTES = 8 << 20
 # The sidecar drops a client that stalls for several seconds, so a longer read confirms that it still held its blocks.
@@ -65,7 +65,10 @@ class Blocks(Protocol):
 
 
 class Named(NamedTuple):
-    """The ``names`` of the leading keys of a read, and the salt with which each shard of a shared pool hashed them."""
+    """The caller's ``names`` for the leading blocks of a read, and the salt with which each rank hashed them on its own.
+
+    With these, the sidecar finds the blocks that earlier releases stored per rank.
+    """
 
     names: Sequence[str]
     shard_salts: Sequence[str]
@@ -78,8 +81,8 @@ class _RejoinError(Exception):
 class StoreSession(PoolSession):
     """The store of one rank. With ``replaces``, attaching discards the blocks of another model instead of failing.
 
-    With ``sharing``, it attaches to that pool, unless the sidecar predates shared pools. Reads tell the sidecar
-    ``token_salt``, by which operators also find the prompts of its earlier runs.
+    With ``sharing``, it attaches to that pool, unless the sidecar predates shared pools. Reads tell the sidecar ``token_salt``,
+    which lets operators look up stored prompts, including those from the client's earlier runs.
     """
 
     _wants_framed = True
@@ -108,7 +111,7 @@ class StoreSession(PoolSession):
             socket_dir = resolve_socket_dir(self.context.socket_dir)
             try:
                 await request_pool(socket_dir, api.OPEN_POOL, self._sharing.build_request())
-            except OverloadedError:  # Only a sidecar that ignores num_ranks requires a vacant pool.
+            except OverloadedError:  # A sidecar that refuses an occupied pool is too old to share pools.
                 return False
             except PeerUnavailableError:
                 self._is_unreachable = True
@@ -118,7 +121,7 @@ class StoreSession(PoolSession):
                 return await _supports_sharing(socket_dir)
 
     async def can_write_parts(self) -> bool:
-        """Wait for the sidecar, and return whether it has ReservePart."""
+        """Wait for the sidecar, and return whether it has the ReservePart RPC, with which ranks write parts of one block."""
         self.context.jobs.follow_progress(self.context.socket_dir)
         await self.context.wait_for_sidecar()
         while True:
@@ -152,7 +155,7 @@ class StoreSession(PoolSession):
             _require_same_format(self.worker, pool)
         return socket_dir / pool.name
 
-    async def on_lost(self, error: PeerUnavailableError) -> None:  # The parameter's name is released.
+    async def on_lost(self, error: PeerUnavailableError) -> None:  # The parameter's name is part of a released API.
         await super().on_lost(error)
         if self._sharing is not None:
             raise _RejoinError
@@ -236,7 +239,7 @@ class StoreSession(PoolSession):
 
 
 def count_max_keys(attachment: Attachment) -> int:
-    """Return the number of blocks that one hold can have."""
+    """Return the largest number of blocks that one read or write can hold in the pool."""
     return min(attachment.attached.layout.blocks, MAX_KEYS)
 
 
@@ -246,7 +249,7 @@ async def run_copy(copy: Callable[[], T], nbytes: int) -> T:
 
 
 async def confirm_read(hold: Hold, started: float) -> None:
-    """Raise KvferryError if the sidecar has dropped the hold of a read that began at the monotonic time ``started``."""
+    """After a slow read that began at ``started``, raise KvferryError if the sidecar has released its blocks meanwhile."""
     if time.monotonic() - started > _MAX_UNCONFIRMED_SECONDS:
         await hold.release()
 
@@ -262,13 +265,14 @@ async def _supports_sharing(socket_dir: Path) -> bool:
     """Recognize a sidecar with shared pools by ProbeBlocks, which was added with them."""
     try:
         await request_pool(socket_dir, api.PROBE_BLOCKS, ())
-    except KvferryError as error:  # Its primary pool has the method, but usually no worker.
+    except KvferryError as error:
+        # A sidecar that has the RPC usually fails it too, because no worker is attached to its primary pool.
         return not isinstance(error, ProtocolError)
     return True
 
 
 def _require_same_format(worker: WorkerInfo, pool: OpenedPool) -> None:
-    """Refuse to attach if that would empty the pool."""
+    """Raise a mismatch error if the pool holds another model or layout, whose blocks attaching would discard."""
     if pool.layout is None or pool.fingerprint is None:
         return
     where = Where(stage=Stage.ATTACH, peer=pool.control)

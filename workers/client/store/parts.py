@@ -1,4 +1,4 @@
-"""A client for one of the ranks that keep whole blocks in a shared store pool, and each copy only their own part of them."""
+"""A client for ranks that share whole blocks in one store pool, where each rank copies only its own part of a block."""
 
 from __future__ import annotations
 
@@ -22,15 +22,15 @@ from kvferry.workers.session.sharing import Share
 
 __all__ = ["PartClient"]
 
-_MAX_NAMES = 1 << 14  # keeps a lease within the size limit of a control message
+_MAX_NAMES = 1 << 14  # This many names keep a lookup within the size limit of a control message.
 
 
 class PartClient(Client):
-    """Attaches to the pool of ``sharing``, whose blocks ``spec`` describes, in place of any other format.
+    """Attaches to the shared pool that ``sharing`` names, with the blocks of ``spec``. Any other format in it is discarded.
 
     Args:
-        shards: The specs with which single ranks stored the parts of these blocks. The sidecar converts their data.
-            With None, ``spec`` is that of a single rank, as for a :class:`Client`.
+        shards: The specs with which single ranks stored the parts of these blocks. The sidecar converts their data. With None,
+            ``spec`` is that of a single rank, as for a :class:`Client`.
         piece_bytes: How their blocks make up a whole one. See :class:`ShardFormat`.
     """
 
@@ -52,10 +52,11 @@ class PartClient(Client):
             sharing = replace(sharing, shards=tuple(formats))
         self._store = StoreSession(self._context, spec, self._namespace, replaces=True, sharing=sharing)
         self._shards = shards or ()
-        self._salts: tuple[str | None, list[str]] = None, []  # with the weight version that they are for
+        # The per-rank key salts are cached with the weight version for which they were derived.
+        self._salts: tuple[str | None, list[str]] = None, []
 
     def can_write_parts(self, *, timeout: float | None = None) -> bool:
-        """Wait for the sidecar, and return whether it joins parts and converts named blocks. This opens no pool."""
+        """Wait for the sidecar, and return whether it lets several ranks write parts of one block. This opens no pool."""
         return Job(self._jobs, "can_write_parts", self._store.can_write_parts, timeout).result()
 
     def write(self, names: Sequence[str], blocks: Blocks, share: Share, extra: ExtraKeys | None = None) -> int:
@@ -73,7 +74,8 @@ class PartClient(Client):
     def read(self, names: Sequence[str], blocks: Blocks | None, *, converts: bool = False, extra: ExtraKeys | None = None) -> int:
         """Return the number of blocks before the first missing one, after copying their blocks to ``blocks``, if given.
 
-        ``converts`` says that the shards may have stored blocks under these names. ``extra`` is as for :meth:`write`.
+        ``converts`` says that earlier releases may have stored these names per rank, for the sidecar to convert. ``extra`` is as
+        for :meth:`write`.
         """
         store, space = self._get_store()
         named = Named(names[:_MAX_NAMES], self._list_salts()) if converts and self._shards else None

@@ -16,13 +16,14 @@ __all__ = ["Sharing", "plan_sharing"]
 
 @dataclass(frozen=True, slots=True)
 class Sharing:
-    """A pool for ``num_ranks`` consecutive ranks. It has the name of the first rank's own pool.
+    """A store pool that ``num_ranks`` consecutive ranks share. It has the name of the first rank's own pool.
 
-    Ranks with the same heads also give it that pool's format. With ``shards``, each describes the whole blocks instead.
+    If the ranks hold the same heads, the pool also has the first rank's format. If they hold different parts of each block,
+    ``shards`` has the format of each part.
     """
 
     first_local_rank: int
-    first_rank: int  # stands for {rank} in --disk-dir
+    first_rank: int  # This rank replaces {rank} in --disk-dir.
     num_ranks: int
     shards: tuple[ShardFormat, ...] | None = None
 
@@ -30,7 +31,7 @@ class Sharing:
         return OpenPool(PoolPurpose.STORE, self.first_local_rank, self.first_rank, num_ranks=self.num_ranks)
 
     def describe(self, worker: WorkerInfo, engine_id: str) -> WorkerInfo:
-        """Return how a rank that would attach to its own pool as ``worker`` attaches to the shared one."""
+        """Convert ``worker``, a rank's description for a pool of its own, into its description for the shared pool."""
         if self.shards is not None:
             return replace(worker, engine_id=engine_id, shards=self.shards)
         layouts = Share(worker.layout, self.num_ranks).list_layouts()

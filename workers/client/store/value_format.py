@@ -1,4 +1,4 @@
-"""The keys and blocks of values, which are stored data. Pure.
+"""Defines the keys and blocks in which values are stored. This format must stay readable. Pure.
 
 A value is a header followed by its bytes, cut into a chain of blocks. Only the first block, the *head*, has a key that depends on
 the caller's key alone. The others also depend on a nonce in the header, so blocks of two puts never form one chain, whichever
@@ -27,7 +27,7 @@ def make_value_spec(block_bytes: int) -> KVSpec:
 
 
 def hash_heads(spec: KVSpec, namespace: Namespace, keys: Iterable[str | bytes]) -> list[BlockKey]:
-    """Return the key of each value's head in the pool of ``spec``."""
+    """Return the key of each value's first block in the pool of ``spec``."""
     if isinstance(keys, str | bytes):
         raise InvalidRequestError("keys must be a sequence, not one string", field="keys")
     root = json.dumps(["values", namespace, spec.fingerprint.to_json(), spec.block_tokens, spec.shard])

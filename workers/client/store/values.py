@@ -34,15 +34,15 @@ T = TypeVar("T")
 Parts = Sequence[Bytes]
 """The buffers that hold one value, in order."""
 
-_MAX_IN_FLIGHT = 8  # per call. A sidecar restores 16 chains at once.
-_MAX_DELETES = 256  # per request, each of which may wait for the disk
-_MAX_BULK_DELETES = 4096  # Each request also costs a pass over the disk's index.
+_MAX_IN_FLIGHT = 8  # Each call works on at most this many values at once. A sidecar restores up to 16 at once.
+_MAX_DELETES = 256  # A delete request has at most this many keys, because it may wait for the disk.
+_MAX_BULK_DELETES = 4096  # Bulk deletes use larger requests, because each request costs a pass over the disk's index.
 _MIN_RETRY_SECONDS = 0.002
 _MAX_RETRY_SECONDS = 0.25
 
 
 class Values:
-    """The values in the pool of ``store``, named by the keys of their heads. Event loop only.
+    """The values in the pool of ``store``. Each is named by the key of its first block, the head. Event loop only.
 
     Set ``are_immutable`` if no put makes an earlier value of its key stale.
     """
@@ -61,9 +61,10 @@ class Values:
         retention: float,
         aliases: Sequence[BlockKey] = (),
     ) -> None:
-        """Replace the values one by one. If one is too large, nothing changes. The pool goes on announcing ``key_salt``.
+        """Replace the values one by one. If one is too large, nothing changes.
 
-        ``aliases`` are the keys that the heads would have with the default block size, if the pool has another.
+        ``key_salt`` is the salt of the client's KV keys, which the pool must keep announcing. If the pool does not have the
+        default block size, ``aliases`` are the keys that the values would have with it.
         """
         await self.put_parts(heads, [(value,) for value in values], key_salt, retention, keeps_old=False, aliases=aliases)
 
@@ -77,7 +78,7 @@ class Values:
         keeps_old: bool,
         aliases: Sequence[BlockKey] = (),
     ) -> None:
-        """Do the same as :meth:`put`. With ``keeps_old``, skip the keys of which the sidecar has a whole value."""
+        """Store values that each consist of several buffers. With ``keeps_old``, skip keys that already have a whole value."""
         attachment = await self._store.use()
         max_bytes = count_max_keys(attachment) * self._block_bytes - HEADER_BYTES
         if (nbytes := max(map(count_bytes, values), default=0)) > max_bytes:
@@ -142,7 +143,7 @@ class Values:
         return found
 
     async def remove_all(self, marker: bytes, kept: Collection[BlockKey]) -> int:
-        """Remove the values with ``marker`` from the fleet, except ``kept``, and return how many of them this sidecar had.
+        """Remove all values whose keys carry ``marker`` from the fleet, except ``kept``. Return how many this sidecar had.
 
         Raises PeerUnavailableError, which says what is left, after it has done the rest.
         """
@@ -159,7 +160,10 @@ class Values:
         return removed.num_removed
 
     async def delete_marked(self, marker: bytes, kept: Container[BlockKey]) -> tuple[int, bool]:
-        """Remove the values with ``marker`` from this sidecar, except ``kept``. Return their number and ``may_have_peers``."""
+        """Remove the values whose keys carry ``marker`` from this sidecar, except ``kept``.
+
+        Return their number, and whether the sidecar may have peers with further copies.
+        """
         attachment = await self._store.use()
         num_removed = 0
         after = b""
@@ -173,7 +177,10 @@ class Values:
             after = page.heads[-1]
 
     async def _find(self, attachment: Attachment, heads: Sequence[BlockKey]) -> list[bool]:
-        """Return whether the sidecar has each head. A probe would miss a disk that is still opening, but a delete waits."""
+        """Return whether the sidecar has each value's first block.
+
+        A probe would miss a disk that is still opening, so an empty delete, which waits for the disk, is sent first.
+        """
         if self._with_open_disk != attachment.attached:
             with suppress(PeerUnavailableError):
                 await _call_with_retries(attachment, api.DELETE_BLOCKS, ())
@@ -191,7 +198,10 @@ class Values:
         *,
         verifies: bool,
     ) -> bool:
-        """Return False if the pool has another head. ``verifies`` also notices one that a reader restores during the copy."""
+        """Write a value, or return False if the pool already has one under this key.
+
+        With ``verifies``, this also notices an old value that a reader restores during the copy.
+        """
         header = Header(count_bytes(value), secrets.token_bytes(NONCE_BYTES))
         keys = header.list_keys(head, self._block_bytes)
         with self._store.hold(attachment, keys, retention) as hold:
@@ -203,7 +213,8 @@ class Values:
                 return True
             await hold.seal()
             version = read_version(attachment.arena.array, attachment.attached.layout, hold.blocks[0])
-            if version is not None and version.stamp:  # It has taken effect, even if another pool has replaced it since.
+            # A version stamp shows that the put took effect, even if another pool has replaced the value since.
+            if version is not None and version.stamp:
                 return True
             with self._store.hold(attachment, keys) as visible:
                 return await visible.lease() == hold.blocks
@@ -227,8 +238,8 @@ class Values:
         async def read(index: int) -> None:
             started = time.monotonic()
             keys: tuple[BlockKey, ...] = (heads[index],)
-            # The head names the other blocks. If the sidecar did not add them, the head is released before they are leased, or
-            # readers could wait for each other's room.
+            # A value's first block names its other blocks. If the sidecar did not lease those too, the first is released before
+            # all are leased together. Readers could otherwise deadlock, each waiting for the room that another holds.
             while True:
                 with self._store.hold(attachment, keys, retention) as hold:
                     if not await hold.lease(whole_value=len(keys) == 1):
@@ -287,19 +298,21 @@ async def _call_with_retries(attachment: Attachment, method: rpc.Rpc[Any, T], re
 
 
 async def _remove(attachment: Attachment, heads: Sequence[BlockKey], *, is_strict: bool, max_deletes: int = _MAX_DELETES) -> None:
-    """Delete chains from memory and disk, and wait for those that are held.
+    """Delete values from memory and disk, waiting for those that are being read.
 
-    Unless ``is_strict``, a failed disk is skipped. The sidecar deals with that when it gets the new head.
+    Unless ``is_strict``, a failed disk is skipped. The sidecar deals with that disk's old copy when the new value is put.
     """
     for first in range(0, len(heads), max_deletes):
         batch = left = tuple(heads[first : first + max_deletes])
         pause = _MIN_RETRY_SECONDS
         while True:
-            with suppress(*(() if is_strict else (PeerUnavailableError,))):  # A lost sidecar fails the probe too.
+            # This hides only a failed disk, because a lost sidecar also fails the probe that follows.
+            with suppress(*(() if is_strict else (PeerUnavailableError,))):
                 await _call_with_retries(attachment, api.DELETE_BLOCKS, left)
             if not (left := tuple(key for key, found in zip(left, await _probe(attachment, left), strict=True) if found)):
                 break
             await asyncio.sleep(pause)
             pause = double_delay(pause, _MIN_RETRY_SECONDS, _MAX_RETRY_SECONDS)
-        if is_strict:  # A head that was held may have been evicted before the probe, which does not erase it durably.
+        # Delete once more. A value that was in use may have been evicted instead of deleted, which does not erase it durably.
+        if is_strict:
             await _call_with_retries(attachment, api.DELETE_BLOCKS, batch)

@@ -104,9 +104,7 @@ class Groups:
         self.dtypes = ", ".join(sorted(set().union(*dtypes)))
 
     def list_state_blocks(self, state_indices: Sequence[Any] | None) -> list[Indices]:
-        """Return a request's blocks in each cache group other than the KV pages, given SGLang's indices for each kind
-        of state.
-        """
+        """Return a request's blocks in each cache group other than the KV pages, given SGLang's state indices."""
         payloads = dict(zip(self._names[1:], state_indices or (), strict=False))
         tables = []
         for name in self._order[1:]:

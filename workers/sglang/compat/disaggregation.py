@@ -68,9 +68,7 @@ class StageStates:
             self._store.pop(number)
 
     def list_later(self, number: int, default: int) -> list[int]:
-        """Return a sender's ``KVPoll`` state on each later pipeline stage, with ``default`` for stages that have
-        reported none.
-        """
+        """Return a sender's ``KVPoll`` state on each later pipeline stage, or ``default`` where a stage has reported none."""
         return [int(default if state is None else state) for state in self._store.collect(number)[1:]]
 
 
