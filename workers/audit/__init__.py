@@ -1,4 +1,10 @@
-"""The engines' half of the KV audit, which vLLM and SGLang share: digesting and projecting pages, and answering the router.
+"""The engines' half of the KV audit, which vLLM and SGLang share. The router runs the comparisons. Read ``jobs`` first.
 
-:mod:`kvferry.common.protocol.audits` has the messages. The router runs the comparisons.
+A router attaches an *order* to a request, and later *collects* the resulting *sketch* of its KV with further requests. A sketch
+has exact *digests*, which show whether a copy equals its source, and random *projections*, which are compared with those of a
+recomputation. A *row* is one token's KV in one layer. :mod:`kvferry.common.protocol.audits` has the messages.
+
+- ``jobs`` spreads the work over engine steps. ``digests`` and ``projection`` compute on the device, with ``device``'s copies.
+- ``orders`` authenticates the router's orders, ``keeper`` keeps the sketches, and ``replies`` returns them.
+- ``host`` describes the hardware for reports, and ``availability`` reports a missing audit key.
 """

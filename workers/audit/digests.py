@@ -18,14 +18,17 @@ import torch
 from kvferry.common.protocol.page_digests import MIN_SPAN_TOKENS, Digests, Kind
 from kvferry.workers.audit.device import Download, upload
 
-_SEGMENT_HASHES = 1 << 14  # Bounds the size of a record, and thus the time to encode it.
+# A segment has at most this many hashes, which bounds the size of its result and the time to encode it.
+_SEGMENT_HASHES = 1 << 14
 _MAX_SPANS = 32
 _NUM_LAST_SPANS = 16
 
 
 @dataclass(frozen=True, slots=True)
 class Rows:
-    """Consecutive rows of one layer. :class:`Kind` and :class:`Digests` describe most attributes.
+    """Consecutive rows of one layer's KV to digest, usually one per token.
+
+    See :class:`Kind` and :class:`Digests` for most fields.
 
     Attributes:
         tensors: The names of the equal parts of a head's row.
@@ -52,12 +55,12 @@ class Rows:
 
     @property
     def extent(self) -> object:
-        """Layers with equal extents are summed."""
+        """The kind, heads and rows that this layer covers. The hashes of layers with equal extents are summed into one digest."""
         return self.kind, self.first_head, self.num_heads, self.rows, self.is_arrival, self.shard
 
 
 def split_aligned(rows: range, max_rows: int) -> Iterator[range]:
-    """Cut at the multiples of a power of two, so that instances with other limits have many cuts in common."""
+    """Split ``rows`` at the multiples of a power of two, so that instances with other limits have many cuts in common."""
     size = 1 << max(0, max_rows.bit_length() - 1)
     for start in range(rows.start - rows.start % size, rows.stop, size):
         yield range(max(start, rows.start), min(start + size, rows.stop))
@@ -68,7 +71,10 @@ def list_segments(layer: Rows) -> Iterator[range]:
 
 
 def _choose_edges(layer: Rows, segment: range) -> tuple[int, ...]:
-    """Spans are shorter near the end, where most copies begin and all end."""
+    """Return the boundaries of the row ranges that get a digest per layer.
+
+    The ranges are shorter near the prompt's end, where most copies begin and all end.
+    """
     min_rows = max(1, MIN_SPAN_TOKENS // layer.row_tokens)
     spans = [*split_aligned(segment, max(min_rows, 2 * len(layer.rows) // _MAX_SPANS))]
     spans += split_aligned(layer.rows[-_NUM_LAST_SPANS * min_rows :], min_rows)
@@ -77,7 +83,7 @@ def _choose_edges(layer: Rows, segment: range) -> tuple[int, ...]:
 
 
 class Segment:
-    """The sums over some ``rows`` of ``layers`` with equal extents."""
+    """Accumulates the digests of some ``rows``, per row and per layer, for ``layers`` that cover the same heads and rows."""
 
     def __init__(self, layers: Sequence[Rows], rows: range, device: torch.device) -> None:
         self._first = layers[0]
@@ -97,11 +103,11 @@ class Segment:
 
     @property
     def nbytes(self) -> int:
-        """The size of the result."""
+        """The size in bytes of the digests that are copied to the host."""
         return 4 * (self._by_row.numel() + self._by_layer.numel())
 
     def add(self, index: int, rows: range) -> None:
-        """Add some rows of the layer with this index."""
+        """Hash some rows of the layer with this index, and add them to the digests."""
         layer = self._layers[index]
         num_tensors = len(layer.tensors)
         data = layer.read(rows.start, rows.stop).reshape(len(rows), layer.num_heads, num_tensors, -1)

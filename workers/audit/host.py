@@ -19,7 +19,7 @@ _PACKAGES = ("vllm", "sglang", "torch", "nixl")
 
 
 def describe_host(root: Path = _ROOT) -> dict[str, str]:
-    """Return the versions by name. Those that the host lacks or hides are left out."""
+    """Return the host's GPUs, NICs and software versions by name. Those that it lacks or hides are left out."""
     gpus = [_read(path) for path in root.glob("proc/driver/nvidia/gpus/*/information")]
     nics = sorted(root.glob("sys/class/infiniband/*"))
     libraries = [*root.glob("usr/lib*/libibverbs.so.1.*"), *root.glob("usr/lib/*/libibverbs.so.1.*")]

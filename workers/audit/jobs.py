@@ -28,13 +28,16 @@ log = logging.getLogger(__name__)
 
 STEP_UNITS = 8.0
 _ENCODED_BYTES_PER_UNIT = 16 << 10
-_LAYER_UNITS = 0.25  # to describe a layer
+_LAYER_UNITS = 0.25  # Describing one layer costs this many units of work.
 _SEGMENT_UNITS = 4.0
 _CHOSEN_BLOCKS_PER_UNIT = 32
 
 
 class _Limits(NamedTuple):
-    """The bytes that one batch reads, and those that cost a unit. A batch needs up to four times its size in free memory."""
+    """The bytes that one batch reads, and those that count as a unit of work.
+
+    A batch needs up to four times its size in free memory.
+    """
 
     batch_bytes: int
     unit_bytes: int
@@ -68,7 +71,7 @@ class _Result(NamedTuple):
 
 
 class Job:
-    """One rank's work on one prompt. What it reads must stay unchanged until it is done.
+    """One rank's work to digest and project one prompt's KV, which must stay unchanged until the job is done.
 
     Attributes:
         records: The encoded results so far, which the owner removes.
@@ -81,7 +84,8 @@ class Job:
         self._rank = rank
         self._device = torch.device(device)
         self._limits = _CPU_LIMITS if self._device.type == "cpu" else _GPU_LIMITS
-        self._work: deque[Iterator[float]] = deque()  # Each yields the units that it has just used.
+        # Each generator does a little work per iteration, and yields what that cost.
+        self._work: deque[Iterator[float]] = deque()
         self._results: deque[_Result] = deque()
 
     @property
@@ -99,9 +103,9 @@ class Job:
         self.run(math.inf)
 
     def run(self, units: float) -> float:
-        """Work until ``units`` are used or only the device is awaited, and return how many are left."""
+        """Work until the budget of ``units`` is spent or only device results are pending, and return the unspent budget."""
         try:
-            with torch.inference_mode():  # Sums that one step has created in this mode can be updated only in it.
+            with torch.inference_mode():  # Tensors that one step has created in inference mode can be updated only in that mode.
                 return self._run(units)
         except Exception as error:  # noqa: BLE001 - An audit must not end the engine, which may have no device memory left.
             self.fail(error)
@@ -158,7 +162,7 @@ class Job:
     def _sketch(self, layers: Iterable[Pages]) -> Iterator[float]:
         blocks: tuple[int, ...] = ()
         for layer in layers:
-            if layer.blocks != blocks:  # Choosing them was work too.
+            if layer.blocks != blocks:  # Sampling a new set of blocks also counts against the step's budget.
                 blocks = layer.blocks
                 yield len(blocks) / _CHOSEN_BLOCKS_PER_UNIT
             block_bytes = 4 * layer.block_elements

@@ -18,11 +18,11 @@ _KEEP_SECONDS = 600.0
 
 
 class Keeper(Generic[T]):
-    """A bounded number of sketches by their orders' IDs. They contain prompts, so those that no router collects expire."""
+    """Keeps a bounded number of KV sketches by audit ID. They contain prompts, so those that no router collects expire."""
 
     def __init__(self, now: Callable[[], float] = time.monotonic) -> None:
         self._now = now
-        self._kept: dict[str, tuple[float, T]] = {}  # oldest first
+        self._kept: dict[str, tuple[float, T]] = {}  # Each sketch is kept with its expiry time, oldest first.
 
     def put(self, id_: str, sketch: T) -> None:
         self._kept.pop(id_, None)

@@ -1,4 +1,4 @@
-"""Finds and authenticates a router's order in a request."""
+"""Finds and authenticates a router's order to audit a request."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Projects pages on the device that holds them."""
+"""Computes random projections of KV pages on their device, so that the router can compare them with a recomputation."""
 
 from __future__ import annotations
 
@@ -18,9 +18,9 @@ __all__ = ["SCALED_LATENT_BYTES", "choose_blocks", "decode_scaled_latent", "deri
 
 SCALED_LATENT_BYTES = 656
 
-_MAX_BLOCKS = 256  # per layer, which bounds the time and the size of a sketch
+_MAX_BLOCKS = 256  # At most this many blocks per layer are projected, which bounds the time and the size of a sketch.
 _NUM_EDGE_BLOCKS = 16
-_BATCH_ELEMENTS = 1 << 21  # An engine leaves little device memory free.
+_BATCH_ELEMENTS = 1 << 21  # Projections run in small batches, because an engine leaves little device memory free.
 
 
 def derive_seed(tokens: Sequence[int]) -> int:
@@ -36,7 +36,7 @@ def choose_blocks(positions: range, seed: int) -> tuple[int, ...]:
     edge = _NUM_EDGE_BLOCKS
     middle = positions[edge:-edge]
     num_chosen = _MAX_BLOCKS - 2 * edge
-    # These are the numbers of `random.Random(seed)`, with which all releases choose the same blocks.
+    # This draws the same numbers as `random.Random(seed)`, so that all releases choose the same blocks.
     draws = np.random.RandomState([seed & 0xFFFFFFFF]).random_sample(len(middle))
     chosen = np.sort(np.argpartition(draws, num_chosen)[:num_chosen]).tolist()
     return (*positions[:edge], *(middle[index] for index in chosen), *positions[-edge:])
@@ -72,6 +72,6 @@ def project(pages: torch.Tensor) -> torch.Tensor:
 
 @lru_cache(maxsize=16)
 def _draw_signs(count: int, device: torch.device) -> torch.Tensor:
-    """Return signs that are the same on all hosts and in all versions."""
+    """Return pseudo-random signs that are the same on all hosts and in all versions."""
     bits = np.unpackbits(np.frombuffer(hashlib.shake_128(b"kvferry sketch").digest(count // 8), np.uint8))
     return upload(bits.astype(np.int8) * np.int8(2) - np.int8(1), device)

@@ -1,4 +1,4 @@
-"""Answers the requests that collect a sketch. Each reply has a bounded share, because a scheduler builds it within a step."""
+"""Returns a KV sketch to the router in several replies. Each has a bounded size, because a scheduler builds it within a step."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _REPLY_TOKENS = 1 << 14
 
 
 def take_records(records: deque[str], order: Order, num_ranks: int = 1) -> list[str]:
-    """Remove the records for one reply, to which ``num_ranks`` such queues contribute."""
+    """Remove and return this rank's share of the encoded results for one reply, to which ``num_ranks`` ranks contribute."""
     taken = []
     num_left = _REPLY_BYTES // num_ranks
     while records and (num_left > 0 or not order.wants_digests):
@@ -27,7 +27,7 @@ def take_records(records: deque[str], order: Order, num_ranks: int = 1) -> list[
 
 
 class Reply:
-    """The replies for one sketch, whose prompt has ``tokens``."""
+    """Splits the sketch of a prompt with ``tokens`` over successive replies to the router."""
 
     def __init__(self, tokens: Sequence[int] = ()) -> None:
         self._tokens = tokens

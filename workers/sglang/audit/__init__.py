@@ -1,7 +1,7 @@
-"""The KV audit in an SGLang scheduler.
+"""The KV audit in an SGLang scheduler. :mod:`kvferry.workers.audit` defines the terms.
 
-``scheduler`` follows the routers' orders, and starts a ``reading`` of each audited prompt. ``sketcher`` tells that what to digest
-and project. ``layers`` finds a prompt in each buffer, and ``rows`` knows the buffers' formats.
+Start with ``scheduler``, which finds the routers' orders in requests. ``reading`` has one rank's state for an audited prompt, and
+``sketcher`` chooses what to digest and project. ``layers`` finds a prompt in each buffer, and ``rows`` decodes their formats.
 """
 
 from kvferry.workers.sglang.audit.scheduler import install_audit

@@ -85,7 +85,7 @@ class StateLayer:
 
 
 class Layers:
-    """The buffers of a rank's ``entries``, whose sliding window has ``window`` tokens.
+    """Describes each of a rank's KV and state buffers for the audit. The model's sliding window has ``window`` tokens.
 
     Attributes:
         skipped: The target model's KV whose values cannot be decoded. Its bytes are still digested.
@@ -106,11 +106,14 @@ class Layers:
         for entry in entries:
             for buffer, described in zip(entry.buffers, describe_arrays(entry, geometry), strict=True):
                 self._add(entry, buffer, described)
-        # Every tensor-parallel size divides this number, and it does not depend on that size.
+        # Recurrent states are digested in this many equal parts. The number is the same at every TP size, and a multiple of each.
         self._num_state_heads = math.gcd(*(size for each in self.states if each.dtype for size in each.described.tp_sizes))
 
     def split_state(self, state: StateLayer, items: torch.Tensor) -> tuple[int, torch.Tensor]:
-        """Return the first head and ``[heads, bytes]``. A head stands for an equal share of each section that ranks divide."""
+        """Split a rank's recurrent state into ``[heads, bytes]``, and return its first head's index with it.
+
+        A head here is an equal share of each section that tensor parallelism shards.
+        """
         sizes = state.described.tp_sizes
         if not sizes:
             return 0 if state.described.is_replicated else self._tp_rank, items.reshape(1, -1)
@@ -124,9 +127,9 @@ class Layers:
         kind = entry.kind
         origin = buffer.origin
         if kind == "swa" and getattr(origin.holders[0], "request_window", None) is not None:
-            return  # SGLang rebuilds a replayed window.
+            return  # This sliding window is not audited, because SGLang recomputes it instead of copying it.
         if kind.startswith("block_scale") and type(origin.holders[-1]).__name__ == "MHATokenToKVPoolMXFP8":
-            return  # These scales are read with their values.
+            return  # MXFP8 scales are read together with their values.
         if kind == "mamba":
             self._add_recurrent(buffer, described)
         elif kind in _DRAFT_RINGS:
@@ -178,7 +181,8 @@ class Layers:
         name = found.name
         if entry.kind in (*_WINDOWS, "swa_ring"):
             group = f"window {group}"
-            name = "window latent" if name == "latent" else name  # The layer may have a compressed one too.
+            # A window's latent needs its own name, because the layer may have a compressed latent too.
+            name = "window latent" if name == "latent" else name
         if buffer.origin.field == "kv_score":
             group = f"inputs of {buffer.origin.holders[-2].ratio}-token compressors"
         group = f"draft {group}" if is_draft else group
@@ -186,7 +190,8 @@ class Layers:
         num_heads = described.tp_sizes[0] if described.tp_sizes else tp_size * found.num_heads
         first_head = 0 if described.is_replicated else self._tp_rank * num_heads // tp_size
         address = self._find_address(entry, buffer, found.per_item)
-        address = self._addresses.setdefault((id(entry), group, found.per_item), address)  # Layers can then share their rows.
+        # Layers of one kind share an address, so that their row indices are computed only once.
+        address = self._addresses.setdefault((id(entry), group, found.per_item), address)
         self.tokens.append(TokenLayer(group, *self._name(buffer, described, name), first_head, found, address, is_draft))
 
     def _name(self, buffer: Buffer, described: CacheArray, name: str) -> tuple[str, str]:
@@ -199,7 +204,8 @@ class Layers:
         if number or name == "state":
             name += f" {number}"
         if not (described.is_replicated or described.tp_sizes) and self._geometry.tp_size > 1:
-            name += f" at TP size {self._geometry.tp_size}"  # No rank of another size has the same part.
+            # With unknown sharding, only ranks at the same TP size can be compared.
+            name += f" at TP size {self._geometry.tp_size}"
         return layer, name
 
     def _find_address(self, entry: Entry, buffer: Buffer, per_item: int) -> Address:
@@ -245,5 +251,5 @@ def _locate_state(prompt: Prompt) -> torch.Tensor:
 
 
 def _locate_with(list_items: Callable[[int, int], Any]) -> Callable[[Prompt], torch.Tensor]:
-    """``list_items`` takes a request's row and its number of tokens."""
+    """Return a function that locates a prompt's state with ``list_items(request_row, num_tokens)``, as a device tensor."""
     return lambda prompt: upload(np.asarray(list_items(prompt.row, len(prompt.tokens)), np.int64), prompt.slots.device)

@@ -20,7 +20,7 @@ from kvferry.workers.sglang.audit.layers import Prompt
 
 
 class Share(NamedTuple):
-    """What some ranks contribute to one reply."""
+    """The audit results that one or more ranks contribute to a reply to the router."""
 
     obstacle: str = ""
     records: Sequence[str] = ()
@@ -37,7 +37,7 @@ def join_shares(shares: Sequence[Share]) -> Share:
 
 
 class Reading:
-    """``header`` is the sketch without its tokens, parts and digests."""
+    """One rank's running audit of a prompt. ``header`` is the sketch without its tokens, projections and digests."""
 
     def __init__(self, header: Sketch, prompt: Prompt, rank: int) -> None:
         self.header = header
@@ -47,7 +47,7 @@ class Reading:
         self._num_replaced: Download | None = None
 
     def watch_slots(self) -> None:
-        """Notice if the radix cache replaces received pages by those of a concurrent request. It does so before the job runs."""
+        """Notice if the radix cache replaces received pages by a concurrent request's, which it does before they are digested."""
         self.job.digest(self._compare_slots(self._prompt.slots.clone()))
 
     def digest_metadata(self, fields: Mapping[str, bytes]) -> None:
@@ -61,7 +61,7 @@ class Reading:
 
     def take_share(self, order: Order, num_ranks: int) -> Share:
         job = self.job
-        if not order.wants_digests:  # Such a router collects only once.
+        if not order.wants_digests:  # A router that requests no digests collects only once, so the work must finish now.
             job.finish()
         if job.is_done and self._num_replaced is not None:
             num_cached = max(self.header.num_cached, int(self._num_replaced.wait()[0]))

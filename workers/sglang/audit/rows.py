@@ -31,7 +31,10 @@ _PLAIN_FIELDS = {
 
 
 class Rows(NamedTuple):
-    """``read`` takes the numbers of rows, and returns ``[rows, heads, dim]``. An item of the buffer has ``per_item`` rows."""
+    """Reads a buffer as floats.
+
+    ``read`` takes row indices, and returns ``[rows, heads, dim]``. An item of the buffer has ``per_item`` rows.
+    """
 
     name: str
     per_item: int
@@ -39,7 +42,7 @@ class Rows(NamedTuple):
 
 
 class Format(NamedTuple):
-    """Like :class:`Rows`, in two steps.
+    """How to read a buffer's rows: first gather their bytes, and then decode those to floats.
 
     Attributes:
         gather: Copies the rows with these numbers, as the bytes ``[rows, num_heads, head_bytes]`` of their values and scales.
@@ -55,7 +58,7 @@ class Format(NamedTuple):
 
 
 def view_rows(buffer: Buffer) -> Rows:
-    """Raises ConfigError if the buffer's format is unknown."""
+    """Return a reader of a buffer's rows as floats. Raises ConfigError if the buffer's format is unknown."""
     found = find_format(buffer)
     if found is None or (decode := found.decode) is None:
         raise ConfigError(f"the audit does not know the format of {buffer.origin.field}")
@@ -63,7 +66,7 @@ def view_rows(buffer: Buffer) -> Rows:
 
 
 def find_format(buffer: Buffer) -> Format | None:
-    """Subclasses rearrange pages, so a pool's class must match exactly."""
+    """Return a buffer's format, or None if it is unknown. Subclasses rearrange pages, so a pool's class must match exactly."""
     tensor = buffer.origin.tensor
     field = buffer.origin.field
     holder = buffer.origin.holders[-1]
@@ -126,7 +129,10 @@ def _view_paged(
     sizes: tuple[int, int],
     decode: Callable[[torch.Tensor, torch.Tensor], torch.Tensor],
 ) -> Format:
-    """``addressing`` has the stride of a page's values, and the start and stride of its scales. ``sizes`` are a row's bytes."""
+    """Return the format of pages that hold quantized values and their scales.
+
+    ``addressing`` has the values' stride, and the scales' start and stride. ``sizes`` has a row's bytes of values and of scales.
+    """
     pages = buffer.items.view(-1, buffer.origin.tensor.shape[1])
     (stride, scale_start, scale_stride) = addressing
     values = pages.unfold(1, sizes[0], stride)
@@ -156,7 +162,7 @@ def _decode_index(values: torch.Tensor, scales: torch.Tensor) -> torch.Tensor:
 
 
 def _decode_v4(values: torch.Tensor, scales: torch.Tensor) -> torch.Tensor:
-    """DeepSeek V4 keeps the rotary part in bfloat16 and pads its scales. V4.1 quantizes all 512 values."""
+    """Decode a DeepSeek V4 latent. V4 keeps the rotary part in bfloat16 and pads its scales; V4.1 quantizes all 512 values."""
     if values.shape[-1] == 512:
         return _scale(_convert(_FP8, values), scales)
     scaled = _scale(_convert(_FP8, values[:, :_V4_FP8_BYTES]), scales[:, :-1])

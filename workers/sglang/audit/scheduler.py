@@ -1,4 +1,4 @@
-"""Follows the routers' orders in an SGLang scheduler. All its ranks see the same requests, and make the same decisions."""
+"""Runs the audits that routers order in an SGLang scheduler. All its ranks see the same requests and make the same decisions."""
 
 from __future__ import annotations
 
@@ -29,13 +29,14 @@ from kvferry.workers.sglang.compat import needs
 from kvferry.workers.sglang.compat.runtime import gather_stages, get_parallel
 from kvferry.workers.sglang.identity.weights import get_identity
 
-# A hit in the store ends at one of a prompt's last states, each of which takes megabytes of device memory.
+# An audit copies only a prompt's last recurrent states. A store hit ends at one of those, and each takes megabytes of device
+# memory.
 _MAX_CACHED_STATES = 2
 _UNREADABLE = "the KV pool cannot be read"
 
 
 def install_audit(queue: Any, args: Any) -> None:
-    """Follow the routers' orders, if the model's whole state can be sketched. ``args`` are SGLang's ``KVArgs``."""
+    """Enable audits in a scheduler, if all of the model's KV and state can be read. ``args`` are SGLang's ``KVArgs``."""
     if not check_needs(OptionalFeature.AUDITS, (*needs.STATES, *needs.AUDIT)):
         return
     parallel = get_parallel()
@@ -58,21 +59,21 @@ def install_audit(queue: Any, args: Any) -> None:
 
 
 def audit_move(request: Any, num_tokens: int) -> None:
-    """If a request is audited, read its first tokens again, which all ranks have just sent to another decode instance."""
+    """If a request is audited, digest the KV of its first ``num_tokens`` again, which has just moved to another instance."""
     if audited := _get_audit(request):
         audited.read(request, num_tokens)
 
 
 @dataclass(slots=True)
 class _Audited:
-    """A request to sketch.
+    """The state of a request whose KV is audited.
 
     Attributes:
         num_updates: The number of weight updates before it arrived.
         read: Starts to read the KV of its first tokens.
-        metadata: That of its hand-off.
+        metadata: The metadata of its hand-off.
         states: Its recurrent states that came from the store or go there.
-        obstacle: Why those two could not be read, if so.
+        obstacle: Why the metadata or the states could not be read, if so.
     """
 
     order: Order
@@ -124,14 +125,15 @@ class _Audits:
         params = request.sampling_params.custom_params
         if (order := read_order(params)) is None:
             return
-        request.sampling_params = copy(request.sampling_params)  # SGLang passes the original on to the next pipeline stage.
+        # The parameters are copied, because SGLang passes the original on to the next pipeline stage.
+        request.sampling_params = copy(request.sampling_params)
         request.sampling_params.custom_params = {name: value for name, value in params.items() if name != PARAM}
         if params[PARAM].get("room") != str(request.bootstrap_room):
             return
         if order.action.is_background:
             self._compat.lower_priority(request)
         if order.action in (Action.RECOMPUTE, Action.COLLECT):
-            request.skip_radix_cache_insert = True  # That also keeps it out of the store.
+            request.skip_radix_cache_insert = True  # Skipping the radix cache also keeps the request's KV out of the store.
         if order.action is Action.RELOAD:
             self._compat.hide_from_radix_cache(request, order.id)
         if order.action is Action.COLLECT:
@@ -147,7 +149,10 @@ class _Audits:
         request.kvferry_reply = partial(self._finish_reply, order, reading, number)
 
     def _finish_reply(self, order: Order, reading: Reading | None, number: int, request: Any) -> None:
-        """Later pipeline stages do not learn which reply is the last, so their readings stay until they expire."""
+        """Attach all pipeline stages' audit results to the request that collects them.
+
+        Only the first stage learns which reply is the last, so the others keep their results until those expire.
+        """
         if not (stages := self._stages.finish(number)):
             return
         share = join_shares(stages)
@@ -170,7 +175,7 @@ class _Audits:
         audited = _get_audit(request)
         if audited is None or audited.reading is not None or not (request.output_ids and request.kv.holds_kv):
             return
-        if self._role.prefills and request.pending_bootstrap:  # SGLang may yet discard such a prefill.
+        if self._role.prefills and request.pending_bootstrap:  # SGLang may still discard a prefill whose bootstrap is pending.
             return
         self._read(request, len(request.origin_input_ids) + len(request.output_ids) - 1)
 
@@ -233,7 +238,8 @@ class _Audits:
             return Sketch(self._engine, "the prompt has media or embeddings")
         if identity.weight_version is None or identity.num_updates != audited.num_updates:
             return Sketch(self._engine, WEIGHTS_CHANGED)
-        if audited.reading is not None:  # It has moved, and is now only the source of a request with another room.
+        # The request has moved, and its KV here is now only the source of a copy with another bootstrap room.
+        if audited.reading is not None:
             earlier = audited.reading.header
             return Sketch(self._engine, weights=earlier.weights, num_cached=num_tokens, skipped=earlier.skipped)
         if self._role.prefills:

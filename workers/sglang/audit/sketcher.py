@@ -1,4 +1,4 @@
-"""Says what to digest and what to project of one rank's part of a prompt.
+"""Chooses which of a rank's KV an audit digests exactly, and which it projects for comparison with a recomputation.
 
 Digests cover all that a hand-off or the store copies. Projections leave out a drafter's KV, which depends on sampled tokens.
 Their blocks do not depend on the page size unless that is large.
@@ -57,7 +57,9 @@ class Capture(NamedTuple):
 
 
 class Sketcher:
-    """Reads a model's ``entries``, whose sliding window has ``window`` tokens. ``rank`` names it in findings.
+    """Reads a prompt's KV from the buffers in ``entries``.
+
+    ``window`` is the sliding window's length, and ``rank`` is for reports.
 
     Attributes:
         skipped: The target model's KV that has digests, but no projections.
@@ -75,7 +77,7 @@ class Sketcher:
         self.has_stored_states = any(each.is_stored for each in self._layers.states)
 
     def capture(self, prompt: Prompt, *, is_running: bool, num_locked: int = 0) -> Capture:
-        """Take a prompt's KV, without waiting for the device.
+        """Snapshot a prompt's KV, copying the parts that later steps may change. This does not wait for the device.
 
         Args:
             is_running: Whether the request goes on to decode.
@@ -101,12 +103,12 @@ class Sketcher:
         return Capture(prompt, spans, _copy_states(prompt, self._layers.states))
 
     def capture_stored_states(self, prompt: Prompt, *, is_arrival: bool) -> Capture:
-        """Take the recurrent states that go to the store, or have arrived from it."""
+        """Copy the recurrent states that go to the store, or have arrived from it."""
         stored = [each for each in self._layers.states if each.is_stored]
         return Capture(prompt, (), _copy_states(prompt, stored), is_arrival)
 
     def list_rows(self, capture: Capture) -> Iterator[Rows]:
-        """Yield what to digest."""
+        """Yield the rows of each layer and state that get exact digests."""
         for span in capture.spans:
             layer = span.layer
             yield Rows(
@@ -138,7 +140,7 @@ class Sketcher:
             )
 
     def list_pages(self, capture: Capture) -> Iterator[Pages]:
-        """Yield what to project."""
+        """Yield the sampled blocks of each layer and state that get random projections."""
         prompt = capture.prompt
         seed = derive_seed(prompt.tokens)
         for span in capture.spans:

@@ -28,7 +28,7 @@ from kvferry.workers.vllm.topology import Sharding, Topology
 
 
 class SpanPages:
-    """The pages of a span in some ``layers``, which share its indices on the device."""
+    """The pages of a range of tokens in several ``layers``, which share one tensor of block IDs on the device."""
 
     def __init__(self, span: Span, layers: Sequence[Layer]) -> None:
         self.span = span
@@ -37,7 +37,7 @@ class SpanPages:
         self._samples: dict[range, torch.Tensor] = {}
 
     def copy(self) -> None:
-        """Keep the pages as they are at this point of the stream."""
+        """Copy the pages on the current stream, before later kernels overwrite them."""
         for layer in self.layers:
             self._copies[layer] = layer.cache.index_select(0, self._ids)
 
@@ -64,7 +64,7 @@ class SpanPages:
 
 
 class Layer:
-    """One layer's cache. This base class reads a ring, whose rows are not interpreted.
+    """Reads one layer's cache for audits. This base class treats a page as opaque bytes, which suits a circular buffer.
 
     Attributes:
         cache: ``[blocks, kernel blocks, heads, rows, content]``, in words if possible, which are faster to gather than bytes.
@@ -98,7 +98,7 @@ class Layer:
         return find_held_shards(num_total, self._topology.tp_rank, self._topology.tp_size)
 
     def _describe_parts(self, pages: SpanPages, group: str, tensor: str, parts: Sequence[Part]) -> Rows:
-        """Return one row, in which each head has its shard of all ``parts`` of a page."""
+        """Describe a state's page as one row to digest, in which each head has its shard of all ``parts``."""
         heads = self._find_heads(parts[0].num_shards)
 
         def read(*_: int) -> torch.Tensor:
@@ -121,7 +121,8 @@ class StateLayer(Layer):
         parts = self._shards.parts
         if len(parts) == 1:  # Leave out the padding between the states.
             parts = tuple(Part(place.start, parts[0].num_shards, len(place)) for place in places if place)
-        self._parts: dict[tuple[int, int], list[Part]] = {}  # by the number of their state, and their number of shards
+        # The page's parts are grouped by the index of their state and by their number of shards.
+        self._parts: dict[tuple[int, int], list[Part]] = {}
         for part in parts:
             number = next(number for number, place in enumerate(places) if part.offset in place)
             self._parts.setdefault((number, part.num_shards), []).append(part)
@@ -142,7 +143,10 @@ class StateLayer(Layer):
 
 
 class AttentionLayer(Layer):
-    """Its rows are tokens if it is known which bytes a token has, and otherwise kernel blocks, with any scales in them."""
+    """Reads an attention layer's cache.
+
+    It is digested per token if each token's bytes are known, and otherwise per kernel block, including any scales.
+    """
 
     def __init__(self, engine: VllmConfig, topology: Topology, group: CacheGroup, info: LayerCache, cache: torch.Tensor) -> None:
         super().__init__(engine, topology, group, info, cache)
@@ -167,7 +171,8 @@ class AttentionLayer(Layer):
         if reach := group.blocks.window or group.blocks.chunk:
             self._group += f" over {reach} tokens"
         self._interleave = engine.parallel_config.cp_kv_cache_interleave_size if self._dcp_size > 1 else size
-        if self._interleave % self._row_tokens:  # The ranks divide each row's tokens.
+        # Context parallelism divides a kernel block's tokens among ranks, so each rank's blocks are digested whole.
+        if self._interleave % self._row_tokens:
             self._row_tokens = self._block_tokens
             self._heads = range(topology.rank, topology.rank + 1)
             self._group += f" on {topology.num_ranks} ranks"
@@ -197,7 +202,7 @@ class AttentionLayer(Layer):
         )
 
     def list_pages(self, pages: SpanPages, seed: int) -> Iterator[Pages]:
-        """A drafter's KV is left out. It depends on sampled tokens, and a wrong draft costs only speed."""
+        """Yield the blocks to project. A drafter's KV is left out: it depends on sampled tokens, and errors cost only speed."""
         size = self._block_tokens
         tokens = pages.span.tokens
         if self._has_tokens and self._dcp_size == 1:
@@ -217,7 +222,7 @@ class AttentionLayer(Layer):
                 valid = range(max(0, tokens.start - offset), min(size, tokens.stop - offset))
                 if len(valid) < size:
                     self._clear_other_tokens(values[index - start], valid)
-            if self._is_cpu:  # A head has all its keys, and then all its values.
+            if self._is_cpu:  # On CPUs, a head has all its keys, and then all its values.
                 return values.reshape(*values.shape[:2], len(self._tensors), -1)
             return torch.unflatten(values, -1, (len(self._tensors), -1)).transpose(2, 3).flatten(3)
 

@@ -19,12 +19,12 @@ class Purpose(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Span:
-    """Consecutive tokens in one KV cache group. For a recurrent state or a ring, it is the last token that this includes.
+    """Consecutive tokens whose KV an audit reads in one group. A state or a circular buffer is named by its last token.
 
     Attributes:
         blocks: The IDs of the blocks that hold them.
-        is_volatile: Whether the request goes on to overwrite them, so that the ranks must copy them within this step: before
-            its forward pass if they have just arrived, and otherwise after it. The scheduler holds all other blocks.
+        is_volatile: Whether the request goes on to overwrite them, so that the ranks must copy them within this step: before its
+            forward pass if they have just arrived, and otherwise after it. The scheduler holds all other blocks.
     """
 
     purpose: Purpose
@@ -53,7 +53,7 @@ class SketchTask:
 
 @dataclass(frozen=True, slots=True)
 class RankSketch:
-    """One rank's progress with a task.
+    """One rank's new results for an audit task.
 
     Attributes:
         weights: Identifies its weights and the adapter. Only the first report of a task with a seed has it.

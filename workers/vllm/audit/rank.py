@@ -25,7 +25,7 @@ __all__ = ["RankSketcher"]
 
 @dataclass(slots=True)
 class _Running:
-    """A task with its job. It has started once its step has computed the KV."""
+    """An audit task with the job that reads its KV. It starts once its step has computed that KV."""
 
     task: SketchTask
     job: Job
@@ -38,7 +38,7 @@ class RankSketcher:
     """Reads the cache on the engine's thread and stream, so it sees what the step's kernels have written.
 
     Attributes:
-        tasks: The unfinished ones, by number.
+        tasks: The unfinished audit tasks, by number.
     """
 
     def __init__(
@@ -56,17 +56,17 @@ class RankSketcher:
         self._topology = topology
         self._weights = weights
         self._layers: list[list[Layer]] = []
-        self._is_due = False  # whether the current step has yet to do its share
+        self._is_due = False  # This is set while the current step has yet to do its share of audit work.
         if is_rearranged(read_cache_groups(config)):
             report_off(OptionalFeature.AUDITS, "HiSparse rearranges the KV cache", is_expected=True)
         elif read_key():
             try:
-                self._describe_layers()  # This takes too long for a step.
+                self._describe_layers()  # The layers are described at start-up, because that takes too long for a step.
             except Exception as error:  # noqa: BLE001 - A cache that only the audit misreads must not stop the engine.
                 report_off(OptionalFeature.AUDITS, f"the KV cache cannot be read: {error!r}")
 
     def begin_step(self, tasks: Sequence[SketchTask], *, is_idle: bool) -> None:
-        """Take in a step's tasks before its forward pass."""
+        """Start or cancel a step's audit tasks before its forward pass."""
         for task in tasks:
             if task.spans:
                 self.tasks[task.number] = _Running(task, Job(self._topology.rank, next(iter(self._caches.values())).device))
@@ -74,7 +74,7 @@ class RankSketcher:
             else:
                 self.tasks.pop(task.number, None)
         self._is_due = True
-        if is_idle:  # Not every model runner calls wait_for_save in such a step.
+        if is_idle:  # Not every model runner calls wait_for_save in an empty step.
             self.sketch()
 
     def sketch(self) -> None:
@@ -85,7 +85,8 @@ class RankSketcher:
         starting = [each for each in self.tasks.values() if not each.has_started]
         for running in starting:
             self._start(running)
-        if not starting:  # Otherwise the copies of volatile pages are this step's share.
+        # A step that starts a task does no further audit work, because it has already copied the pages that will be overwritten.
+        if not starting:
             advance(each.job for each in self.tasks.values())
 
     def take_sketches(self) -> tuple[RankSketch, ...]:

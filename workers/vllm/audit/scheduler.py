@@ -1,4 +1,4 @@
-"""The audit's part of the scheduler side: follows the requests that have an order, and answers those that collect a sketch."""
+"""Runs audits in vLLM's scheduler: follows the requests that a router has marked, and returns their KV sketches."""
 
 from __future__ import annotations
 
@@ -40,7 +40,9 @@ _UNREADABLE = "the audit cannot read any page of this prompt's KV"
 
 @dataclass(slots=True, eq=False)
 class _Audit:
-    """A request to sketch. The earlier output of a resumed stream, ``num_restored`` tokens, counts as part of its prompt.
+    """A request whose KV is audited.
+
+    The earlier output of a resumed stream, ``num_restored`` tokens, counts as part of its prompt.
 
     Attributes:
         source: Where KV that vLLM loads for it comes from.
@@ -88,12 +90,12 @@ class _Audit:
 
     @property
     def is_settled(self) -> bool:
-        """Whether the request has also produced a token, so that vLLM cannot take that step back."""
+        """Whether the request has produced a token after its prompt, so that vLLM can no longer undo the prompt's last step."""
         return self.is_complete and self.request.num_tokens > self.length
 
 
 class AuditScheduler:
-    """For a request without an order, and a step without an audit, each method returns after one test.
+    """Plans the ranks' audit work and gathers its results. While nothing is audited, each method returns after one test.
 
     Args:
         sibling_hands_off: Whether there is exactly one other connector, which performs the hand-offs.
@@ -118,17 +120,18 @@ class AuditScheduler:
         self._sibling_hands_off = sibling_hands_off
         self._replay_tokens = replay_tokens
         self._tasks = Tasks(pool, num_ranks)
-        self._running: dict[str, _Audit] = {}  # by request ID
-        self._collecting: dict[str, Order] = {}  # by request ID
-        self._responses: list[_Audit] = []  # that have ended since the last step
+        self._running: dict[str, _Audit] = {}  # The audits of unfinished requests are keyed by request ID.
+        self._collecting: dict[str, Order] = {}  # These requests, keyed by ID, collect an audit's results for a router.
+        self._responses: list[_Audit] = []  # These audited requests have ended since the last step.
         self._kept: Keeper[_Audit] = Keeper()
-        self._description = self._describe_engine() if read_key() else None  # That takes too long for a step.
+        # The engine is described at start-up, because that takes too long for a step.
+        self._description = self._describe_engine() if read_key() else None
         report_missing_key()
         watch_prefix_cache_resets(pool, self._reset_prefix_cache)
 
     @property
     def is_busy(self) -> bool:
-        """Whether the engine must run further steps, even without requests."""
+        """Whether unfinished audits need further engine steps, even if there are no requests."""
         return self._tasks.is_busy or bool(self._responses)
 
     def add_request(self, request: Request) -> None:
@@ -144,7 +147,8 @@ class AuditScheduler:
             truncate_prompt(request, 1)
         if order.action is Action.COLLECT:
             self._collecting[request.request_id] = order
-        if not order.action.is_sketched or get_first_sample_id(request) in self._running:  # Only that sample is handed off.
+        # Only a request's first sample is audited, because only that one is handed off.
+        if not order.action.is_sketched or get_first_sample_id(request) in self._running:
             return
         is_handed_off = bool(params.get("do_remote_decode"))
         transfer = params.get("transfer_id") or (request.request_id if is_handed_off else params.get("remote_request_id"))
@@ -166,7 +170,8 @@ class AuditScheduler:
         self._restart(audit)
         audit.results.identity = self._weights.identity
         audit.num_cached = num_cached
-        audit.source = HANDOFF if request.kv_transfer_params.get("do_remote_prefill") else STORE  # A load clears this.
+        # The source is recorded now, because planning a load clears do_remote_prefill.
+        audit.source = HANDOFF if request.kv_transfer_params.get("do_remote_prefill") else STORE
         audit.is_own_load = False
         audit.has_waited = False
 
@@ -180,10 +185,12 @@ class AuditScheduler:
         self._kept.expire()
         if not (self._running or self.is_busy):
             return ()
-        while self._responses:  # vLLM has cached their last recurrent states when it freed them.
+        # A finished response's last recurrent state is digested only now, because vLLM cached it when it freed the request.
+        while self._responses:
             self._digest_response(self._responses.pop(), [()] * len(self._groups.members))
         for req_id, audit in self._running.items():
-            audit.copy_prompt()  # as early as possible, because the step that completes the prompt has the most work
+            # The prompt is copied as early as possible, because the step that completes it has the most work.
+            audit.copy_prompt()
             if req_id in step.num_scheduled_tokens and not (audit.is_settled or audit.results.obstacle):
                 self._follow(audit, step)
             audit.has_waited = True
@@ -192,7 +199,7 @@ class AuditScheduler:
         return self._tasks.take_unsent()
 
     def apply(self, sketches: Iterable[RankSketch]) -> None:
-        """Take in the ranks' progress, after their reports of the weights."""
+        """Apply the ranks' audit results. Call this after applying their weight reports."""
         for sketch in sketches:
             self._tasks.apply(sketch, self._weights.identity)
 
@@ -208,16 +215,17 @@ class AuditScheduler:
             self._digest_response(audit, tables)
             if any(group.is_state for group in self._groups.members):
                 self._responses.append(audit)
-        if self._kept.get(audit.order.id) is audit:  # The router collects it only now.
+        # The sketch's expiry starts again, because the router collects it only after the request has ended.
+        if self._kept.get(audit.order.id) is audit:
             self._kept.put(audit.order.id, audit)
         return None
 
     def _restart(self, audit: _Audit) -> None:
-        """Forget the computation that vLLM has taken back, if there is one."""
+        """Discard an audit's results so far, if vLLM has preempted or rewound its request."""
         if audit.num_reused is None or audit.results.obstacle:
             return
         self._tasks.cancel(audit.results, NOT_KEPT)
-        if audit.reply is None:  # Otherwise the router has some of the old records.
+        if audit.reply is None:  # The audit can start over only if the router has not collected any of the old results.
             audit.results = Results(audit.results.identity)
         audit.num_reused = None
         audit.num_scheduled = 0
@@ -226,7 +234,7 @@ class AuditScheduler:
     def _follow(self, audit: _Audit, step: Step) -> None:
         request = audit.request
         start = request.num_computed_tokens
-        if start < min(audit.num_scheduled, audit.length):  # A load that fails in its step moves the request back.
+        if start < min(audit.num_scheduled, audit.length):  # vLLM rewinds a request whose load fails within its step.
             self._restart(audit)
             audit.source = _OTHER_CONNECTOR if start > audit.num_cached else audit.source
         if audit.is_complete:
@@ -235,7 +243,8 @@ class AuditScheduler:
         tables = step.kv_connector_block_state.get_block_ids(request.request_id)
         if audit.num_reused is None:
             self._begin(audit, tables)
-        if request.num_tokens > audit.length and not audit.is_first_token_received:  # No step need end with the prompt now.
+        # The request was preempted after it had output, so there may be no step that ends exactly at the end of its prompt.
+        if request.num_tokens > audit.length and not audit.is_first_token_received:
             self._tasks.cancel(audit.results, "the request was preempted")
         elif audit.is_complete:
             blocks = self._view_blocks(audit, tables)
@@ -245,7 +254,7 @@ class AuditScheduler:
             self._tasks.start(audit.results, spans, audit.seed, get_adapter(request), is_urgent=not audit.order.wants_digests)
 
     def _begin(self, audit: _Audit, tables: Sequence[Sequence[int]]) -> None:
-        """Record what a request has before its first step."""
+        """Record how much KV a request has reused before its first step, and start digesting the part that was loaded."""
         request = audit.request
         num_replayed = self._replay_tokens if compat.is_replaying(request) else 0
         audit.num_reused = min(request.num_computed_tokens + num_replayed, audit.length)
@@ -294,7 +303,7 @@ class AuditScheduler:
         fields = audit.reply.encode(order, header, records, has_more)
         if "has_more" not in fields:
             self._kept.take(order.id)
-            self._tasks.cancel(results, NOT_KEPT)  # The request may still be running.
+            self._tasks.cancel(results, NOT_KEPT)  # The request may still be running, and must start no further audit tasks.
         return fields
 
     def _describe_request(self, audit: _Audit, engine: Engine) -> Sketch:
@@ -328,6 +337,6 @@ class AuditScheduler:
         )
 
     def _reset_prefix_cache(self, reset: Callable[[], bool]) -> bool:
-        """vLLM refuses a reset while any block is held."""
+        """Cancel all audit tasks before vLLM resets its prefix cache, which it refuses to do while any block is held."""
         self._tasks.cancel_all("the prefix cache was reset during the audit")
         return reset()

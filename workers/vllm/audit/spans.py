@@ -11,7 +11,8 @@ from kvferry.common.protocol.page_digests import MIN_SPAN_TOKENS
 from kvferry.workers.vllm.audit.messages import Purpose, Span
 from kvferry.workers.vllm.cache.groups import Group, Groups
 
-_NUM_TAIL_UNITS = 2  # The store keeps windows and states at the last two boundaries, which a lookahead may move back by one.
+# The store keeps windows and states at the last two boundaries, which a drafter's lookahead may move back by one.
+_NUM_TAIL_UNITS = 2
 
 
 def count_unit_tokens(groups: Groups) -> int:
@@ -76,7 +77,7 @@ class RequestBlocks:
                 yield from self._locate(Purpose.DIGEST, number, range(max(start, first), end))
 
     def list_sketched(self, length: int, step_end: int) -> Iterator[Span]:
-        """Yield what any computation of a prompt has. That excludes rings, and the windows that vLLM rebuilds inexactly.
+        """Yield the KV to compare with a recomputation. That excludes circular buffers, and windows that vLLM rebuilds inexactly.
 
         A step that ends behind the prompt has draft tokens. It leaves the state after each of its tokens in a block of its own,
         beginning with the block of the running state.
@@ -102,7 +103,8 @@ class RequestBlocks:
         position = tokens.start // size
         blocks = list(self.tables[number][position : -(-tokens.stop // size)])
         has_gaps = not all(blocks)  # Block 0 is vLLM's placeholder for one that a request does not need.
-        if purpose is Purpose.DIGEST and has_gaps:  # Like the store, look for those that have left their window.
+        # Blocks that have left their sliding window are looked up in the prefix cache, as the store does.
+        if purpose is Purpose.DIGEST and has_gaps:
             for index in range(max(0, -(-self.num_reused // size) - position), len(blocks)):
                 blocks[index] = blocks[index] or self.find_cached((position + index + 1) * size, number)
         for is_present, run in groupby(blocks, bool) if has_gaps else [(bool(blocks), iter(blocks))]:
@@ -114,7 +116,10 @@ class RequestBlocks:
 
 
 def _find_first_digested(group: Group, num_tokens: int) -> int:
-    """Begin a window where a copy and its source both begin a span, so that a difference there shows its layer."""
+    """Return the first token of a sliding window to digest.
+
+    It is rounded down so that a copy and its source digest the same ranges, which lets a mismatch name its layer.
+    """
     first = _find_first_needed(group, num_tokens)
     return first - first % gcd(group.block_tokens, MIN_SPAN_TOKENS)
 

@@ -16,7 +16,7 @@ from kvferry.workers.vllm.store.messages import Adapter
 
 @dataclass(slots=True, eq=False)
 class Results:
-    """What the ranks have reported of one computation of a request.
+    """The audit results that the ranks have reported for one attempt to compute a request.
 
     Attributes:
         identity: The engine's weights when vLLM looked the request up, before which it had no KV.
@@ -37,11 +37,14 @@ class Results:
 class _Pending:
     results: Results
     blocks: list[KVCacheBlock]
-    num_ranks: int  # that have not finished it
+    num_ranks: int  # This many ranks have not finished the task.
 
 
 class Tasks:
-    """Ranks only read, and the results of a cancelled task are ignored. So its blocks are released without waiting for them."""
+    """Tracks the ranks' audit tasks, and holds their blocks.
+
+    A cancelled task's blocks are released without waiting for the ranks, which only read them and whose results are then ignored.
+    """
 
     def __init__(self, pool: BlockPool, num_ranks: int) -> None:
         self._pool = pool
@@ -66,7 +69,8 @@ class Tasks:
         if not spans or results.obstacle:
             return
         blocks: list[KVCacheBlock] = []
-        held: dict[tuple[int, ...], tuple[int, ...]] = {}  # Spans with equal blocks share them, so they are pickled once.
+        # Spans with equal block IDs share one tuple, so that it is pickled only once.
+        held: dict[tuple[int, ...], tuple[int, ...]] = {}
         shared = [span if span.is_volatile else replace(span, blocks=held.setdefault(span.blocks, span.blocks)) for span in spans]
         for ids in () if is_urgent else held:
             blocks += map(self._pool.blocks.__getitem__, ids)
@@ -82,7 +86,7 @@ class Tasks:
         return tasks
 
     def apply(self, report: RankSketch, identity: WeightIdentity) -> None:
-        """Take in a rank's progress, while the engine's weights have ``identity``."""
+        """Apply a rank's audit results. ``identity`` is that of the engine's current weights."""
         if (task := self._pending.get(report.number)) is None:
             return
         results = task.results
@@ -113,4 +117,5 @@ class Tasks:
     def _end(self, number: int) -> None:
         task = self._pending.pop(number)
         task.results.pending.remove(number)
-        self._pool.free_blocks(reversed(task.blocks))  # A suffix is evicted before its prefix.
+        # The blocks are freed in reverse, so that vLLM evicts a suffix before its prefix.
+        self._pool.free_blocks(reversed(task.blocks))
