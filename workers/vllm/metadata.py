@@ -134,7 +134,7 @@ class Load:
     """KV to receive from a prefill instance.
 
     Attributes:
-        blocks: The destination blocks, in the order that ``groups.py`` defines.
+        blocks: The destination blocks, in the order that ``cache/groups.py`` defines.
         cached_tokens: Number of leading tokens that are already present.
         digest: Identifies the prompt's tokens and other inputs.
         in_step: Whether this step computes the suffix while the KV arrives.
