@@ -1,7 +1,7 @@
 """Fixtures for the tests that need an RDMA device.
 
 On a host without one, ``KVFERRY_RDMA_VM`` may name a launcher that runs a command in a guest kernel with soft-RoCE devices. The
-selected tests are then replaced by one item that runs them all in the guest. CONTRIBUTING.md describes both setups.
+selected tests are then replaced by one item that runs them all in the guest. tests/README.md describes both setups.
 """
 
 import os
@@ -68,7 +68,7 @@ def pytest_collection_modifyitems(session, items):
         return
     if not LAUNCHER:
         for item in rdma_items:
-            item.add_marker(pytest.mark.skip(reason="no RDMA device; CONTRIBUTING.md explains how to set up soft-RoCE"))
+            item.add_marker(pytest.mark.skip(reason="no RDMA device; tests/README.md explains how to set up soft-RoCE"))
         return
     tests = [item.nodeid.removesuffix("@rdma") for item in rdma_items]  # pytest-xdist appends the group name
     guest = Guest.from_parent(session, name="rdma", path=Path(__file__).parent, nodeid="tests/rdma", tests=tests)
