@@ -64,7 +64,7 @@ _MAX_BYTES_IN_FLIGHT = 64 << 20
 # How often a link that fell back to TCP asks whether RDMA has a route.
 _ROUTE_CHECK_SECONDS = 1.0
 _ABSENT_CHECK_SECONDS = 5.0
-# The pause after a failed attempt on such a route doubles between these bounds.
+# The pause after a failed attempt to replace a TCP link with RDMA doubles between these bounds.
 _MIN_RETRY_SECONDS = 1.0
 _MAX_RETRY_SECONDS = 8.0
 _PATH_NAMES = {Path.RDMA: "RDMA", Path.SHM: "shared memory", Path.TCP: "TCP"}
@@ -127,9 +127,11 @@ class Engine:
         self._peers = PeerLinks()
         self._links: dict[NodeAddress, Link] = {}
         self._ended: set[Link] = set()
-        self._connecting: dict[NodeAddress, Future[Link | None]] = {}  # A None result tells waiters to try for themselves.
-        self._retrying: dict[Link, Future[None]] = {}  # The attempts to replace TCP links with RDMA.
-        self._replaced: set[Link] = set()  # They finish their hand-offs, and close when they have been idle.
+        # A result of None tells the waiting threads to make their own connection attempt.
+        self._connecting: dict[NodeAddress, Future[Link | None]] = {}
+        self._retrying: dict[Link, Future[None]] = {}  # These attempts to replace TCP links with RDMA run in the background.
+        # TCP links that RDMA has replaced finish their hand-offs, and close after their idle timeout.
+        self._replaced: set[Link] = set()
         self._closed = False
 
     def open(
@@ -175,7 +177,7 @@ class Engine:
     ) -> Handoff | None:
         """Start a hand-off as :meth:`open` does, but never connect or block. Return None if there is no live link to the peer.
 
-        ``on_end`` replaces the hand-off's future.
+        If ``on_end`` is given, it gets the outcome, and the hand-off's future never completes.
         """
         table = self._validate_source_blocks(source_blocks, ticket)
         if timeout_seconds <= 0:
@@ -193,7 +195,10 @@ class Engine:
     def try_send(
         self, ticket: Ticket, source_blocks: Sequence[BlockId], timeout_seconds: float, namespace: Namespace, on_end: OnEnd
     ) -> BlockSend | None:
-        """Send pages that are all ready, at less cost than :meth:`try_open`. Return None if the caller has to use that."""
+        """Send pages that are all ready as a single frame, without the cost of a session.
+
+        Return None if that is not possible, in which case the caller must use :meth:`try_open`.
+        """
         link = self._links.get(ticket.target)
         if link is None or link.carrier.ended or timeout_seconds <= 0:
             return None
@@ -205,7 +210,7 @@ class Engine:
         return link.send_blocks(ticket, source_blocks, timeout_seconds, namespace, checksums, on_end)
 
     def connect(self, ticket: Ticket) -> None:
-        """Link to the ticket's target, however soon its hand-off is due. Raises the errors of :meth:`open`."""
+        """Connect to the ticket's target with the full connect timeout. Raises the errors of :meth:`open`."""
         self._get_link(ticket, self._clock.now() + _CONNECT_SECONDS)
 
     def is_linked(self, target: NodeAddress) -> bool:
@@ -213,13 +218,13 @@ class Engine:
         return target in self._links
 
     def keep_link(self, target: NodeAddress) -> bool:
-        """Like :meth:`is_linked`, and restart the link's idle timeout."""
+        """Return whether a link to ``target`` exists, and if so restart its idle timeout."""
         if (link := self._links.get(target)) is not None:
             link.mark_used()
         return link is not None
 
     def close(self) -> None:
-        """Fail all hand-offs, close all links and wait for their last turns. The source blocks may be reused afterwards."""
+        """Fail all hand-offs, close all links and wait until polling has stopped. The source blocks may be reused afterwards."""
         with self._lock:
             self._closed = True
             links = [*self._links.values(), *self._replaced]
@@ -347,7 +352,10 @@ class Engine:
             return not self._closed
 
     def _check_fallback(self, fallback: _Fallback) -> float:
-        """Try RDMA on another thread once it has a route, so that no hand-off waits. Return the time until the next check."""
+        """Start replacing a TCP fallback link in the background if RDMA now has a route to the peer.
+
+        Return the seconds until the next check.
+        """
         link = fallback.link
         if self._links.get(link.target) is not link:
             return math.inf
@@ -428,11 +436,12 @@ class Engine:
                 seconds = remaining if next_path is None else remaining / 2
                 return path, self._transports[path].connect(ticket.endpoint, ticket.target, seconds), "; ".join(failures)
             except (PeerUnavailableError, OSError) as error:
-                if overloaded := explain_exhaustion(error, "the sender"):  # Neither the peer nor the path is at fault.
+                # Running out of local file descriptors is not the fault of the peer or the path.
+                if overloaded := explain_exhaustion(error, "the sender"):
                     raise overloaded from error
                 if isinstance(error, OSError):
                     raise
-                # In a container with its own mounts, the ticket's socket path may lead to another daemon, or to this one.
+                # In a container with its own mounts, the ticket's socket path may lead to another sidecar, or to this one.
                 if next_path is None or not (isinstance(error, OtherNodeError) or unreached(error)):
                     raise
                 fields = shown(peer=ticket.target, error=error)
@@ -441,7 +450,7 @@ class Engine:
         raise InternalError("no path was tried")
 
     def _unregister_link(self, link: Link) -> None:
-        """Unregister a closed link, keeping a reference until its last turn so that :meth:`close` can join it."""
+        """Unregister a closed link, keeping a reference until its polling stops so that :meth:`close` can join it."""
         with self._lock:
             if self._links.get(link.target) is link:
                 del self._links[link.target]
@@ -468,7 +477,7 @@ def _build_plans(layout: Layout, source_blocks: Offsets, ticket: Ticket) -> Plan
 def _to_table(layout: Layout, blocks: Blocks, grant: Grant) -> Offsets | None:
     """Return block IDs as an array, or None if one is outside the pool."""
     if isinstance(blocks, np.ndarray):
-        table = blocks.astype(np.uint64)  # Negative IDs wrap around.
+        table = blocks.astype(np.uint64)  # Negative IDs wrap around to large values, so one upper bound also rejects them.
         return None if len(table) and np.maximum.reduce(table) >= layout.blocks else table.view(np.int64)
     num_cached = grant.cached_tokens // layout.block_tokens
     is_repeated = num_cached > 1 and len(shorten_prefix(blocks, num_cached)) == 1

@@ -34,6 +34,6 @@ def join_salt(weights: str, lookahead: int) -> str:
 
 
 def split_salt(salt: str) -> tuple[str, int]:
-    """Return the arguments of :func:`join_salt`."""
+    """Return the weights' identity and the number of lookahead tokens that a ``key_salt`` encodes."""
     match = _ANNOUNCED.fullmatch(salt)
     return (match[2], int(match[1])) if match else (salt, 0)

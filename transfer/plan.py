@@ -76,7 +76,7 @@ class Plan:
 
 
 class Overlap(NamedTuple):
-    """What two ranks have in common.
+    """The layers and KV heads that two ranks both hold.
 
     Attributes:
         cell_bytes: Bytes of one token in one layer, or in the largest layer if they differ.
@@ -156,7 +156,10 @@ def extents(layout: Layout, blocks: Blocks, span: PagesReady, tokens: int | None
 
 
 def find_planes(layout: Layout, blocks: Blocks, span: PagesReady, tokens: int | None = None) -> Planes:
-    """Return the result of :func:`extents` in compact form. The arrays must not be modified."""
+    """Return the byte ranges of ``span`` as one list of ranges and the offsets at which it repeats.
+
+    The arrays must not be modified.
+    """
     return _SpanMapper(_common_to(layout), (blocks,), tokens).of(span)
 
 
@@ -324,7 +327,7 @@ class _SpanMapper:
     def __init__(
         self, shard: _CommonShard, tables: Sequence[Blocks], tokens: int | None, max_shapes: int = 1, in_pools: bool = False
     ) -> None:
-        layouts = shard.pools.layouts  # There are one or two.
+        layouts = shard.pools.layouts  # A mapper has one pool, or a source and a destination.
         capacity = min(len(tables[0]) * layouts[0].block_tokens, len(tables[-1]) * layouts[-1].block_tokens)
         self._max_tokens = capacity if tokens is None else min(capacity, tokens)
         self._tokens = tokens
@@ -332,7 +335,8 @@ class _SpanMapper:
         self._tables = tables
         self._max_shapes = max_shapes
         self._in_pools = in_pools
-        self._walk: Walk | _MixedWalk | None = None  # Whole blocks need none.
+        # The general planner is created on demand, because whole blocks take a faster path.
+        self._walk: Walk | _MixedWalk | None = None
 
     @property
     def whole(self) -> PagesReady:
@@ -340,7 +344,7 @@ class _SpanMapper:
 
     @property
     def run_bytes(self) -> int:
-        """The length of the runs of a whole block, or 0 if they differ."""
+        """The length of each contiguous byte range of a whole block, or 0 if the lengths differ."""
         shard = self._shard
         return shard.pools.find_block_pattern(shard.layers).length if shard.block_tokens else 0
 

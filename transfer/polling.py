@@ -49,13 +49,13 @@ def _poll_alone(turn: Turn, ended: threading.Event) -> None:
 def _take_turn(turn: Turn, seconds: float) -> float | None:
     try:
         return turn(seconds)
-    except Exception:  # The thread also serves other sources.
+    except Exception:  # The thread must survive, because it also serves other links and receivers.
         log.exception("unexpected error while polling")
         return _RETRY_SECONDS
 
 
 class _Poller:
-    """Has one thread per source, up to the limit."""
+    """The shared polling threads. There is one for each link or endpoint, up to _MAX_THREADS."""
 
     def __init__(self) -> None:
         self.reset()
@@ -82,7 +82,7 @@ class _Poller:
             pass
 
     def _serve(self, keys: list[int]) -> bool:
-        """Give each source a turn, and return whether the calling thread is still needed."""
+        """Handle the results of each ready link or endpoint, and return whether the calling thread is still needed."""
         with self._lock:
             ready = [self._sources[key] for key in keys]
         finished = []
@@ -101,7 +101,7 @@ class _Poller:
             if self._num_threads <= len(self._sources):
                 return True
             self._num_threads -= 1
-            native.Polled.interrupt()  # Another thread takes over what this one has resumed, or finds itself surplus too.
+            native.Polled.interrupt()  # This thread exits, so it wakes another, which takes over the polling or exits too.
             return False
 
 

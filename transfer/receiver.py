@@ -57,7 +57,7 @@ _REFUSAL_REASONS: dict[Status, Reason | Refusal] = {
     Status.NOT_READABLE: Refusal.NOT_READABLE,
 }
 _TAG = struct.Struct("<4I")
-_EVENT_KINDS = {kind.value: kind for kind in EventKind}  # Calling the enum would run Python code.
+_EVENT_KINDS = {kind.value: kind for kind in EventKind}  # A dictionary lookup is faster than calling the enum.
 
 
 # Statuses of links that ended abnormally, and the reason under which each is counted.
@@ -88,7 +88,11 @@ class Gate(Protocol):
 
 
 class _Writer(Struct, frozen=True):
-    """The peer of an inbound link. ``source`` is the gate's optional argument, which gates for version 0.1 do not accept."""
+    """The peer of an inbound link.
+
+    ``source`` has its layout only if its shard differs, because event handlers written for version 0.1 do not accept that
+    argument.
+    """
 
     where: Where
     source: tuple[Layout, ...]
@@ -125,7 +129,8 @@ class Receiver:
         *,
         merges_writes: bool = False,
     ) -> None:
-        self._merges_writes = merges_writes and not (layout.windows or layout.layer_dims)  # Their sizes do not add up.
+        # With sliding windows or unequal layers, a merged write's expected size is not the sum of its parts.
+        self._merges_writes = merges_writes and not (layout.windows or layout.layer_dims)
         self._identity = Identity(address, layout, fingerprint)
         self._shard = layout.shard
         self._regions = regions
@@ -138,8 +143,8 @@ class Receiver:
         self._counted = {status: regions.endpoint.refused[status] for status in _REFUSAL_REASONS}
         self._lock = threading.Lock()
         self._handshakes: dict[InboundHandshake, Future[None]] = {}
-        self._ending: set[int] = set()  # links being dropped, whose control messages are ignored
-        self._writers: dict[int, _Writer] = {}  # by link, for _dispatch_events() only
+        self._ending: set[int] = set()  # These links are being dropped, so their control messages are ignored.
+        self._writers: dict[int, _Writer] = {}  # Caches the peer of each link. Only _dispatch_events() uses it.
         self._closed = threading.Event()
         self._dropped = threading.Event()
         self._listeners: list[socket.socket] = []
@@ -229,7 +234,7 @@ class Receiver:
         ended.set_result(None)
 
     def _dispatch_events(self, seconds: float) -> float | None:
-        """Take one turn of the poller. The last is when all links have been dropped and the event queue is empty."""
+        """Handle the endpoint's events and return the next polling timeout, or None once the receiver is closed and drained."""
         is_draining = self._dropped.is_set()
         events = self._regions.endpoint.events(0.0 if is_draining else seconds)
         for event in _merge_writes(events) if len(events) > 1 and self._merges_writes else events:
@@ -321,7 +326,8 @@ def _merge_writes(events: Sequence[EndpointEvent]) -> list[EndpointEvent]:
     """
     merged: list[EndpointEvent] = []
     for event in events:
-        is_same_writer = merged and event.kind == EventKind.ARRIVED and event[:4] == merged[-1][:4]  # kind, link, window, epoch
+        # The first four fields of an event are its kind, link, window and epoch.
+        is_same_writer = merged and event.kind == EventKind.ARRIVED and event[:4] == merged[-1][:4]
         if is_same_writer and (tag := _join_tags(merged[-1], event)):
             merged[-1] = EndpointEvent(
                 event.kind, event.link, event.window, event.epoch, tag, merged[-1].nbytes + event.nbytes, 0, b""

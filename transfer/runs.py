@@ -29,9 +29,10 @@ __all__ = ["Blocks", "Offsets", "Part", "Planes", "Pools", "Runs", "Walk", "join
 Offsets = npt.NDArray[np.int64]
 Blocks = Sequence[BlockId] | npt.NDArray[np.integer]
 
-_PATTERN_CACHE_SIZE = 64  # One entry per length of a partial block. It can take 300 KB if every row is a separate run.
-_PIECE_CACHE_SIZE = 64  # One entry per prefill chunk, at 24 bytes per block.
-_STEP_CACHE_SIZE = 256  # Exceeds a model's layer count, because layers are announced individually.
+# The cache of byte patterns has one entry per length of a partial block. It can take 300 KB if every row is a separate run.
+_PATTERN_CACHE_SIZE = 64
+_PIECE_CACHE_SIZE = 64  # The cache of token ranges has one entry per prefill chunk, at 24 bytes per block.
+_STEP_CACHE_SIZE = 256  # The cache's size exceeds a model's layer count, because layers are announced individually.
 
 
 class Runs(NamedTuple):
@@ -82,7 +83,7 @@ class Pools:
         self._outer = [axis for axis in order[: order.index(Axis.BLOCK)] if axis is not Axis.TOKEN]
         self._inner = [axis for axis in reversed(order) if axis not in self._outer and axis is not Axis.BLOCK]
         self.are_layers_apart = Axis.LAYER in self._outer
-        """Whether each layer has its own planes, which makes a plane independent of the number of layers."""
+        """Whether the layer axis lies outside the block axis, so that each layer repeats the same byte ranges."""
         self.patterns = lru_cache(_PATTERN_CACHE_SIZE)(self._compute_pattern)
         """Return the runs of one piece with the given numbers of layers and tokens."""
         self.pieces = lru_cache(_PIECE_CACHE_SIZE)(self._compute_pieces)
@@ -157,7 +158,7 @@ class Walk:
         self._tables = [np.asarray(table, np.int64) for table in tables]
         self._in_pools = in_pools
         self._max_cached = most
-        self._cache: dict[tuple[int, int, int], Runs] = {}  # most recently used last
+        self._cache: dict[tuple[int, int, int], Runs] = {}  # The most recently used entry is last.
 
     def planes(self, part: Part) -> Planes:
         """Return the byte runs of ``part``. The arrays are cached and must not be modified.
@@ -258,7 +259,7 @@ class _Side(NamedTuple):
     def require(self, table: Offsets, first_token: int, end_token: int) -> None:
         """Raise ProtocolError if a block that holds tokens [first_token, end_token) is outside the pool."""
         blocks = table[first_token // self.block_tokens : (end_token - 1) // self.block_tokens + 1]
-        if np.maximum.reduce(blocks.view(np.uint64)) >= self.blocks:  # Negative IDs wrap around.
+        if np.maximum.reduce(blocks.view(np.uint64)) >= self.blocks:  # Negative IDs wrap around to large values.
             invalid = blocks[(blocks < 0) | (blocks >= self.blocks)]
             raise ProtocolError(f"block {invalid[0]} is outside the pool of {self.blocks} blocks")
 

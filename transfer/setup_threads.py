@@ -35,7 +35,7 @@ class _Job:
 
 
 class _SetUpThreads:
-    """Thread-safe."""
+    """A thread-safe pool for blocking connection set-up, in which no single peer can occupy all threads."""
 
     def __init__(self, name: str, max_threads: int) -> None:
         self._name = name
@@ -91,7 +91,8 @@ class _SetUpThreads:
                 self._running.remove(finished)
             while (job := self._choose(now := time.monotonic())) is None:
                 due = min((each.due for each in self._queued if each.due > now), default=math.inf)
-                if due == math.inf or self._num_threads > len(self._running) + 1:  # One free thread keeps the time.
+                # Only one idle thread needs to stay and wait for the delayed jobs.
+                if due == math.inf or self._num_threads > len(self._running) + 1:
                     self._num_threads -= 1
                     self._changed.notify()
                     return None
@@ -112,11 +113,11 @@ class _SetUpThreads:
 
 
 OUTBOUND = _SetUpThreads("kvferry-connect", 8)
-"""For connecting to peers."""
+"""The threads that connect to peers."""
 INBOUND = _SetUpThreads("kvferry-handshake", 4)
-"""For accepted connections. They have threads of their own, because two sidecars may connect to each other at once."""
+"""The threads for incoming handshakes. They are a separate pool, because two sidecars may connect to each other at once."""
 SURVEYS = _SetUpThreads("kvferry-survey", 16)
-"""For testing RDMA routes, which takes seconds and must not delay connections."""
+"""The threads for testing RDMA routes, which takes seconds and must not delay connections."""
 
 
 class PeerExecutor(Executor):

@@ -14,7 +14,7 @@ _PREFIX = "/kvferry.v1."
 # Routers may do what administrators may, because they carry out the requests of the admin API.
 RULES: dict[str, tuple[PeerRole, ...]] = {
     "AdminService": (_ADMIN, _ROUTER),
-    "AttachmentService": (),  # Unix sockets only
+    "AttachmentService": (),  # No role may call it over the network, because it is meant for Unix sockets.
     "ConnectorService/AwaitPrompt": (_SIDECAR,),
     "ConnectorService/AwaitStart": (_ROUTER,),
     "ConnectorService/Decline": (_ROUTER, _SIDECAR),

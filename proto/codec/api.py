@@ -93,7 +93,7 @@ A = TypeVar("A")
 def _define(
     service: Any, name: str, request: type[Q] | Wire[Q], response: type[A] | Wire[A], stage: Stage | None = None
 ) -> Rpc[Q, A]:
-    """Define a method of ``service``. A type stands for the wire format that is derived from it."""
+    """Define a method of ``service``. If the request or response is given as a type, its encoder and decoder are derived."""
     method = service.methods_by_name[name]
     request = request if isinstance(request, Wire) else derive(GetMessageClass(method.input_type), request)
     response = response if isinstance(response, Wire) else derive(GetMessageClass(method.output_type), response)

@@ -35,7 +35,8 @@ class Channels:
         now = self._clock.now()
         self._used.update({target: now for target in wanted if target in self._used})
         for target in [target for target, used in self._used.items() if now - used > self._idle_seconds]:
-            if now - self._used.get(target, now) > self._idle_seconds:  # Another task may have used or closed it meanwhile.
+            # Another task may have used or closed the channel meanwhile.
+            if now - self._used.get(target, now) > self._idle_seconds:
                 del self._used[target]
                 await self._channels.pop(target).close()
 

@@ -33,7 +33,10 @@ _nested: dict[type[Message], Wire[Any]] = {}
 
 
 def register(wire: Wire[V]) -> Wire[V]:
-    """Use ``wire`` wherever its message is a field of another. Raises TypeError if one of those was derived without it."""
+    """Use ``wire`` wherever its message is a field of another.
+
+    Raises TypeError if an enclosing message has already been derived.
+    """
     if _nested.setdefault(wire.message, wire) is not wire:
         raise TypeError(f"{wire.message.__name__} must be registered once, before the messages that contain it are derived")
     return wire

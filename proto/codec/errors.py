@@ -92,7 +92,7 @@ def _truncate(text: str) -> str:
 
 def from_rpc_error(error: grpc.aio.AioRpcError, method: str, where: Where) -> KvferryError:
     """Return the error that the peer raised, or one derived from the gRPC status code if it sent none."""
-    status = rpc_status.from_call(error)  # type: ignore[arg-type]  # stubs want a Call; the error has the methods used
+    status = rpc_status.from_call(error)  # type: ignore[arg-type]  # The error has the methods of a Call.
     for detail in status.details if status is not None else ():
         message = types_pb2.ErrorDetail()
         if detail.Unpack(message):

@@ -54,14 +54,14 @@ _SOCKET_NAME = "calls.sock"
 # The tags are part of the released protocol: never change or reuse one. A peer disconnects at a tag that it does not know.
 _STORE_METHODS: dict[int, rpc.Rpc[Any, Any]] = {0: api.LEASE, 1: api.RESERVE, 2: api.COMMIT, 3: api.RELEASE}
 _HANDOFF_METHODS: dict[int, rpc.Rpc[Any, Any]] = {4: api.RECEIVE, 5: api.PUSH, 6: api.HAND_OVER, 7: api.PULL}
-# Only a sidecar that can share a store pool knows these.
+# Only a sidecar that can share a store pool serves these methods on the framed socket.
 _INDEX_METHODS: dict[int, rpc.Rpc[Any, Any]] = {8: api.ACQUIRE, 9: api.SEAL, 10: api.PROBE_BLOCKS, 11: api.AWAIT_EVICTIONS}
-# These calls have a context, and can be cancelled.
+# Calls of these methods carry a timeout and metadata, and can be cancelled.
 _CONTEXT_METHODS = _HANDOFF_METHODS | _INDEX_METHODS
 _METHODS = _STORE_METHODS | _CONTEXT_METHODS
 _TAGS = {method.method: tag for tag, method in _METHODS.items()}
 _HEADER = struct.Struct("<IQB")
-_CONTEXT = struct.Struct("<dHH")  # the timeout, and the sizes of the route and the trace headers that follow
+_CONTEXT = struct.Struct("<dHH")  # The fields are the timeout, and the sizes of the route and trace headers that follow.
 _MAX_PAYLOAD_BYTES = 4 << 20
 _MAX_ROUTE_BYTES = 4096
 _READ_BYTES = 64 << 10
@@ -69,7 +69,7 @@ _ERROR = rpc.Wire(types_pb2.ErrorDetail, write_error, read_error)
 
 
 class _Tag(IntEnum):
-    RESULT = 0  # It is empty at the end of a stream.
+    RESULT = 0  # A RESULT frame without a payload ends a stream.
     ERROR = 1
     ITEM = 2
     CANCEL = 255
@@ -152,7 +152,7 @@ class _Frames(asyncio.BufferedProtocol):
 
 
 class FramedChannel(_Frames):
-    """The calling end. Event loop only."""
+    """The client end of the framed socket. Event loop only."""
 
     def __init__(self) -> None:
         super().__init__(self._resolve)
@@ -170,7 +170,7 @@ class FramedChannel(_Frames):
 
     @staticmethod
     async def try_connect(socket_dir: Path, name: str = _SOCKET_NAME) -> FramedChannel | None:
-        """Return None if nothing listens there, as with version 0.1."""
+        """Connect to the framed socket, or return None if nothing listens on it, as with a sidecar of version 0.1."""
         with suppress(PeerUnavailableError, OSError):
             if (socket_dir / name).is_socket():
                 return await FramedChannel.connect(socket_dir, name)
@@ -202,7 +202,7 @@ class FramedChannel(_Frames):
             self._cancel(number, method)
 
     def post(self, method: rpc.Rpc[Any, Any], request: object) -> None:
-        """Make a call whose outcome does not matter."""
+        """Make a call that gets no response."""
         self.send(0, _TAGS[method.method], method.request.write(request))
 
     @contextmanager
@@ -263,7 +263,10 @@ class FramedChannel(_Frames):
 
 
 class _Served(_Frames):
-    """The serving end. Of the store calls, only restores wait, and the pool limits their number."""
+    """The server end of the framed socket.
+
+    Store calls need no concurrency limit here, because only restores wait, and the pool limits their number.
+    """
 
     def __init__(self, handlers: dict[str, rpc.Handler], connections: set[_Served]) -> None:
         super().__init__(self._start)
@@ -295,7 +298,8 @@ class _Served(_Frames):
     def _start(self, number: int, tag: int, payload: bytes) -> None:
         if tag == _Tag.CANCEL:
             if (cancelled := self._cancellable.get(number)) is not None:
-                asyncio.get_running_loop().call_soon(cancelled.cancel)  # Its handler starts first.
+                # The cancellation is deferred, so that the call's handler starts first.
+                asyncio.get_running_loop().call_soon(cancelled.cancel)
             return
         task = asyncio.create_task(self._serve(number, tag, payload))
         self.tasks.add(task)
@@ -350,7 +354,7 @@ async def serve_framed(
         yield lambda: [task for connection in connections for task in connection.tasks]
     finally:
         with suppress(OSError):
-            if path.stat().st_ino == inode:  # A restarted engine may have replaced it.
+            if path.stat().st_ino == inode:  # A restarted engine may have replaced the socket file.
                 path.unlink()
         server.close()
         for connection in connections:

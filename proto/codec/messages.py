@@ -65,7 +65,7 @@ __all__ = [
 ]
 
 MAX_STORE_RANKS = 256
-_MAX_OBSTACLE_CHARACTERS = 512  # It is announced with the node.
+_MAX_OBSTACLE_CHARACTERS = 512  # The reason why a rank has no store is truncated, because the node announces it to the directory.
 _REASONS = {reason.value: reason for reason in MissReason}
 _HAS_OWNER = lambda m: m.owner, "the owner must not be empty"
 
@@ -136,7 +136,7 @@ def _read_locate(message: directory_pb2.LocateRequest) -> Sequence[BlockKey] | s
     return read_keys(message.keys) or message.key or ()
 
 
-# Messages within others.
+# These messages are fields of other messages, so their codecs are defined first.
 register(derive(daemon_pb2.Holding, Holding, stage=read_stage))
 register(derive(daemon_pb2.MissCount, MissCount, reason=_read_reason))
 register(

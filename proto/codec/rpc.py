@@ -83,7 +83,7 @@ _OPTIONS: tuple[tuple[str, Any], ...] = (
 )
 # TLS verifies a certificate only when a connection opens. Calls in flight outlive this limit, and new ones reconnect.
 _MAX_CONNECTION_AGE_MS = 300_000
-# Where connections are limited, a silent one must not keep its place for gRPC's default of two minutes.
+# Where connections are limited, one that never completes its handshake must not count for gRPC's default of two minutes.
 _HANDSHAKE_MS = 10_000
 
 ROUTE_KEY = "kvferry-route-bin"
@@ -268,7 +268,8 @@ async def new_server(
     servicer = health.aio.HealthServicer()
     health_pb2_grpc.add_HealthServicer_to_server(servicer, server)
     reflection.enable_server_reflection(names, server)
-    server.add_generic_rpc_handlers((_Unknown(refused),))  # Handlers are tried in order.
+    # The handler for unknown methods comes last, because gRPC tries handlers in order.
+    server.add_generic_rpc_handlers((_Unknown(refused),))
     for name in ("", *names):
         await servicer.set(name, health_pb2.HealthCheckResponse.SERVING)
     return server
@@ -342,7 +343,7 @@ async def _abort(context: grpc.aio.ServicerContext[Any, Any], rpc: Rpc[Any, Any]
         error = InternalError(f"{rpc.method} failed", why=f"{type(error).__name__}: {error}", hint="Please report this.")
     refused(error.reason)
     await context.abort_with_status(to_status(error))
-    raise asyncio.CancelledError  # unreachable, because abort_with_status raises
+    raise asyncio.CancelledError  # This is unreachable, because abort_with_status raises
 
 
 def _failure(

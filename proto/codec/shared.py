@@ -37,12 +37,12 @@ __all__ = [
     "write_error",
 ]
 
-# In characters. A status or listing with many names must fit into one message.
+# Names are limited to this many characters, because a status or listing with many of them must fit into one message.
 _MAX_NAME = 256
 # Routers list the directory twice a second and most entries do not change, so conversions are cached.
 _MAX_CACHED = 4096
 _MAX_CACHED_BYTES = 2048
-# Earlier releases reject a path that they do not know, so these are sent as RDMA, with their name in another field.
+# Earlier releases reject a path that they do not know, so the direct paths are sent as RDMA, with their name in another field.
 _DIRECT_PATHS = {path.value: path for path in Path if f"PATH_{path.name}" not in types_pb2.Path.DESCRIPTOR.values_by_name}
 _DIRECT_NAMES = {path: name for name, path in _DIRECT_PATHS.items()}
 
@@ -50,7 +50,10 @@ V = TypeVar("V")
 
 
 def _register_cached(wire: Wire[V]) -> Wire[V]:
-    """Register ``wire`` with caches. Only enclosing messages, which copy them, get the cached encodings."""
+    """Register a message's codec with cached encoding and decoding.
+
+    Encoded messages are mutable, so the cached ones are used only as fields of other messages, which copy them.
+    """
     read_bytes = lru_cache(_MAX_CACHED)(lambda raw: wire.read(wire.message.FromString(raw)))
 
     def read(message: Message) -> V:

@@ -1,5 +1,12 @@
 """The sidecar's half of the hand-off engine. The ranks' half is :mod:`kvferry.workers.handoff`.
 
+Read ``messages`` and then ``driver``. ``docs/design/handoffs.md`` follows one hand-off through the code.
+
+An *offer* is a prompt's KV on one prefill rank, the *source*. A *reader* is a decode rank that requests it. Blocks are *promised*
+once the source can supply them without another prefill step, and a *watch* is a request that reports promises. A *fill* is a
+reader's order to open a grant and request KV for it, and a *push* is one transfer into that grant. A *packed* request lists
+*pieces* of arrays instead of whole blocks. A *probe* requests the test pattern of a direct path.
+
 ``messages`` defines what ranks and sidecars send each other over a ``channel``. ``actions`` gives each request a type, and
 ``kinds`` has the rules that differ between vLLM and the client.
 

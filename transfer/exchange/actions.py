@@ -18,7 +18,7 @@ __all__ = ["AwaitStart", "Decline", "Finish", "Notify", "Renew", "Return", "Send
 
 
 class Send(Struct, frozen=True):
-    """Fill the ticket's grant."""
+    """A request to send KV into the grant of ``ticket``."""
 
     call: int
     request: Request
@@ -26,28 +26,31 @@ class Send(Struct, frozen=True):
 
 
 class Watch(Struct, frozen=True):
-    """Answer whenever more of the reader's blocks are promised."""
+    """A request that is answered whenever the prefill rank can supply more of the blocks that the decode rank lacks."""
 
     call: int
     request: Request
 
 
 class Finish(Struct, frozen=True):
-    """Count the reader as served once all blocks are promised, and answer with the metadata."""
+    """A request from a decode rank that needs no more KV.
+
+    Once all blocks are available, it gets the offer's metadata and counts as served.
+    """
 
     call: int
     request: Request
 
 
 class AwaitStart(Struct, frozen=True):
-    """Answer once the prompt is offered."""
+    """A request that is answered once the prompt's prefill has started."""
 
     call: int
     request: Request
 
 
 class Notify(Struct, frozen=True):
-    """Pass a reader's note to a rank that will send it nothing."""
+    """A request that only passes a decode rank's ``note`` to a prefill rank from which it needs no KV."""
 
     call: int
     kind: Kind
@@ -56,7 +59,7 @@ class Notify(Struct, frozen=True):
 
 
 class Decline(Struct, frozen=True):
-    """End a hand-off, whether or not it has been offered."""
+    """A request to end a hand-off, whether or not it has been offered."""
 
     call: int
     kind: Kind
@@ -64,14 +67,14 @@ class Decline(Struct, frozen=True):
 
 
 class Renew(Struct, frozen=True):
-    """Keep a complete offer for another ``keep_seconds``."""
+    """A request to keep a fully computed offer for another ``keep_seconds``."""
 
     call: int
     name: RequestId
 
 
 class Return(Struct, frozen=True):
-    """End a loan."""
+    """A report that a decode rank has finished reading blocks by NIXL."""
 
     call: int
     returned: Returned | None

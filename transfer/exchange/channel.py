@@ -51,7 +51,7 @@ def encode_frames(messages: Iterable[Message]) -> bytes:
 
 
 def read_hello(sock: socket.socket) -> tuple[Hello, int]:
-    """Read a rank's first write: a message, and the descriptor of its marks. Raises if either is invalid."""
+    """Read a rank's first write: a message, and the descriptor of its revocation marks. Raises if either is invalid."""
     head, fds, _, _ = socket.recv_fds(sock, _SIZE.size, 1, socket.MSG_CMSG_CLOEXEC)
     with contextlib.ExitStack() as stack:
         for fd in fds:
@@ -104,7 +104,7 @@ class Channel:
         """
         try:
             data = encode_frames(messages)
-        except Exception:  # The caller may be an engine's thread.
+        except Exception:  # The error must not propagate, because the caller may be an engine's thread.
             log.exception("closing a hand-off channel because a message cannot be encoded")
             self.disconnect()
             return
@@ -140,7 +140,7 @@ class Channel:
         try:
             if data and (messages := self._decode(data)):
                 native.call_batched(self._on_messages, messages)
-        except Exception as error:  # noqa: BLE001 - the messages behind it are lost, so the channel cannot go on
+        except Exception as error:  # noqa: BLE001 - the later messages are lost, so the channel cannot go on
             log.warning("closing a hand-off channel after an invalid message: %.500r", str(error))
             data = b""
         if not data:
@@ -182,7 +182,7 @@ class Channel:
             if len(received) < (end := 4 + size):
                 break
             messages.append((self._decode_frame if size > _READ_BYTES else self._decode_short_frame)(bytes(received[4:end])))
-            del received[:end]  # A bytearray does this without moving the rest.
+            del received[:end]  # A bytearray drops its leading bytes without moving the rest.
         return messages
 
     def _write_backlog(self) -> None:
@@ -212,7 +212,8 @@ class Watchdog:
     def __init__(self, channel: Channel, is_needed: Callable[[], bool] = lambda: True) -> None:
         self._channel = channel
         self._is_needed = is_needed
-        self._num_reads = self._num_missed = 0  # Counting checks instead of seconds excuses this process's own pauses.
+        # Silence is counted in checks, not seconds, so that a pause of this process is not blamed on the peer.
+        self._num_reads = self._num_missed = 0
         asyncio.get_running_loop().call_later(_PING_SECONDS, self._check)
 
     def _check(self) -> None:
@@ -227,7 +228,10 @@ class Watchdog:
 
 
 def _bind_calls(sock: socket.socket) -> tuple[Callable[[bytes, int], int], Callable[[], bytes]]:
-    """Return the functions that write and read a non-blocking socket. The core's keep the GIL, which saves thread switches."""
+    """Return the functions that write and read a non-blocking socket.
+
+    The native ones keep the GIL, which saves thread switches.
+    """
     if native.send_now is not None and type(sock) is socket.socket:
         return partial(native.send_now, sock.fileno()), partial(native.receive_now, sock.fileno())
     return sock.send, partial(sock.recv, _READ_BYTES)
@@ -244,7 +248,8 @@ def _escape(value: Any) -> Any:
 def _encode_error(value: object) -> object:
     if not isinstance(value, KvferryError):
         raise NotImplementedError(f"cannot encode {type(value).__name__}")
-    fields = error_fields(value)  # Escapes would take a text beyond the length that its reader accepts.
+    # Invalid characters are replaced, because escaping them could exceed the length that the peer accepts.
+    fields = error_fields(value)
     return fields | {name: each.encode(errors="replace").decode() for name, each in fields.items() if isinstance(each, str)}
 
 

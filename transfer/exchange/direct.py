@@ -25,7 +25,7 @@ _MAX_PATTERN_BLOCKS = 4096
 _MAX_LAYOUTS = 1024
 
 read_layout = lru_cache(_MAX_LAYOUTS)(Layout.from_json)
-"""Returns the layout of an exposed view."""
+"""Parses and caches the JSON layout of a cache that a rank exposes to direct paths."""
 
 
 def find_obstacle(exposed: m.Exposed | None, request: m.Request, ticket: Ticket | None) -> str:
@@ -44,7 +44,7 @@ def find_obstacle(exposed: m.Exposed | None, request: m.Request, ticket: Ticket 
 def make_pattern_offer(
     key: int, probe: m.Request, ticket: Ticket, block_tokens: int, spare: int, group: int = 0
 ) -> tuple[m.Offer, m.Pages, m.Resident]:
-    """Return what a rank would post to offer its ``spare`` block, repeated until it fills one block of the reader."""
+    """Return the messages that offer the test pattern in a rank's ``spare`` block, repeated to fill one block of the reader."""
     count = 1 if probe.view else min(_MAX_PATTERN_BLOCKS, -(-ticket.layout.block_tokens // block_tokens))
     offer = m.Offer(
         key,

@@ -1,4 +1,4 @@
-"""Executes the commands of one rank's two state machines."""
+"""Feeds events to one rank's offer and fill state machines, and executes the I/O commands that they return."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ _FOR_FILLS = (Fill, Cancel)
 
 OnPushed = Callable[[HandoffReport | None, KvferryError | None], None]
 Run = Callable[..., None]
-"""Runs a function with the given arguments as a step of the exchange."""
+"""Runs a function with the given arguments under the exchange's lock, after the step that is in progress."""
 
 
 class Push(Protocol):
@@ -72,14 +72,14 @@ class DataPlane(Protocol):
         on_progress: Callable[[int], None] | None = None,
         view: int = 0,
     ) -> Callable[[], object]:
-        """Return the function that revokes the grant. ``on_end`` is called once, when no write to it can land.
+        """Open a grant, and return the function that revokes it. ``on_end`` is called once, when no write to it can land.
 
         With ``on_device``, the blocks are those of a ``view`` that the rank has exported. ``on_progress`` may be called with the
         token up to which all pages have arrived.
         """
 
     def start_push(self, order: sends.StartPush, on_end: OnPushed, run: Run) -> Push:
-        """``on_end`` is called once, when the transfer no longer reads its source."""
+        """Start a transfer into a peer's grant. ``on_end`` is called once, when the transfer no longer reads its source."""
 
     def call(self, address: str, request: Request, ticket: Ticket | None, reply: Reply) -> Callable[[], object]:
         """Send a request to the sidecar at HOST:PORT, and return the function that cancels it. Event loop only."""
@@ -88,7 +88,7 @@ class DataPlane(Protocol):
 
 
 class RankPort(Protocol):
-    """The way back to the rank."""
+    """The connection over which an exchange sends messages to its engine rank."""
 
     def send(self, messages: Sequence[ToRank]) -> None: ...
 
@@ -138,7 +138,7 @@ class Exchange:
         self._outbox: list[ToRank] = []
         self._numbers = count(1)
         self._replies: dict[int, Reply] = {}
-        self._pushes: dict[int, Push] = {}  # until they end or are aborted
+        self._pushes: dict[int, Push] = {}  # A transfer stays here until it ends or is aborted.
         self._revokers: dict[int, Callable[[], object]] = {}
         self._cancellers: dict[tuple[int, int], Callable[[], object]] = {}
         self._ticker = ticker or Ticker()
@@ -151,7 +151,7 @@ class Exchange:
         self._keep_ticking()
 
     def submit(self, request: Request, ticket: Ticket | None, reply: Reply) -> Callable[[], object]:
-        """Handle a peer's request. This is a :data:`~.messages.Submit`."""
+        """Handle a peer's request, and return the function that cancels it. ``reply`` gets the answers."""
         if self._error is not None:
             reply(Answer(error=self._error))
             return lambda: None
@@ -243,7 +243,8 @@ class Exchange:
     def _end_push(self, order: sends.StartPush, report: HandoffReport | None, error: KvferryError | None) -> None:
         if order.path is DevicePath.RDMA and report is not None:
             report = dataclasses.replace(report, path=Path.RDMA_DIRECT)
-        # This process may have been frozen meanwhile. A test pattern, whose key is negative, is never revoked.
+        # The rank may have reused the blocks while this sidecar was frozen, so the revocation mark is checked before the transfer
+        # is confirmed. A test pattern, whose key is negative, is never revoked.
         if order.call in self._pushes and order.key > 0 and self._rank.is_revoked(order.key):
             why = "the prefill rank withdrew it while it was being sent"
             self._step_offers(Withdraw(order.key, make_refusal(order.ticket.grant.request, why)))

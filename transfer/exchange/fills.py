@@ -1,4 +1,4 @@
-"""The decode side's state machine: joins each of one rank's grants with the answers of the ranks that fill it. Pure.
+"""The decode sidecar's state machine for fills, each of which is a grant and the requests for the KV that goes into it. Pure.
 
 A fill succeeds when its grant is complete and every source has confirmed that it read valid pages. It fails only after no peer
 can write its blocks. When a direct path fails, the fill waits for all answers, because cancelling a call would end its offer.
@@ -46,7 +46,7 @@ __all__ = [
 ]
 
 _MAX_FILLS = 4096
-# A source explains a timeout better than this side can, so it gets this much longer to answer.
+# The prefill sidecar can explain a timeout better than the decode sidecar, so it gets this much longer to answer.
 _GRACE_SECONDS = 2.0
 
 
@@ -56,9 +56,9 @@ class FillState(IntEnum):
     OPENING = auto()
     RECEIVING = auto()
     CONFIRMING = auto()
-    """Its blocks cannot be written, and it waits only for answers."""
+    """No peer can write the blocks any more, and the fill waits only for the prefill sidecars' answers."""
     REVOKING = auto()
-    """It has failed, but a peer may still write its blocks."""
+    """The fill has failed, but a peer may still write its blocks."""
     GONE = auto()
 
 
@@ -133,23 +133,24 @@ class _Fill(Struct, eq=False):
     order: Fill
     deadline: float
     state: FillState = FillState.OPENING
-    pending: dict[int, tuple[int, ...]] = field(default_factory=dict)  # the promise of each source that has not answered
+    # Maps each prefill rank without a final answer to the number of blocks that it has promised in each cache group.
+    pending: dict[int, tuple[int, ...]] = field(default_factory=dict)
     answers: dict[int, Answer] = field(default_factory=dict)
     promised: tuple[int, ...] = ()
-    reported_token: int = 0  # of the latest Arrived
+    reported_token: int = 0  # The rank has been told that the KV up to this token has arrived.
     error: KvferryError | None = None
-    setback: KvferryError | None = None  # a direct transfer's failure, while the other sources' answers are awaited
+    setback: KvferryError | None = None  # A direct transfer's error is kept here until the other prefill ranks have answered.
     may_retry: bool = False
     blames_path: bool = False
-    allows_offset: bool = True  # until an answer does not
+    allows_offset: bool = True  # Grants may omit the cached blocks only if every prefill rank's answer allows it.
 
 
 class FillTable:
-    """The fills of one rank."""
+    """Tracks the grants and outstanding KV requests of one decode rank."""
 
     def __init__(self) -> None:
         self._fills: dict[int, _Fill] = {}
-        self._unfinished: dict[object, tuple[str, Request]] = {}  # the sources that will get further credits
+        self._unfinished: dict[object, tuple[str, Request]] = {}  # These prefill ranks expect requests for further segments.
         self._commands: list[Command] = []
 
     @property
@@ -186,7 +187,10 @@ class FillTable:
         return self._commands
 
     def list_declines(self) -> list[tuple[str, Request]]:
-        """Return what to send if the rank leaves. Between two credits, a source has no call whose cancellation would tell it."""
+        """Return the DECLINE requests that release the prefill ranks' KV if this rank exits.
+
+        Between two segments there is no call in flight whose cancellation would tell them.
+        """
         return [(address, replace(request, action=Action.DECLINE)) for address, request in self._unfinished.values()]
 
     def check_invariants(self) -> None:
@@ -217,7 +221,7 @@ class FillTable:
 
     def _track(self, order: Fill, *, has_failed: bool = False) -> None:
         for address, request in order.sources:
-            if request.action is Action.RETURN:  # The end of a loan says nothing about further requests.
+            if request.action is Action.RETURN:  # The end of a NIXL read does not say whether more requests will follow.
                 continue
             key = address, request.name, request.local_rank, request.dp_rank, request.rank, request.part
             has_more = request.action is Action.WATCH or (order.receive and request.number + 1 < request.num_segments)
@@ -236,12 +240,13 @@ class FillTable:
 
     def _call(self, fill: _Fill, ticket: Ticket | None) -> None:
         for source, (address, request) in enumerate(fill.order.sources):
-            if not request.is_redundant:  # Whatever a redundant source answers, the KV comes from another.
+            # The answer of a redundant prefill rank is not awaited, because another rank sends the same KV.
+            if not request.is_redundant:
                 fill.pending[source] = ()
             self._commands.append(StartCall(fill.order.id, source, address, request, ticket))
 
     def _report_progress(self, fill: _Fill, arrived: Arrived) -> None:
-        """Wake the rank for half a segment or more. A contended link has much smaller frames."""
+        """Tell the rank about arrived KV once there is half a segment to upload, instead of waking it for every small frame."""
         order = fill.order
         first = max(fill.reported_token, order.receive.cached_tokens if order.receive else 0)
         if 2 * (arrived.end_token - first) >= max([each.segment_blocks * each.block_tokens for _, each in order.sources]):
@@ -250,7 +255,8 @@ class FillTable:
 
     def _end_grant(self, fill: _Fill, error: KvferryError | None) -> None:
         is_direct = fill.order.path is not DevicePath.STAGED
-        fill.may_retry |= is_direct and fill.state is FillState.OPENING  # No source was asked.
+        # A grant that fails to open has sent no request yet, so another path can be tried.
+        fill.may_retry |= is_direct and fill.state is FillState.OPENING
         self._move(fill, FillEvent.CLOSED)
         if fill.state is FillState.GONE:
             self._report_failure(fill, fill.error)
@@ -299,7 +305,8 @@ class FillTable:
             reports = reports + answer.reports
             metadata = metadata or answer.metadata
             tokens = tokens + answer.tokens
-        if detail := order.sources[0][1].detail:  # A source that was asked by RPC does not know it.
+        # The reason for staging is added here, because the RPC fallback does not carry it to the prefill side.
+        if detail := order.sources[0][1].detail:
             reports = tuple([_explain(report, detail) for report in reports])
         if order.num_bytes and (nbytes := sum([report.bytes for report in reports])) != order.num_bytes:
             what = f"the sources of {order.sources[0][1].name} sent {nbytes} of {order.num_bytes} bytes"

@@ -1,4 +1,4 @@
-"""The rules that differ between the two kinds of hand-off, with one policy per :class:`~.messages.Kind`. Pure."""
+"""The rules that differ between the hand-offs of vLLM and of ``Client``, with one policy per :class:`~.messages.Kind`. Pure."""
 
 from __future__ import annotations
 
@@ -33,7 +33,10 @@ class Policy(Protocol):
         """Return the number of readers that must be served before the offer ends."""
 
     def find_intrusion(self, offer: Offer, request: Request, requested: Container[tuple[int, int]]) -> KvferryError | None:
-        """Return an error if a request for KV is not from one of the offer's readers, who have ``requested`` these credits."""
+        """Return an error if a request for KV is not from one of the offer's readers.
+
+        ``requested`` has the reader and segment number of each earlier request.
+        """
 
     def require_same_kv(self, offer: Offer, request: Request, ours: int, theirs: int, *, wants_kv: bool) -> None:
         """Raise KvferryError unless the reader expects the offered KV. ``ours`` and ``theirs`` are the block sizes."""
@@ -84,7 +87,7 @@ class _ClientPolicy:
         return offer.num_readers
 
     def find_intrusion(self, offer: Offer, request: Request, requested: Container[tuple[int, int]]) -> KvferryError | None:
-        return None  # Its readers are anonymous.
+        return None  # A client's readers do not identify themselves, so any request is accepted.
 
     def require_same_kv(self, offer: Offer, request: Request, ours: int, theirs: int, *, wants_kv: bool) -> None:
         for error, field, sent, wanted in (

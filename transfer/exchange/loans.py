@@ -41,12 +41,16 @@ class _Lending:
 
 
 class Loans:
-    """The loans of the rank whose pool has the ticket ``pool``. Call the methods in steps of its exchange."""
+    """Tracks the blocks that decode ranks are reading from this rank by NIXL.
+
+    ``pool`` is any ticket of the rank's pool. Call the methods under the lock of its exchange.
+    """
 
     def __init__(self, pool: Ticket | None, now: Callable[[], float]) -> None:
         self._pool = pool
         self._now = now
-        self._numbers = count(secrets.randbits(62))  # A late return must not match a loan of the next session.
+        # Loan numbers start at random, so that a late message cannot match a loan of the next session.
+        self._numbers = count(secrets.randbits(62))
         self._open: dict[int, _Lending] = {}
         self._compatible: Ticket | None = None
 
@@ -95,7 +99,7 @@ class Loans:
         return lending
 
     def end(self, returned: Returned | None) -> None:
-        """End a loan that its reader has returned, unless it has been aborted."""
+        """Finish the transfer whose NIXL read the decode rank has reported as ended, unless it has been aborted."""
         if returned and (lending := self._open.get(returned.number)):
             lending.end(returned, make_path_error(DevicePath.NIXL, returned.failure) if returned.failure else None)
 

@@ -18,7 +18,10 @@ _NUM_BYTES = 8 * _NUM_ENTRIES
 
 
 class Marks:
-    """Owns the file ``fd``, or a new one. Use it under one lock. Raises OSError or ValueError if it cannot be mapped safely."""
+    """Maps and owns the revocation marks in the file ``fd``, or in a new file.
+
+    Use it under one lock. Raises OSError or ValueError if it cannot be mapped safely.
+    """
 
     def __init__(self, fd: int | None = None) -> None:
         if fd is None:
@@ -35,7 +38,7 @@ class Marks:
             memory_fence()  # The mark must be visible before the memory is reused.
 
     def is_revoked(self, key: int) -> bool:
-        memory_fence()  # The memory must have been read before the mark is.
+        memory_fence()  # The transfer's reads of the KV must complete before the revocation mark is read.
         return self.fd < 0 or self._entries[key % _NUM_ENTRIES] >= key
 
     def close(self, *, revokes_all: bool = False) -> None:
@@ -45,5 +48,5 @@ class Marks:
             if revokes_all:
                 self._entries.cast("B")[:] = b"\xff" * _NUM_BYTES
                 memory_fence()
-            self._entries.release()  # That unmaps the file.
+            self._entries.release()  # Releasing the last view unmaps the file.
             os.close(fd)

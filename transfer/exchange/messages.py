@@ -66,7 +66,7 @@ __all__ = [
 
 MAX_BLOCKS = 1 << 22
 MAX_NAME = 1024
-"""The characters in a name that a rank passes on from its client. Escapes and suffixes may lengthen it."""
+"""The maximum length of a name that a rank passes on from its client. Escapes and suffixes may lengthen it."""
 MAX_DETAIL = 512
 
 Count: TypeAlias = Annotated[int, Meta(ge=0, le=MAX_BLOCKS)]
@@ -85,7 +85,7 @@ class Kind(IntEnum):
     """The protocol of an offer and its requests. :mod:`.kinds` has the rules of each."""
 
     VLLM = 0
-    """A digest identifies the KV, and the readers state their number."""
+    """Between vLLM engines. A digest identifies the KV, and each request states how many decode ranks will read it."""
     CLIENT = 1
     """Between two ``Client`` objects, as in SGLang. A name is used once, and the sender states the number of readers."""
 
@@ -94,16 +94,16 @@ class Action(IntEnum):
     """What a request asks of a prefill rank. :mod:`.actions` has a type for each."""
 
     SEND = 0
-    """Fill the grant of the request's ticket."""
+    """Send KV into the grant of the request's ticket."""
     WATCH = 1
-    """Answer whenever more of the reader's blocks are promised, and for the last time when ``end_block`` is."""
+    """Answer whenever the prefill rank can supply more blocks, and for the last time once it can supply up to ``end_block``."""
     AWAIT_START = 2
     """Answer once the prompt is offered. Unlike other requests, cancelling this does not end the hand-off."""
     NOTIFY = 3
     DECLINE = 4
     RENEW = 5
     RETURN = 6
-    """End a :class:`Loan`."""
+    """Report that the NIXL read of a :class:`Loan` has ended."""
     FINISH = 7
     """Count a reader of cache groups as served without sending it more, and answer with the offer's metadata."""
 
@@ -114,7 +114,7 @@ class Loan(Struct, frozen=True, omit_defaults=True):
     The lender may reuse the blocks at any time. Only the final answer, which follows :class:`Returned`, confirms that it did not.
 
     Attributes:
-        token: That of the lender's :class:`Exposed`, whose ``description`` comes with a probe.
+        token: The ID of the lender's cache, from :class:`Exposed`. That cache's ``description`` comes only with a probe.
         source: The lender's index among the sources of the fill.
         is_by_token: Whether parts of blocks must be read in the layouts of ``formats.order_by_token``.
     """
@@ -130,7 +130,7 @@ class Loan(Struct, frozen=True, omit_defaults=True):
 
 
 class Returned(Struct, frozen=True, omit_defaults=True):
-    """The reader has stopped reading a loan. ``failure`` says why it did not get everything."""
+    """Reports that a decode rank's NIXL read has ended. ``failure`` says why it did not get everything."""
 
     number: int
     num_bytes: Annotated[int, Meta(ge=0, le=1 << 48)] = 0
@@ -198,12 +198,15 @@ class Request(Message, frozen=True, tag=1):
 
     @property
     def kind(self) -> Kind:
-        """Released peers encode it in ``local_rank``."""
+        """Whether the request is from vLLM or a ``Client``. It follows from ``local_rank``, as earlier releases expect."""
         return Kind.VLLM if self.local_rank is None else Kind.CLIENT
 
 
 class Call(Message, frozen=True, tag=2):
-    """Carries a request. Its ticket travels as ``grant`` and the encoded rest, ``pool``, which is decoded once per peer."""
+    """Carries a request from one sidecar to another.
+
+    Its ticket travels as ``grant`` and the encoded rest, ``pool``, which is decoded once per peer.
+    """
 
     id: int
     request: Request
@@ -252,14 +255,17 @@ class Ping(Message, frozen=True, tag=5):
 
 Reply: TypeAlias = Callable[[Answer], None]
 Submit: TypeAlias = Callable[[Request, Ticket | None, Reply], Callable[[], object]]
-"""Starts a request and returns the function that cancels it. That and the reply may be called on any thread."""
+"""Starts a request and returns the function that cancels it. That function and the reply callback may be called on any thread."""
 
 
 # --- from a rank to its sidecar -------------------------------------------------------------------------------------------
 
 
 class Hello(Message, frozen=True, tag=10):
-    """Binds a channel to an attachment. ``max_staged`` is the number of blocks that one :class:`Stage` may name."""
+    """A rank's first message, which names its sidecar session.
+
+    ``max_staged`` is the number of blocks that one :class:`Stage` may name.
+    """
 
     attachment: int
     max_staged: Count = 0
@@ -303,27 +309,27 @@ class Offer(Message, frozen=True, tag=11):
 
     @property
     def kind(self) -> Kind:
-        """Released ranks encode it in ``num_readers``."""
+        """Whether the offer is from vLLM or a ``Client``. It follows from ``num_readers``, as earlier releases expect."""
         return Kind.CLIENT if self.num_readers else Kind.VLLM
 
 
 class PageState(IntEnum):
-    """Where the sidecar can read an offered block. Every state but the first is a promise."""
+    """Where the sidecar can read an offered block. In every state but UNKNOWN, the block needs no further prefill step."""
 
     UNKNOWN = 0
     DOWNLOADING = 1
     READY = 2
-    """In the arena."""
+    """The block can be read in the sidecar's shared memory."""
     COMPUTING = 3
-    """In the arena, as far as :class:`Layers` has reported."""
+    """The block is being computed in shared memory. The layers that :class:`Layers` has reported can be read."""
     ON_DEMAND = 4
-    """In slots, after a :class:`Stage`."""
+    """The rank downloads the block to a staging slot when the sidecar sends :class:`Stage`."""
     ON_DEVICE = 5
-    """In the exported device memory, or else on demand."""
+    """The block can be read from GPU memory by GPUDirect, and is staged on demand if that fails."""
 
 
 class Pages(Message, frozen=True, tag=12):
-    """Sets the state of ``count`` positions from ``first`` on. ON_DEMAND replaces only UNKNOWN.
+    """Sets the state of ``count`` blocks of an offer, from index ``first`` on. ON_DEMAND replaces only UNKNOWN.
 
     ``is_leased`` means that ``blocks`` are staging slots, which the rank keeps until :class:`Drained` or :class:`Released`.
     ``end_token`` says that this many leading tokens have been computed in all groups with full attention.
@@ -354,7 +360,10 @@ class Staged(Message, frozen=True, tag=14):
 
 
 class Withdraw(Message, frozen=True, tag=15):
-    """Ends an offer and fails its readers. With ``may_return`` and no readers so far, later ones wait for its repeat."""
+    """Ends an offer and fails its readers.
+
+    With ``may_return`` and no readers so far, later readers wait until the preempted prefill offers the prompt again.
+    """
 
     key: int
     error: KvferryError | None = None
@@ -368,7 +377,7 @@ class WithdrawName(Message, frozen=True, tag=16):
 
 
 class Expect(Message, frozen=True, tag=17):
-    """Requests :class:`Expected` once a reader has asked for ``name``."""
+    """Asks the sidecar to send :class:`Expected` once a reader has asked for ``name``."""
 
     name: RequestId
 
@@ -415,9 +424,10 @@ class Exposed(Message, frozen=True, tag=19):
 
 
 class Resident(Message, frozen=True, tag=20):
-    """The positions from ``first`` on are computed, in ``blocks`` of the exposed cache. Without blocks, they never will be.
+    """Reports that an offer's blocks from index ``first`` on are computed, and which ``blocks`` of the device cache hold them.
 
-    The last positions of cache groups come with the tables of all ``other_groups``.
+    Empty ``blocks`` mean that no direct path can read them. With cache groups, the last message also has the block tables of all
+    ``other_groups``.
     """
 
     key: int
@@ -436,7 +446,7 @@ class HeldLoad(Struct, frozen=True):
 
 
 class Holds(Message, frozen=True, tag=21):
-    """Lists all held loads of the rank."""
+    """Lists the rank's failed loads whose blocks cannot be reused yet, because a direct transfer may still write them."""
 
     loads: tuple[HeldLoad, ...]
 
@@ -450,7 +460,9 @@ FromRank: TypeAlias = (
 
 
 class Stage(Message, frozen=True, tag=30):
-    """Requests slots with the blocks at the [first, end) ``runs`` of positions. With ``pieces``, the run is of packed slots.
+    """Asks the rank to download the [first, end) ``runs`` of an offer's blocks to staging slots.
+
+    With ``pieces``, the run counts the slots into which those are packed.
 
     ``is_computed`` means that the pieces lie before the ``end_token`` of :class:`Pages`, and so wait for no kernel.
     """
@@ -463,21 +475,21 @@ class Stage(Message, frozen=True, tag=30):
 
 
 class Unstage(Message, frozen=True, tag=31):
-    """Ends a :class:`Stage`, whose slots no transfer reads any more."""
+    """Tells the rank to free the staging slots of a :class:`Stage`, which no transfer reads any more."""
 
     key: int
     job: int
 
 
 class Drained(Message, frozen=True, tag=32):
-    """Every reader is done with the leased :class:`Pages` that begin at ``first``."""
+    """Tells the rank to free the prefetched slots that begin at the offer's block ``first``, which every reader has received."""
 
     key: int
     first: int
 
 
 class Watched(Message, frozen=True, tag=33):
-    """A transfer waits for :class:`Layers` of this offer, or for :class:`Pages` that are downloading.
+    """Tells the rank that a transfer waits for this offer, so that it reports each layer and download without delay.
 
     The readers already have the [first, end) runs of positions in ``unwanted``.
     """
@@ -496,7 +508,7 @@ class Released(Message, frozen=True, tag=34):
 
 
 class Expected(Message, frozen=True, tag=35):
-    """The first reader's note, or why there will be none."""
+    """The response to :class:`Expect`: the note in the first request for ``name``, or the error that ended the hand-off."""
 
     name: RequestId
     note: bytes = b""
@@ -504,7 +516,7 @@ class Expected(Message, frozen=True, tag=35):
 
 
 class Opened(Message, frozen=True, tag=36):
-    """Names the grant of a fill."""
+    """Tells the rank which grant the sidecar has opened for a :class:`Fill`."""
 
     id: int
     grant: GrantId

@@ -15,10 +15,10 @@ _MAX_NAMES = 4096
 
 
 class Names:
-    """The most recent names of one rank. Methods return the messages for a rank that expects a name."""
+    """The recent hand-off names of one rank. Methods return the ``Expected`` messages to send if the rank waits for a name."""
 
     def __init__(self) -> None:
-        self._ended: dict[RequestId, bool] = {}  # with whether an offer of the name is refused
+        self._ended: dict[RequestId, bool] = {}  # Maps each ended hand-off to whether a new offer of its name is refused.
         self._causes: dict[RequestId, KvferryError] = {}
         self._notes: dict[RequestId, bytes] = {}
         self._expected: set[RequestId] = set()

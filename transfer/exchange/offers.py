@@ -68,8 +68,9 @@ _MAX_SENDS = 4096
 # Two instances that prefill for each other can both run out of blocks. Only expiry breaks that deadlock, so renewals must end.
 _MAX_RENEWED = 10
 _DEVICE_BACKOFF_SECONDS = 300.0
-_WHOLE = 1 - 1e-9  # the sum of all shares of an offer, less rounding
-_UNKNOWN_READER = NodeAddress(NodeId("unknown"), Incarnation("0"))  # A watch has no ticket that would name it.
+_WHOLE = 1 - 1e-9  # An offer is fully served when its requests' shares add up to 1, less a rounding error.
+# This stands for the decode rank of a request without a ticket, which has no address.
+_UNKNOWN_READER = NodeAddress(NodeId("unknown"), Incarnation("0"))
 _NO_READING = Reading(0, (), ())
 
 
@@ -78,7 +79,8 @@ class _Offer(Struct, eq=False):
     policy: Policy
     pages: PageTable
     sends: dict[int, _Send] = field(default_factory=dict)
-    requested: set[tuple[int, int]] = field(default_factory=set)  # readers and their credit numbers
+    # Each request for KV is recorded as its reader and segment number.
+    requested: set[tuple[int, int]] = field(default_factory=set)
     tallies: dict[NodeAddress, Tally] = field(default_factory=dict)
     reports: list[HandoffReport] = field(default_factory=list)
     num_layers: int = 0
@@ -88,9 +90,9 @@ class _Offer(Struct, eq=False):
     deadline: float = inf
     has_readers: bool = False
     is_watched: bool = False
-    is_direct: bool | None = None  # whether all its pushes were
+    is_direct: bool | None = None  # This is True if all transfers took a direct path, and None before the first.
     is_closed: bool = False
-    is_aborted: bool = False  # whether one side chose to end it, which says nothing about the link
+    is_aborted: bool = False  # An offer that either side ended on purpose is not counted as a failure of the link.
     error: KvferryError | None = None
 
 
@@ -103,7 +105,9 @@ class _Ahead(Struct):
 
 
 class _Send(Struct, eq=False):
-    """A request. The ticket's tokens before ``cursor`` have arrived, and those up to ``end`` are in the current push.
+    """The progress of a decode rank's request.
+
+    The ticket's tokens before ``cursor`` have arrived, and those up to ``end`` are in the current push.
 
     Attributes:
         credited: For a watch, the offer's tokens that its reader has asked for.
@@ -137,19 +141,20 @@ class OfferTable:
     """The offers of the rank at ``address``, whose pool has ``layout`` and stages up to ``max_staged`` blocks at a time."""
 
     def __init__(self, address: NodeAddress, layout: Layout, max_staged: int) -> None:
-        self.exposed: dict[int, m.Exposed] = {}  # by view
+        self.exposed: dict[int, m.Exposed] = {}  # Maps each view of the rank's cache to how direct paths can read it.
         self._address = address
         self._layout = layout
         self._size = layout.block_tokens
         self._max_staged = max_staged
         self._offers: dict[int, _Offer] = {}
-        self._named: dict[RequestId, _Offer] = {}  # open offers
+        self._named: dict[RequestId, _Offer] = {}  # Only offers that are still open can be found by name.
         self._names = Names()
         self._sends: dict[int, _Send] = {}
         self._waiting: dict[RequestId, dict[int, _Send]] = {}
         self._staging: dict[int, _Send] = {}
         self._jobs = count(1)
-        self._device_failures: dict[NodeAddress, tuple[float, str]] = {}  # the end of each peer's backoff, and its cause
+        # Maps each peer for which GPUDirect has failed to the time of the next attempt and the cause.
+        self._device_failures: dict[NodeAddress, tuple[float, str]] = {}
         self._commands: list[Command] = []
         self._now = 0.0
 
@@ -207,7 +212,8 @@ class OfferTable:
         if (offer := self._offers.get(event.key)) is not None:
             offer.is_aborted |= not offer.is_closed and isinstance(event.error, PeerUnavailableError | None)
             error = event.error or _explain_withdrawal(offer, event)
-            if event.may_return and offer.has_readers and not offer.is_closed:  # Their next requests must name this cause too.
+            # The readers' later requests must also report the preemption as their cause.
+            if event.may_return and offer.has_readers and not offer.is_closed:
                 self._names.keep_cause(offer.terms.name, error)
             self._close(offer, error, may_return=event.may_return)
 
@@ -233,12 +239,13 @@ class OfferTable:
             terms, policy, PageTable(sum(terms.lengths), self._size)
         )
         for send in list(self._waiting[terms.name].values()) if terms.name in self._waiting else ():
-            if send.state is SendState.WAITING:  # An earlier one may have ended the offer.
+            if send.state is SendState.WAITING:  # An earlier request may have ended the offer.
                 self._match(send, offer)
 
     def _update(self, offer: _Offer, event: m.Pages | m.Layers | m.Resident) -> None:
         if isinstance(event, m.Layers):
-            offer.num_layers = min(event.count, self._layout.layers - 1)  # The last layer comes with READY pages.
+            # The last layer counts as complete only when the rank reports the blocks as READY.
+            offer.num_layers = min(event.count, self._layout.layers - 1)
         elif isinstance(event, m.Resident):
             offer.pages.add_resident(event)
         else:
@@ -275,7 +282,8 @@ class OfferTable:
 
     def _release_if_idle(self, offer: _Offer) -> None:
         if offer.is_closed and not offer.sends and self._offers.pop(offer.terms.key, None) is not None:
-            if offer.terms.key < 0:  # Neither the rank nor the statistics know of a test pattern.
+            # A negative key marks a test pattern, which is reported to neither the rank nor the statistics.
+            if offer.terms.key < 0:
                 return
             self._commands.append(m.Released(offer.terms.key, tuple(offer.reports), offer.error, offer.is_direct))
             error = offer.error
@@ -368,14 +376,15 @@ class OfferTable:
         ticket = send.ticket
         terms = offer.terms
         if ticket is not None and (error := self._find_intrusion(offer, request)):
-            self._fail(send, error)  # The offer's own readers are unaffected.
+            self._fail(send, error)  # Only the foreign request fails, and the offer stays open for its real readers.
             return
         self._move(send, SendEvent.OFFERED)
         send.offer, offer.sends[send.call] = offer, send
         if isinstance(send.action, AwaitStart):
             self._finish(send, Answer())
             return
-        offer.has_readers = True  # A watcher counts, because it leases slots on the strength of this offer's promises.
+        # A rank that only watches also counts as a reader, because it leases staging slots for the promised blocks.
+        offer.has_readers = True
         if ticket is not None:
             offer.requested.add((request.reader, request.number))
             send.cursor = ticket.grant.cached_tokens
@@ -402,7 +411,7 @@ class OfferTable:
             self._note_credit(send, offer, ticket)
 
     def _note_credit(self, send: _Send, offer: _Offer, ticket: Ticket) -> None:
-        """Promise a reader what was held back until it had sent this request."""
+        """Record which tokens a reader has requested, and announce the further blocks that were withheld until it did."""
         base = send.request.first_block * self._size
         for watch in list(offer.sends.values()):
             if isinstance(watch.action, Watch) and watch.request.reader == send.request.reader:
@@ -508,23 +517,24 @@ class OfferTable:
     def _find_source(self, send: _Send, offer: _Offer, ticket: Ticket, cursor: int) -> Source | None:
         request = send.request
         max_staged = self._max_staged
-        if request.segment_blocks:  # One more, because the peer's blocks need not start where ours do.
+        # With unequal block sizes, one more block is staged, because the peer's blocks need not start where ours do.
+        if request.segment_blocks:
             theirs = ticket.layout.block_tokens
             max_staged = min(max_staged, -(-request.segment_blocks * theirs // self._size) + (theirs != self._size))
         uses_device = not (self._device_failures and ticket.target in self._device_failures)
         return choose_source(offer.pages, send.reading, ticket, request.first_block * self._size, cursor, max_staged, uses_device)
 
     def _watch_pages(self, offer: _Offer, unwanted: tuple[Run, ...] = ()) -> None:
-        """Have the rank report each layer and download at once, and not download the ``unwanted`` positions."""
+        """Have the rank report each finished layer and download without delay, and not download the ``unwanted`` positions."""
         if not offer.is_watched:
             offer.is_watched = True
             self._commands.append(m.Watched(offer.terms.key, unwanted))
 
     def _stage_ahead(self, send: _Send, offer: _Offer, ticket: Ticket) -> None:
-        """Have the next segment downloaded during the current push, if it has no slots."""
+        """Have the next segment downloaded during the current push, unless it is already in staging slots."""
         if send.request.pieces:
             return
-        with suppress(ConfigError):  # It is raised again when that segment's turn comes.
+        with suppress(ConfigError):  # A staging pool that is too small is reported when that segment is due.
             if (source := self._find_source(send, offer, ticket, send.end)) and source.state is PageState.ON_DEMAND:
                 send.ahead = _Ahead(next(self._jobs), source.end)
                 self._staging[send.ahead.job] = send
@@ -592,7 +602,8 @@ class OfferTable:
         tally.begin(self._now)
         grant = ticket.grant
         if send.request.segment_blocks and send.end < grant.tokens and send.source is not PageState.ON_DEVICE:
-            self._stage_ahead(send, offer, ticket)  # A push from the device may have to be repeated from slots.
+            # GPUDirect transfers skip this download of the next segment, because they may have to be repeated through staging.
+            self._stage_ahead(send, offer, ticket)
         if (send.cursor, send.end) != (grant.cached_tokens, grant.tokens):
             targets = grant.blocks[: -(-send.end // ticket.layout.block_tokens)]
             grant = Grant(grant.grant, grant.epoch, grant.request, targets, send.end, send.cursor, grant.checksum_every)
@@ -647,7 +658,8 @@ class OfferTable:
             backoff = UNREACHABLE_SECONDS if is_rdma_unreachable(error) else _DEVICE_BACKOFF_SECONDS
             self._device_failures[ticket.target] = self._now + backoff, error.why or error.what
         else:
-            if isinstance(error, StaleGrantError):  # The receiver's abort has overtaken its message.
+            # The receiver has revoked its grant, and its Cancel message has not arrived yet.
+            if isinstance(error, StaleGrantError):
                 offer.is_aborted, error = True, offer.policy.explain_stale_grant(offer.terms.name, error)
             self._close(offer, error or InternalError("a transfer ended without a report", where=WHERE))
             return
@@ -665,7 +677,8 @@ class OfferTable:
         num_blocks = -(-(grant.tokens - grant.cached_tokens) // ticket.layout.block_tokens)
         num_missing = request.num_blocks - request.num_cached
         share = num_blocks / num_missing if num_missing > 0 and not request.is_redundant else 1 / max(1, request.num_segments)
-        if request.view and not request.is_probe:  # Its reader is served by the packed requests or the FINISH that follow.
+        # A direct transfer of one view does not count as serving its reader. The staged requests or FINISH that follow do.
+        if request.view and not request.is_probe:
             share = 0
         lacks_metadata = terms.awaits_metadata and not offer.metadata
         if lacks_metadata and offer.served + share / offer.policy.count_readers(terms, request) >= _WHOLE:
@@ -722,7 +735,8 @@ class OfferTable:
             self._refuse(send.action, error)
 
     def _refuse(self, action: Wait, error: KvferryError) -> None:
-        if isinstance(action, AwaitStart) and isinstance(error, ProtocolError):  # Routers take that for an old engine.
+        # Routers would take a ProtocolError to mean that the engine is too old for AwaitStart.
+        if isinstance(action, AwaitStart) and isinstance(error, ProtocolError):
             error = StaleGrantError(error.what, where=WHERE, why=error.why)
         self._commands.append(Respond(action.call, Answer(error=error)))
 

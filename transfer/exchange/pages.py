@@ -17,20 +17,23 @@ _READABLE = bytes([PageState.READY, PageState.ON_DEMAND, PageState.ON_DEVICE])
 
 
 class PageTable:
-    """The state and source block of ``num_blocks`` positions. Runs are in tokens where the name says so."""
+    """The state and location of each of an offer's ``num_blocks`` blocks.
+
+    A run is a [first, end) range of indices into those blocks, or of tokens if the parameter is called ``token_runs``.
+    """
 
     def __init__(self, num_blocks: int, block_tokens: int) -> None:
         self.block_tokens = block_tokens
         self._states = bytearray(num_blocks)
         self._blocks = [0] * num_blocks
-        self._leases: dict[int, int] = {}  # the end of each leased run, by its first position
-        self._served: list[Run] = []  # token runs that one reader has received or does not need
+        self._leases: dict[int, int] = {}  # Maps the first block of each range that occupies staging slots to that range's end.
+        self._served: list[Run] = []  # Each entry is a range of tokens that one reader has received or does not need.
         self.resident: PageTable | None = None
         """The blocks of the rank's own cache, for direct paths."""
         self.is_scattered = False
-        """Whether some position has no such block, because its layers are in different blocks."""
+        """Whether direct paths cannot read the offer, because the layers of some block have different block IDs."""
         self.end_token = 0
-        """The number of leading tokens that packed requests can have before the rest is promised."""
+        """The number of leading tokens that resharding requests may read before the rest of the prompt is computed."""
         self._other_groups: tuple[tuple[int, ...], ...] = ()
 
     @property
@@ -42,7 +45,7 @@ class PageTable:
         return PageState.UNKNOWN not in self._states and PageState.COMPUTING not in self._states
 
     def update(self, pages: Pages) -> None:
-        """Raises ProtocolError if the message does not fit the offer."""
+        """Apply a rank's report of block states. Raises ProtocolError if the message does not fit the offer."""
         first = pages.first
         end = pages.first + pages.count
         if end > len(self._states) or len(pages.blocks) != pages.count * (pages.state in _ADDRESSED):
@@ -77,7 +80,7 @@ class PageTable:
         return resident._blocks[: None if end < 0 else end], len(self._states)
 
     def cover(self, token_runs: Iterable[Run]) -> list[Run]:
-        """Return the positions that hold the tokens. Beyond the offer, its last block is repeated."""
+        """Return the ranges of the offer's blocks that hold the tokens. Beyond the offer, its last block is repeated."""
         runs = []
         total = len(self._states)
         for low, high in token_runs:
@@ -114,7 +117,7 @@ class PageTable:
         return max(0, (first + len(states) - num_left) * self.block_tokens - low)
 
     def list_unpromised(self, token_runs: Iterable[Run]) -> tuple[Run, ...]:
-        """Return the whole blocks of those runs that are not fully promised."""
+        """Return, as ranges of whole blocks, those ``token_runs`` that the rank has not fully promised yet."""
         runs = [(-(-low // self.block_tokens), high // self.block_tokens) for low, high in token_runs]
         return tuple([run for run in runs if self._states.find(PageState.UNKNOWN, *run) >= 0])
 
@@ -122,12 +125,13 @@ class PageTable:
         self._served += token_runs
 
     def take_drained(self, num_readers: int, in_use: Sequence[Run]) -> list[int]:
-        """End the leases that ``num_readers`` readers are done with, and return their first positions."""
+        """Give up the staged ranges that all ``num_readers`` readers have received, and return the first block of each."""
         drained = []
         size = self.block_tokens
         for first, end in self._leases.items():
             is_served = _sum_overlaps(self._served, first * size, end * size) >= num_readers * (end - first) * size
-            if is_served and end < len(self._states) and not _sum_overlaps(in_use, first, end):  # The last block may repeat.
+            # The offer's last block stays staged, because it may be sent again to pad a reader's larger block.
+            if is_served and end < len(self._states) and not _sum_overlaps(in_use, first, end):
                 drained.append(first)
         for first in drained:
             end = self._leases.pop(first)

@@ -49,7 +49,10 @@ class Reading(Struct, frozen=True):
 
 
 def locate(offer: Offer, block_tokens: int, request: Request, ticket: Ticket | None) -> Reading:
-    """Return what ``request`` reads from an offer with blocks of ``block_tokens``. Raises KvferryError if they do not fit."""
+    """Return the tokens that ``request`` reads from an offer with blocks of ``block_tokens``.
+
+    Raises KvferryError if they do not fit.
+    """
     theirs = ticket.layout.block_tokens if ticket else request.block_tokens or block_tokens
     if ticket is not None:
         _check_ticket(offer, block_tokens, request, ticket)

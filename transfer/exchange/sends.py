@@ -36,11 +36,11 @@ class SendState(IntEnum):
     WAITING = auto()
     """The prompt has not been offered."""
     MATCHED = auto()
-    """It waits for pages."""
+    """The request has found its offer, and waits for blocks to become readable."""
     STAGING = auto()
     PUSHING = auto()
     ABORTING = auto()
-    """It has failed, but its transfer may still read the source."""
+    """The request has failed, but its transfer may still read the source."""
     GONE = auto()
 
 
@@ -83,7 +83,7 @@ class PushEnded(Struct, frozen=True):
 
 
 class Tick(Struct, frozen=True):
-    """Time has passed."""
+    """The periodic event on which deadlines are checked."""
 
 
 class Respond(Struct, frozen=True):
@@ -92,7 +92,10 @@ class Respond(Struct, frozen=True):
 
 
 class StartPush(Struct, frozen=True):
-    """Transfer the ticket's tokens from ``blocks``, of which ``num_layers`` leading layers are ready. ``key`` is the offer's."""
+    """Transfer the ticket's tokens from ``blocks``, of which ``num_layers`` leading layers are ready.
+
+    ``key`` identifies the offer.
+    """
 
     call: int
     key: int

@@ -11,7 +11,7 @@ __all__ = ["Serial"]
 
 
 class Serial:
-    """A lock under which a step that causes another step does not interrupt itself.
+    """Runs steps under one lock. A step that is started from within another is queued until that one has returned.
 
     Entering it as a context defers all steps to the end of the block. Do not nest that.
 

@@ -17,7 +17,7 @@ __all__ = ["Source", "choose_resident", "choose_source"]
 
 
 class Source(Struct, frozen=True):
-    """The ``runs`` of positions that hold a grant's tokens from the cursor up to ``end``."""
+    """The next part of a request to send: the ``runs`` of the offer's blocks that hold its unsent tokens up to ``end``."""
 
     state: PageState
     runs: list[Run]
@@ -34,7 +34,8 @@ def choose_source(
     ours = pages.block_tokens
     theirs = ticket.layout.block_tokens
     num_tokens = ticket.grant.tokens
-    if ours == theirs and len(reading.missing) == 1:  # Nearly always, the rest is one run that is ready.
+    # Fast path: the remaining blocks are nearly always one range that is ready in shared memory.
+    if ours == theirs and len(reading.missing) == 1:
         low = (reading.missing[0][0] - reading.first + shift + cursor) // ours
         if pages.is_ready(low, high := low - (cursor - num_tokens) // ours):
             return Source(PageState.READY, [(low, high)], num_tokens)
@@ -59,7 +60,7 @@ def choose_source(
 
 
 def choose_resident(resident: PageTable, reading: Reading, ticket: Ticket, shift: int, cursor: int) -> Source | None:
-    """Like :func:`choose_source`, for a direct path."""
+    """Return the longest run of whole blocks at ``cursor`` that a direct path can read, or None if there is none yet."""
     runs = resident.cover(reading.find_runs(shift + cursor, shift + ticket.grant.tokens))
     ours = resident.block_tokens
     num_blocks = _count_leading(resident.get_states(runs), PageState.ON_DEVICE)

@@ -37,10 +37,12 @@ def sum_reports(reports: Sequence[HandoffReport], num_tokens: int, detail: str, 
     if len(reports) == 1 and not detail and num_tokens in (0, last.tokens):
         return last
     return HandoffReport(
-        min([report.request for report in reports], key=len),  # Later segments have a suffix.
+        # The shortest name is the request's own, because later segments add a suffix.
+        min([report.request for report in reports], key=len),
         last.source,
         last.target,
-        max(reversed(reports), key=lambda report: report.bytes).path,  # Cache groups can take two.
+        # Cache groups can use different paths, so the path of the largest transfer is reported.
+        max(reversed(reports), key=lambda report: report.bytes).path,
         num_tokens or last.tokens,
         sum([report.bytes for report in reports]),
         sum([report.pages for report in reports]),

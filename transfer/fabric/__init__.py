@@ -1,1 +1,5 @@
-"""Reads and interprets the counters and settings of NICs and TCP connections."""
+"""Reads and interprets the counters and settings of NICs and TCP connections.
+
+Read ``diagnosis`` first. It explains a slow link from *signals*, which are counters under driver-independent names.
+``port_counters`` and ``netlink`` read them for RDMA ports, and ``tcp_info`` for TCP connections.
+"""

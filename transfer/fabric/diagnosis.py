@@ -54,7 +54,10 @@ class Cause(Enum):
 
 @dataclass(frozen=True, slots=True)
 class Diagnosis:
-    """``cause`` is None if the counters show no fault. ``is_capped`` means that --max-send-rate delayed the sender."""
+    """The explanation of a slow link.
+
+    ``cause`` is None if the counters show no fault. ``is_capped`` means that --max-send-rate delayed the sender.
+    """
 
     cause: Cause | None
     evidence: tuple[str, ...]
@@ -63,7 +66,7 @@ class Diagnosis:
 
 @dataclass(frozen=True, slots=True)
 class _Rule:
-    """Matches from ``min_count`` events, if they are also at least ``min_ratio`` of the packet counter ``per``."""
+    """A rule that applies if a counter rose by at least ``min_count``, and by at least ``min_ratio`` of the counter ``per``."""
 
     cause: Cause | None
     signal: Signal

@@ -71,7 +71,8 @@ class PortCounters:
         for name, signal in self._signals.items():
             if (value := read(name)) is not None:
                 last = self._last.get(name, value)
-                deltas[signal] += value - last if value >= last else value  # It was reset, or wrapped around.
+                # A counter that has decreased was reset or has wrapped around.
+                deltas[signal] += value - last if value >= last else value
                 self._last[name] = value
         return deltas
 

@@ -27,7 +27,7 @@ _TCP_INFO = struct.Struct("=2xB65xI28xI44xI4xI8xQQ12xI16xI")
 class _Info(NamedTuple):
     """The fields that _TCP_INFO selects from struct tcp_info. Times are microseconds. Old kernels leave the last ones at 0."""
 
-    retransmits: int = 0  # consecutive timeouts
+    retransmits: int = 0  # The kernel counts consecutive retransmission timeouts here.
     rtt: int = 0
     total_retrans: int = 0
     min_rtt: int = 0
@@ -52,7 +52,7 @@ class TcpSample:
 class _Connection:
     peer: str
     local_address: str
-    name: str  # the target of its links in /proc/self/fd
+    name: str  # The socket appears under this name in /proc/self/fd.
     fd: int = -1
     last: _Info = field(default_factory=_Info)
 
@@ -69,7 +69,7 @@ class TcpConnections:
             self._connections.append(_Connection(peer, sock.getsockname()[0], name))
 
     def sample(self) -> list[TcpSample]:
-        """Sample all open connections, and forget the others."""
+        """Sample all open connections, and forget those that have closed."""
         samples = []
         descriptors: dict[str, int] = {}
         for _ in range(len(self._connections)):

@@ -1,7 +1,10 @@
 """Decides which writes a receiver accepts, and when their blocks may be reused. Pure package.
 
-``table`` tracks every grant of a pool, ``states`` has the transitions of one grant, and ``arrivals`` records the pages and
-checksums that its writers have delivered.
+A *grant* lets *writers*, the sending ranks, fill some blocks of a pool. Its *window* is the bytes that they may modify, and has
+*quiesced* once it is closed and no write is in progress. The receiver then *adopts* the blocks of a complete grant.
+
+Read ``table`` first. It tracks every grant of a pool, ``states`` has the transitions of one grant, and ``arrivals`` records the
+pages and checksums that its writers have delivered.
 """
 
 from kvferry.transfer.grants.table import (

@@ -58,7 +58,8 @@ class Arrivals:
         self._shard = own.shard
         self._head_bytes = own.cell_bytes // layout.heads
         self._writers: dict[Shard, _Writer] = {}
-        self._latest: _Writer | None = None  # Most grants have one writer, and looking it up hashes layouts.
+        # The latest writer is cached, because most grants have only one, and a lookup would hash layouts.
+        self._latest: _Writer | None = None
         self.num_missing = layout.layers * layout.heads * (grant.tokens - grant.cached_tokens)
 
     @property
@@ -81,7 +82,8 @@ class Arrivals:
     def find_complete_end(self) -> int:
         """Return the token up to which every head of every layer has arrived."""
         first = self._grant.cached_tokens
-        if self._latest is not None and self._latest.shard is self._shard:  # There can be no other writer.
+        # A writer that supplies the receiver's whole shard is the grant's only writer.
+        if self._latest is not None and self._latest.shard is self._shard:
             return self._latest.pages.find_end(first)
         if sum([len(layers) * len(heads) for layers, heads in self._writers]) < self._layout.layers * self._layout.heads:
             return first
@@ -183,7 +185,7 @@ class Arrivals:
 
 
 def _take_next(writer: _Writer, placed: PlacedChecksums, where: Where) -> Sequence[int]:
-    """Return the checksums that now continue the writer's, and keep those that are early. Raises ProtocolError."""
+    """Return the checksums that are next in order, and buffer those that arrived early. Raises ProtocolError."""
     checked = writer.checked
     num_received = len(writer.checksums)
     if placed.first_block not in checked or (first := checked.index(placed.first_block)) + len(placed) > len(checked):

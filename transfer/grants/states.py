@@ -34,7 +34,7 @@ class GrantState(Enum):
     REVOKING = auto()
     GONE = auto()
 
-    __hash__ = object.__hash__  # Enum.__hash__ runs in Python.
+    __hash__ = object.__hash__  # The identity hash is faster than Enum.__hash__, which runs in Python.
 
 
 class GrantEvent(Enum):
@@ -56,7 +56,7 @@ class GrantEvent(Enum):
     CHECKSUM_MISMATCH = auto()
     ADOPTED = auto()
 
-    # Released names.
+    # Earlier releases exported the events under these names.
     BROKE = PROTOCOL_ERROR
     TAKEN_BACK = REVOKED
     QUIET = QUIESCED

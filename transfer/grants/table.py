@@ -1,4 +1,4 @@
-"""Track the grants that a daemon has issued. Pure module: ``now`` is an argument, and effects are returned as commands.
+"""Track the grants that a sidecar has issued. Pure module: ``now`` is an argument, and effects are returned as commands.
 
 The transport checks each write against the grant's *window*, the bytes it may modify, and then reports it to this table. A grant
 moves through these states according to :data:`TRANSITIONS`:
@@ -78,7 +78,7 @@ def writable(layout: Layout, grant: Grant) -> Extents:
 
 
 def find_writable_planes(layout: Layout, grant: Grant) -> Planes:
-    """Return the result of :func:`writable` in compact form."""
+    """Return the byte ranges that the grant's writer may modify, as one list of ranges and the offsets at which it repeats."""
     num_skipped, first_token = divmod(grant.cached_tokens, layout.block_tokens)
     expected = PagesReady(layout.first_layer, layout.layers, first_token, grant.tokens - grant.cached_tokens)
     return find_planes(replace(layout, windows=()) if layout.windows else layout, grant.blocks[num_skipped:], expected)
@@ -92,7 +92,7 @@ class _Entry(Struct):
     owner: OwnerId
     deadline: float
     arrivals: Arrivals
-    writable: int  # a bit per block
+    writable: int  # The mask has a bit for each block that the grant may write.
     state: GrantState = GrantState.GRANTED
 
 
@@ -168,7 +168,7 @@ class GrantTable:
         return (entry.grant, num_layers) if num_layers else None
 
     def find_token_progress(self, grant: GrantId, source: Layout | None) -> tuple[Grant, int] | None:
-        """Like :meth:`find_progress`, but return the token up to which the writer has completed all layers."""
+        """Return a grant and the token up to which a writer has completed all layers, or None if there is nothing to checksum."""
         entry = self._entries.get(grant)
         if entry is None or entry.state is not GrantState.GRANTED:
             return None

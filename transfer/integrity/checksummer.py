@@ -40,7 +40,7 @@ log = logging.getLogger(__name__)
 _MAX_INLINE_BYTES = 512 << 10
 # A caller that has nothing else to wait for hashes this much itself. It is twice the sampled part of the largest frame.
 _MAX_AWAITED_BYTES = 16 << 20
-# Earlier steps leave up to this much for the end.
+# Background hashing stops when at most this many bytes remain, which are hashed at the end of the transfer.
 _MAX_TAIL_BYTES = 128 << 10
 
 ChecksumCallback = Callable[[Sequence[int]], None]
@@ -79,11 +79,13 @@ class Checksummer:
         self._regions = regions
         self._region = region
         self._lock = threading.Lock()
-        self._queue: SimpleQueue[_Work | None] = SimpleQueue()  # An executor would cost each hand-off several times as much.
+        # A plain queue costs each hand-off several times less than a ThreadPoolExecutor.
+        self._queue: SimpleQueue[_Work | None] = SimpleQueue()
         self._thread: threading.Thread | None = None
         self._workers: native.HashWorkers | None = None
         self._is_closed = False
-        self._geometry: _Geometry | None = None  # of the latest hand-off, because a lookup by layouts is slow
+        # The latest hand-off's geometry is kept, because looking it up by layouts is slow.
+        self._geometry: _Geometry | None = None
 
     def start(self, blocks: Blocks, target: Layout, grant: Grant, told: ChecksumCallback, pool: Layout | None = None) -> None:
         layout = pool or self._layout
@@ -94,7 +96,10 @@ class Checksummer:
         return self._regions.memory(self._region)
 
     def _start_hashing(self, hasher: native.Hasher, num_steps: int = 1, total: int = 1) -> None:
-        """Advance ``hasher`` in the background. If no thread can be started, the work is left to whoever finishes it."""
+        """Advance ``hasher`` in the background.
+
+        If no thread can be started, the work is left to the thread that collects the result.
+        """
         with self._lock:
             if self._is_closed:
                 return
@@ -141,7 +146,7 @@ class Checksummer:
                 item[1]()
             except Exception:  # One failure must not block later hand-offs.
                 log.exception("checksum computation failed %s", shown(request=item[0].request, grant=item[0].grant))
-            del item  # It refers to a hand-off, which must not outlive its work.
+            del item  # The work item would otherwise keep its hand-off alive while this thread is idle.
 
 
 class RunningChecksums:
@@ -157,14 +162,18 @@ class RunningChecksums:
             geometry = checks._geometry = _Geometry(pool, target, *_measure_overlap(pool, target))
         self._pool, self._target, self._num_steps, self._num_layers, self._token_bytes, self._pattern = geometry
         self._blocks = blocks
-        self._grant = grant  # narrowed to the tokens that advance_tokens() has not taken
-        self._parts: list[native.Hasher] = []  # for the tokens that it has taken
-        self._hasher: native.Hasher | None = None  # Planning waits for the first step, so that it does not delay any page.
+        self._grant = grant  # The grant is narrowed to the tokens that advance_tokens() has not started to hash.
+        self._parts: list[native.Hasher] = []  # These hashers cover the tokens that advance_tokens() has started.
+        # The hasher is created on first use, so that planning its ranges delays no page.
+        self._hasher: native.Hasher | None = None
         self._step_bytes = self._count_bytes(grant) // self._num_steps
         self._num_started = 0
 
     def advance(self, num_layers: int) -> None:
-        """Report that ``num_layers`` leading layers are final. To limit wake-ups, each step takes at least half of the rest."""
+        """Report that ``num_layers`` leading layers are final.
+
+        To limit wake-ups, each background job hashes at least half of the remaining layers.
+        """
         if num_layers >= self._num_layers:
             self.advance_all()
         elif self._num_started + self._num_steps <= 2 * num_layers < 2 * self._num_steps:
@@ -184,7 +193,7 @@ class RunningChecksums:
                 self._checks._start_hashing(self._parts[-1])
 
     def advance_all(self) -> bool:
-        """Report that all pages are final. Return whether the last step runs in the background."""
+        """Report that all pages are final. Return whether the remaining hashing runs in the background."""
         self._start(self._num_steps, _MAX_INLINE_BYTES)
         return self._num_started == self._num_steps
 
@@ -199,7 +208,7 @@ class RunningChecksums:
         return checksums
 
     def finish_inline(self, *, is_awaited: bool = True) -> Sequence[int] | None:
-        """Like :meth:`finish`, but start nothing if too much work remains."""
+        """Compute the remaining checksums on this thread and return all, or return None if too much work remains."""
         hashers = self._list_hashers()
         num_remaining = 0
         for hasher in hashers:
@@ -211,7 +220,7 @@ class RunningChecksums:
         return [*self._parts, self._hasher]
 
     def _start(self, num_steps: int, min_bytes: int) -> None:
-        """Start the leading ``num_steps`` if more than ``min_bytes`` have not been started."""
+        """Start hashing the first ``num_steps`` layers in the background, unless at most ``min_bytes`` are left to start."""
         if (self._num_steps - self._num_started) * self._step_bytes > min_bytes:
             self._num_started, self._hasher = num_steps, self._hasher or self._plan(self._grant)
             self._checks._start_hashing(self._hasher, num_steps, self._num_steps)
@@ -251,7 +260,7 @@ class _Geometry(NamedTuple):
 
 @lru_cache
 def _measure_overlap(pool: Layout, target: Layout) -> tuple[int, int, int, native.BlockPattern | None]:
-    """Return the other fields of a :class:`_Geometry`."""
+    """Return the hashing steps, shared layers, bytes per token and block pattern of a transfer between two layouts."""
     (layers, heads), cell_bytes, _ = find_overlap(pool, target)
     is_regular = layers and heads and pool.block_tokens == target.block_tokens and not (pool.windows or pool.layer_dims)
     pattern = _build_pattern(pool, target) if is_regular else None

@@ -41,7 +41,7 @@ CHECKSUM_EVERY = {Verify.OFF: 0, Verify.SAMPLED: 64, Verify.FULL: 1}
 MAX_CHECKSUMS = 4096
 """Maximum number of checksums per frame. Longer lists are split so that every frame but the last is full."""
 
-_LAYOUT_CACHE_SIZE = 64  # distinct target layouts
+_LAYOUT_CACHE_SIZE = 64  # Plans are cached for this many distinct target layouts.
 
 
 class Summed(NamedTuple):
@@ -99,7 +99,7 @@ def checksummed(pool: Layout, blocks: Blocks, target: Layout, grant: Grant) -> S
 
 
 def find_whole_blocks(pool: Layout, blocks: Blocks, target: Layout, grant: Grant) -> Sequence[int]:
-    """Return the local block that each checksum covers, or nothing unless :func:`plan_first_block` describes them all."""
+    """Return the local block that each checksum covers, or nothing unless all are whole blocks of the same shape."""
     size = target.block_tokens
     checked = checked_blocks(target, grant)
     is_whole = checked and checked[0] * size >= grant.cached_tokens and (checked[-1] + 1) * size <= grant.tokens
@@ -154,7 +154,7 @@ def differing(ours: Sequence[int], theirs: Sequence[int]) -> list[int]:
 @lru_cache(_LAYOUT_CACHE_SIZE)
 def _make_spaced_layout(target: Layout) -> Layout:
     """Return a block-major layout with twice the blocks. Using only its even blocks keeps runs from merging across blocks."""
-    if target.layer_dims:  # Such a layout cannot be block-major, so the caller converts its offsets.
+    if target.layer_dims:  # A layout with layers of unequal size cannot be block-major, so the caller converts its offsets.
         return replace(target, blocks=2 * target.blocks, layer_order=tuple(range(target.layers)))
     order = (Axis.BLOCK, *(axis for axis in target.order if axis is not Axis.BLOCK))
     return replace(target, blocks=2 * target.blocks, order=order)

@@ -23,7 +23,8 @@ class Coverage:
     """
 
     def __init__(self, layers: int) -> None:
-        self._band_starts = [0, layers]  # first layer of each band, followed by the end of the last band
+        # The list has the first layer of each group of equal layers, and then the end of the last group.
+        self._band_starts = [0, layers]
         self._intervals: list[Bounds] = [()]
         self.cells = 0
 
@@ -33,11 +34,13 @@ class Coverage:
         end = span.first_token + span.tokens
         starts = self._band_starts
         stop = span.first_layer + span.layers
-        if starts == [span.first_layer, stop] and not _overlaps(self._intervals[0], first, end):  # all layers at once
+        # Fast path: the span covers all layers at once.
+        if starts == [span.first_layer, stop] and not _overlaps(self._intervals[0], first, end):
             self._intervals[0] = _insert_interval(self._intervals[0], first, end)
             self.cells += span.layers * span.tokens
             return
-        if self._intervals == [(first, end), ()] and starts[1] == span.first_layer and stop < starts[2]:  # the next layers
+        # Fast path: the span has the same tokens for the next layers.
+        if self._intervals == [(first, end), ()] and starts[1] == span.first_layer and stop < starts[2]:
             starts[1] = stop
             self.cells += span.layers * span.tokens
             return
@@ -58,7 +61,8 @@ class Coverage:
 
     def whole_layers(self, first: int, end: int) -> int:
         """Return the number of leading layers that cover exactly the tokens [first, end)."""
-        return self._band_starts[1] if self._intervals[0] == (first, end) else 0  # Equal adjacent bands are merged.
+        # The first band has all such layers, because adjacent layers with equal coverage are merged.
+        return self._band_starts[1] if self._intervals[0] == (first, end) else 0
 
     def find_end(self, first: int) -> int:
         """Return the end of the tokens that every layer covers from ``first`` on, which must be the lowest possible token."""
@@ -90,7 +94,8 @@ class Coverage:
 
 def _overlaps(bounds: Bounds, first: int, end: int) -> bool:
     index = bisect_right(bounds, first)
-    return index % 2 == 1 or (index < len(bounds) and bounds[index] < end)  # starts inside an interval or reaches the next
+    # The range overlaps if it starts inside an interval or reaches the next one.
+    return index % 2 == 1 or (index < len(bounds) and bounds[index] < end)
 
 
 def _insert_interval(bounds: Bounds, first: int, end: int) -> Bounds:

@@ -18,7 +18,7 @@ from kvferry.transfer.prefix_hashes import hash_blocks, shorten_hash
 
 KvEvent = Mapping[str, Any]
 
-# SGLang's pages have one token by default. Routers get a hash for this many.
+# SGLang's pages have one token by default. Routers then get one hash for this many tokens.
 _SINGLE_TOKEN_STRIDE = 16
 _FULL_ATTENTION = ("full_attention", "mla_attention", "sink_full_attention")
 
@@ -49,7 +49,7 @@ class EventReader:
 
     @property
     def block_tokens(self) -> int:
-        """Tokens per hash of a run."""
+        """The number of tokens that each hash sent to routers covers."""
         return self.page_tokens * self.tree.stride
 
     def clear(self, *, is_complete: bool) -> None:
@@ -59,11 +59,11 @@ class EventReader:
         self._has_all_events = is_complete
 
     def apply(self, events: Iterable[KvEvent], now: float) -> None:
-        removed: list[int | bytes] = []  # vLLM has an event for each block.
+        removed: list[int | bytes] = []  # Removals are batched, because vLLM sends a separate event for each block.
         for event in events:
             kind = event["type"]
             if kind == "BlockRemoved":
-                self.removed_at = now  # Of any tier or group, such as a recurrent state.
+                self.removed_at = now  # An eviction counts even in another tier or cache group, such as a recurrent state.
                 if self._follows(event):
                     removed += event["block_hashes"]
             elif kind == "AllBlocksCleared":
@@ -82,7 +82,7 @@ class EventReader:
         group = event.get("group_idx") or 0
         if self._group is None and event.get("kv_cache_spec_kind") in _FULL_ATTENTION:
             self._group = group
-            if group:  # Group 0 has stood in so far.
+            if group:  # Group 0 was followed until the full-attention group was known, so its block size is forgotten.
                 self.page_tokens = 0
         return group == (self._group or 0)
 
@@ -92,7 +92,7 @@ class EventReader:
 
     def _store(self, event: KvEvent, now: float) -> None:
         size = event["block_size"]
-        if size < max(self.page_tokens, 1):  # It is a part of a block.
+        if size < max(self.page_tokens, 1):  # An event for less than a whole block is ignored.
             return
         if size > self.page_tokens:
             self.page_tokens = size
@@ -132,7 +132,7 @@ class EventReader:
 
 
 def _pack_names(engine_hashes: Sequence[Any]) -> bytes:
-    for code in "Qq":  # vLLM's numbers are unsigned, and SGLang's signed.
+    for code in "Qq":  # vLLM's hashes are unsigned, and SGLang's signed.
         with suppress(OverflowError, TypeError):
             return array(code, engine_hashes).tobytes()
     return array("Q", map(shorten_hash, engine_hashes)).tobytes()
@@ -150,9 +150,12 @@ def _read_scope(event: KvEvent) -> tuple[tuple[str, ...], str]:
 
 
 def _read_tokens(event: KvEvent) -> npt.NDArray[np.uint32]:
-    """Return the tokens to hash. All images have the same placeholders, so a digest of a block's media replaces one."""
+    """Return the tokens to hash.
+
+    All images have the same placeholders, so a digest of a block's media replaces its first token.
+    """
     ids = event["token_ids"]
-    if len(ids) and isinstance(ids[0], list | tuple):  # With EAGLE, SGLang pairs each with the next.
+    if len(ids) and isinstance(ids[0], list | tuple):  # With EAGLE, SGLang pairs each token with the next.
         ids = [pair[0] for pair in ids]
     tokens = np.frombuffer(array("q", ids), np.int64).astype(np.uint32)
     extra_keys = event.get("extra_keys") or ()

@@ -58,10 +58,11 @@ class BlockTree:
         self._by_first: dict[int, Segment] = {}
         self._by_last: dict[int, Segment] = {}
         self._by_key: dict[int, Segment] = {}
-        self._num_aliases = Counter[int]()  # By key: further segments with the same single hash, but other names.
-        self._num_copies = Counter[int]()  # By name: the copies besides the first.
-        self._survivors: set[int] = set()  # The blocks that are here only because a copy was counted.
-        self._unsettled: set[int] = set()  # Removed names that were not at the end of a segment.
+        # Counts the extra segments that share a router hash although their engine hashes differ.
+        self._num_aliases = Counter[int]()
+        self._num_copies = Counter[int]()  # Counts the extra copies that the engine has cached of each block.
+        self._survivors: set[int] = set()  # These blocks were removed once, and stay only because another copy was counted.
+        self._unsettled: set[int] = set()  # Removed blocks in the middle of a segment wait here for the next scan.
         self._changed: set[int] = set()
 
     @property
@@ -96,7 +97,7 @@ class BlockTree:
         return None
 
     def split_after(self, name: int) -> Segment | None:
-        """Make a block the last of its segment, and return that. Return None if the block is unknown."""
+        """Make a block the last of its segment, and return the segment. Return None if the block is unknown."""
         found = self.find(name)
         if found is None:
             return None
@@ -130,7 +131,10 @@ class BlockTree:
             start = end
 
     def remove(self, packed: bytes) -> None:
-        """Remove one copy per packed name. Blocks inside a segment remain until :meth:`settle`."""
+        """Remove one copy of each block whose engine hash is in ``packed``.
+
+        Blocks inside a segment remain until :meth:`settle`.
+        """
         names = memoryview(packed).cast("Q")
         if not (self._num_copies or self._survivors):
             names = names[: self._remove_whole_segments(packed)]
@@ -155,7 +159,7 @@ class BlockTree:
         self.remove(array("Q", self._survivors).tobytes())
 
     def settle(self) -> None:
-        """Complete the removals, in one scan."""
+        """Find and remove, in one scan, the evicted blocks that lie in the middle of segments."""
         gone = self._unsettled
         if not gone:
             return
@@ -171,16 +175,19 @@ class BlockTree:
         for index in set(np.searchsorted(ends, candidates[is_gone], side="right").tolist()):
             if self._by_first.get(segments[index].list_names()[0]) is segments[index]:
                 self._remove_from(segments[index], gone)
-            else:  # An earlier removal has split it.
+            else:  # An earlier removal has split the segment, so another scan is needed.
                 self._unsettled = gone
         self.settle()
 
     def discard_unsettled(self) -> None:
-        """Take the incomplete removals to be of unknown blocks, instead of scanning for them."""
+        """Drop the pending removals without a scan, on the assumption that their blocks were never in the tree."""
         self._unsettled.clear()
 
     def _remove_whole_segments(self, packed: bytes) -> int:
-        """Remove the segments that ``packed`` ends with, as it does for a node of SGLang's tree. Return the names left."""
+        """Remove the segments that ``packed`` ends with, as it does for a node of SGLang's tree.
+
+        Return the number of blocks left.
+        """
         names = memoryview(packed).cast("Q")
         end = len(names)
         while end and (last := self._by_last.get(names[end - 1])) and packed.endswith(last.names, 0, end * HASH_BYTES):
@@ -189,13 +196,14 @@ class BlockTree:
         return end
 
     def _store_again(self, new: Segment) -> int:
-        """Return how many of the first blocks are in the segment that starts alike, and end that segment after them."""
+        """Return how many leading blocks of ``new`` an existing segment already has, and split that segment after them."""
         names = new.list_names()
         known = self._by_first[names[0]]
         num_common = len(known)
         if not new.names.startswith(known.names):
             num_common = sum(ours == theirs for ours, theirs in zip(known.list_names(), names, strict=False))
-        if not new.hashes.startswith(known.hashes):  # Even equal names have other hashes if their parent was unknown then.
+        # The same blocks have different router hashes if their parent was unknown when they were first stored.
+        if not new.hashes.startswith(known.hashes):
             self._unlink(known)
             self._link(new.cut(0, num_common, is_fork=True), known.cut(num_common, len(known)))
         elif num_common < len(known):
@@ -204,7 +212,10 @@ class BlockTree:
         return num_common
 
     def _count_unknown(self, new: Segment) -> int:
-        """Return the blocks before a later one that starts a segment or a run. There is one if ``new`` fills a hole."""
+        """Return how many leading blocks of ``new`` are missing from the tree.
+
+        Later ones exist already if ``new`` fills a hole.
+        """
         names = new.list_names()
         if not self._by_first.keys().isdisjoint(names):
             names = names[: next(index for index, name in enumerate(names) if name in self._by_first)]
@@ -235,7 +246,7 @@ class BlockTree:
         gone.difference_update(names)
 
     def _link(self, *segments: Segment) -> None:
-        """Index segments. With speculative decoding, a name also covers the next token, so two names can have one hash.
+        """Index segments. With speculative decoding, an engine hash also covers the next token, so two can share a router hash.
 
         Segments that start with the same hash are cut after it. Their runs are then equal, and each remainder has its own key.
         """

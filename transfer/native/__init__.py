@@ -1,7 +1,7 @@
 """Selects the data-plane implementation: the compiled core, or the pure-Python fallback if the core is missing or disabled.
 
-Both have the same API, which is documented in the ``fallback`` package. They also speak the same protocol, so either can be
-the peer of the other.
+Both have the same API, which is documented in the ``fallback`` package. They also speak the same protocol, so either can be the
+peer of the other. Read ``fallback/endpoint.py`` first.
 
 In the core, ``endpoint.cpp`` owns the links, which have a folder for each path (``shm``, ``tcp``, ``rdma``) and share ``common``.
 Their work runs as tasks of ``common/reactor.cpp``, on threads that the whole process shares.
@@ -62,7 +62,7 @@ def describe_implementation(detail: str | None = None) -> str:
 
 
 def _select_implementation() -> tuple[Any, str]:
-    required = native_required()  # Read it first, so that an invalid value is rejected even if the core loads.
+    required = native_required()  # The setting is read first, so that an invalid value is rejected even if the core loads.
     if native_allowed():
         try:
             return importlib.import_module("kvferry.transfer.native._core"), "native core"
@@ -100,7 +100,7 @@ if TYPE_CHECKING:
     from kvferry.transfer.native._core import Prompt as Prompt
     from kvferry.transfer.native.fallback import Doorbell, Endpoint, Link, checksums, copy, create_doorbell, create_ring
 
-    block_state: object  # kvstore/native_pool.pyi describes it.
+    block_state: object  # kvstore/native_pool.pyi has the types of this submodule.
 else:
     _chosen, DETAIL = _select_implementation()
     Doorbell = _chosen.Doorbell

@@ -20,7 +20,7 @@ _Argument = TypeVar("_Argument")
 _Result = TypeVar("_Result")
 _Bytes: TypeAlias = npt.NDArray[np.uint8]
 _Words: TypeAlias = npt.NDArray[np.uint64]
-_Ranges: TypeAlias = list[tuple[int, int, int, int]]  # (offset, size, address, key), in ascending order
+_Ranges: TypeAlias = list[tuple[int, int, int, int]]  # Each entry is (offset, size, address, key), in ascending order
 
 def limit_copy(
     dst: _Bytes, src: _Bytes, dst_offsets: _Words, src_offsets: _Words, lengths: _Words, threads: int, streamed: bool
@@ -81,9 +81,10 @@ class Polled:
     # Makes one current or future wait() return, even without keys.
     @staticmethod
     def interrupt() -> None: ...
-    # Continues a held source for up to `seconds`. Call wait() or interrupt() afterwards.
+    # Lets the poller drive a link or endpoint that wait() returned again, with a timeout of `seconds`. Call wait() or interrupt()
+    # afterwards.
     def resume(self, seconds: float, /) -> None: ...
-    # Takes a held source out of the poller.
+    # Takes a link or endpoint that wait() returned out of the poller.
     def remove(self) -> None: ...
 
 # Computes the result of checksums() in steps. Absent if built without xxhash.h.
@@ -106,7 +107,7 @@ class HashWorkers:
     def __init__(self, memory: _Bytes) -> None: ...
     # Starts Hasher.advance() in the background. A later call of that method does whatever is left.
     def start(self, hasher: Hasher, done: int, total: int, /) -> None: ...
-    # No worker reads the memory afterwards.
+    # Stops the hashing. No worker reads the memory afterwards.
     def close(self) -> None: ...
 
 # Returns the CPU seconds that Python threads have spent in the core without the GIL, and the time.monotonic() at which the
@@ -193,7 +194,7 @@ class VerbsLink(Link, metaclass=ABCMeta):
     def gone_rails(self) -> list[tuple[int, int]]: ...
     # Returns the bytes transferred per rail since the previous call. A retired rail transfers no more.
     def carried(self) -> dict[int, int]: ...
-    # Likewise returns how long each rail had requests posted.
+    # Returns how long each rail had requests posted since the previous call.
     def busy_seconds(self) -> dict[int, float]: ...
     # Sets the bytes in flight per rail, and the work requests per doorbell (0 for a whole slice).
     def set_limits(self, max_bytes: int, max_chain: int, /) -> None: ...

@@ -36,7 +36,7 @@ T = TypeVar("T")
 
 MIXED_HINT = "Set --mtls-dir on both sides or on neither."
 
-_RECORD_HEADER = struct.Struct("!BHH")  # content type, version, length
+_RECORD_HEADER = struct.Struct("!BHH")  # A TLS record starts with its content type, version and length.
 _CONTENT_TYPES = range(20, 24)
 _MAX_RECORD_BYTES = 1 << 14
 _TRUST_HINT = "Check that both certificates are current and that each side's ca.crt includes the other's CA."
@@ -155,7 +155,7 @@ class _Session:
                 self._read_record()
             except ssl.SSLError as error:
                 with contextlib.suppress(OSError):
-                    self._flush()  # The alert tells the peer why.
+                    self._flush()  # The TLS alert tells the peer why the handshake failed.
                 is_alert = "ALERT" in (error.reason or "")
                 what = "the peer rejected the local certificate" if is_alert else "the peer failed authentication"
                 raise PermissionDeniedError(what, why=describe_tls_error(error), hint=_TRUST_HINT) from error

@@ -67,7 +67,7 @@ def set_options(sock: socket.socket) -> None:
 def _is_same_host(sock: socket.socket) -> bool:
     try:
         return bool(sock.getpeername()[0] == sock.getsockname()[0])
-    except OSError:  # Already disconnected; the first I/O call will report it.
+    except OSError:  # The socket is already disconnected, which the first I/O call will report.
         return False
 
 
@@ -201,7 +201,7 @@ def hang_up(sock: socket.socket) -> None:
     """Shut down both directions of ``sock`` to unblock pending calls. The descriptor stays open."""
     try:
         sock.shutdown(socket.SHUT_RDWR)
-    except OSError:  # Already disconnected.
+    except OSError:  # The socket is already disconnected.
         return
 
 

@@ -1,7 +1,7 @@
 """Encode and decode the handshake and control frames of a data connection. Pure module.
 
-A connection is one stream of a link from an initiator to a daemon. Each frame has a 12-byte header (magic, type, body length) and
-a body. Integers are little-endian. The handshake is::
+A connection is one stream of a link from an initiator to a sidecar. Each frame has a 12-byte header (magic, type, body length)
+and a body. Integers are little-endian. The handshake is::
 
     initiator                               target
     HELLO    identity, link ID          →
@@ -76,7 +76,7 @@ MAX_REGIONS = 64
 _MAGIC = b"KVFY02"
 _HEADER = struct.Struct("<6sHI")
 HEAD_BYTES = _HEADER.size
-_SCOPE = struct.Struct("<QI")  # grant, epoch
+_SCOPE = struct.Struct("<QI")  # A control frame starts with the grant's ID and epoch.
 _BLOCK = struct.Struct("<Q")
 _MAX_JSON_BYTES = 64 << 10
 _MAX_TEXT = 1024  # Characters per error field. All fields together fit in _MAX_JSON_BYTES, even when escaped.
@@ -148,7 +148,7 @@ class RailInfo:
 
 @dataclass(frozen=True, slots=True)
 class TrialRequest:
-    """One route of a survey: the initiator's queue pair, and the address at which the target is to connect to it."""
+    """A request to test one RDMA route: the initiator's queue pair, and the address at which the target is to connect to it."""
 
     queue: QueueAddress
     destination: PortGid
@@ -156,7 +156,7 @@ class TrialRequest:
 
 @dataclass(frozen=True, slots=True)
 class TrialTarget:
-    """The target's queue pair for one route of a survey, and the address and rkey of a page to write."""
+    """The target's queue pair for testing one RDMA route, and the address and rkey of a page to write."""
 
     queue: QueueAddress
     address: int
@@ -285,7 +285,7 @@ def name_target(address: NodeAddress) -> str:
     return f"{address.node}@{address.incarnation}" if _DEVICE in address.incarnation else address.node
 
 
-_FRAME_TYPES = {kind.value: kind for kind in _FrameType}  # Calling the enum would run Python code.
+_FRAME_TYPES = {kind.value: kind for kind in _FrameType}  # A dictionary lookup is faster than calling the enum.
 
 
 def encode(frame: Frame) -> bytes:
@@ -294,7 +294,7 @@ def encode(frame: Frame) -> bytes:
 
 
 def encode_checksums(grant: GrantId, epoch: Epoch, values: Sequence[int], first_block: int | None) -> bytes:
-    """Like :func:`encode` for :class:`Checksums`, which are placed if they have a ``first_block``."""
+    """Serialize a CHECKSUMS frame, or a CHECKSUMS_AT frame if ``first_block`` is given."""
     return _add_header(*_encode_checksums(grant, epoch, values, first_block))
 
 
@@ -433,7 +433,7 @@ def _read_welcome(body: bytes) -> Welcome:
 
 
 def _trial_queue_fields(queue: QueueAddress) -> dict[str, Any]:
-    """Return only the required fields, so that a full survey fits in a frame."""
+    """Return only the required fields, so that the longest list of routes to test fits in a frame."""
     return {name: getattr(queue, name) for name in ("gid", *_QUEUE_LIMITS)}
 
 

@@ -42,14 +42,14 @@ class _Handshake:
 
 
 class _Acceptor:
-    """Thread-safe. The thread exists only while there is something to wait for."""
+    """Watches listening sockets and handshakes with epoll, on a thread that exists only while there are any. Thread-safe."""
 
     def __init__(self) -> None:
         self._reset()
         os.register_at_fork(after_in_child=self._reset)
 
     def _reset(self) -> None:
-        self._lock = threading.RLock()  # Also held during callbacks, so that none follows stop_listening().
+        self._lock = threading.RLock()  # The lock is also held during callbacks, so that none follows stop_listening().
         self._epoll: select.epoll | None = None
         self._wake = -1
         self._listeners: dict[int, Callable[[], None]] = {}
@@ -92,7 +92,7 @@ class _Acceptor:
                 # The bytes of a partial message keep a socket readable, so only new ones must wake the thread.
                 self._register(handshake.sock, select.EPOLLIN | select.EPOLLRDHUP | select.EPOLLET)
                 if not self._waiting:
-                    os.eventfd_write(self._wake, 1)  # It now has deadlines to check.
+                    os.eventfd_write(self._wake, 1)  # The epoll thread must wake, because it now has a deadline to check.
                 self._waiting[handshake.sock.fileno()] = handshake
         except OSError as error:
             self._advance(handshake, error)
@@ -143,7 +143,7 @@ class _Acceptor:
                 accept()
             elif (each := self._waiting.get(fd)) and (events & _CLOSED or each.wait.has_arrived(each.sock)):
                 self._resume(epoll, fd)
-        except Exception:  # The thread also serves other pools.
+        except Exception:  # The thread must survive, because it also serves other pools.
             log.exception("unexpected error while accepting a connection")
 
 

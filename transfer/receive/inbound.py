@@ -84,9 +84,9 @@ class Peers:
         self._adapters = regions.adapters
         self._lock = threading.Lock()
         self._peers: dict[int, Peer] = {}
-        self._links: dict[str, int] = {}  # token -> link ID, for multi-stream links
-        self._rails: dict[int, dict[int, ServedRail]] = {}  # link ID -> rail number -> rail
-        self._ended_early: set[int] = set()  # links that ended before their peer was recorded
+        self._links: dict[str, int] = {}  # Maps the initiator's ID of a multi-stream link to the local link ID.
+        self._rails: dict[int, dict[int, ServedRail]] = {}  # The RDMA rails are indexed by link ID and then by rail number.
+        self._ended_early: set[int] = set()  # These links ended before their peer was recorded.
         self._adapters.subscribe(self)
 
     def __len__(self) -> int:
@@ -240,14 +240,15 @@ class InboundHandshake:
         self._peer_name: str | None = None
         self._is_served = False
         self._credentials = security.get_credentials()
-        self._disclosed = None if self._credentials else ours  # the identity that REFUSE may carry
+        # A REFUSE frame carries this identity. Under mTLS, it is withheld until the peer has authenticated.
+        self._disclosed = None if self._credentials else ours
 
     def run(self) -> None:
         """Perform the handshake, then attach the connection to a link or reject it."""
         run_blocking(self.run_in_steps())
 
     def run_in_steps(self) -> Steps[None]:
-        """Like :meth:`run`, but yield before each read."""
+        """Perform the handshake as a generator that yields before each read, so that waiting needs no thread."""
         try:
             set_options(self._sock)
             if self._credentials is None or (yield from self._authenticate(self._credentials)):
@@ -255,7 +256,7 @@ class InboundHandshake:
                 self._handshake()
         except OSError as error:
             log.debug("connection lost during handshake %s", shown(where=self._where(), why=error))
-            if not self._is_served:  # Otherwise the failure is counted when the link ends.
+            if not self._is_served:  # Once the connection belongs to a link, its failure is counted when that link ends.
                 self._count_refusal(Refusal.INCOMPLETE)
         except PeerUnavailableError as error:
             log.debug("could not accept connection %s", shown(peer=self._peer_name, error=error))
@@ -263,7 +264,7 @@ class InboundHandshake:
         except KvferryError as error:
             log.warning("connection rejected %s", shown(peer=self._peer_name, error=error))
             yield from self._refuse(error)
-        except Exception as error:  # No caller can report the error.
+        except Exception as error:  # A handshake thread has no caller that could report the error.
             log.exception("unexpected error during handshake %s", shown(where=self._where()))
             yield from self._refuse(
                 InternalError("data-plane handshake failed", where=self._where(), why=f"{type(error).__name__}: {error}")
@@ -287,7 +288,8 @@ class InboundHandshake:
             return False
         self._peer_name = None if self._path is Path.SHM else self._sock.getpeername()[0]
         if not isinstance(frame, StartTls):
-            if isinstance(frame, Hello):  # Echo its layout and fingerprint, which reveals nothing about the local model.
+            # The refusal echoes the peer's own layout and fingerprint, which reveals nothing about the local model.
+            if isinstance(frame, Hello):
                 self._disclosed = replace(frame.identity, address=address)
             raise PermissionDeniedError("the data port requires mTLS", why="no certificate was presented", hint=MIXED_HINT)
         name = f"{address.node}@{address.incarnation}"

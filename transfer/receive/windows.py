@@ -26,12 +26,12 @@ class Windows(Protocol):
 
 
 class WindowOpener:
-    """Opens windows on the pool with ``layout`` in ``region``. The native core gets one plane's pages and a stride."""
+    """Opens the write windows of grants on the pool with ``layout`` in ``region``."""
 
     def __init__(self, layout: Layout, region: int) -> None:
         self._layout = layout
         self._region = region
-        # In every axis order, a pool is a series of planes, in each of which a whole block is one run.
+        # In every axis order, a pool is a series of equal sections (planes), in each of which a block is one contiguous range.
         run_bytes = layout.strides[Axis.BLOCK]
         self._planes = layout.blocks, run_bytes, layout.block_bytes // run_bytes
 
@@ -56,7 +56,7 @@ def open_window(windows: Windows, region: int, layout: Layout, grant: Grant) -> 
     if native.open_strided_window is not None and isinstance(windows, native.Endpoint):
         shifts = steps.tolist()
         stride = shifts[1] if len(shifts) > 1 else 0
-        if shifts == [0] or (  # A block-major pool has only one plane.
+        if shifts == [0] or (  # A block-major pool has no repeating sections.
             stride > 0 and shifts == list(range(0, stride * len(shifts), stride)) and (offsets + lengths).max() <= stride
         ):
             words = offsets.view(np.uint64), lengths.view(np.uint64)

@@ -1,4 +1,4 @@
-"""Client side of the data-plane handshake: connect to a daemon and verify its incarnation, layout and fingerprint."""
+"""Client side of the data-plane handshake: connect to a sidecar and verify its incarnation, layout and fingerprint."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ def reached(endpoint: DataEndpoint, sock: socket.socket) -> DataEndpoint:
     """Return ``endpoint`` with the numeric address that ``sock`` connected to, because a host name may have several."""
     try:
         host, port = socket.getnameinfo(sock.getpeername(), socket.NI_NUMERICHOST | socket.NI_NUMERICSERV)
-    except OSError:  # Already disconnected; the first I/O call will report it.
+    except OSError:  # The socket is already disconnected, which the first I/O call will report.
         return endpoint
     return replace(endpoint, tcp=f"[{host}]:{port}" if ":" in host else f"{host}:{port}")
 
@@ -137,7 +137,7 @@ def _dial_tcp(address: str, seconds: float, source: str) -> socket.socket:
     for num_left, (family, kind, protocol, _, sockaddr) in zip(range(len(candidates), 0, -1), candidates, strict=True):
         try:
             sock = socket.socket(family, kind, protocol)
-        except OSError as error:  # Unsupported address family, such as IPv6.
+        except OSError as error:  # This host does not support the address family, such as IPv6.
             failure = error
             continue
         try:
@@ -157,7 +157,7 @@ def _dial_tcp(address: str, seconds: float, source: str) -> socket.socket:
 def _dial_unix(address: str, seconds: float) -> socket.socket:
     sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
-        limit_sends(sock, seconds)  # Also limits how long connect() waits when the listen backlog is full.
+        limit_sends(sock, seconds)  # The send timeout also limits how long connect() waits when the listen backlog is full.
         sock.connect(address)
     except OSError:
         sock.close()

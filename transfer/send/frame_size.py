@@ -17,20 +17,22 @@ __all__ = ["MAX_SCALE", "FrameSizer", "choose_oversize"]
 MAX_SCALE = 64
 
 _FRAME_SECONDS = 0.004
-# A smaller sample would measure round-trip latency.
+# The rate is measured over at least this many bytes, because fewer would only measure round-trip latency.
 _SAMPLE_BYTES = 4 * FRAME_BYTES
-# A link has at most this many full frames in flight, so a frame accounts for at least one such part of its latency.
+# A link has at most this many full frames in flight, so a frame's own sending time is at least its latency divided by this
+# number.
 _MAX_FULL_FRAMES = 4
-# A frame that took this long ends the sample, even if it was cancelled and therefore counts no bytes.
+# A frame that took this long ends the current rate measurement, even if it was cancelled and therefore counts no bytes.
 _STALL_SECONDS = 0.1
-# The largest credit of a default staging pool. The receiver's checksums overlap only with later frames.
+# The largest frame, in multiples of FRAME_BYTES, matches the largest grant of a default staging pool. It is bounded because the
+# receiver's checksum work can overlap only with later frames.
 _MAX_OVERSIZE = 128
-# Planning more runs than this would noticeably delay a frame's first byte.
+# Planning more contiguous byte ranges than this would noticeably delay a frame's first byte.
 _MAX_RUNS = 32768
 
 
 def choose_oversize(run_bytes: int) -> int:
-    """Return the scale of a frame on an uncontended link, for pages that are contiguous for ``run_bytes``."""
+    """Return an uncontended link's frame size in multiples of FRAME_BYTES, for pages that are contiguous for ``run_bytes``."""
     return min(_MAX_OVERSIZE, run_bytes * _MAX_RUNS // FRAME_BYTES)
 
 

@@ -1,6 +1,6 @@
 """Connection state and backoff for outgoing links. Pure module: ``now`` and the random generator are arguments.
 
-A peer, which is one incarnation of a daemon, is connected on first use. An unreachable peer enters exponential backoff, during
+A peer, which is one incarnation of a sidecar, is connected on first use. An unreachable peer enters exponential backoff, during
 which requests fail immediately instead of each waiting for a connect timeout. There is no draining state, because only idle links
 are closed voluntarily. :data:`TRANSITIONS` lists all transitions.
 """
@@ -86,7 +86,7 @@ class PeerLinks:
         known = self._peers.get(peer)
         if known is not None and known.state is LinkState.ESTABLISHED:
             return known.state
-        self._prune_expired(now)  # Takes 0.15 ms for 1,000 peers, so established links skip it.
+        self._prune_expired(now)  # Pruning takes 0.15 ms for 1,000 peers, so established links skip it.
         entry = self._peers.setdefault(peer, _Peer())
         before = entry.state
         if before is LinkState.BACKOFF and now < entry.retry_at:

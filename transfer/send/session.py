@@ -40,7 +40,7 @@ class SessionState(Enum):
     DONE = auto()
     FAILED = auto()
 
-    __hash__ = object.__hash__  # Enum.__hash__ runs in Python.
+    __hash__ = object.__hash__  # The identity hash is faster than Enum.__hash__, which runs in Python.
 
     @property
     def ended(self) -> bool:
@@ -84,12 +84,12 @@ class Session:
         frame_bytes: Maximum payload of a frame.
     """
 
-    # A hand-off is short, so initial values are class attributes.
+    # Initial values are class attributes, which makes a session cheaper to create.
     _state = SessionState.OPEN
     _error: KvferryError | None = None
-    _announced: Coverage | None = None  # until the first call to ready()
+    _announced: Coverage | None = None  # The first call to ready() creates this record of the announced pages.
     _num_announced_cells = _arrived_cells = _bytes = _num_pages = 0
-    _num_queued = 0  # the number of unscaled frames in the queue
+    _num_queued = 0  # The queue's length is counted in frames of the base size.
     _next: tuple[PagesReady, int, int] | None = None
     _busy_since = _transfer_seconds = 0.0
     _last_ready: float | None = None
@@ -114,8 +114,8 @@ class Session:
         (self._layers, _), self._cell_bytes, self._is_block_major = find_overlap(layout, ticket.layout)
         self._num_expected_cells = len(self._layers) * (grant.tokens - grant.cached_tokens)
         self._checksums_pending = bool(checked_blocks(ticket.layout, grant))
-        self._queued: deque[PagesReady] = deque()  # spans, which are cut into frames as they are taken
-        self._in_flight: dict[int, tuple[PagesReady, int]] = {}  # with its bytes
+        self._queued: deque[PagesReady] = deque()  # Queued page ranges are cut into frames when they are dequeued.
+        self._in_flight: dict[int, tuple[PagesReady, int]] = {}  # Maps each frame ID to its pages and its size in bytes.
 
     @property
     def state(self) -> SessionState:
@@ -178,7 +178,8 @@ class Session:
             raise ProtocolError("cannot announce more pages", why="the worker has already marked the hand-off as finished")
         grant = self._ticket.grant
         require_span(span, self._layout.layers, grant.cached_tokens, grant.tokens)
-        if len(self._layers) < self._layout.total_layers:  # Frames have model-wide indices.
+        # Frames number their layers across the whole model, not within a pipeline stage.
+        if len(self._layers) < self._layout.total_layers:
             start = self._layout.first_layer + span.first_layer
             first = max(start, self._layers.start)
             end = min(start + span.layers, self._layers.stop)
@@ -224,7 +225,7 @@ class Session:
         return self._announced.whole_layers(self._ticket.grant.cached_tokens, self._ticket.grant.tokens)
 
     def count_queued_frames(self) -> int:
-        """Return the number of unscaled frames that are queued."""
+        """Return how many frames of the base size the queued pages would fill."""
         return self._num_queued
 
     def scale_frames(self, scale: int) -> None:

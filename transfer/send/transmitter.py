@@ -33,7 +33,7 @@ _HANDOFF = TrafficClass.HANDOFF
 
 
 class Transmitter:
-    """The send queue of the link whose open hand-offs are ``handoffs``. Use it only under the lock of ``changed``.
+    """The send queue of one link, whose open hand-offs are ``handoffs``. Use it only under the link's lock.
 
     Attributes:
         control_messages: Encoded frames, which go ahead of all pages.
@@ -60,11 +60,12 @@ class Transmitter:
         self._handoffs = handoffs
         self._changed = changed
         self._pacer = Pacer(limiter) if limiter else None
-        self._throttled_until = math.inf  # when to retry a frame that the rate cap delayed
+        self._throttled_until = math.inf  # A frame that the rate cap has delayed is retried at this time.
         self._scheduler: TrafficScheduler[Handoff] = TrafficScheduler(weights)
         self._has_weights = bool(weights)
-        self._deferred: Batch | None = None  # waits for space in the transport's queue
-        self._in_flight: dict[int, tuple[Handoff, int, int]] = {}  # with its bytes and credit
+        self._deferred: Batch | None = None  # A batch is kept here while the transport's queue is full.
+        # Maps each batch ID to its hand-off, its bytes in flight and its share of the sidecar's byte budget.
+        self._in_flight: dict[int, tuple[Handoff, int, int]] = {}
         self._sizer = FrameSizer()
         self._last_batch_id = 0
 
@@ -73,7 +74,7 @@ class Transmitter:
         return min(frame_bytes(traffic), self._pacer.limiter.max_frame_bytes) if self._pacer else frame_bytes(traffic)
 
     def send_announced(self, handoff: Handoff, now: float, *, was_idle: bool) -> None:
-        """Submit or queue a hand-off's new frames. ``was_idle`` means that it had no others."""
+        """Submit or queue a hand-off's new frames. ``was_idle`` means that it had no frames queued before."""
         session = handoff.session
         scheduler = self._scheduler
         is_clear = (
@@ -103,14 +104,17 @@ class Transmitter:
             self._scheduler.sent(handoff.traffic, handoff.namespace, nbytes)
 
     def reserve_unqueued(self, num_others: int) -> int:
-        """Return the ID for a frame that skips the queue beside ``num_others`` of its kind, or 0 if it has to be scheduled."""
+        """Return a batch ID for a frame that bypasses the scheduler, or 0 if the link is too busy to allow that.
+
+        ``num_others`` such frames are already in flight.
+        """
         if self._handoffs or self._pacer or self.control_messages or num_others >= _MAX_OVERSIZED or self._has_weights:
             return 0
         self._last_batch_id += 1
         return self._last_batch_id
 
     def submit_unqueued(self, batch: Batch, nbytes: int, now: float, *, is_first: bool) -> bool:
-        """Submit such a frame if there is capacity. :meth:`end_unqueued` or :meth:`adopt` must follow."""
+        """Submit a frame that bypasses the scheduler, if there is capacity. :meth:`end_unqueued` or :meth:`adopt` must follow."""
         counted, credit = _measure_unqueued(nbytes)
         if not (is_first or self._scheduler.is_clear(_HANDOFF)):
             return False
@@ -130,7 +134,7 @@ class Transmitter:
         self._credit.give(credit)
 
     def adopt(self, batch: int, handoff: Handoff, nbytes: int) -> None:
-        """Make a frame that skipped the queue the frame of ``handoff``."""
+        """Assign an in-flight frame that bypassed the scheduler to ``handoff``, which then gets its completion."""
         self._in_flight[batch] = handoff, *_measure_unqueued(nbytes)
 
     def complete(self, batch: int) -> Handoff:
@@ -205,7 +209,7 @@ class Transmitter:
         return counted
 
     def _choose_oversize(self, handoff: Handoff) -> int:
-        """Return the scale of an oversized frame if frames would have nothing to arbitrate, and otherwise 0.
+        """Return the size of an extra large frame as a multiple of FRAME_BYTES, or 0 if other traffic needs fair scheduling.
 
         Such a frame is the hand-off's last until it completes, and does not count toward the link's bytes in flight. A later
         hand-off is therefore admitted at once, and the transport interleaves their slices.
@@ -242,5 +246,8 @@ class Transmitter:
 
 
 def _measure_unqueued(nbytes: int) -> tuple[int, int]:
-    """Return the bytes in flight and the credit that a frame counts for. A large one counts as an oversized frame does."""
+    """Return what a frame that bypasses the scheduler adds to the link's bytes in flight and to the sidecar's byte budget.
+
+    A frame above FRAME_BYTES adds nothing to the first, and only FRAME_BYTES to the second.
+    """
     return (nbytes, nbytes) if nbytes <= FRAME_BYTES else (0, FRAME_BYTES)

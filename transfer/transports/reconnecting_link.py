@@ -74,12 +74,13 @@ class ReconnectingLink(NativeLink):
         self._lock = threading.Lock()
         self._target_streams = 0
         self._redialing = False
-        self._lost_at: float | None = None  # when the link fails unless it has a stream again
+        self._lost_at: float | None = None  # A link without streams fails at this time unless one has reconnected.
         self._next_dial: Future[None] | None = None
         self._stopped = threading.Event()
         self._error: KvferryError | None = None
-        self._recent_notes: deque[tuple[float, bytes]] = deque(maxlen=_MAX_RECENT_NOTES)  # sent, but possibly not delivered
-        self._resend_queue: deque[bytes] = deque()  # possibly lost in a stream failure
+        # These control messages were sent, but may not have been delivered.
+        self._recent_notes: deque[tuple[float, bytes]] = deque(maxlen=_MAX_RECENT_NOTES)
+        self._resend_queue: deque[bytes] = deque()  # A stream failure may have lost these control messages.
 
     @property
     def error(self) -> KvferryError | None:

@@ -62,7 +62,7 @@ class TcpTransport(NativeTransport):
         token = secrets.token_hex(8)
         native_link = self._regions.endpoint.connect_tcp()
         sources = (self._options.rails or TcpRails(self._options.sources)).open_link(target.node)
-        resolved: dict[str, DataEndpoint] = {}  # source address -> last peer address that worked
+        resolved: dict[str, DataEndpoint] = {}  # Maps each source address to the peer address that last worked from it.
 
         def connect_stream(stream: int, timeout: float) -> None:
             hello = Hello(self._identity, Path.TCP, token, stream, ())

@@ -30,9 +30,10 @@ class LinkSources:
     def __init__(self, sources: Sequence[str]) -> None:
         self._lock = threading.Lock()
         self._sources = sources
-        self._streams: dict[str, str] = {}  # socket name in /proc/self/fd -> source
+        self._streams: dict[str, str] = {}  # Maps each socket's name in /proc/self/fd to its source address.
         self._destinations: list[str] = []
-        self._is_connecting = False  # whether a stream has a source that no move has questioned since
+        # This is True while a stream connects, unless the streams were redistributed after it got its source address.
+        self._is_connecting = False
 
     def choose(self, stream: int) -> str:
         with self._lock:
@@ -44,7 +45,8 @@ class LinkSources:
             name = f"socket:[{os.fstat(sock.fileno()).st_ino}]"
             was_overtaken = not self._is_connecting
             self._is_connecting = False
-            if was_overtaken and self._destinations:  # A move has left a place for this stream, perhaps at another source.
+            # The streams were redistributed while this one connected, so its source address may no longer be wanted.
+            if was_overtaken and self._destinations:
                 if source not in self._destinations:
                     _shut_down(sock.fileno(), name)
                     return
@@ -68,9 +70,11 @@ class LinkSources:
             for name, source in list(self._streams.items()):
                 vacant[source] -= 1
                 if vacant[source] < 0:
-                    del self._streams[name]  # Its descriptor may stay open for longer than its replacement takes to connect.
+                    # The stream is forgotten now, because its descriptor may stay open until after its replacement has connected.
+                    del self._streams[name]
                     while name in descriptors and not _shut_down(descriptors[name], name):
-                        descriptors = _list_descriptors()  # The listing had the descriptor that was closed after connecting.
+                        # The listed descriptor was closed after connecting, so the native core's duplicate has to be found.
+                        descriptors = _list_descriptors()
             self._sources, self._destinations = sources, list(vacant.elements())
 
     def _forget_closed(self, descriptors: dict[str, int]) -> None:
@@ -116,7 +120,7 @@ def _list_descriptors() -> dict[str, int]:
 
 
 def _shut_down(fd: int, name: str) -> bool:
-    """Return False if ``fd`` has been closed, or reused for anything but the socket ``name``."""
+    """Shut a stream down. Return False if ``fd`` has been closed, or reused for anything but the socket ``name``."""
     with contextlib.ExitStack() as stack:
         try:
             stack.callback(os.close, duplicate := os.dup(fd))

@@ -64,7 +64,7 @@ class RdmaTransport(NativeTransport):
         self._rails = rails
         self._clock = clock
         self._lock = threading.Lock()
-        self._searches: dict[NodeAddress, RouteSearch] = {}  # Least recently used first.
+        self._searches: dict[NodeAddress, RouteSearch] = {}  # The least recently used peer is first.
 
     @property
     def is_absent(self) -> bool:
@@ -141,7 +141,7 @@ class _Dialer:
         adapters = self.regions.adapters
         self._token = ""
         self._num_attempts = 0  # A version 0.1 target rotates through its ports by attempt number, so failures count too.
-        self._last_reached = self.endpoint  # Narrowed to the address that accepted the previous connection.
+        self._last_reached = self.endpoint  # The endpoint is narrowed to the address that accepted the previous connection.
         native_link = connect_verbs(self.regions.endpoint)
         self.link = RdmaLink(
             native_link, self.target, self._join, self.clock, adapters.uses, adapters.steering, self.search, self._list_ports
@@ -201,7 +201,7 @@ class _Dialer:
 
     @contextlib.contextmanager
     def _record_failure(self, source: PortGid, destination: PortGid | None) -> Iterator[None]:
-        """Report an error to the search if another route might avoid it."""
+        """Record a connection error as a failure of its RDMA route, if another route might avoid it."""
         try:
             yield
         except (ConfigError, InternalError, PeerUnavailableError) as error:

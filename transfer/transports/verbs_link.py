@@ -54,8 +54,8 @@ class _Rail:
     destination: PortGid | None
     mtu: int
     is_draining: bool = False
-    is_outdated: bool = False  # It works, but is to be replaced.
-    is_cut: bool = False  # It was ended because of a change on this host.
+    is_outdated: bool = False  # An outdated rail still works, but is to be replaced with a better one.
+    is_cut: bool = False  # A cut rail was ended on purpose, because a port of this host changed.
 
 
 class RdmaLink(ReconnectingLink):
@@ -88,15 +88,15 @@ class RdmaLink(ReconnectingLink):
         self._queues: dict[int, _Rail] = {}
         self._queues_lock = threading.RLock()  # Guards _ports, _queues and _ways.
         self._ways: Ways = ()
-        self._peer_layer: LinkLayer | None = None  # Set if the peer has no other.
+        self._peer_layer: LinkLayer | None = None  # This is set if all of the peer's ports have one link layer.
         self._is_starting = True
         self._steering = steering or Steering()
         self._ranked_version = -1
         self._search = search
         self._list_ports = list_ports
-        self._sources: dict[str, Source] = {}  # By port name.
+        self._sources: dict[str, Source] = {}  # Maps each local port's name to its best GID.
         self._routes_version = -1
-        self._reached_ports: set[str] = set()  # The peer's, as of the last review.
+        self._reached_ports: set[str] = set()  # These ports of the peer were reachable when the rails were last reviewed.
         self._review_at = clock.now() + _REVIEW_SECONDS
         self._active_until = -math.inf
         self._has_sent = False
@@ -192,7 +192,7 @@ class RdmaLink(ReconnectingLink):
             mtus = self._search.list_reached_ports(rail.source)
             has_larger_mtu = min(rail.way.adapter.mtu, mtus.get(rail.route[2], 0)) > rail.mtu
             is_renamed = rail.source.port != str(rail.port)
-            # The peer chooses its own port, so it gets a new rail to place when it has gained one.
+            # Only the peer chooses its port, so a rail is reconnected to let it use a port that it has gained.
             new_ports = sorted(mtus.keys() - known_ports)
             known_ports.update(new_ports[:1])
             rail.is_outdated |= has_larger_mtu or is_renamed or bool(new_ports)
@@ -282,7 +282,8 @@ class RdmaLink(ReconnectingLink):
             for rail, why in gone:
                 if rail.is_draining:
                     continue
-                if why is WorkStatus.REM_ACCESS_ERR or rail.is_cut:  # The first is a write after its grant had ended.
+                # The port is not at fault if a write came after its grant had ended, or if this host ended the rail.
+                if why is WorkStatus.REM_ACCESS_ERR or rail.is_cut:
                     self._ports.remove(rail.port)
                 else:
                     self._ports.broke(rail.port, self._clock.now())

@@ -1,5 +1,8 @@
 """RDMA set-up through libibverbs: device discovery, port and GID selection, memory registration and queue pairs.
 
+Read ``adapters`` first. An *adapter* is an open device for one port, and a *rail* is one queue pair of a link. A ``Way`` is a
+rail's local end: its adapter, source GID and memory registrations.
+
 ``device`` lists ports from sysfs. ``selection``, ``gid`` and ``port_choice`` select among them, and ``connection`` opens devices
 and connects queue pairs. ``adapters`` keeps regions registered on every open device, and ``dmabuf_region`` makes one region of
 many dma-bufs. ``registration`` pins memory without the GIL. ``binding`` loads pyverbs or ``libibverbs`` on demand, so this

@@ -83,7 +83,7 @@ def find_expected_ports(settings: RdmaSettings) -> list[Port]:
         with translate_errors("cannot inspect the RDMA devices"):
             return list_expected_ports(discover(), settings)
     except KvferryError:
-        return []  # allowed_ports reports it.
+        return []  # allowed_ports() runs the same discovery and reports its error.
 
 
 def _probe_ports(ports: Sequence[Port], memory: npt.NDArray[np.uint8]) -> tuple[Port, ...]:
@@ -122,7 +122,7 @@ def _choose_first(ways: Ways) -> tuple[Port, Gid]:
 
 class _RailOwner(Protocol):
     def review_rails(self) -> None:
-        """End the rails that can no longer work, and close those that have ended."""
+        """End the incoming RDMA rails that can no longer work, and close those that have ended."""
 
 
 @dataclass(eq=False)
@@ -268,7 +268,10 @@ class Adapters:
         return self._use(*choose(sorted(ways or find_routes(ports, peer), key=order)))
 
     def accept(self, peer: QueueAddress, node: str, attempt: str) -> contextlib.AbstractContextManager[Way]:
-        """Like :meth:`toward`, for a rail from ``node``. ``attempt`` must differ between its handshakes."""
+        """Return a context with the local port and GID on which to accept a rail from ``node``.
+
+        ``attempt`` must differ between its handshakes.
+        """
         ports = self.require_ports()
         gpu = self.steering.gpu
         avoided = self.steering.get_avoided(node)
@@ -277,7 +280,7 @@ class Adapters:
         return self._use(*choose_inbound(ports, peer, f"{node} {peer.port}", count_rails(), gpu, avoided))
 
     def use(self, address: PortGid) -> contextlib.AbstractContextManager[Way]:
-        """Like :meth:`toward`, for one entry of :meth:`list_addresses`."""
+        """Return a context that keeps the local port and GID at ``address`` open for a connection."""
         for port in self.ports:
             for gid in rank_gids(port) if str(port) == address.port else ():
                 if gid.raw == address.gid:
@@ -294,7 +297,7 @@ class Adapters:
     def close(self) -> None:
         """Close the devices and release their registrations. Close all links that use them first."""
         self.is_closed = True
-        self.request_scan()  # The watcher's thread ends with the last pool.
+        self.request_scan()  # This wakes the port watcher, whose thread exits once the last pool has closed.
         with self._changing, contextlib.ExitStack() as cleanup, self._lock:
             closing = [*self._opened, *self._retired]
             self._opened = []
@@ -354,7 +357,8 @@ class Adapters:
 
     def _check_removal(self, opened: _Opened) -> None:
         """Retire an adapter whose device is gone without waiting for a scan, so that the next attempt takes another port."""
-        if self.is_following and self._changing.acquire(blocking=False):  # close() holds it while it waits for this caller.
+        # Blocking on this lock could deadlock, because close() holds it while it waits for this caller.
+        if self.is_following and self._changing.acquire(blocking=False):
             try:
                 if opened in self._opened and self._refresh(opened):
                     self._publish([opened.adapter.port])
@@ -421,7 +425,8 @@ class Adapters:
 
     def _locate_pool(self) -> None:
         pool = self._memories.get(_POOL)
-        if isinstance(pool, HostMemory) and self._numa_node is None and len(self._opened) > 1:  # One port leaves no choice.
+        # The pool's NUMA node matters only for choosing among several ports.
+        if isinstance(pool, HostMemory) and self._numa_node is None and len(self._opened) > 1:
             with translate_errors("cannot find the NUMA node of the KV pool"):
                 self._numa_node = node_of_memory(pool.address)
 

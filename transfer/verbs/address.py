@@ -13,7 +13,7 @@ __all__ = ["QueueAddress"]
 MAX_ADDRESSES = 128
 """The most addresses that a handshake lists."""
 MAX_TRIALS = 128
-"""The most routes that one survey tests."""
+"""The most routes that one handshake asks a peer to test."""
 
 
 class PortGid(NamedTuple):

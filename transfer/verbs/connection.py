@@ -186,7 +186,8 @@ class Adapter:
             with translate_errors(f"{self.port} cannot register {nbytes} bytes of memory"):
                 return registration.register_memory(self.pd, address, nbytes, access)
         except KvferryError as error:
-            if nbytes <= self._max_region_bytes:  # Checked only now, because some devices take more than they advertise.
+            # The size limit is checked only after a failure, because some devices take more than they advertise.
+            if nbytes <= self._max_region_bytes:
                 raise
             why = f"its max_mr_size is {self._max_region_bytes}, and {error.why}"
             raise ConfigError(error.what, where=error.where, why=why, hint="Use a smaller pool or store.") from error
@@ -247,7 +248,8 @@ class Queue:
         receives = min(receive_depth, adapter.limits.wr, adapter.limits.cqe)
         self._adapter = adapter
         self._verbs = adapter.verbs
-        self._mtu = adapter.mtu  # Both ends must use the value that the address announces, even if the port's changes.
+        # Both ends must use the MTU that the handshake announces, even if the port's MTU changes meanwhile.
+        self._mtu = adapter.mtu
         self._packet_sequence = secrets.randbits(24)
         with translate_errors(f"{adapter.port} cannot create a queue pair"), contextlib.ExitStack() as cleanup:
             self.channel: Any = self._verbs.CompChannel(adapter.context)

@@ -251,12 +251,14 @@ def _read_gids(port: Path, link_layer: LinkLayer, networks: dict[str, list[IPNet
             continue
         raw = IPv6Address(text)
         address = raw.ipv4_mapped or raw
-        # The interface's name proves nothing, because sysfs shows it for any namespace and every pod has a net1.
+        # A GID is recognized as local by its address. The interface's name proves nothing, because sysfs shows it for any
+        # namespace and every pod has a net1.
         is_known = link_layer is LinkLayer.ETHERNET and any(own.version == address.version for own in local)
         is_local = address in local or not is_known
         last_used = index
         has_local |= is_local
-        is_shared |= not (is_local or address.is_link_local)  # No interface needs to have a port's default GID.
+        # A link-local GID does not show that the device is shared, because a port's default GID may be on no interface.
+        is_shared |= not (is_local or address.is_link_local)
         netdev = _read(port / "gid_attrs/ndevs" / str(index)) if is_local else ""
         if link_layer is LinkLayer.INFINIBAND:
             kind = GidKind.INFINIBAND
@@ -305,6 +307,7 @@ def _read(file: Path | str) -> str:
         finally:
             os.close(fd)
     except OSError as error:
-        if error.errno in (errno.EMFILE, errno.ENFILE):  # A working port must not seem to have lost its GIDs.
+        # Running out of descriptors is raised, because it would otherwise look as if a port had lost its GIDs.
+        if error.errno in (errno.EMFILE, errno.ENFILE):
             raise
         return ""

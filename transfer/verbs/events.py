@@ -44,8 +44,8 @@ class PortEvents:
 
     def __init__(self) -> None:
         self._netlink: list[socket.socket] | None = None
-        self._contexts: dict[int, objects.Context] = {}  # By device instance.
-        self._seen: set[int] = set()  # The instances that libibverbs has listed.
+        self._contexts: dict[int, objects.Context] = {}  # The open devices are keyed by Port.instance.
+        self._seen: set[int] = set()  # libibverbs has listed these devices at least once.
 
     def list_descriptors(self) -> list[int]:
         of_devices = [context.operations.async_fd for context in self._contexts.values()]
@@ -83,7 +83,7 @@ class PortEvents:
 
     def drain(self) -> None:
         for fd in self.list_descriptors():
-            with contextlib.suppress(OSError):  # There are no more, or netlink has dropped some.
+            with contextlib.suppress(OSError):  # There are no more events, or netlink has dropped some.
                 for _ in range(_MAX_READS):
                     if not os.read(fd, 4096):
                         break

@@ -27,7 +27,7 @@ class _Failure(NamedTuple):
 
 
 class Inventory:
-    """One thread updates it, and any may read it.
+    """The host's RDMA ports that a pool should use, and their failures to open. One thread updates it, and any may read it.
 
     Attributes:
         selected: The ports of the latest scan that ``settings`` selects, whatever their state.
@@ -36,7 +36,7 @@ class Inventory:
     def __init__(self, settings: RdmaSettings) -> None:
         self.selected: Sequence[Port] = ()
         self._settings = settings
-        self._absence = ""  # Why none is selected.
+        self._absence = ""  # This explains why no port is selected.
         self._failures: dict[Port, _Failure] = {}
 
     def update(self, discovered: Sequence[Port]) -> None:

@@ -30,7 +30,7 @@ class HostMemory:
 
 
 class DeviceMemory:
-    """Dma-bufs, whose descriptors it duplicates. They keep the memory allocated until :meth:`close`."""
+    """GPU memory as dma-bufs. Duplicates of their descriptors keep the memory allocated until :meth:`close`."""
 
     def __init__(self, buffers: Sequence[DmaBuf], pieces: Sequence[Piece]) -> None:
         self._pieces = pieces

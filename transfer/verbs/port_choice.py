@@ -41,7 +41,8 @@ class PortChoice:
         self._num_failures: Counter[Port] = Counter()
         self._num_link_failures = 0
         self._blocked: Collection[Port] = ()
-        self._next_move: float | None = None  # Cached, because every poll of the link asks for it.
+        # The time of the next rail move is cached, because every poll of the link asks for it.
+        self._next_move: float | None = None
 
     def set_tiers(self, tiers: Mapping[Port, Tier]) -> None:
         """Rank the ports that can reach the peer. Until this is called, all are equal."""
@@ -65,7 +66,7 @@ class PortChoice:
         return bool(self._backoffs)
 
     def move(self, old: Port, new: Port) -> None:
-        """Count one rail under the new description of its port."""
+        """Move one rail's count to the updated record of its port, after the port's properties have changed."""
         self.remove(old)
         self._rails[new] += 1
 

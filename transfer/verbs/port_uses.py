@@ -37,7 +37,7 @@ class PortUses:
         self._lock = threading.Lock()
         self._uses = defaultdict(_Use, {str(port): _Use() for port in ports})
         self._failures: dict[Route, int] = {}
-        self._traffic: dict[Route, tuple[int, float]] = {}  # Least recently used first.
+        self._traffic: dict[Route, tuple[int, float]] = {}  # The least recently used route is first.
 
     def add(self, port: Port) -> None:
         """List a port that has appeared."""

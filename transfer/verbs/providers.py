@@ -10,7 +10,7 @@ from kvferry.transfer.verbs.device import Port
 __all__ = ["require_provider"]
 
 _CONFIG_DIR = Path("/etc/libibverbs.d")
-_MIN_VERSION = 44  # the oldest rdma-core that is tested
+_MIN_VERSION = 44  # This is the oldest rdma-core release that is tested.
 # By the driver of the PCI device: the provider, and the first supported rdma-core that has it.
 _PROVIDERS = {
     "mlx5_core": ("mlx5", _MIN_VERSION),

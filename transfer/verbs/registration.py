@@ -54,7 +54,8 @@ def _define_region() -> Any:
         _field: c_void_p | None = None
 
         def __init__(self, pd: Any, address: int, register: Callable[[int], int | None]) -> None:
-            self._lock = threading.RLock()  # A domain that closes meanwhile waits for the kernel call.
+            # The lock makes a protection domain that closes wait until the registration has returned.
+            self._lock = threading.RLock()
             with self._lock:
                 super().__init__(pd, 1, IBV_ACCESS_LOCAL_WRITE, address=address)
                 try:

@@ -17,7 +17,7 @@ from kvferry.transfer.verbs.gid import find_routes, is_likely, ports_toward, ran
 __all__ = ["Tier", "choose_inbound", "list_expected_ports", "rank_route", "select_ports", "shuffle_key"]
 
 _ASSIGNED_DISTANCE = -100
-"""Closer than any number of shared PCIe bridges."""
+"""The distance of a port that the operator assigned to the GPU. It beats any distance derived from the PCIe topology."""
 
 
 class Tier(NamedTuple):
@@ -122,10 +122,12 @@ def choose_inbound(
         if _measure_distance(nearest[0], gpu) < _measure_distance(best[0], gpu):
             if not (on_port or on_link):
                 return nearest
-            # The first failure says nothing about the same rail.
+            # The first attempt used the port nearest to the GPU, so its failure does not count against the port on the
+            # initiator's rail.
             on_port = max(0, on_port - 1)
             on_link = max(0, on_link - 1)
-    if str(best[0]) != peer.port:  # Every port of the initiator would get this one, which may be the one that is failing.
+    # Without a port of the same name, retries rotate through all ports, because the best one may be the one that fails.
+    if str(best[0]) != peer.port:
         return [best, *others][on_link % (1 + len(others))]
     # Retries alternate with the best port, which is the only one that can recover if rails are isolated from each other.
     return others[on_port // 2 % len(others)] if others and on_port % 2 else best

@@ -33,7 +33,10 @@ _PAUSE_PER_SCAN_SECOND = 10
 
 
 class PortWatcher:
-    """Thread-safe. The thread exists only while it has adapters that are open. ``root`` contains /sys and /proc."""
+    """Tells the pools about changes of the host's RDMA ports.
+
+    Thread-safe. Its thread exists only while it has adapters that are open. ``root`` contains /sys and /proc.
+    """
 
     def __init__(self, root: Path = Path("/")) -> None:
         self._root = root
@@ -90,7 +93,7 @@ class PortWatcher:
                     break
                 try:
                     self._update(followers, scanner, has_event=has_event, has_new=has_new)
-                except Exception:  # The thread serves every pool.
+                except Exception:  # The thread must survive, because it serves every pool.
                     log.exception("unexpected error while following the RDMA ports")
                 has_event = _wait(wake_fd, events, scanner.paused_until)
         os.close(wake_fd)
@@ -105,7 +108,8 @@ class PortWatcher:
         except (OSError, ValueError) as error:  # A device went away in the middle of the scan.
             log.debug("cannot scan the RDMA ports: %s", error)
             scanner.repeat()
-        for adapters in followers:  # Registering a large pool takes seconds, so every pool has first left the ports that failed.
+        # Registering a large pool takes seconds, so new ports are opened only after every pool has left the failed ones.
+        for adapters in followers:
             adapters.maintain(time.monotonic())
 
 
@@ -125,7 +129,7 @@ class _Scanner:
         has_changed = has_event or states != self._states
         self._states = states
         is_repeat = self._must_repeat
-        self._must_repeat = has_changed  # The change may have been incomplete.
+        self._must_repeat = has_changed  # A change is followed by a second scan, because sysfs may not show all of it yet.
         interval = _REQUESTED_SCAN_SECONDS if is_requested else _SCAN_SECONDS
         return has_changed or is_repeat or time.monotonic() >= self._scanned_at + interval
 

@@ -51,7 +51,7 @@ class Way:
     pkey_index: int = 0
 
     def check(self, path_mtu: int) -> Condition:
-        """Return the condition of a queue pair that was connected this way."""
+        """Return the condition of a queue pair that was connected through this adapter and GID."""
         adapter = self.adapter
         has_gid = any(gid.index == self.gid.index and gid.address == self.gid.address for gid in adapter.port.gids)
         if adapter.is_retired or not has_gid:

@@ -26,12 +26,12 @@ __all__ = ["ADAPTERS", "CudaDevice", "TorchDevice", "copy_gathered", "export_cud
 _MAX_BUFFER_BYTES = 16 << 20
 # On an H100, batched copies are reported to reach 5 to 7 GB/s below this size and 40 to 52 GB/s above it.
 _MIN_DIRECT_BYTES = 28 << 10
-_MAX_SMALL_DESCRIPTORS = 32  # So few cost less than launching a gather.
+_MAX_SMALL_DESCRIPTORS = 32  # Up to this many small DMA copies cost less than launching a gather kernel.
 
 # Bounds the buffer and index of copy_gathered, unless one block is larger.
 _MAX_GATHER_BYTES = 32 << 20
 _WORD_TYPES = {1: torch.uint8, 2: torch.int16, 4: torch.int32, 8: torch.int64}
-# Registering a chunk stalls the process's other CUDA calls for about 7 ms, and splits one descriptor.
+# Pinning a chunk of this size stalls the process's other CUDA calls for about 7 ms. Copies are split at chunk boundaries.
 _PIN_CHUNK_BYTES = 64 << 20
 _CopyExtents = Callable[[Indices, Indices, Indices], None]
 
@@ -41,7 +41,7 @@ class TorchDevice(Device):
 
     def __init__(self, device: torch.device) -> None:
         self._device = device
-        self._streams: dict[bool, torch.Stream] = {}  # by direction
+        self._streams: dict[bool, torch.Stream] = {}  # Downloads (True) and uploads (False) each have a stream.
 
     def bind_thread(self) -> None:
         torch.accelerator.set_device_index(self._device)
@@ -110,7 +110,7 @@ class CudaDevice(TorchDevice):
         self._descriptors: dict[bool, list[Any]] = {
             True: [],
             False: [],
-        }  # keeps the arguments of each stream's running copy alive
+        }  # These lists keep the arguments of each stream's running copy alive.
 
     def bind_thread(self) -> None:
         self._cuda.set_device(self._device)  # Unlike torch.accelerator, this makes the context current on device 0 too.
@@ -143,7 +143,8 @@ class CudaDevice(TorchDevice):
                 self._copy_batch(*descriptors[-1])
 
         if self.can_gather and _should_gather(copy):
-            with suppress(torch.OutOfMemoryError):  # Repeating a part of the copy does no harm.
+            # If the gather runs out of device memory, the whole copy is repeated without it, which is harmless.
+            with suppress(torch.OutOfMemoryError):
                 copy_gathered(copy, self._device, copy_extents, to_host=to_host)
                 return
         copy_extents(*copy.build_extents())
@@ -163,8 +164,8 @@ class CudaDevice(TorchDevice):
     def export_dma_buf(self, memory: DevicePages) -> tuple[int, int]:
         self.bind_thread()
         driver = load_driver()
-        # Without this, a synchronous cudaMemcpy may return before a NIC can see its bytes. Virtual memory does not have the
-        # attribute, which is harmless because hand-offs wait for events.
+        # Without SYNC_MEMOPS, a synchronous cudaMemcpy may return before a NIC can see its bytes. Virtual memory does not have
+        # the attribute, which is harmless because hand-offs wait for events.
         (status,) = driver.cuPointerSetAttribute(
             1, driver.CUpointer_attribute.CU_POINTER_ATTRIBUTE_SYNC_MEMOPS, memory.data_ptr()
         )
@@ -234,7 +235,8 @@ def export_cuda_memory(address: int, nbytes: int) -> tuple[int, int]:
 class _Bands(NamedTuple):
     """Equally large parts of a block, each of which is contiguous in a slot. A block-major pool has one.
 
-    Row ``r`` of band ``i`` of block ``b`` is row ``rows[0, i, 0, r] + b * rows[1, i, 0, r]`` of the spanning tensor.
+    Row ``r`` of band ``i`` of block ``b`` is row ``rows[0, i, 0, r] + b * rows[1, i, 0, r]`` of the tensor that spans the whole
+    cache.
     """
 
     rows: Indices
@@ -243,7 +245,7 @@ class _Bands(NamedTuple):
 
 
 def _should_gather(copy: PageCopy) -> bool:
-    """Return whether a copy has many spans that are small, or that are cut from larger ones to reorder them for the host."""
+    """Return whether a gather kernel beats plain DMA, because the copy has many ranges that are small or reordered."""
     spans = copy.measure().spans
     if len(spans.sizes) * len(copy.blocks) <= _MAX_SMALL_DESCRIPTORS:
         return False
@@ -292,7 +294,7 @@ def copy_gathered(
 def _copy_buffer(
     buffer: torch.Tensor, bands: _Bands, slots: Indices, copy_extents: _CopyExtents | None, to_host: bool, chunk_bytes: int
 ) -> None:
-    """Queue one copy for each band and run of slots. ``buffer`` is ``[bands, blocks, bytes]``."""
+    """Queue the copies between the device's gather buffer, of shape ``[bands, blocks, bytes]``, and the host's slots."""
     num_bands, num_blocks, nbytes = buffer.shape
     if copy_extents is not None:
         addresses = buffer.data_ptr() + np.arange(num_bands) * buffer.stride(0)
@@ -311,9 +313,9 @@ def _copy_buffer(
                 target.copy_(source, non_blocking=is_contiguous)
 
 
-@lru_cache(256)  # A client that sends layer by layer has a geometry for each.
+@lru_cache(256)  # The cache is large because a client that sends layer by layer needs a plan for each layer.
 def _plan_gather(geometry: Geometry) -> tuple[int, int, int, list[_Bands]]:
-    """Return the address, row count and row size of the spanning tensor, and the bands of each size."""
+    """Return the address, row count and row size of a tensor that spans the cache, and the rows to gather from it."""
     device, strides, host, host_strides, sizes = geometry.spans
     start = int(device.min())
     row_bytes = int(np.gcd.reduce(np.concatenate([device - start, strides, sizes])))

@@ -30,7 +30,7 @@ class Device(ABC):
     """One device. Its methods and events raise RuntimeError on failure. None of them may wait for the whole device."""
 
     pin_chunk_bytes = 0
-    """If set, memory is pinned in chunks that end at multiples of this address, and the device must split its copies there."""
+    """If set, memory is pinned in aligned chunks of this size, and the device must split its copies at their boundaries."""
 
     page_tables = PageTableBudget()
     """Limits how much of one pool is pinned in chunks."""

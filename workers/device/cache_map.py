@@ -22,7 +22,7 @@ __all__ = ["CacheMap", "Pieces", "find_addresses", "join_allocations", "map_cach
 
 
 class Pieces(NamedTuple):
-    """Ranges that tile the pool, in order. Each lies at ``starts`` in one of the ``allocations``.
+    """The byte ranges that make up the virtual pool, in order. Each lies at ``starts`` in one of the ``allocations``.
 
     Every range of the cache is followed by its part of the spare block, so no extent of a transfer crosses two pieces.
     """
@@ -35,7 +35,7 @@ class Pieces(NamedTuple):
 
 @dataclass(frozen=True, slots=True, eq=False)
 class CacheMap:
-    """A cache with the page arrays ``pages``.
+    """Maps the page arrays ``pages`` of a KV cache to one virtual pool.
 
     Attributes:
         layout: The layout of the pool, in the cache's real order.
@@ -131,7 +131,7 @@ def _list_orders(layout: Layout, is_split: bool) -> Iterator[tuple[Axis, ...]]:
 
 
 def _find_bands(pages: Sequence[DevicePages], pool: Layout, is_split: bool) -> list[_Band]:
-    """Return the bands in the pool's order, or nothing if the arrays do not have that order."""
+    """Return the groups of interleaved arrays in the pool's order, or nothing if the arrays do not have that order."""
     if is_split:
         stride = pool.strides[Axis.BLOCK]
         places = [(pool.page_offset(*divmod(index, pool.tensors), BlockId(0)), stride) for index in range(len(pages))]

@@ -34,8 +34,8 @@ class Copier:
         self._threads = {True: ThreadPoolExecutor(1, "kvferry-download"), False: ThreadPoolExecutor(1, "kvferry-upload")}
         self._copying = {True: threading.Lock(), False: threading.Lock()}
         self._ranges_lock = threading.Lock()
-        self._pinned: dict[int, PinnedRange] = {}  # by address
-        self._released: list[PinnedRange] = []  # includes all that are still being unpinned
+        self._pinned: dict[int, PinnedRange] = {}  # The keys are the ranges' start addresses.
+        self._released: list[PinnedRange] = []  # Released ranges stay here at least until they are unpinned.
 
     def download(self, copy: PageCopy, after: DeviceEvent) -> Future[None]:
         """Copy pages to the host. ``after`` must follow the kernels that write the blocks."""
@@ -47,7 +47,7 @@ class Copier:
 
     def wait(self, event: DeviceEvent) -> Future[None]:
         """Return a future that is done when ``event`` has completed."""
-        with suppress(RuntimeError):  # The download reports it.
+        with suppress(RuntimeError):  # The empty download below reports a device error through its future.
             self.device.bind_thread()
             if event.query():
                 (future := Future[None]()).set_result(None)
@@ -67,11 +67,11 @@ class Copier:
         self._release(memory.ctypes.data)
 
     def pin(self, memory: Bytes) -> bool:
-        """Like :meth:`start_pinning`, but wait. Return False, with a warning, if some of the memory stays pageable."""
+        """Pin host memory and wait until that is done. Return False, with a warning, if some of the memory stays pageable."""
         return self.start_pinning(memory).wait()
 
     def unpin(self, memory: Bytes) -> None:
-        """Like :meth:`start_unpinning`, but wait."""
+        """Unpin host memory and wait until that is done."""
         self.start_unpinning(memory)
         self._wait_until_unpinned()
 
@@ -106,12 +106,12 @@ class Copier:
                 return
             try:
                 self.device.bind_thread()
-                after.synchronize()  # Returns at once, or raises the device's error.
+                after.synchronize()  # The event has already completed, so this only raises a pending device error.
                 copy.validate()
                 if len(copy.blocks) and copy.device:
                     with self._copying[to_host]:
                         self.device.start_copy(copy, to_host=to_host).synchronize()
-            except Exception as error:  # noqa: BLE001 - the future carries it
+            except Exception as error:  # noqa: BLE001 - the future carries the error to the caller
                 future.set_exception(InternalError(f"cannot copy KV {'from' if to_host else 'to'} the device", why=str(error)))
             else:
                 future.set_result(None)

@@ -77,7 +77,7 @@ def _view_handle_types(properties: Any) -> ctypes.c_int:
 
 
 class _Allocation:
-    """A tensor that is made from this keeps it alive."""
+    """Exposes CUDA virtual memory to torch. A tensor made from this object keeps the object, and so the memory, alive."""
 
     def __init__(self, address: int, nbytes: int) -> None:
         self.__cuda_array_interface__ = {"shape": (nbytes,), "typestr": "|u1", "data": (address, False), "version": 2}

@@ -32,7 +32,7 @@ __all__ = [
     "view_slots",
 ]
 
-_MIN_ROWS = 8  # Fewer descriptors cost less than a call of their own.
+_MIN_ROWS = 8  # With fewer rows, a batched copy is cheaper than a separate two-dimensional copy.
 
 Bytes = npt.NDArray[np.uint8]
 Indices = npt.NDArray[np.int64]
@@ -69,7 +69,10 @@ def view_host_memory(address: int, shape: tuple[int, ...], strides: tuple[int, .
 
 
 class Spans(NamedTuple):
-    """The parts of a block that are contiguous on both sides: their addresses in block and slot 0, strides and sizes."""
+    """The parts of a block that are contiguous on both the device and the host.
+
+    The fields have their addresses in block and slot 0, their strides and their sizes.
+    """
 
     device: Indices
     device_strides: Indices
@@ -118,7 +121,7 @@ def find_rows(
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Geometry:
-    """Where the arrays of a copy are. Between two block-major pools, a block is a single span."""
+    """The addresses, strides and lengths of a copy's device and host arrays."""
 
     spans: Spans
     num_blocks: int
@@ -169,7 +172,8 @@ class PageCopy:
         return self.measure().spans.build_extents(self.blocks, self.slots)
 
 
-_geometries: dict[tuple[int, ...], tuple[Geometry, object]] = {}  # by the arrays' IDs, with the references that evict the entry
+# Geometries are cached by the IDs of their arrays. Each entry's weak references evict it when an array is freed.
+_geometries: dict[tuple[int, ...], tuple[Geometry, object]] = {}
 
 
 def _measure(device: Sequence[DevicePages], host: Sequence[Bytes]) -> Geometry:

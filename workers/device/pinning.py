@@ -26,7 +26,7 @@ __all__ = ["PinnedRange", "split_at_chunks", "split_extents"]
 
 log = logging.getLogger(__name__)
 
-_MAX_FAILURES = 8  # A driver may refuse one chunk and take the next.
+_MAX_FAILURES = 8  # A driver may refuse to pin one chunk and accept the next.
 
 
 def split_at_chunks(address: int, nbytes: int, chunk_bytes: int) -> list[slice]:
@@ -102,7 +102,7 @@ class PinnedRange:
             if self._is_released or len(errors) == _MAX_FAILURES:
                 break
             if chunk_bytes:
-                prefault(chunk)  # The driver would do this while it blocks other calls.
+                prefault(chunk)  # The driver would otherwise fault these pages in while it blocks other calls.
             try:
                 self._call(self._device.pin, chunk)
             except RuntimeError as error:
@@ -128,7 +128,7 @@ class PinnedRange:
                 self._call(self._device.unpin, self._pinned.pop())
 
     def _call(self, function: Callable[[Bytes], None], chunk: Bytes) -> None:
-        """Call the device between two copies. Then pause as long as that took, or the engine's kernels would starve."""
+        """Pin or unpin a chunk between two copies. Then pause as long as that took, or the engine's kernels would starve."""
         with self._pause_copies():
             began = time.monotonic()
             self._device.bind_thread()
@@ -140,6 +140,6 @@ def _start_thread(target: Callable[..., None], *arguments: object) -> threading.
     thread = threading.Thread(target=target, args=arguments, name="kvferry-pin", daemon=True)
     try:
         thread.start()
-    except RuntimeError:  # The process is at its limit, or is exiting.
+    except RuntimeError:  # The process is at its thread limit, or is exiting.
         thread.run()
     return thread

@@ -40,7 +40,8 @@ class SlotTable:
     """Grants leases in arrival order, except that sends pass leases that wait for their purpose's quota.
 
     Attributes:
-        expects_receives: If this is cleared, call :meth:`reserve_for_receives` before requesting a receive lease.
+        expects_receives: Whether slots are kept free for receives. If this is cleared, call :meth:`reserve_for_receives` before
+            requesting a receive lease.
 
     Raises:
         ValueError: The pool has fewer than :data:`MIN_SLOTS` slots.
@@ -52,7 +53,7 @@ class SlotTable:
         self.num_slots = num_slots
         self.max_lease = num_slots // MIN_SLOTS
         self.expects_receives = True
-        self._free = list(range(num_slots))  # sorted, so that leases tend to be contiguous
+        self._free = list(range(num_slots))  # Free slots are kept sorted, so that leases tend to be contiguous.
         self._num_used = dict.fromkeys(Purpose, 0)
         self._waiting: dict[Lease, None] = {}
 
@@ -101,7 +102,8 @@ class SlotTable:
         for lease in self._waiting:
             if lease.purpose is not Purpose.SEND and (is_over_quota := is_over_quota or not self._fits_quota(lease)):
                 continue
-            if lease.num_slots > len(self._free):  # Only sends can be in the way, and they end by themselves.
+            # The missing slots are leased by sends, which end without another lease, so waiting is safe.
+            if lease.num_slots > len(self._free):
                 break
             lease.slots = tuple(self._free[: lease.num_slots])
             del self._free[: lease.num_slots]

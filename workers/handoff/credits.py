@@ -1,4 +1,4 @@
-"""Divides a load into credits, each of which lets the sources fill one grant. Pure.
+"""Divides a decode rank's load into credits, each of which lets the prefill ranks send into one grant. Pure.
 
 A credit costs both sidecars the same whatever its size. It therefore covers all promised blocks if their slots are free, and
 otherwise one segment.
@@ -23,14 +23,14 @@ from kvferry.workers.handoff.memory import Blocks, Memory, Payload
 __all__ = ["MAX_CREDITS", "BlockCredits", "Credit", "Credits", "PartlyDirectCredits", "Sources", "choose_segment"]
 
 MAX_CREDITS = 3
-"""The credits of a load that are in flight: one each in the sender's download, on the network and in the upload."""
+"""The most parts of a load that are in flight: one in the sender's download, one on the network and one in the upload."""
 
 Sources: TypeAlias = tuple[tuple[str, Request], ...]
 """Requests, each with the HOST:PORT of the sidecar that gets it."""
 
 
 class Credit(Struct, frozen=True):
-    """Room for ``num_slots`` blocks, which follow the blocks ``before`` in their grant.
+    """Permission to send ``num_slots`` blocks, which follow the blocks ``before`` in their grant. ``cargo`` is their payload.
 
     ``has_segments`` means that it covers several segments, of which the first can be uploaded while the others arrive.
     ``on_metadata`` gets the metadata of the answer, if it has any.
@@ -60,42 +60,43 @@ class Credits(Protocol):
     def is_spent(self) -> bool: ...
 
     def take(self, promised: Sequence[int] | None, num_receivable: int = 0) -> Credit | None:
-        """Return the next credit that the sources' promise allows. None stands for a promise of everything.
+        """Return the next part of the load to request, or None if the prefill ranks cannot supply one yet.
 
-        ``num_receivable`` slots can be leased without waiting.
+        ``promised`` has the number of blocks that they can supply in each cache group, or is None if they can supply all.
+        ``num_receivable`` staging slots can be leased without waiting.
         """
 
 
 class PartlyDirectCredits(Credits):
-    """Packed credits, of which direct paths can take over the parts that consist of whole blocks of a view."""
+    """The plan of a load that is packed into staging slots, except for arrays whose whole blocks a direct path can carry."""
 
     @abstractmethod
     def list_whole(self) -> list[Credit]:
-        """Return a credit for each such part."""
+        """Return a credit for each part of the load that a direct path can carry."""
 
     @abstractmethod
     def skip_whole(self, credit: Credit) -> None:
-        """Give no packed credits for a part, because it has arrived. Call this before :meth:`take`."""
+        """Leave a part out of the staged load, because a direct path has delivered it. Call this before :meth:`take`."""
 
     @abstractmethod
     def explain(self, detail: str) -> None:
-        """Have the sources report why they stage."""
+        """Attach the reason why the load is staged to its requests, so that the prefill sidecars report it."""
 
 
 def choose_segment(memory: Memory, num_blocks: int) -> int:
     """Return the blocks per segment for a load of ``num_blocks``, or 0 if they are received in place.
 
-    Each segment can cost both sidecars a wake-up, and eight ranks share their interpreters. A long prompt therefore gets larger
+    Each segment can cost both sidecars a wake-up, and eight ranks share each sidecar's GIL. A long prompt therefore gets larger
     segments instead of more, although its last upload then takes longer.
     """
     return max(memory.max_blocks, min(memory.max_lease, -(-num_blocks // MAX_CREDITS)))
 
 
 class BlockCredits:
-    """The credits for whole ``blocks``, in segments of ``max_blocks``, or one for all of them if that is 0.
+    """Divides a load of whole ``blocks`` into segments of ``max_blocks``. If that is 0, one credit covers all blocks.
 
-    The requests in ``sources`` say how many blocks are cached, and how many are missing in each KV cache group.
-    ``max_credit`` is the number of blocks that they accept in one request.
+    The requests in ``sources`` say how many blocks are cached, and how many are missing in each KV cache group. ``max_credit`` is
+    the number of blocks that the prefill sidecars accept in one request.
     """
 
     def __init__(self, blocks: Blocks, sources: Sources, max_blocks: int, max_credit: int = MAX_BLOCKS) -> None:
@@ -106,8 +107,9 @@ class BlockCredits:
         self._max_credit = max_credit
         self._num_left = len(blocks) - request.num_cached
         self._bounds = list(accumulate(request.num_missing or (self._num_left,), initial=request.num_cached))
-        self._cursors = self._bounds[:-1]  # the first block of each group that has no credit
-        self._is_relative = request.kind is Kind.CLIENT  # Released clients expect a grant to start at its segment.
+        self._cursors = self._bounds[:-1]  # Each cache group's cursor is its first block that has not been requested.
+        # Clients of earlier releases expect a grant to list only its own segment, without the prompt's earlier blocks.
+        self._is_relative = request.kind is Kind.CLIENT
         self._number = 0
 
     @property
@@ -120,7 +122,7 @@ class BlockCredits:
         return Credit(self._blocks[first:], len(self._blocks) - first, self._sources, self._blocks[:first])
 
     def explain(self, detail: str) -> None:
-        """Have the sources report why this load is staged."""
+        """Attach the reason why the load is staged to its requests, so that the prefill sidecars report it."""
         self._sources = tuple((address, replace(request, detail=detail)) for address, request in self._sources)
 
     def take(self, promised: Sequence[int] | None, num_receivable: int = 0) -> Credit | None:
@@ -139,7 +141,7 @@ class BlockCredits:
         return Credit(self._blocks[first:end], end - first, sources, before, has_segments)
 
     def _find_promised(self, promised: Sequence[int] | None) -> tuple[int, int]:
-        """Return the first run of blocks that are promised and have no credit. It may span groups, or be empty."""
+        """Return the first run of blocks that are promised and have not been requested. It may span groups, or be empty."""
         first = end = -1
         for group, cursor in enumerate(self._cursors):
             limit = self._bounds[group + 1]
@@ -151,7 +153,10 @@ class BlockCredits:
         return first, end
 
     def _number_requests(self, first: int, has_segments: bool) -> Sources:
-        """A redundant source is released as a whole with the first credit."""
+        """Return the requests for the next segment.
+
+        A prefill rank whose KV is not needed gets only the first, which releases its whole offer.
+        """
         number = self._number
         self._number = self._number + 1
         fields = {

@@ -68,7 +68,10 @@ class HandoffEngine:
         return ReleasedService(self._list_ranks, has_one_rank=True).list_handlers()
 
     def connect(self, attachment: Attachment, pool_dir: Path | None, call: CallPeer) -> Link:
-        """Return a link for :meth:`use`. Without ``pool_dir``, the rank serves its peers itself. Event loop only."""
+        """Return a new link to the sidecar, to be passed to :meth:`use`. Event loop only.
+
+        Without ``pool_dir``, or with a sidecar that takes no offers, the rank serves its peers itself through the RPC fallback.
+        """
 
         def end_session() -> None:
             _ = self._tasks.spawn(attachment.channel.close())
@@ -109,7 +112,7 @@ class HandoffEngine:
         return [Rank(self._rank, self._local.exchange.submit)] if self._local else []
 
     def _break(self, error: Exception) -> None:
-        """End the session, which fails all hand-offs safely."""
+        """End the sidecar session after an internal error, which fails all hand-offs safely."""
         log.error("internal error in a hand-off", exc_info=error)
         if self._outbox.link is not None:
             self._outbox.link.disconnect()

@@ -16,7 +16,7 @@ __all__ = ["Link", "Outbox", "SidecarLink"]
 
 
 class Link(Protocol):
-    """Thread-safe and non-blocking, except that :meth:`close` runs on the event loop."""
+    """A rank's connection to its sidecar. Methods are thread-safe and never block, but :meth:`close` needs the event loop."""
 
     def send(self, messages: Sequence[FromRank]) -> None: ...
 
@@ -24,13 +24,16 @@ class Link(Protocol):
         """Keep the sidecar from confirming a transfer of this offer, even if it is frozen and reads no messages."""
 
     def disconnect(self) -> None:
-        """End the session."""
+        """End the rank's session with its sidecar."""
 
     def close(self) -> None: ...
 
 
 class SidecarLink:
-    """The channel to the pool at ``pool_dir``. Raises OSError if its sidecar takes no offers, as released ones do not."""
+    """The Unix socket channel to the sidecar's pool at ``pool_dir``.
+
+    Raises OSError if the sidecar does not accept hand-off channels, as in early releases.
+    """
 
     def __init__(
         self, pool_dir: Path, hello: Hello, on_messages: Callable[[Link, list[ToRank]], None], on_close: Callable[[], None]
@@ -55,7 +58,7 @@ class SidecarLink:
 
 
 class Outbox:
-    """Collects what a rank's steps post, and sends it over the current ``link`` in one write."""
+    """Collects the messages that a rank posts to its sidecar, and sends them over the current ``link`` in one write."""
 
     def __init__(self, on_error: Callable[[Exception], None]) -> None:
         self.link: Link | None = None
@@ -68,7 +71,7 @@ class Outbox:
         self._is_deferred = False
 
     def post_downloading(self, key: int, first: int, count: int) -> None:
-        """Report that positions of an offer are being downloaded. Adjacent segments share one message."""
+        """Tell the sidecar that blocks of an offer are being downloaded. Adjacent segments share one message."""
         match self._messages:
             case [*_, Pages(state=PageState.DOWNLOADING) as last] if (last.key, last.first + last.count) == (key, first):
                 first = last.first
@@ -79,7 +82,7 @@ class Outbox:
         self.post(Pages(key, first, count, PageState.DOWNLOADING))
 
     def defer_offers(self) -> None:
-        """If only offers have been posted, keep them for the write of the next step. That saves the sidecar a wake-up."""
+        """If only offers have been posted, delay them until the rank's next write. That saves the sidecar a wake-up."""
         self._is_deferred = all(isinstance(message, Offer) for message in self._messages)
 
     def switch(self, link: Link | None) -> None:

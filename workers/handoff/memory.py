@@ -1,4 +1,4 @@
-"""Where a rank's KV lives: in the sidecar's arena, or elsewhere and staged through it."""
+"""Hides where a rank's KV cache lives: in the sidecar's shared memory (the arena), or elsewhere and staged through it."""
 
 from __future__ import annotations
 
@@ -23,13 +23,13 @@ __all__ = ["ArenaMemory", "Blocks", "Copies", "Memory", "Payload", "StagedMemory
 
 log = logging.getLogger(__name__)
 
-# Large enough to amortize a segment's messages, and small enough that the last upload adds only a few milliseconds.
+# A segment is large enough to amortize a segment's messages, and small enough that the last upload adds only a few milliseconds.
 _MAX_SEGMENT_BYTES = 128 << 20
 
 Blocks: TypeAlias = Sequence[int] | Indices
 """Block IDs. An array may have a row of them for each layer."""
 Payload: TypeAlias = Blocks | Callable[[Bytes, Sequence[int]], list[PageCopy]]
-"""What a lease's slots hold: whole blocks, or whatever a function of the pool's memory and the slots packs into them."""
+"""The contents of leased staging slots: block IDs, or a function that returns the copies that pack data into the slots."""
 Copies: TypeAlias = list[Future[None]]
 
 
@@ -38,23 +38,26 @@ class Memory(Protocol):
 
     @property
     def max_blocks(self) -> int:
-        """The blocks in an ordinary segment, or 0 if they are received in place."""
+        """The number of blocks that are staged as one segment, or 0 if the cache is written in place."""
 
     @property
     def max_lease(self) -> int: ...
 
     @property
     def in_place(self) -> PageState | None:
-        """How the sidecar can read blocks where they are, if it can."""
+        """The state in which the sidecar can read blocks straight from the KV cache, or None if they must be staged."""
 
     def reserve_for_receives(self) -> bool:
-        """Prepare for a load. Return False if its leases might have to wait for the readers of this rank's offers."""
+        """Keep staging slots free for a load. Return False if KV that waits to be sent still occupies too many of them."""
 
     def count_receivable(self) -> int:
         """Return the number of slots that a receive can lease without waiting. It may exceed ``max_lease``."""
 
     def lease(self, purpose: Purpose, cargo: Payload, num_slots: int, on_granted: Callable[[], None]) -> Lease:
-        """Return a lease, and call ``on_granted`` now or from a later :meth:`release`. A prefetch is granted now or never."""
+        """Request staging slots, and call ``on_granted`` now or from a later :meth:`release`.
+
+        A prefetch is granted now or never.
+        """
 
     def release(self, lease: Lease) -> None: ...
 
@@ -103,7 +106,8 @@ class StagedMemory:
     Args:
         pages: One array per layer, or one per layer and tensor.
         check: Called with the pool's page arrays and the slots before each upload. It may raise KvferryError.
-        has_device: Whether ``copier`` serves an accelerator, so that pages in host memory, such as HiSparse's, need another.
+        has_device: Whether ``copier`` serves an accelerator, so that pages in host memory, such as HiSparse's, need a second
+            copier.
 
     Attributes:
         in_place: Set it to ON_DEVICE while the sidecar has the cache registered for GPUDirect.

@@ -25,7 +25,10 @@ __all__ = ["Cells", "Move", "Packed", "Part", "Placement", "SizedPiece", "find_h
 
 @dataclass(frozen=True, slots=True)
 class Part:
-    """A rank's shards of one part start at ``offset`` in its page. The whole model has ``num_shards``, such as its KV heads."""
+    """A part of a page that is sharded across ranks.
+
+    This rank's shards start at ``offset`` in the page, and the whole model has ``num_shards``, such as its KV heads.
+    """
 
     offset: int
     num_shards: int
@@ -52,7 +55,7 @@ class Placement(NamedTuple):
 
 
 class _Cursor:
-    """The end of what has been placed in the cells of one size."""
+    """Tracks the next free position in the staging pages (cells) of one size."""
 
     def __init__(self, cell_bytes: int) -> None:
         self._cell_bytes = cell_bytes
@@ -62,7 +65,7 @@ class _Cursor:
         return (self._cell_bytes - self._used) // unit_bytes + (num_cells - self._cell - 1) * (self._cell_bytes // unit_bytes)
 
     def advance(self, unit_bytes: int, num_units: int) -> tuple[Indices, Indices]:
-        """Place units, and return their cells and their offsets within those."""
+        """Place ``num_units`` rows of ``unit_bytes``, and return the cell of each and its offset within that cell."""
         numbers = np.arange(num_units)
         overflow = numbers - (self._cell_bytes - self._used) // unit_bytes
         later, within = np.divmod(overflow, self._cell_bytes // unit_bytes)
@@ -73,14 +76,17 @@ class _Cursor:
 
 
 class Cells:
-    """The cells of a staging pool with ``layout``. Methods raise ValueError for a unit that no cell holds."""
+    """Packs data into a staging pool with ``layout``, whose *cells* are each one layer's page of one slot.
+
+    Methods raise ValueError for a row of data that fits into no cell.
+    """
 
     def __init__(self, layout: Layout) -> None:
         pages = np.array(layout.locate_pages(), np.int64)
         self._kinds: dict[int, Indices] = {size: pages[pages[:, 2] == size] for size in sorted(set(pages[:, 2].tolist()))}
 
     def split(self, pieces: Iterable[SizedPiece], max_slots: int) -> list[list[SizedPiece]]:
-        """Divide pieces into batches of at most ``max_slots`` slots, each of which fills all kinds of cells."""
+        """Divide pieces into batches of at most ``max_slots`` slots, each of which fills the pages of every size."""
         by_kind: dict[int, list[SizedPiece]] = {}
         for each in pieces:
             by_kind.setdefault(self._choose_kind(each.unit_bytes), []).append(each)
@@ -143,7 +149,7 @@ class Packed:
         for pages, rows, (numbers, offsets, strides) in self._moves:
             chosen = slice(*np.searchsorted(numbers, (first, first + len(slots))))
             if len(rows[chosen]):
-                # Units are not aligned in the pool, so this view has a row at every byte.
+                # Packed data can start at any byte of the pool, so this view has a row at every byte.
                 host: Bytes = np.ndarray((len(pool) - pages.shape[1] + 1, pages.shape[1]), np.uint8, pool, 0, (1, 1))
                 starts = offsets[chosen] + strides[chosen] * leased[numbers[chosen] - first]
                 copies.append(PageCopy([pages], rows[chosen], [host], starts))

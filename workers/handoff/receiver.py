@@ -1,4 +1,4 @@
-"""The decode side of a rank: gives a load's sources credit as slots become free, and uploads what arrives."""
+"""The decode side of a rank: requests KV from prefill ranks as staging slots become free, and uploads what arrives."""
 
 from __future__ import annotations
 
@@ -29,17 +29,17 @@ _NO_LEASE = Lease(Purpose.RECEIVE, 0)
 
 
 class Incoming(Struct, eq=False):
-    """A load.
+    """The decode rank's state of one load, which receives a request's KV from its sources, the prefill ranks.
 
     Attributes:
         name: Names its grants, so it must be unique among the rank's loads.
-        watched: If set, the requests that wait for the sources' promises. Otherwise they have the KV, or need no credit.
+        watched: The requests that wait until the sources can supply blocks. It is empty if the load need not wait for that.
         after: The event behind the last use of its blocks.
         on_end: Called once, under the engine's lock, when nothing writes its blocks any more. ``error`` is then final.
         on_opened: Called with its grant, if it has only one.
         checks_size: Whether the caller chose the sources, which may therefore not cover this rank.
         on_held: Called before ``on_end`` if the load has failed, but a direct transfer may go on writing its blocks for long.
-        is_staged: Whether to avoid the direct paths, because others write its blocks too and would spoil a test pattern.
+        is_staged: Whether to avoid the direct paths, because other loads write its blocks too and would spoil a test pattern.
     """
 
     name: RequestId
@@ -63,19 +63,26 @@ class Incoming(Struct, eq=False):
 
 
 class _Segment(Struct, eq=False):
-    """A credit. It waits for its lease, and then for its ``fill`` and its uploads, which start with the blocks that arrive."""
+    """The part of a load that is received under one grant.
+
+    It waits for staging slots, and then for the sidecar's answer to its ``fill`` and for its uploads, which start as blocks
+    arrive.
+    """
 
     load: Incoming
     credit: Credit
     number: int
     lease: Lease = _NO_LEASE
     fill: int = 0
-    uploads: list[Copies] = field(default_factory=list)  # those that have not ended
-    num_uploaded: int = 0  # the leading slots whose upload has started
+    uploads: list[Copies] = field(default_factory=list)  # An upload is removed when it ends.
+    num_uploaded: int = 0  # The upload of this many leading slots has started.
 
 
 class Receiver:
-    """Receives into a pool with ``layout``. Run all methods as steps of the outbox's ``serial``."""
+    """Runs the loads of one decode rank, through a pool with ``layout``.
+
+    Call every method through ``outbox.serial.run``, which serializes them.
+    """
 
     def __init__(self, memory: Memory, outbox: Outbox, layout: Layout) -> None:
         self._memory = memory
@@ -88,7 +95,7 @@ class Receiver:
         self._loads: dict[Incoming, None] = {}
 
     def load(self, load: Incoming) -> None:
-        """Start a load. One without credits only sends its ``watched`` requests."""
+        """Start a load. A load without a ``plan`` receives no KV, and only sends its ``watched`` requests."""
         if load.has_ended:
             return
         self._loads[load] = None
@@ -142,7 +149,8 @@ class Receiver:
             load.metadata = message.metadata or load.metadata
             if message.metadata and segment.credit.on_metadata:
                 segment.credit.on_metadata(message.metadata)
-            if self._memory.max_blocks and not (message.error or load.error):  # Blocks in the arena need no upload.
+            # A KV cache in the sidecar's shared memory needs no upload.
+            if self._memory.max_blocks and not (message.error or load.error):
                 self._upload(segment, segment.credit.num_slots)
             self._finish_if_idle(segment)
         elif (watched := self._watches.get(message.id)) is not None:
@@ -159,7 +167,7 @@ class Receiver:
         self._advance(load)
 
     def _advance(self, load: Incoming) -> None:
-        """Give the credits that the promise allows, or end the load."""
+        """Request the next segments that the prefill ranks have promised, or end the load if nothing is left to do."""
         plan = load.plan
         while plan and not plan.is_spent and load.error is None and len(load.segments) < MAX_CREDITS:
             if (credit := plan.take(load.promised, self._memory.count_receivable())) is None:
@@ -209,7 +217,10 @@ class Receiver:
         )
 
     def _upload(self, segment: _Segment, end: int) -> None:
-        """Upload the slots before ``end`` that are new. The load still fails if the fill does, so they need no confirmation."""
+        """Upload the received slots before ``end`` that have not been uploaded yet.
+
+        This need not wait for the sender's confirmation, because the whole load fails if that does not arrive.
+        """
         first = segment.num_uploaded
         payload = segment.credit.cargo
         slots = segment.lease.slots
@@ -242,5 +253,5 @@ class Receiver:
 
 
 def to_watches(sources: Sources, **fields: object) -> Sources:
-    """Return the requests that wait for the promises of those ``sources`` that send KV."""
+    """Return a WATCH request for each source that sends KV, which reports when that source can supply blocks."""
     return tuple((address, replace(each, action=m.Action.WATCH, **fields)) for address, each in sources if not each.is_redundant)

@@ -19,7 +19,10 @@ _CACHE_SIZE = 64
 
 @dataclass(frozen=True, slots=True)
 class Routes:
-    """Maps tensor-parallel ranks. With more ranks than KV heads, as with MLA, consecutive ranks hold the same head."""
+    """Maps the tensor-parallel ranks of a decode instance to those of a prefill instance.
+
+    With more ranks than KV heads, as with MLA, consecutive ranks hold the same head.
+    """
 
     num_heads: int
     prefill_tp_size: int

@@ -25,11 +25,11 @@ from kvferry.workers.handoff.memory import Blocks, Copies, Memory, Payload, cut_
 __all__ = ["Outgoing", "Sender", "join_events", "new_key"]
 
 new_key = count(1).__next__
-"""Returns a key for an offer, or an ID for a fill."""
+"""Returns a number that is unique in this process, to identify an offer or a fill in messages to the sidecar."""
 
 _Ready = m.Pages | m.Staged | m.Resident
 _PREFETCHED = b"\1"
-_UNWANTED = b"\2"  # The readers have the block.
+_UNWANTED = b"\2"  # The decode ranks already have the block, so it is not downloaded.
 
 
 class _Held(Struct, frozen=True):
@@ -50,16 +50,16 @@ class _AllOf(NamedTuple):
 
 
 class _Staging(Struct, eq=False):
-    """Slots for blocks of an offer. They are returned once the sidecar and the download are done with them."""
+    """Staging slots for blocks of an offer. They are returned once the sidecar and the download are done with them."""
 
     lease: Lease | None = None
-    chunk: object = None  # the same for all segments of one prefetch
+    chunk: object = None  # All segments that one prefetch() call downloads share this marker.
     copies: Copies = field(default_factory=list)
     is_wanted: bool = True
 
 
 class Outgoing(Struct, eq=False):
-    """An offer.
+    """The prefill rank's state of one offer, which makes a prompt's KV available to decode ranks.
 
     Attributes:
         on_end: Called once, under the engine's lock, when nothing reads the offered blocks any more.
@@ -69,14 +69,18 @@ class Outgoing(Struct, eq=False):
     terms: m.Offer
     on_end: Callable[[Sequence[HandoffReport], KvferryError | None], None]
     pack: Callable[[Sequence[Piece], int], Payload] | None = None
-    exposed: bytearray = field(default_factory=bytearray)  # 0 at each position that is neither prefetched nor unwanted
+    # Each offered block has one byte: _PREFETCHED, _UNWANTED, or 0 if it is neither.
+    exposed: bytearray = field(default_factory=bytearray)
     held: list[_Held] = field(default_factory=list)
-    prefetches: dict[int, _Staging] = field(default_factory=dict)  # by first position
+    # Early downloads are keyed by the index of their first block in the offer.
+    prefetches: dict[int, _Staging] = field(default_factory=dict)
     jobs: dict[int, _Staging] = field(default_factory=dict)
     copying: set[_Staging] = field(default_factory=set)
-    unreported: list[m.Pages] = field(default_factory=list)  # downloads that have ended while no transfer waits for them
+    # Reports of finished downloads are collected here while no transfer waits for them.
+    unreported: list[m.Pages] = field(default_factory=list)
     num_layers: int = 0
-    has_gap: bool = False  # whether a chunk has been neither prefetched nor held
+    # A gap is a prefill chunk that was neither downloaded early nor kept in the cache. It stops early downloads.
+    has_gap: bool = False
     is_watched: bool = False
     is_closed: bool = False
     is_read_in_place: bool = False
@@ -85,20 +89,21 @@ class Outgoing(Struct, eq=False):
     error: KvferryError | None = None
 
     def list_downloads(self) -> Copies:
-        """Return the copies that may still read its blocks."""
+        """Return the copies that may still read the offer's blocks from the KV cache."""
         return [copy for staging in self.copying for copy in staging.copies]
 
 
 class Sender:
-    """Run all methods as steps of the outbox's ``serial``."""
+    """Manages the offers of one prefill rank. Call every method through ``outbox.serial.run``, which serializes them."""
 
     def __init__(self, memory: Memory, outbox: Outbox) -> None:
         self._is_exposed = False
-        self._expects_direct = False  # Downloads are useless then. The latest offer's readers decide.
+        # Early downloads are skipped while readers are expected to use a direct path, as those of the last offer did.
+        self._expects_direct = False
         self._memory = memory
         self._outbox = outbox
         self._run = outbox.serial.run
-        self._offers: dict[int, Outgoing] = {}  # until the sidecar releases them
+        self._offers: dict[int, Outgoing] = {}  # An offer stays here until the sidecar has released it.
 
     @property
     def offers(self) -> list[Outgoing]:
@@ -119,10 +124,12 @@ class Sender:
             self._outbox.post(out.terms)
 
     def prefetch(self, out: Outgoing, first: int, blocks: Blocks, after: DeviceEvent | None, copies: Copies) -> None:
-        """Make blocks readable once ``after`` has completed, as far as spare slots allow. Keep them until ``copies`` end.
+        """Download blocks to spare staging slots before a reader asks for them, once ``after`` has completed.
 
-        Readers proceed in order, so slots behind a gap would not drain until :meth:`hold` has closed it, and would cause a gap
-        in the next prefill.
+        The downloads are appended to ``copies``, and the caller must keep the blocks until they end.
+
+        Prefetching stops at the first chunk that gets no slots, until :meth:`hold` supplies that chunk. Readers proceed in order,
+        so the slots of later chunks would stay occupied, and be missing for the next prefill.
         """
         memory = self._memory
         end = first + _count(blocks)
@@ -176,7 +183,7 @@ class Sender:
         out.has_gap = False
         if state is None:
             is_prefetched = 0 < count == out.exposed.count(_PREFETCHED, first, first + count)
-            if metadata or end_token or not is_prefetched:  # A prefetch is already a promise.
+            if metadata or end_token or not is_prefetched:  # The sidecar already knows that prefetched blocks will be available.
                 promise = m.Pages(key, first, count, PageState.ON_DEMAND, metadata=metadata, end_token=end_token)
                 if is_deferred:
                     self._download(out, _Staging(), (), after, promise)
@@ -191,7 +198,10 @@ class Sender:
             self._download(out, _Staging(), (), after, pages)
 
     def compute(self, out: Outgoing, blocks: Sequence[int]) -> None:
-        """Promise all ``blocks`` of an offer in the arena. :meth:`report_layer` and finally :meth:`hold` follow."""
+        """Tell the sidecar that an offer's ``blocks`` are being computed in shared memory, so that it can send them by layer.
+
+        Call :meth:`report_layer` after each layer, and :meth:`hold` at the end.
+        """
         if not out.is_closed and (first := out.exposed.find(0)) >= 0:
             out.is_read_in_place = True
             self._outbox.post(m.Pages(out.terms.key, first, len(blocks) - first, PageState.COMPUTING, tuple(blocks[first:])))
@@ -263,7 +273,7 @@ class Sender:
         self._download(out, staging, payload, after, m.Staged(order.job, staging.lease.slots))
 
     def _download(self, out: Outgoing, staging: _Staging, payload: Payload, after: DeviceEvent | None, ready: _Ready) -> None:
-        """Start a download, and post ``ready`` after it."""
+        """Start a copy from the device to staging slots, and post the message ``ready`` to the sidecar when it has ended."""
         try:
             staging.copies = self._memory.copy(payload, staging.lease.slots if staging.lease else (), after, to_host=True)
         except KvferryError as error:
@@ -292,7 +302,10 @@ class Sender:
         self._end_if_idle(out)
 
     def _report_downloads(self, out: Outgoing) -> None:
-        """The segments of a chunk are reported together unless a transfer waits, which saves the sidecar wake-ups."""
+        """Report the finished downloads to the sidecar.
+
+        Unless a transfer waits, those of one prefill chunk are reported together, which saves the sidecar wake-ups.
+        """
         for ready in () if out.is_closed else out.unreported:
             self._outbox.post(ready)
         out.unreported = []

@@ -1,6 +1,6 @@
-"""The worker's client for its daemon: attaches, maps the pool, allocates blocks and starts hand-offs.
+"""The worker's client for its sidecar: attaches, maps the pool, allocates blocks and starts hand-offs.
 
-The worker attaches again whenever the connection is lost. A restarted daemon has a new pool, so all earlier holds are gone.
+The worker attaches again whenever the connection is lost. A restarted sidecar has a new pool, so all earlier holds are gone.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ log = logging.getLogger(__name__)
 
 R = TypeVar("R")
 
-# Timeout for block requests. It exceeds the channel's keepalive timeout, which normally detects a stalled daemon first.
+# Timeout for block requests. It exceeds the channel's keepalive timeout, which normally detects a stalled sidecar first.
 _CALL_SECONDS = 8.0
 # How long an engine step waits for an allocation. This covers the p99 latency for 2,048 blocks; a slower one misses the step.
 _STEP_WAIT_SECONDS = 0.025
@@ -62,14 +62,14 @@ _RETRY_SECONDS = 0.2
 # Opening a pool includes allocating it. The caller decides how long to wait, and the keepalive detects a frozen sidecar.
 _OPEN_SECONDS = 86400.0
 _MEMORY_RETRY_SECONDS = 2.0
-# A restarted worker may reconnect before the daemon has noticed that its predecessor is gone.
+# A restarted worker may reconnect before the sidecar has noticed that its predecessor is gone.
 _STILL_TAKEN_SECONDS = 5.0
 _Locate = Callable[[Path], Awaitable[Path]]
 
 
 @dataclass(frozen=True, slots=True)
 class SidecarChannel:
-    """Uses the framed socket if there is one and the method has a tag on it, and otherwise gRPC. Event loop only.
+    """Calls the sidecar over the fast framed Unix socket where it supports the method, and otherwise over gRPC. Event loop only.
 
     Calls raise the errors of :func:`rpc.call`, which name the sidecar as ``_peer``.
     """
@@ -90,11 +90,11 @@ class SidecarChannel:
         return rpc.stream(self._grpc, method, request, None, self._peer)
 
     def keeps_order(self, method: rpc.Rpc[Any, Any]) -> bool:
-        """Return whether the sidecar starts a call before every later call that also keeps order, even if it is cancelled."""
+        """Return whether calls of ``method`` use the framed socket, whose calls start in order even if they are cancelled."""
         return self._get_framed(method) is not None
 
     def post(self, method: rpc.Rpc[Any, Any], request: object) -> None:
-        """Make a call whose outcome does not matter. The method must keep order."""
+        """Make a call without waiting for its result. The method must be one that the framed socket carries."""
         if (framed := self._get_framed(method)) is None:
             raise ValueError(f"{method.method} needs the framed socket")
         framed.post(method, request)
@@ -111,7 +111,7 @@ class SidecarChannel:
 
 @dataclass(frozen=True, slots=True)
 class Attachment:
-    """One session with the daemon: its Attach response, mapped arena, doorbell and channel.
+    """One session with the sidecar: its Attach response, mapped arena, doorbell and channel.
 
     Make calls through ``calls``, which chooses between ``channel`` and ``framed``. Closing ``channel`` ends the session. Only one
     thread at a time may ring the doorbell.
@@ -124,7 +124,7 @@ class Attachment:
     _pushes: Iterator[int] = field(default_factory=lambda: count(1))
     framed: FramedChannel | None = None
     on_timeout: Callable[[], None] | None = None
-    """Called before :meth:`ask` ends the session, after which the daemon reuses the held blocks."""
+    """Called before :meth:`ask` ends the session, after which the sidecar reuses the held blocks."""
     calls: SidecarChannel = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
@@ -154,7 +154,7 @@ class Attachment:
         await self.ask(api.RELEASE, owner)
 
     async def ask(self, method: rpc.Rpc[Any, R], request: object, seconds: float | None = None) -> R:
-        """Make a short call to the daemon. A timeout ends the session, because the daemon's state is then unknown."""
+        """Make a short call to the sidecar. A timeout ends the session, because the sidecar's state is then unknown."""
         seconds = seconds or _CALL_SECONDS
         try:
             return await self.calls.call(method, request, seconds)
@@ -168,9 +168,9 @@ class Attachment:
 
 
 class DaemonBlocks:
-    """Blocking access to the daemon's block pool from the engine thread.
+    """Blocking access to the sidecar's block pool from the engine thread.
 
-    Methods raise OutOfBlocksError, or PeerUnavailableError if the daemon is gone.
+    Methods raise OutOfBlocksError, or PeerUnavailableError if the sidecar is gone.
     """
 
     def __init__(self, attachment: Attachment, loop: asyncio.AbstractEventLoop) -> None:
@@ -230,19 +230,20 @@ async def request_pool(socket_dir: Path, method: rpc.Rpc[Any, R], request: objec
     async with rpc.connect(f"unix:{socket_dir / 'control.sock'}") as channel:
         try:
             return await rpc.call(channel, method, request, _OPEN_SECONDS, f"sidecar at {socket_dir}")
-        except CancelledByCallerError as error:  # This caller would have got CancelledError.
+        except CancelledByCallerError as error:
+            # The sidecar cancelled the call, since a local cancellation raises CancelledError.
             raise PeerUnavailableError(error.what, where=error.where, why="the sidecar is stopping") from error
 
 
 class Session(ABC):
     """Attaches in the background, and again whenever the sidecar returns. Subclasses decide when its memory may be used."""
 
-    _wants_framed = False  # see keep_attached
+    _wants_framed = False  # Subclasses set this to use the framed socket for a store pool too.
 
     def __init__(self) -> None:
         self._attaching: asyncio.Task[None] | None = None
         self._socket_dir = DEFAULT_SOCKET_DIR
-        self._started = asyncio.Event()  # set by the first attachment or a refusal
+        self._started = asyncio.Event()  # The event is set when the sidecar first accepts or refuses the attachment.
 
     def attach(self, socket_dir: Path, worker: WorkerInfo, locate: _Locate | None = None) -> asyncio.Task[None]:
         """Return the task that runs :meth:`stay_attached`, after starting it if there is none."""
@@ -293,7 +294,7 @@ class Session(ABC):
 
 
 def _require_own(directory: Path) -> None:
-    """Reject a directory under /tmp that another user created. That user's daemon would see the whole KV cache."""
+    """Reject a directory under /tmp that another user created. That user's sidecar would see the whole KV cache."""
     try:
         owner = directory.lstat().st_uid
     except OSError as error:
@@ -311,7 +312,7 @@ async def keep_attached(
     *,
     wants_framed: bool = False,
 ) -> None:
-    """Stay attached to the daemon at ``socket_dir`` until cancelled, reconnecting as needed.
+    """Stay attached to the sidecar at ``socket_dir`` until cancelled, reconnecting as needed.
 
     Args:
         attached: Called with each new session.
@@ -320,7 +321,7 @@ async def keep_attached(
         wants_framed: Use the framed socket for a store pool too. A transfer pool always does, if the sidecar has one.
 
     Raises:
-        KvferryError: The daemon rejected the worker permanently, for example because its pool is too small.
+        KvferryError: The sidecar rejected the worker permanently, for example because its pool is too small.
     """
     socket_dir = resolve_socket_dir(socket_dir)
     taken_since: float | None = None
@@ -357,7 +358,10 @@ async def keep_attached(
 
 
 async def _take_over(arena: Arena, peer: str) -> None:
-    """Wait until no earlier engine can write to the arena. One that was frozen until its session ended does so when it wakes."""
+    """Wait until no earlier engine can write to the arena.
+
+    An engine that lost its session while frozen may still write when it wakes.
+    """
     with ExitStack() as on_failure:
         on_failure.callback(arena.close)
         for _ in range(round(_CALL_SECONDS / _RETRY_SECONDS)):

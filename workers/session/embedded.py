@@ -36,7 +36,7 @@ SECRET_OPTIONS = ("directory", "object_url", "quota", "bandwidth")
 # The store is allocated on first use, and the transfer pool when a cache is registered.
 _CLIENT_DEFAULTS = {"store_bytes": "1GiB", "pool_bytes": "1MiB", "grow_pool": True}
 _ROUTINE = re.compile(r"\b(DEBUG|INFO)\b")
-_MAX_PARENT_BYTES = 60  # leaves room for a pool's sockets within the length limit of a Unix socket path
+_MAX_PARENT_BYTES = 60  # This leaves room for a pool's sockets within the length limit of a Unix socket path
 _STOP_SECONDS = 10.0
 _MIN_PAUSE_SECONDS = 0.5
 _MAX_PAUSE_SECONDS = 30.0
@@ -63,7 +63,8 @@ class SidecarProcess:
         hidden = {name: options[name] for name in SECRET_OPTIONS if name in options}
         self._flags = list(format_flags({name: value for name, value in options.items() if name not in hidden}))
         self._environment = {**environment, **{ENV_PREFIX + name.upper(): format_value(value) for name, value in hidden.items()}}
-        # With these, the sidecar's metrics would go to the engine's files, and from there to the engine's /metrics.
+        # With Prometheus' multiprocess variables, the sidecar's metrics would go to the engine's files, and from there to the
+        # engine's /metrics.
         for name in ("PROMETHEUS_MULTIPROC_DIR", "prometheus_multiproc_dir"):
             self._environment.pop(name, None)
         self._scratch = scratch
@@ -74,7 +75,8 @@ class SidecarProcess:
         self._ready: Future[None] = Future()
         self._ready.set_running_or_notify_cancel()
         self._stopping = threading.Event()
-        # The kernel signals the sidecar when the thread that started it exits, so this one lives as long as the sidecar.
+        # The kernel signals the sidecar when the thread that started it exits, so the supervising thread lives as long as the
+        # sidecar.
         self._thread = threading.Thread(target=self._supervise, name="kvferry-sidecar", daemon=True)
 
     def launch(self) -> Future[None]:
@@ -157,7 +159,7 @@ class SidecarProcess:
                     stdin=subprocess.DEVNULL,
                     stderr=subprocess.PIPE,
                     errors="replace",
-                    start_new_session=True,  # Ctrl-C is for the caller to handle.
+                    start_new_session=True,  # Ctrl-C must reach only the parent process.
                 )
             finally:
                 os.close(theirs)
@@ -166,7 +168,7 @@ class SidecarProcess:
             if ready.read(1) and not self._ready.done():
                 self._ready.set_result(None)
         status = process.wait()
-        reader.join(_STOP_SECONDS)  # The last line says why it has exited.
+        reader.join(_STOP_SECONDS)  # The sidecar's last log line says why it has exited.
         return status
 
     def _forward(self, output: IO[str]) -> None:

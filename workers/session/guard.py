@@ -1,4 +1,4 @@
-"""Cleans up after an owner that is killed: ends its child, and removes its directory or its sockets.
+"""Cleans up after a sidecar's parent process is killed: ends the sidecar, and removes its directory or its sockets.
 
 This file is also the script that does so. It imports only the standard library, so that it starts in milliseconds.
 """
@@ -21,12 +21,12 @@ from pathlib import Path
 __all__ = ["remove_after_exit", "tie"]
 
 _PR_SET_PDEATHSIG = 1
-_RANKS_SECONDS = 5.0  # how long the other ranks of a killed engine may take to exit
+_RANKS_SECONDS = 5.0  # The other ranks of a killed engine may take this long to exit.
 _SCRIPT = (sys.executable, "-I", "-S", __file__)
 
 
 def tie(command: Sequence[str]) -> list[str]:
-    """Return a command that becomes ``command``, and gets SIGTERM when the thread that starts it exits.
+    """Return a command that execs ``command``, and gets SIGTERM when the thread that starts it exits.
 
     ``--die-with-parent`` takes effect only after the imports, and cannot tell a subreaper from the parent that died meanwhile.
     """
@@ -69,7 +69,7 @@ def _run_tied(parent: str, *command: str) -> None:
 
 
 def _remove(directory: str) -> None:
-    signal.signal(signal.SIGTERM, signal.SIG_IGN)  # A service manager sends it to all processes at once.
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)  # A service manager sends SIGTERM to all processes at once.
     if not os.fork() and not os.read(0, 1):
         shutil.rmtree(directory, ignore_errors=True)
 
@@ -81,10 +81,11 @@ def _sweep(directory: str) -> None:
     sys.stdin.buffer.read()
     root = Path(directory)
     deadline = time.monotonic() + _RANKS_SECONDS
-    if root.stat().st_mode & 0o077:  # A sidecar refuses such a directory, so its sockets belong to other programs.
+    # A sidecar refuses a directory that other users can access, so these sockets belong to other programs.
+    if root.stat().st_mode & 0o077:
         return
-    (root / "progress").unlink(missing_ok=True)  # See kvferry.kvstore.progress.
-    # A successor may create sockets of the same names, which refuse connections until it listens.
+    (root / "progress").unlink(missing_ok=True)  # The sidecar reports its start-up progress in this file.
+    # A restarted sidecar may create sockets of the same names, which refuse connections until it listens.
     sockets = {path: _read_creation_time(path) for pattern in ("*.sock", "*/*.sock") for path in root.glob(pattern)}
     while time.monotonic() < deadline:
         if not (left := [path for path, created in sockets.items() if created and created == _read_creation_time(path)]):

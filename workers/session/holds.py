@@ -21,13 +21,16 @@ __all__ = ["Hold"]
 T = TypeVar("T")
 
 _RETRY_SECONDS = 0.02
-# Longer than the 4 s that the sidecar may spend restoring blocks, and shorter than the channel's keepalive timeout.
+# The call timeout is longer than the 4 s that the sidecar may spend restoring blocks, and shorter than the channel's keepalive
+# timeout.
 _CALL_SECONDS = 6.0
-_PULL_SECONDS = 20.0  # Longer than the sidecar allows for a read from a named source.
+_PULL_SECONDS = 20.0  # This exceeds the sidecar's own timeout for reading blocks from a named peer.
 
 
 class Hold:
-    """The ``blocks`` of ``keys``. Leaving the context releases them in the background, even after a cancelled call.
+    """Keeps the store's ``blocks`` for ``keys`` from being evicted.
+
+    Leaving the context releases them in the background, even after a cancelled call.
 
     ``retention_seconds`` protects them from eviction for that long after their release.
     """
@@ -49,7 +52,8 @@ class Hold:
         self._namespace = namespace
         self._retention_seconds = retention_seconds
         self._owner = member_owner(request or RequestId(f"client-{secrets.token_hex(8)}"), attachment.attached.membership)
-        self._call: asyncio.Task[Any] | None = None  # the latest call that a release could overtake
+        # A release waits for this latest gRPC call, which it could otherwise overtake.
+        self._call: asyncio.Task[Any] | None = None
         self._may_hold = False
 
     def __enter__(self) -> Self:

@@ -52,7 +52,7 @@ class ManagedSidecar:
         if is_owner:
             completed = complete_options(options, socket_dir, engine, os.environ)
             # A rank may be bound to the cores and memory of its GPU, but the sidecar serves all ranks. Under Ray and torchrun,
-            # the launcher stands for the server.
+            # the sidecar gets the launcher's CPUs instead of the API server's.
             cpus = _find_cpus(self._ancestors[-1] if self._ancestors else os.getppid())
             log.info("starting a sidecar in %s", socket_dir)
             self._sidecar = SidecarProcess(completed, os.environ, socket_dir if is_temporary else None, cpus)
@@ -86,10 +86,11 @@ def _list_ancestors() -> list[int]:
     """Return the IDs of the processes above this one, up to the one that first used ``multiprocessing``."""
     ancestors = []
     pid = os.getpid()
-    for _ in getattr(multiprocessing.current_process(), "_identity", ()):  # It has an entry for each generation.
+    # multiprocessing's _identity has one entry for each ancestor process.
+    for _ in getattr(multiprocessing.current_process(), "_identity", ()):
         try:
             pid = int(Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[1]) if pid else 0
-        except OSError:  # A shortage of descriptors must not look like a death, and a real one shows in the next poll.
+        except OSError:  # Running out of descriptors must not look like an ancestor's exit. A real exit shows in the next poll.
             return []
         ancestors.append(pid)
     return ancestors

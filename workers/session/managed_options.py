@@ -36,7 +36,7 @@ class ApiServer(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class EngineFacts:
-    """What an engine knows about itself.
+    """The facts about an engine from which its sidecar's default options are derived.
 
     Attributes:
         host: The IP address at which other hosts reach this one.
@@ -55,7 +55,8 @@ def complete_options(
     options: Mapping[str, object], socket_dir: Path, engine: EngineFacts, environ: Mapping[str, str]
 ) -> dict[str, object]:
     """Return ``options`` with defaults for what neither they, ``environ`` nor a configuration file set. Raises ConfigError."""
-    with contextlib.redirect_stderr(io.StringIO()):  # The sidecar prints the same warnings.
+    # Warnings about options are hidden here, because the sidecar prints them too.
+    with contextlib.redirect_stderr(io.StringIO()):
         config = parse(DaemonConfig, list(format_flags(options)), environ, prog="kvferry daemon")
     given = set(options) | {
         name
@@ -69,7 +70,7 @@ def complete_options(
     digest = hashlib.blake2b(bytes(socket_dir), digest_size=2).hexdigest()
     defaults["node"] = "-".join([socket.gethostname(), *([str(engine.server.port)] if engine.server else []), digest])
     if "pool_bytes" not in given and (config.store_bytes or not (config.disk_dir or config.object_url)):
-        defaults |= {"pool_bytes": "1MiB", "grow_pool": True}  # The ranks say how much they need.
+        defaults |= {"pool_bytes": "1MiB", "grow_pool": True}  # The pool grows to the size that the ranks request.
     if config.directory:
         url = _format_url(engine.server, engine.host) if engine.server else NO_ENGINE_URL
         defaults |= {"engine_url": url, "role": engine.role.value if engine.role else ""}

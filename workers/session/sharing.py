@@ -34,7 +34,7 @@ class Share:
 
     @property
     def index(self) -> int:
-        """The rank's index among those of the pool."""
+        """The rank's index among the ranks that share the pool."""
         return self.layout.tp_rank % self.num_ranks
 
     @property
@@ -49,12 +49,12 @@ class Share:
 
     @property
     def part(self) -> int:
-        """The index of the rank's heads among those sets."""
+        """The index of the rank's heads among the distinct sets of heads in the pool."""
         return self.index // self.num_copies
 
     @property
     def is_writer(self) -> bool:
-        """Whether the rank is the first with its heads. It writes them where such ranks do not divide their writes."""
+        """Whether the rank is the first of those with the same KV heads, and so stores them unless the ranks split the write."""
         return self.index % self.num_copies == 0
 
     @property
@@ -107,13 +107,13 @@ class Share:
         return arena[: pool_layout.pool_bytes].reshape(num_parts, -1)[self.part % num_parts]
 
     def match_pages(self, layers: list[Any], pool_layout: Layout) -> list[Any]:
-        """Return the counterparts of :meth:`view_pages` in the rank's ``layers``. Heads are the outermost axis of a page."""
+        """Return the rank's device arrays in the order of :meth:`view_pages`, split by head if the pool is ordered by head."""
         if pool_layout.order[0] is not Axis.HEAD:
             return layers
         nbytes = self.layout.tensors * self.layout.page_bytes // self.layout.heads
         return [pages[:, head * nbytes : (head + 1) * nbytes] for head in range(self.layout.heads) for pages in layers]
 
     def select_writes(self, num_blocks: int) -> slice:
-        """Return which blocks of a write this rank copies. Ranks with the same heads divide them among their links."""
+        """Return which blocks of a write this rank copies. Ranks with the same heads divide them to use all their PCIe links."""
         replica = self.index % self.num_copies
         return slice(num_blocks * replica // self.num_copies, num_blocks * (replica + 1) // self.num_copies)

@@ -27,7 +27,7 @@ class Tasks:
         task = self.loop.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._forget)
-        if self._is_closed:  # A task that is being cancelled may wait for this one.
+        if self._is_closed:  # A task that starts during close() is cancelled too, because another cancelled task may wait for it.
             self.loop.call_soon(task.cancel)
         return task
 

@@ -1,4 +1,4 @@
-"""Serves one loan of a worker's device memory, from its request to its release. The protocol is in ``device_export``."""
+"""Registers a worker's GPU memory for GPUDirect RDMA, from its request to its release. The protocol is in ``device_export``."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ log = logging.getLogger(__name__)
 T = TypeVar("T")
 
 _REQUEST_SECONDS = 5.0
-_SYS_PIDFD_OPEN = 434  # on x86-64 and AArch64
+_SYS_PIDFD_OPEN = 434  # The system call has this number on both x86-64 and AArch64.
 
 
 async def serve_loan(
@@ -115,7 +115,8 @@ async def _read_request(
         description = protocol.read_description(message)
         session = _require_session(node, description.session)
         layout = description.check()
-        if not description.view:  # The pool of cache groups has opaque slots, which resemble none of their views.
+        # Only a plain cache can be compared with the pool. With cache groups, the pool's slots are opaque bytes.
+        if not description.view:
             _require_same_shard(session.worker.layout, layout)
         memory.require_rdma()
         socket.send_fds(client, [protocol.ACCEPTED], [_open_own_pidfd(descriptors)])
@@ -153,7 +154,7 @@ def _require_same_shard(pool: Layout, cache: Layout) -> None:
 
 def _open_own_pidfd(descriptors: ExitStack) -> int:
     """Return a descriptor by which the worker can tell that this process is gone, even from another PID namespace."""
-    # Portable builds of Python have no wrapper for this call.
+    # Portable builds of Python have no wrapper for pidfd_open.
     if (pidfd := int(ctypes.CDLL(None, use_errno=True).syscall(_SYS_PIDFD_OPEN, os.getpid(), 0))) < 0:
         why = f"pidfd_open: {os.strerror(ctypes.get_errno())}"
         hint = "Allow it in the sidecar's seccomp profile."

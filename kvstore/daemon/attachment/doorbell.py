@@ -62,7 +62,7 @@ class DoorbellReader:
             ) from error
         self._clock = clock
         self._broken = broken
-        self._lock = threading.Lock()  # Guards the fields below. Never held while calling a hand-off.
+        self._lock = threading.Lock()  # The lock guards the queues and feeds, and is never held while calling a hand-off.
         self._announced = PushQueues(layers)
         self._feeds: dict[int, Handoff] = {}
         self._close_error: KvferryError | None = None
@@ -120,7 +120,8 @@ class DoorbellReader:
                 os.close(fd)
         self.descriptors = None
         self._wake()
-        self._doorbell = None  # This frees its descriptors. The session may live on until a full garbage collection.
+        # Dropping the doorbell frees its descriptors now, although the session may live until a full garbage collection.
+        self._doorbell = None
 
     def join(self, seconds: float) -> bool:
         """Wait for the thread to exit after :meth:`close`, and return whether it has."""

@@ -52,7 +52,7 @@ class PushQueues:
         self._pushes: dict[int, _Push] = {}
         self._early: dict[int, _Early] = {}
         self._early_records = 0
-        self._ended: dict[int, None] = {}  # recently ended pushes, oldest first
+        self._ended: dict[int, None] = {}  # This ordered set has the recently ended pushes, oldest first.
         self.dropped = 0
 
     def expect(self, push: int, grant: Grant) -> None:
@@ -137,7 +137,7 @@ class PushQueues:
     def _buffer(self, record: Announcement, now: float) -> None:
         if self._early_records >= MAX_EARLY and record.push not in self._ended:
             self._drop_early(next(iter(self._early)))
-        if record.push in self._ended:  # possibly by the eviction above
+        if record.push in self._ended:  # Making room in the buffer may just have ended this record's own push.
             self.dropped += 1
             return
         early = self._early.setdefault(record.push, _Early(now))

@@ -34,7 +34,7 @@ _PRIVATE = 0o700
 
 log = logging.getLogger(__name__)
 
-_PEER_CREDENTIALS = struct.Struct("3i")  # pid, uid, gid
+_PEER_CREDENTIALS = struct.Struct("3i")  # SO_PEERCRED returns the peer's pid, uid and gid.
 _SEND_SECONDS = 1.0
 _HELLO_SECONDS = 5.0
 _PAUSE_SECONDS = 0.2
@@ -56,7 +56,7 @@ class SocketDir:
     """
 
     def __init__(self, path: Path) -> None:
-        """Open the directory. Raises ConfigError if it is unusable or another daemon has locked it."""
+        """Open the directory. Raises ConfigError if it is unusable or another sidecar has locked it."""
         self.path = path.absolute()
         self.control = self.path / "control.sock"
         self.memory = self.path / "memory.sock"
@@ -159,7 +159,7 @@ class _Listener:
 
 
 class MemorySocket(_Listener):
-    """Serves memory.sock, which passes the arena and doorbell descriptors to processes of the daemon's own user and of root."""
+    """Serves memory.sock, which passes the arena and doorbell descriptors to processes of the sidecar's own user and of root."""
 
     def __init__(self, path: Path, arena: Arena) -> None:
         super().__init__(path, socket.SOCK_STREAM)
@@ -207,7 +207,7 @@ class OfferSocket(_Listener):
         self._pool = pool
 
     async def run(self, serve: Callable[[BasePool, socket.socket, Marks, int], None]) -> None:
-        """Accept connections until cancelled. ``serve`` takes ownership of each socket and its marks."""
+        """Accept connections until cancelled. ``serve`` takes ownership of each socket and of the rank's revocation marks."""
         await self._accept_all(partial(self._greet, serve))
 
     async def _greet(self, serve: Callable[[BasePool, socket.socket, Marks, int], None], client: socket.socket) -> None:

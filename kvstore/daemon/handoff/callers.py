@@ -49,7 +49,7 @@ class Callers:
             self._handshakes[sock] = asyncio.create_task(self._accept(sock, count_refusal))
 
     async def close(self) -> None:
-        for sock in self._handshakes:  # Other threads use them, so they cannot be closed yet.
+        for sock in self._handshakes:  # Handshake threads still use these sockets, so they are only shut down here.
             with suppress(OSError):
                 sock.shutdown(socket.SHUT_RDWR)
         await asyncio.gather(*self._handshakes.values())
@@ -89,7 +89,8 @@ class _Caller:
     def __init__(self, sock: socket.socket, cipher: Cipher | None, submit: Submit, forget: Callable[[_Caller], None]) -> None:
         self._submit = submit
         self._forget = forget
-        self._calls: dict[int, list[Callable[[], object]]] = {}  # with the function that cancels each, once it has started
+        # Maps the ID of each call in flight to the function that cancels it, once it has started.
+        self._calls: dict[int, list[Callable[[], object]]] = {}
         self._lock = threading.Lock()
         self._channel = Channel(sock, Call | Cancel | Ping, self._receive, self.close, cipher)
         self._channel.send([Ping()])
@@ -120,10 +121,14 @@ class _Caller:
                     reply(Answer(error=error))
 
     def _reply(self, number: int, cohort: set[int], answer: Answer) -> None:
-        """An engine waits for all its ranks, so the confirmations of their ``cohort`` of calls travel together."""
+        """Send the answer to a call.
+
+        The confirmations of a ``cohort``, the calls of one request's ranks, share a TCP segment, because the decode engine waits
+        for all its ranks anyway.
+        """
         if answer.promised is None:
             self._calls.pop(number, None)
-        with self._lock:  # The last answer must also be the last write.
+        with self._lock:  # The lock makes a request's last answer the last write, which flushes the answers that TCP holds back.
             cohort.discard(number)
             self._channel.send([replace(answer, id=number)], bool(cohort and answer.reports))
 
@@ -133,5 +138,8 @@ class _Caller:
 
 
 def _is_sent_at_once(call: Call) -> bool:
-    """Return whether a call asks for all of a rank's KV. Another segment may wait for the slots of this one."""
+    """Return whether a call asks for all of a rank's KV.
+
+    Only then may its answer be delayed, because a later segment could be waiting for this one's staging slots.
+    """
     return call.grant is not None and call.request.num_segments <= 1 and not call.request.is_probe

@@ -26,7 +26,7 @@ _MAX_PENDING = 1024
 _RETRY_SECONDS = 0.05
 
 _Service = Callable[[socket.socket, Callable[[Reason | Refusal], None]], None]
-"""Takes a connection, and the function that counts its refusal."""
+"""A handler that gets an accepted connection, and a function to call if it refuses that connection."""
 
 
 class DataPort:
@@ -45,7 +45,7 @@ class DataPort:
             raise explain_listen_failure(listen, "--data-listen", why) from error
         self._socket.setblocking(False)
         self.bound_host, port = self._socket.getsockname()[:2]
-        self.services: dict[str, _Service] = {}  # targets that are not pools, by node name
+        self.services: dict[str, _Service] = {}  # Connections can also name one of these services instead of a pool.
         self.listen = f"{listen.rpartition(':')[0]}:{port}"
         name, _, wanted = (advertise or listen).rpartition(":")
         self.advertised = f"{name}:{port if wanted == '0' else wanted}"
@@ -60,7 +60,7 @@ class DataPort:
                 await wait_readable(self._socket)
                 try:
                     sock, _ = self._socket.accept()
-                except OSError as error:  # an aborted connection, or no free descriptor
+                except OSError as error:  # The connection was aborted, or no file descriptor is free.
                     log.warning("could not accept connection: %s", error)
                     await asyncio.sleep(_RETRY_SECONDS)
                     continue
@@ -88,7 +88,8 @@ async def _route(sock: socket.socket, nodes: Sequence[BasePool], services: Mappi
         try:
             async with asyncio.timeout(FRAME_SECONDS):
                 await wait_readable(sock)
-                if not sock.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT):  # a port probe
+                # A health check or port scan closes the connection without sending anything.
+                if not sock.recv(1, socket.MSG_PEEK | socket.MSG_DONTWAIT):
                     return
                 kind, length = decode_head(await _peek(sock, HEAD_BYTES))
                 frame = decode(kind, (await _peek(sock, HEAD_BYTES + length))[HEAD_BYTES:])

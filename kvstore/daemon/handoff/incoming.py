@@ -19,7 +19,7 @@ T = TypeVar("T")
 
 
 class IncomingTransfers:
-    """The waiters of one pool's grants.
+    """Notifies the tasks and callbacks that wait for transfers into one pool.
 
     ``get_store`` returns its store, or raises if no worker is attached. ``on_end`` counts the outcome of each awaited grant.
     """

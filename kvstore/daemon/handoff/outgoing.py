@@ -46,12 +46,12 @@ _ROOM_SECONDS = 1.0
 
 SendObserver = Callable[[TrafficClass, HandoffReport, KvferryError | None], None]
 
-# Every pool runs its deferred work at multiples of this, so that all ranks of a request share one wake-up.
+# Every pool runs its deferred work at multiples of this interval, so that all ranks of a request share one wake-up.
 _DEFERRED_SECONDS = 0.1
 
 
 class Deferred:
-    """Work for the event loop that can wait a moment. Only :meth:`flush` needs to be called on that loop."""
+    """Batches work that is not urgent, such as logs and metrics, on the event loop. Only :meth:`flush` must run on that loop."""
 
     def __init__(self) -> None:
         self._work: deque[Callable[[], None]] = deque()
@@ -122,7 +122,10 @@ class OutgoingTransfers:
     sent: Callable[[RequestId, Namespace, int], None] = lambda request, namespace, nbytes: None
     on_end: SendObserver = lambda traffic, report, error: None
     external: set[object] = field(default_factory=set, init=False)
-    """The transfers in flight that a rank's exchange runs. Any thread may change it."""
+    """The transfers in flight that were started over a rank's hand-off channel instead of by RPC.
+
+    Any thread may change the set.
+    """
     deferred: Deferred = field(default_factory=Deferred, init=False)
     _live: dict[OwnerId, _Transfer] = field(default_factory=dict)
     _ended: deque[tuple[HandoffRecord, float]] = field(default_factory=lambda: deque(maxlen=_MAX_RECORDS))
@@ -143,7 +146,8 @@ class OutgoingTransfers:
         async def feed(handoff: Handoff) -> None:
             bells.feed(opening.push, handoff)
 
-        bells.expect(opening.push, opening.ticket.grant)  # Do this first: records may already have arrived.
+        # The push is registered first, because its doorbell records may already have arrived.
+        bells.expect(opening.push, opening.ticket.grant)
         try:
             ticket = opening.ticket
             if opening.from_device:
@@ -294,7 +298,8 @@ class OutgoingTransfers:
         async def connect() -> Handoff:
             async with self._connect_locks.setdefault(ticket.target, asyncio.Lock()):
                 if traffic is not TrafficClass.HANDOFF and self.clock.now() < deadline and not engine.is_linked(ticket.target):
-                    # Within a read's short timeout, every attempt could fail, or settle for a slower path.
+                    # Store traffic connects with the full connect timeout. Within a read's own short timeout, every attempt could
+                    # fail or settle for a slower path.
                     await in_setup_thread(peer, lambda: engine.connect(ticket))
                 if (handoff := try_begin()) is not None:
                     return handoff
@@ -341,7 +346,7 @@ class OutgoingTransfers:
             raise
         quiet = asyncio.wrap_future(handoff.abort(error))
         await asyncio.wait({quiet})
-        quiet.exception()  # Mark it as retrieved.
+        quiet.exception()  # Retrieving the exception keeps asyncio from logging it.
         self._close(transfer, handoff.report(), error)
 
     def _close(self, transfer: _Transfer, report: HandoffReport, error: KvferryError | None) -> None:

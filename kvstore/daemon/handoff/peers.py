@@ -46,14 +46,15 @@ class _Peer:
         self.calls: dict[int, tuple[Request, Ticket | None, Reply]] = {}
         self.outbox: list[Call | Cancel] = []
         self.channel: Channel | None = None
-        self.relayed: dict[int, Callable[[], None]] = {}  # cancels the calls that went by RPC
+        self.relayed: dict[int, Callable[[], None]] = {}  # These functions cancel the queued calls that were sent by RPC instead.
         self.is_released = False
-        self.needs_channel = asyncio.Event()  # A direct request, which no RPC can carry, has been refused.
+        # This is set to retry the channel at once, because no RPC can carry a request for a direct path.
+        self.needs_channel = asyncio.Event()
         self.used_at = -math.inf
 
 
 class Peers:
-    """Event loop only. Requests are held until :meth:`flush_with`."""
+    """The hand-off channels to other sidecars. Requests are queued until :meth:`flush_with`. Event loop only."""
 
     def __init__(self, channels: Channels) -> None:
         self._channels = channels
@@ -61,7 +62,7 @@ class Peers:
         self._peers: dict[str, _Peer] = {}
         self._unflushed: set[_Peer] = set()
         self._numbers = count(1)
-        self._cohorts = dict[Hashable, int]()  # the number of ranks that each still waits for
+        self._cohorts = dict[Hashable, int]()  # Maps each request to the number of local ranks that have yet to ask for its KV.
         self._timer: asyncio.TimerHandle | None = None
         self._tasks: set[asyncio.Task[None]] = set()
 
@@ -88,7 +89,10 @@ class Peers:
         self._find_or_connect(address).used_at = self._loop.time()
 
     def flush_with(self, cohorts: Collection[Hashable], size: int) -> None:
-        """Send the queued requests, unless a rank's new ones all belong to cohorts that have fewer than ``size`` ranks so far."""
+        """Send the queued requests, or wait briefly so that one write carries those of all ``size`` ranks of the engine.
+
+        ``cohorts`` identifies the hand-offs for which a rank has just queued requests. None among them means not to wait.
+        """
         is_due = size <= 1 or None in cohorts
         for cohort in () if is_due else cohorts:
             if num_missing := self._cohorts.pop(cohort, size) - 1:
@@ -141,7 +145,7 @@ class Peers:
                 if message.promised is None:
                     del peer.calls[message.id]
                 elif not (request.path is DevicePath.NIXL if message.loan else request.action is Action.WATCH):
-                    # The rank would take it for the arrival of its KV.
+                    # The decode rank would mistake an unexpected progress answer for the arrival of its KV.
                     raise ProtocolError("the peer answered a request with a promise")
                 reply(message)
 

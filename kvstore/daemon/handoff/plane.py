@@ -1,4 +1,4 @@
-"""Opens the grants and transfers of one rank's exchange, on whichever thread needs them."""
+"""Connects one rank's hand-off state machines to its pool: opens grants and starts transfers, on any thread."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ _FULL_QUEUE_SECONDS = 0.002
 
 
 class HandoffLog:
-    """Logs one line for the ranks of a request that complete alike within one flush of ``deferred``. Event loop only."""
+    """Merges the successful transfers of a request's ranks into one log line per path. Event loop only."""
 
     def __init__(self) -> None:
         self.deferred = Deferred()
@@ -42,7 +42,8 @@ class HandoffLog:
             self._groups[key].append(report)
         else:
             self._groups[key] = [report]
-            asyncio.get_running_loop().call_soon(self._write, key)  # This keeps the request's span current.
+            # call_soon copies the context, so the log line belongs to the request's trace span.
+            asyncio.get_running_loop().call_soon(self._write, key)
 
     def _write(self, key: object) -> None:
         first, *others = self._groups.pop(key)
@@ -58,7 +59,7 @@ class PoolPlane:
         self.call = call
         self._pool = pool
         self.pushes = pool.pushes
-        self.pushes.deferred = log.deferred  # One timer then records all ranks of a request.
+        self.pushes.deferred = log.deferred  # All pools share one queue, so that one timer records all ranks of a request.
         self.loop = asyncio.get_running_loop()
         self.num_layers = pool.generation.store.layout.layers
         self._log = log
@@ -164,10 +165,13 @@ def _explain(error: Exception) -> KvferryError:
 
 
 class _Push:
-    """A transfer, which has no ``handoff`` while it connects. Its methods, except :meth:`end`, run as steps of the exchange."""
+    """An outgoing transfer of a rank.
+
+    ``handoff`` is None until the link is up. All methods except :meth:`end` run under the lock of the rank's exchange.
+    """
 
     handoff: Handoff | None = None
-    send: BlockSend | None = None  # replaces the hand-off
+    send: BlockSend | None = None  # A single-frame transfer has this instead of ``handoff``.
     _num_ready = _num_sent = 0
     _error: KvferryError | None = None
 

@@ -1,4 +1,4 @@
-"""Connects each attached rank's channel with its exchange."""
+"""Connects each attached rank's socket with the exchange, which runs that rank's hand-off state machines."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from kvferry.types import decode_owner
 
 __all__ = ["RankChannel"]
 
-_MAX_TEXT = 300  # characters; a status with many holds must fit into one message
+_MAX_TEXT = 300  # Texts are cut to this many characters, so that a status with many held loads fits into one message.
 
 
 class RankChannel:

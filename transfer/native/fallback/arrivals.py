@@ -40,7 +40,7 @@ class Arrivals:
     """Slice tracker for one link. Call :meth:`begin` for every WRITE command and :meth:`landed` once its payload is stored."""
 
     def __init__(self) -> None:
-        self._batches: dict[int, _BatchProgress] = {}  # Keyed by op modulo _HISTORY_SIZE.
+        self._batches: dict[int, _BatchProgress] = {}  # The key is the batch's wire ID modulo _HISTORY_SIZE.
         self._bitmap_bytes = 0
 
     def begin(self, command: Command) -> Status | None:

@@ -23,7 +23,7 @@ _MAGIC = int.from_bytes(b"KVFBELL1", "little")
 _VERSION = 1
 _MAX_CAPACITY = 1 << 24
 _HEADER_BYTES = 4096
-_PREAMBLE = struct.Struct("<QII")  # magic, version, capacity
+_PREAMBLE = struct.Struct("<QII")  # The header starts with the magic number, the version and the capacity.
 # Byte offsets in the header.
 _HEAD = 64
 _TAIL = 128

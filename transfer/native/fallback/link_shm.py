@@ -68,7 +68,7 @@ class ShmLink(Link):
         self._in_flight_bytes = 0
         hub.join(self)
 
-    # Member protocol.
+    # The endpoint's I/O thread calls the following methods.
 
     def ready(self, fd: int, mask: int) -> bool:
         if fd != self._sock.fileno():
@@ -95,7 +95,7 @@ class ShmLink(Link):
     def defect(self, error: Exception) -> None:
         self._end(Status.PEER_LOST)
 
-    # Link hooks.
+    # The following methods implement the transport hooks of the base class.
 
     def _check_remote(self, verb: Verb, remote_region: int, remote: Words, lengths: Words) -> Status | None:
         if verb is Verb.WRITE:

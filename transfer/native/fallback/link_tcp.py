@@ -161,7 +161,7 @@ class TcpLink(Link):
         batch = self._batches.answer(answer.op, answer.slice, answer.status, now)
         self._unacked -= batch.slice_bytes(answer.slice)
 
-    # Member protocol.
+    # The endpoint's I/O thread calls the following methods.
 
     def ready(self, fd: int, mask: int) -> bool:
         stream = self._streams.get(fd)
@@ -187,7 +187,7 @@ class TcpLink(Link):
     def defect(self, error: Exception) -> None:
         self._end(Status.PEER_LOST)
 
-    # Link hooks.
+    # The following methods implement the transport hooks of the base class.
 
     def _check_remote(self, verb: Verb, remote_region: int, remote: Words, lengths: Words) -> Status | None:
         return None
@@ -244,7 +244,7 @@ class TcpLink(Link):
                 full = stream.writer.pump()
             except OSError as error:
                 self._remove_stream(fd, error)
-                self._pump()  # Retransmit its slices on the other streams.
+                self._pump()  # Retransmit the failed stream's slices on the other streams.
                 return
             mask = select.EPOLLIN | (select.EPOLLOUT if full else 0)
             if mask != stream.mask:

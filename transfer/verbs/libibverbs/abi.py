@@ -121,7 +121,7 @@ class IbvWc(Structure):
 
 
 _DESTRUCTORS = "close_device dealloc_pd dereg_mr destroy_comp_channel destroy_cq destroy_qp"
-_SIGNATURES: dict[str, tuple[Any, ...]] = {  # The result, then the arguments.
+_SIGNATURES: dict[str, tuple[Any, ...]] = {  # Each entry has the function's result type, and then its argument types.
     "get_device_list": (POINTER(c_void_p), POINTER(c_int)),
     "free_device_list": (None, c_void_p),
     "get_device_name": (c_char_p, c_void_p),

@@ -82,7 +82,7 @@ class Context(_Resource):
 
     def __init__(self, name: str) -> None:
         self.lock = threading.RLock()
-        self.resources: weakref.WeakKeyDictionary[_Resource, None] = weakref.WeakKeyDictionary()  # oldest first
+        self.resources: weakref.WeakKeyDictionary[_Resource, None] = weakref.WeakKeyDictionary()  # The oldest resource is first.
         library = load_library()
         count = c_int()
         if not (devices := library.ibv_get_device_list(byref(count))):
@@ -124,7 +124,7 @@ class PD(_Resource):
 
 
 class Region(_Resource):
-    """In place of pyverbs' MR. ``register`` is called with the ``ibv_pd``, and returns an ``ibv_mr``."""
+    """A memory region that stands in for pyverbs' MR. ``register`` is called with the ``ibv_pd``, and returns an ``ibv_mr``."""
 
     def __init__(self, pd: PD, register: Callable[[int], int | None]) -> None:
         super().__init__(pd.context, lambda: register(pd.pointer), load_library().ibv_dereg_mr)

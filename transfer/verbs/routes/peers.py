@@ -18,7 +18,7 @@ _MAX_POOLS = 64
 
 @dataclass(eq=False)
 class KnownPeer:
-    """One sidecar. ``lock`` guards all of it.
+    """What is known about the RDMA addresses of one peer sidecar and the routes to it. ``lock`` guards all of it.
 
     Attributes:
         addresses: The latest list from any of its pools, which arrived at ``listed_at``.
@@ -56,7 +56,7 @@ class KnownPeers:
         return peer
 
     def forget_failures(self, port: str) -> None:
-        """Start afresh with a local port that has changed."""
+        """Forget the failed routes from a local port to every peer, because the port has changed."""
         with self._lock:
             peers = list(self._peers.values())
         for peer in peers:

@@ -84,7 +84,8 @@ class RouteSearch:
         self._lock = self._peer.lock
         self._table = self._peer.table
         self._addresses: tuple[PortAddress, ...] | None = None
-        self._num_changes = -1  # The peer's count when _addresses arrived, or -1 if they are in doubt.
+        # This is the peer's change counter as of _addresses, or -1 if the addresses must be fetched again.
+        self._num_changes = -1
         self._peer_problem = ""
         self._routes: list[Route] = []
         self._routes_key: object = None
@@ -99,7 +100,7 @@ class RouteSearch:
 
     @property
     def has_surveys(self) -> bool:
-        """Whether the peer is known to take part in surveys."""
+        """Whether the peer is known to support route tests, which earlier releases do not."""
         return self._get_addresses() is not None
 
     def list_sources(self, ports: Sequence[Port]) -> list[Source]:
@@ -144,7 +145,8 @@ class RouteSearch:
             # The peer rotates through its ports by these counts, so they must outlive the link.
             num_failures = self._table.get_attempts(source).num_failures & _MAX_COUNT
         failed = [each for each, outcome in outcomes.items() if outcome.num_failures]
-        if {each.port for each in failed} == {each.port for each in outcomes}:  # The best hope is then what has worked before.
+        # If every port of the peer has failed, the addresses that have worked before are allowed again.
+        if {each.port for each in failed} == {each.port for each in outcomes}:
             failed = [each for each in failed if not outcomes[each].has_worked]
         return replace(
             queue,
@@ -154,14 +156,15 @@ class RouteSearch:
         )
 
     def record_addresses(self, addresses: tuple[PortAddress, ...] | None) -> None:
-        """Record the list in a WELCOME frame. A release without surveys sends none."""
+        """Record the peer's RDMA addresses from a WELCOME frame. A release without surveys sends none."""
         peer = self._peer
         with self._lock:
             if addresses is None:
                 if self._target not in peer.without_surveys:
                     peer.without_surveys.append(self._target)
                 return
-            if self._target in peer.without_surveys:  # It has refused a survey for another reason.
+            # The peer does support route tests, so its earlier refusal had another cause.
+            if self._target in peer.without_surveys:
                 peer.without_surveys.remove(self._target)
             peer.listed_at = self._clock.now()
             if self._addresses not in (None, addresses):
@@ -227,7 +230,10 @@ class RouteSearch:
         return "; ".join(filter(None, causes))
 
     def advance(self) -> None:
-        """Do whatever is due in the background. Call this every few seconds while routes to the peer are wanted."""
+        """Start the route tests and address updates that are due, in the background.
+
+        Call this every few seconds while routes to the peer are wanted.
+        """
         now = self._clock.now()
         with self._lock:
             if not self._is_probe:
@@ -286,7 +292,7 @@ class RouteSearch:
         return self._num_changes != self._peer.num_changes or now >= self._peer.listed_at + interval
 
     def _schedule(self, delay: float) -> None:
-        """Queue a step. Those toward one sidecar run one at a time, so that no pool repeats another's tests."""
+        """Queue a round of route tests. Rounds toward one sidecar run one at a time, so that no pool repeats another's tests."""
         if self._adapters and self._target not in self._peer.without_surveys:
             self._job = SURVEYS.submit(self._peer, self._step, is_urgent=False, delay=delay)
 
@@ -301,7 +307,7 @@ class RouteSearch:
             self.stop()
             self._peer.max_trials = max(_MIN_TRIALS, self._peer.max_trials // 2)
             self._next_step_at = self._clock.now() + _STEP_SECONDS
-        except Exception:  # No caller can report the error.
+        except Exception:  # A background thread has no caller that could report the error.
             log.exception("unexpected error while surveying RDMA routes %s", shown(peer=self._target))
         with self._lock:
             self._job = None

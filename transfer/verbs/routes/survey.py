@@ -68,7 +68,7 @@ class _Ends:
 
 
 class Survey:
-    """The initiator's end. Send ``requests`` to the peer, and pass its response to :meth:`finish`."""
+    """The initiator's end of a test of RDMA routes. Send ``requests`` to the peer, and pass its response to :meth:`finish`."""
 
     def __init__(self, adapters: Adapters, routes: Sequence[Route]) -> None:
         self.requests: list[TrialRequest] = []
@@ -100,7 +100,7 @@ class Survey:
 
 
 class ServedSurvey:
-    """The target's end. It takes as many of the first ``requests`` as the process has room for."""
+    """The target's end of a test of RDMA routes. It takes as many of the first ``requests`` as the process has room for."""
 
     def __init__(self, adapters: Adapters, requests: Sequence[TrialRequest]) -> None:
         self._ends = _Ends(adapters, is_target=True)

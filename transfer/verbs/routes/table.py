@@ -58,7 +58,8 @@ class RouteTable:
         self.version = 0
         self.is_searching = False
         self._routes: dict[PortGid, dict[PortGid, Outcome]] = {}
-        self._attempts: dict[PortGid, Outcome] = {}  # Those of rails, by source.
+        # Maps each local port and GID to the outcome of its real connection attempts.
+        self._attempts: dict[PortGid, Outcome] = {}
         self._stale_before = -math.inf
 
     def record_rail(self, source: PortGid, destination: PortGid, now: float) -> None:
@@ -87,7 +88,7 @@ class RouteTable:
         self._stale_before = now
 
     def forget_failures(self, port: str) -> None:
-        """Start afresh with a local port that has changed."""
+        """Forget the failed routes from a local port, because the port has changed."""
         self.version += 1
         for source in {*self._routes, *self._attempts}:
             if source.port == port:

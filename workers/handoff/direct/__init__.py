@@ -1,6 +1,10 @@
 """The hand-off paths from device to device, which bypass the staging pool.
 
-``paths`` opens what a rank's setting asks for: ``dmabufs`` lends the cache to the sidecar's RDMA NIC, and ``nixl`` registers it
-with NIXL, whose ``loans`` the decode rank reads. The ``receiver`` gives each load the path of its ``choice``, verifies a test
-``pattern`` on first contact, and holds the blocks of a failed load until no write can land.
+Read ``receiver`` first. It gets each load's path from ``choice``, and on first contact with a peer runs a *probe*, which
+transfers a test ``pattern``. It *holds* the blocks of a failed load until no write can reach them. A *token* is a random ID of a
+peer's registered cache, which reveals a restart. A *view* is a set of arrays that is addressed as one pool.
+
+``paths`` opens the paths that a rank's ``device_path`` asks for. For RDMA, ``dmabufs`` exports the cache to the sidecar's NIC.
+For NIXL, the prefill sidecar answers with a *loan*, the IDs of blocks that may be read; ``loans`` turns it into addresses, and
+``nixl`` reads them through ``nixl_agent``.
 """

@@ -18,11 +18,15 @@ _MIN_BACKOFF_SECONDS = 5.0
 _MAX_BACKOFF_SECONDS = 300.0
 _MAX_PAIRS = 4096
 _MAX_HELD_SHARE = 1 / 8
-_MAX_EXPOSED_SHARE = 1 / 2  # Any direct load in flight can become a hold.
+_MAX_EXPOSED_SHARE = 1 / 2  # Direct loads in flight are capped too, because any of them can fail and leave its blocks unusable.
 
 
 class Choice(NamedTuple):
-    """A ``path`` of None refuses the load. A direct one has ``tokens`` once it is verified, and the others say ``why``."""
+    """The path for one load, or None if the load is refused.
+
+    A direct path has the sources' cache IDs in ``tokens`` once its test pattern is verified. ``why`` explains staging or a
+    refusal.
+    """
 
     path: DevicePath | None
     tokens: tuple[int, ...] | None = None
@@ -38,7 +42,10 @@ class _Pair(Struct):
 
 
 class PathChooser:
-    """The choices for a cache of ``num_blocks``. ``sources`` identifies the ranks that serve a load together."""
+    """Chooses between direct paths and staging for a cache of ``num_blocks``.
+
+    ``sources`` identifies the ranks that serve a load together.
+    """
 
     def __init__(self, num_blocks: int, *, is_required: bool) -> None:
         self._num_blocks = num_blocks
@@ -68,13 +75,13 @@ class PathChooser:
         return Choice(None if self._is_required else DevicePath.STAGED, why=why)
 
     def trust(self, sources: Hashable, path: DevicePath, tokens: tuple[int, ...] | None, *, allows_offset: bool = False) -> None:
-        """Record a verified pattern, or with None require another."""
+        """Record that a path has delivered the test pattern intact. If ``tokens`` is None, require a new test instead."""
         pair = self._get_pair(sources, path)
         pair.tokens = tokens
         pair.allows_offset = allows_offset
 
     def allows_offset(self, sources: Hashable, path: DevicePath) -> bool:
-        """Return whether the sources of the verified pattern accept grants without the cached blocks."""
+        """Return whether these prefill ranks accept grants without the cached blocks."""
         return self._get_pair(sources, path).allows_offset
 
     def succeed(self, sources: Hashable, path: DevicePath) -> None:
@@ -85,7 +92,8 @@ class PathChooser:
         pair = self._get_pair(sources, path)
         if pair.retry_at > now:
             return False
-        longest = _MIN_BACKOFF_SECONDS if self._is_required else _MAX_BACKOFF_SECONDS  # Its loads fail meanwhile.
+        # A required path is retried soon, because loads fail while it is suspended.
+        longest = _MIN_BACKOFF_SECONDS if self._is_required else _MAX_BACKOFF_SECONDS
         pair.backoff = double_delay(pair.backoff, _MIN_BACKOFF_SECONDS, min(longest, max_seconds))
         pair.tokens = None
         pair.retry_at = now + pair.backoff
@@ -93,7 +101,7 @@ class PathChooser:
         return True
 
     def count(self, sources: Hashable, *, num_exposed: int = 0, num_held: int = 0) -> None:
-        """Add to the blocks of direct loads, and to the held ones among them."""
+        """Adjust the number of blocks that direct transfers may write, and the number of those that failed loads still hold."""
         self._num_exposed += num_exposed
         if num_held:
             self._held[sources] += num_held

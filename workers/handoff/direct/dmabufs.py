@@ -16,7 +16,9 @@ __all__ = ["Export"]
 
 
 class Export:
-    """A ``view`` of the cache, lent as one dma-buf per allocation to the sidecar of the session ``attachment``. This blocks.
+    """A ``view`` of the cache, lent as one dma-buf per allocation to the sidecar of the session ``attachment``.
+
+    The constructor blocks.
 
     Raises:
         RuntimeError: The device cannot export its memory, or flush writes to it.
@@ -24,7 +26,8 @@ class Export:
     """
 
     def __init__(self, device: Device, cache: CacheMap, pool_dir: Path, attachment: int, view: int = 0) -> None:
-        device.flush_remote_writes()  # A device that cannot do so must not receive.
+        # A device that cannot flush RDMA writes fails here, because it must not receive KV directly.
+        device.flush_remote_writes()
         with ExitStack() as exported:
             fds = []
             buffers = []
@@ -36,7 +39,8 @@ class Export:
             columns = cache.pieces.offsets, cache.pieces.sizes, cache.pieces.allocations, cache.pieces.starts
             pieces = list(zip(*(column.tolist() for column in columns), strict=True))
             self._loan = Loan(pool_dir, Description(attachment, cache.layout.to_json(), buffers, pieces, view), fds)
-        self._cache: CacheMap | None = cache  # Its memory must not return to the device's allocator while it can be written.
+        # This reference keeps the cache's memory from the device's allocator while a NIC can write it.
+        self._cache: CacheMap | None = cache
         self._lock = threading.Lock()
         self._released: Future[None] = Future()
         self._released.set_running_or_notify_cancel()
@@ -48,12 +52,15 @@ class Export:
 
     @staticmethod
     def check(device: Device, cache: CacheMap) -> None:
-        """Raise RuntimeError if the device rules out every export, whatever the sidecar."""
+        """Raise RuntimeError if the device cannot export a dma-buf or flush RDMA writes. This needs no sidecar."""
         device.flush_remote_writes()
         os.close(device.export_dma_buf(cache.allocations[0])[0])
 
     def close(self) -> Future[None]:
-        """Recall the cache without blocking. The future is done once the sidecar has released it or died."""
+        """Ask the sidecar to deregister the cache, without blocking.
+
+        The future is done once the sidecar has released it or died.
+        """
         with self._lock:
             if self._cache is not None:
                 self._loan.recall()

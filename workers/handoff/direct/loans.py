@@ -1,4 +1,7 @@
-"""Turns a prefill rank's loan into the addresses that NIXL reads and writes. Pure."""
+"""Turns a loan, the block IDs that a prefill rank lets a decode rank read, into the addresses that NIXL reads and writes.
+
+Pure.
+"""
 
 from __future__ import annotations
 
@@ -52,7 +55,7 @@ def describe_cache(cache: CacheMap, metadata: bytes) -> bytes:
 
 
 class Lenders:
-    """The caches from which ``cache`` is filled, by their tokens."""
+    """Remembers the memory maps of the prefill ranks' caches, and plans NIXL reads from them into ``cache``."""
 
     def __init__(self, cache: CacheMap) -> None:
         self._cache = cache

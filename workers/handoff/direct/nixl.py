@@ -36,9 +36,9 @@ __all__ = ["NixlReader", "split_extents"]
 
 _log = logging.getLogger(__name__)
 
-# Parts are large because each call into NIXL must win the GIL back from the engine.
+# A read is posted in large parts because each call into NIXL must win the GIL back from the engine.
 _MAX_PART_BYTES = 512 << 20
-_MAX_BYTES_IN_FLIGHT = 1 << 30  # per source
+_MAX_BYTES_IN_FLIGHT = 1 << 30  # The limit applies to each prefill rank separately.
 _MAX_SOURCES = 256
 _IDLE_SECONDS = 600.0  # A source that is not read for this long is disconnected.
 _DRAIN_SECONDS = 0.5
@@ -95,11 +95,12 @@ class NixlReader:
     def __init__(self, device: Device, cache: CacheMap, *others: CacheMap) -> None:
         device.bind_thread()
         self._device = device
-        self._caches = cache, *others  # They own the memory, which stays registered after close() while a read is unfinished.
+        # These references keep the memory alive, which stays registered after close() while a read is unfinished.
+        self._caches = cache, *others
         self._agent = NixlAgent(join_allocations(self._caches) if others else cache.allocations)
         self.metadata = self._agent.metadata
         self._lock = threading.Lock()
-        self._sources: dict[str, _Source] = {}  # by agent name, least recently used first
+        self._sources: dict[str, _Source] = {}  # The keys are NIXL agent names, with the least recently used first.
         self._is_closed = False
 
     def read(
@@ -197,7 +198,7 @@ class _Source:
         self._has_changed = False
         self._reads: list[_Read] = []
         self._peer: Registration | None = None
-        self._posted: dict[int, _Posted] = {}  # by handle, oldest first
+        self._posted: dict[int, _Posted] = {}  # The keys are NIXL transfer handles, oldest first.
 
     def is_idle(self) -> bool:
         return not self._reads
@@ -252,7 +253,7 @@ class _Source:
             return self._reads.copy()
 
     def _poll(self) -> None:
-        """Release the parts that have finished. They finish in order, or nearly so."""
+        """Release the handles of finished READs. Polling stops at the first unfinished one, as they finish nearly in order."""
         for handle, part in list(self._posted.items()):
             if not self._agent.poll(handle):
                 return
@@ -279,7 +280,8 @@ class _Source:
                 if self._agent.is_disconnect(error):
                     self._track(handle, read, nbytes)
                 else:  # The handle is leaked, because libfabric's completions refer to it.
-                    with suppress(Exception):  # If the fence fails too, the connection is down or takes no reads.
+                    # If the second READ, which serves as a fence, fails too, the connection is down or takes no reads.
+                    with suppress(Exception):
                         fence = self._agent.prepare(self.name, peer, Extents(*(each[:1] for each in extents)))
                         self._agent.post(fence)
                         self._track(fence, read, 0)
@@ -351,5 +353,8 @@ class _Source:
 
 
 def _choose_pause(age: float) -> float:
-    """Return the seconds between polls of a part of this age. NIXL has no completion event, and a source may stay frozen."""
+    """Return the seconds between polls of a READ that is ``age`` seconds old.
+
+    NIXL has no completion event, and a source may stay frozen.
+    """
     return min(max(age / 16, 100e-6), 0.02)

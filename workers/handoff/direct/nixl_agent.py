@@ -32,8 +32,9 @@ __all__ = ["Extents", "NixlAgent", "Registration", "choose_backends", "list_pack
 _log = logging.getLogger(__name__)
 
 _BACKEND_VARIABLE = "KVFERRY_NIXL_BACKEND"
-# Microseconds. UCX's progress thread wakes on events, so this is only its timeout. It is long, because a thread that wakes
-# during a read contends with the reader for UCX's lock. libfabric's thread polls, and sleeps this long when idle.
+# The delay of each backend's progress thread, in microseconds. UCX's progress thread wakes on events, so this is only its
+# timeout. It is long, because a thread that wakes during a read contends with the reader for UCX's lock. libfabric's thread
+# polls, and sleeps this long when idle.
 _PROGRESS_DELAYS = {"UCX": 2_000_000, "LIBFABRIC": 100}
 # Wait for UCX's lock without spinning, and do not hold it while connecting to an unreachable host. UCX_* variables override both.
 _UCX_SETTINGS = "USE_MT_MUTEX=y,TCP_CONN_NB=y"
@@ -84,7 +85,7 @@ def read_agent_name(metadata: bytes) -> str:
 
 
 class _TableLock:
-    """Mirrors NIXL's lock on its table of peers, so that calls wait here and not inside NIXL. ``with`` shares it.
+    """Mirrors NIXL's lock on its table of peers, so that calls wait here and not inside NIXL. ``with`` takes it in shared mode.
 
     NIXL releases handles and forgets peers without dropping the GIL, and a thread that waits to change the table keeps out new
     transfers. Behind a libfabric post, which waits for a frozen peer's handshake, either would stall the whole rank.
@@ -122,7 +123,7 @@ class NixlAgent:
 
     def __init__(self, allocations: Sequence[DevicePages]) -> None:
         self._nixl = _import_bindings()
-        self._allocations = allocations  # NIXL does not keep them alive.
+        self._allocations = allocations  # NIXL does not keep registered memory alive.
         self._table = _TableLock()
         self.name = secrets.token_hex(_NAME_BYTES)
         first = allocations[0]

@@ -43,8 +43,8 @@ class View(NamedTuple):
 class DirectPaths:
     """The direct paths of a cache with the page arrays ``pages``, whose shape is that of ``layout``.
 
-    Cache groups have ``views`` in place of those.
-    Create it on the thread that queues the engine's kernels. All methods block.
+    A cache with several groups passes ``views`` instead. Create the object on the thread that queues the engine's kernels. All
+    methods block.
 
     Attributes:
         obstacles: The paths in order of preference, each with why this rank cannot use it, or an empty string.
@@ -77,7 +77,8 @@ class DirectPaths:
             self.patterns = {number: Pattern(copier, cache) for number, cache in caches.items()}
             for number, cache in caches.items():
                 self.patterns[number].write_spare().result()
-                if setting is DevicePath.RDMA:  # Otherwise the engine would start, and refuse every hand-off.
+                # Without this check of the required RDMA path, the engine would start and then refuse every hand-off.
+                if setting is DevicePath.RDMA:
                     Export.check(copier.device, cache)
         except (ValueError, RuntimeError, KvferryError) as error:
             for path in self.obstacles:
@@ -88,7 +89,10 @@ class DirectPaths:
         self.register()
 
     def register(self) -> bool:
-        """Undo :meth:`unregister`, and return whether that was needed. The paths then need a new session."""
+        """Register the cache for direct paths, and return whether that was needed.
+
+        If so, the rank needs a new sidecar session.
+        """
         if not self.caches or self._is_registered:
             return False
         self._is_registered, self._token = True, 1 + secrets.randbits(62)
@@ -136,7 +140,7 @@ class DirectPaths:
             export.close()
 
     def describe(self) -> list[Exposed]:
-        """Return how peers can read each view, if they can."""
+        """Return the messages that tell the sidecar on which direct paths peers can read each view of the cache."""
         paths = tuple(path for path, obstacle in self.obstacles.items() if not obstacle)
         described = []
         for number, cache in self.caches.items() if paths else ():

@@ -20,7 +20,7 @@ __all__ = ["Pattern", "make_pattern"]
 
 
 def make_pattern(layout: Layout) -> Bytes:
-    """Return one block of ``layout``.
+    """Return the test pattern for one block of ``layout``.
 
     A byte depends on its model-wide layer and head and on its place in the row, so ranks with any sharding, order and block size
     agree. Keys equal values, because vLLM's are not where its layout says (``formats.with_token_order``). No byte is zero, and no
@@ -58,7 +58,7 @@ class Pattern:
         return self._copier.upload(self._pair(block, np.zeros_like(self._expected)), after)
 
     def read(self, block: int, after: DeviceEvent) -> tuple[Future[None], Callable[[], int]]:
-        """Download a block. Once that is done, the function returns how many of its bytes are wrong."""
+        """Download a block. Once that is done, the returned function counts how many of its bytes are wrong."""
         found = np.zeros_like(self._expected)
         return self._copier.download(self._pair(block, found), after), lambda: int(np.count_nonzero(found != self._expected))
 

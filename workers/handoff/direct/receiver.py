@@ -42,12 +42,13 @@ log = logging.getLogger(__name__)
 _MIN_PROBE_SECONDS = 3.0
 _MAX_PROBE_SECONDS = 10.0
 _STALLED_SECONDS = 0.5
-_GRACE_SECONDS = 0.1  # An ordinary abort ends within a round trip, and needs no hold.
-_MAX_ATTEMPTS = 6  # for each of two paths: a stale token, a probe and the prompt
+# An aborted load is reported as holding its blocks only after this long, because most aborts end within a round trip.
+_GRACE_SECONDS = 0.1
+_MAX_ATTEMPTS = 6  # Each of the two paths may need three attempts: one that finds the peer restarted, a test pattern, and the KV.
 
 
 class _Part(Incoming):
-    """The blocks that a load has in one view. If no direct path takes them, it ends without them."""
+    """The part of a load that fills one view of the cache. If no direct path can carry it, it is left for staging."""
 
 
 class _Attempt(Struct, eq=False):
@@ -58,10 +59,10 @@ class _Attempt(Struct, eq=False):
     chooser: PathChooser
     peers: Hashable
     path: DevicePath
-    tokens: tuple[int, ...] | None  # None for a probe
+    tokens: tuple[int, ...] | None  # The IDs of the sources' verified caches are None while the test pattern is transferred.
     number: int
-    is_verified: bool  # whether this load's own probe has just succeeded on the path
-    requests: Sources = ()  # for its KV, before they name the path
+    is_verified: bool  # This is True if this load has just verified the test pattern on the path.
+    requests: Sources = ()  # These are the load's requests for KV, before the direct path is added to them.
     sources: Sources = ()
     blocks: tuple[BlockId, ...] = ()
     num_cached: int = 0
@@ -70,13 +71,16 @@ class _Attempt(Struct, eq=False):
     posted_at: float = 0.0
     reads: dict[int, Callable[[], object]] = field(default_factory=dict)
     num_read: int = 0
-    export: Export | None = None  # if a lost sidecar may still write through it
+    export: Export | None = None  # This is set while a disconnected sidecar may still write to the exported cache.
     answer: m.Answer | None = None
     is_held: bool = False
 
 
 class DirectReceiver:
-    """Has the interface of the ``staged`` receiver. Run all methods as steps of the outbox's ``serial``."""
+    """Receives loads on a direct path where possible, and otherwise passes them to ``staged``, whose interface it shares.
+
+    Call every method through ``outbox.serial.run``.
+    """
 
     def __init__(self, paths: DirectPaths, staged: Receiver, outbox: Outbox, loop: asyncio.AbstractEventLoop) -> None:
         self._paths = paths
@@ -90,13 +94,13 @@ class DirectReceiver:
         }
         self._lenders = {view: Lenders(cache) for view, cache in caches.items()}
         self._exports: dict[int, Export] = {}
-        self._parts: dict[Incoming, set[Incoming]] = {}  # those of each split load that have not ended
+        self._parts: dict[Incoming, set[Incoming]] = {}  # Maps each load that is split by view to its unfinished parts.
         self._has_session = False
         self._attempts: dict[Incoming, _Attempt] = {}
         self._fills: dict[int, _Attempt] = {}
 
     def start_session(self, *, has_sidecar: bool) -> list[m.Exposed]:
-        """Use a new link, and return how peers can read the cache through it."""
+        """Reset the path choices for a new sidecar session, and return the messages that say how peers can read the cache."""
         paths = self._paths
         old = "the rank does not hand off through a sidecar of this release"
         self._exports = dict(paths.exports)
@@ -133,7 +137,8 @@ class DirectReceiver:
             if attempt.fill:
                 self._suspect_stall(attempt)
                 self._outbox.post(m.Cancel(attempt.fill))
-            if attempt.path is DevicePath.NIXL:  # Only this rank writes.
+            # With NIXL only this rank writes the blocks, so the sidecar's answer need not be awaited.
+            if attempt.path is DevicePath.NIXL:
                 self._forget_fill(attempt)
             for cancel in [*(copy.cancel for copy in attempt.copies), *attempt.reads.values()]:
                 cancel()
@@ -162,7 +167,7 @@ class DirectReceiver:
         else:
             self._forget_fill(attempt)
             attempt.answer = message
-            if attempt.reads:  # The source has given up, or has confirmed what this rank never returned.
+            if attempt.reads:  # The prefill sidecar has failed the request, or has confirmed a NIXL read that is still running.
                 error = message.error or ProtocolError("the peer confirmed an unfinished read", where=WHERE)
                 if attempt.load.error is None and is_path_failure(error):
                     self._distrust(attempt, error, blames_path=message.blames_path)
@@ -172,7 +177,10 @@ class DirectReceiver:
     # --- starting -----------------------------------------------------------------------------------------------------
 
     def _split(self, load: Incoming, whole: Sequence[Credit]) -> None:
-        """Start a part for each credit. If the first must be staged, all are, so that its pages still move during the prefill."""
+        """Start a direct transfer for each view of the cache.
+
+        If the first view must be staged, the whole load is, so that its pages still move during the prefill.
+        """
         choice = Choice(DevicePath.STAGED, why="none of its arrays can take a direct path")
         for first in whole[:1]:
             choice = self._choosers[first.view].choose(_identify_peers(first), first.num_slots, self._loop.time())
@@ -228,7 +236,7 @@ class DirectReceiver:
             self._staged.load(load)
 
     def _post(self, attempt: _Attempt, error: KvferryError | None) -> None:
-        """Ask the sources, now that no kernel uses the blocks."""
+        """Send an attempt's requests to the prefill ranks, now that no kernel uses the destination blocks."""
         load = attempt.load
         cache = self._paths.caches[attempt.credit.view]
         attempt.copies = []
@@ -294,12 +302,13 @@ class DirectReceiver:
         self._settle(attempt)
 
     def _settle(self, attempt: _Attempt) -> None:
-        """Take an attempt's next step, if nothing can write its blocks."""
+        """Finish, verify or retry a direct transfer, once nothing can write its blocks any more."""
         load = attempt.load
         answer = attempt.answer
         if attempt.fill or attempt.reads or attempt.copies or attempt.export or self._attempts.get(load) is not attempt:
             return
-        if attempt.path is DevicePath.RDMA and attempt.sources:  # Also after a failure, or its writes could follow the next.
+        # RDMA writes are flushed after a failure too, or they could land after the next write to the same blocks.
+        if attempt.path is DevicePath.RDMA and attempt.sources:
             try:
                 self._paths.copier.device.flush_remote_writes()
             except RuntimeError as error:
@@ -341,7 +350,10 @@ class DirectReceiver:
             self._route(load, attempt.credit, attempt.peers, attempt.number + 1, attempt.path)
 
     def _recover(self, attempt: _Attempt, error: KvferryError, *, may_retry: bool, blames_path: bool) -> None:
-        """Try again while the sources still have the KV, which a probe never touches."""
+        """Retry a failed direct transfer if the prefill ranks still offer the KV, as they do after a failed test pattern.
+
+        Otherwise fail the load.
+        """
         blames_path |= may_retry
         if error.where.stage is Stage.CONNECT and not blames_path:  # The source is unreachable, whatever the path.
             attempt.chooser.trust(attempt.peers, attempt.path, None)
@@ -356,7 +368,7 @@ class DirectReceiver:
             self._end(attempt)
 
     def _distrust(self, attempt: _Attempt, error: KvferryError, *, blames_path: bool) -> None:
-        """Blame the path if its probe failed, or if it failed although a probe had just passed. Otherwise test it again."""
+        """Suspend the path if its test pattern failed, or if it failed right after passing one. Otherwise require a new test."""
         max_seconds = UNREACHABLE_SECONDS if is_rdma_unreachable(error) else math.inf
         if attempt.tokens is not None and not (attempt.is_verified and blames_path):
             attempt.chooser.trust(attempt.peers, attempt.path, None)
@@ -365,7 +377,10 @@ class DirectReceiver:
             log.warning("a direct path is suspended for this source: %s", fields)
 
     def _suspect_stall(self, attempt: _Attempt) -> None:
-        """Distrust the path of an aborted attempt that was slow. Callers with short timeouts would never let it fail."""
+        """Treat a slow transfer that was aborted as a failure of its path.
+
+        Callers with short timeouts would otherwise always abort before a stalled path is detected.
+        """
         seconds = self._loop.time() - attempt.posted_at
         is_needed = attempt.tokens is None and self._paths.is_required
         if seconds >= _STALLED_SECONDS and self._has_session and not is_needed:
@@ -404,7 +419,7 @@ class DirectReceiver:
             on_held(load)
 
     def _end_part(self, load: Incoming, part: Incoming) -> None:
-        """Once nothing writes any part, stage what is left, or end a load that has failed."""
+        """Handle the end of one view's transfer. After the last, stage what is left of the load, or end it if it has failed."""
         if part.error is not None and load.error is None:
             self.abort(load, part.error)
         load.reports += part.reports
@@ -420,12 +435,12 @@ class DirectReceiver:
 
 
 def _make_probes(attempt: _Attempt) -> Sources:
-    """Ask each source for one block under a name of its own. Other readers of the prompt probe for themselves."""
+    """Return the requests for one block of the test pattern, under a unique name, because each decode rank tests for itself."""
     name = RequestId(f"{attempt.load.name}#probe-{secrets.token_hex(8)}")
     one_block = {"num_blocks": 1, "num_cached": 0, "num_missing": (), "reader": 0, "num_readers": 1, "note": b"", "digest": b""}
     seconds = min(
         _MAX_PROBE_SECONDS, max(_MIN_PROBE_SECONDS, attempt.credit.sources[0][1].seconds / 3)
-    )  # The load needs the rest.
+    )  # The test pattern gets about a third of the timeout, which leaves the rest for the KV.
     limits = {"num_segments": 0, "seconds": seconds, "transfer_seconds": seconds}
     return tuple(
         (address, replace(request, name=name, early=True, path=attempt.path, is_probe=True, **one_block, **limits))
@@ -435,7 +450,7 @@ def _make_probes(attempt: _Attempt) -> Sources:
 
 
 def _make_requests(attempt: _Attempt, tokens: tuple[int, ...]) -> Sources:
-    """A direct request needs no watch, so it waits for the prefill itself."""
+    """Return the requests for KV on a direct path. They are sent before the prefill ends, so their timeout covers it too."""
     watched = attempt.load.watched
     remaining = iter(tokens)
     seconds = max(attempt.credit.sources[0][1].seconds, watched[0][1].seconds if watched else 0.0)
