@@ -379,7 +379,8 @@ class OfferTable:
             self._fail(send, error)  # Only the foreign request fails, and the offer stays open for its real readers.
             return
         self._move(send, SendEvent.OFFERED)
-        send.offer, offer.sends[send.call] = offer, send
+        send.offer = offer
+        offer.sends[send.call] = send
         if isinstance(send.action, AwaitStart):
             self._finish(send, Answer())
             return
@@ -585,7 +586,8 @@ class OfferTable:
 
     def _stage(self, send: _Send, offer: _Offer, runs: list[Run], *, is_computed: bool = False) -> None:
         self._move(send, SendEvent.NEEDS_SLOTS)
-        send.source, send.job = PageState.ON_DEMAND, next(self._jobs)
+        send.source = PageState.ON_DEMAND
+        send.job = next(self._jobs)
         self._staging[send.job] = send
         self._commands.append(m.Stage(offer.terms.key, send.job, tuple(runs), send.request.pieces, is_computed))
 
@@ -660,7 +662,8 @@ class OfferTable:
         else:
             # The receiver has revoked its grant, and its Cancel message has not arrived yet.
             if isinstance(error, StaleGrantError):
-                offer.is_aborted, error = True, offer.policy.explain_stale_grant(offer.terms.name, error)
+                offer.is_aborted = True
+                error = offer.policy.explain_stale_grant(offer.terms.name, error)
             self._close(offer, error or InternalError("a transfer ended without a report", where=WHERE))
             return
         self._advance(send, offer)

@@ -222,7 +222,8 @@ class RunningChecksums:
     def _start(self, num_steps: int, min_bytes: int) -> None:
         """Start hashing the first ``num_steps`` layers in the background, unless at most ``min_bytes`` are left to start."""
         if (self._num_steps - self._num_started) * self._step_bytes > min_bytes:
-            self._num_started, self._hasher = num_steps, self._hasher or self._plan(self._grant)
+            self._hasher = self._hasher or self._plan(self._grant)
+            self._num_started = num_steps
             self._checks._start_hashing(self._hasher, num_steps, self._num_steps)
 
     def _count_bytes(self, grant: Grant) -> int:

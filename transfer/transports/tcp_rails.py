@@ -75,7 +75,8 @@ class LinkSources:
                     while name in descriptors and not _shut_down(descriptors[name], name):
                         # The listed descriptor was closed after connecting, so the native core's duplicate has to be found.
                         descriptors = _list_descriptors()
-            self._sources, self._destinations = sources, list(vacant.elements())
+            self._sources = sources
+            self._destinations = list(vacant.elements())
 
     def _forget_closed(self, descriptors: dict[str, int]) -> None:
         self._streams = {name: source for name, source in self._streams.items() if name in descriptors}

@@ -118,7 +118,8 @@ def ports_toward(ports: Sequence[Port], peer: IPAddress, numa_node: int | None) 
 
     If any port is in the peer's subnet, only such ports are returned. Ports on ``numa_node`` come first, then faster ones.
     """
-    peer, reaching = _unmap_ipv4(peer), find_routes(ports, peer)
+    reaching = find_routes(ports, peer)
+    peer = _unmap_ipv4(peer)
     same_subnet = [found for found in reaching if found[1].kind is not GidKind.INFINIBAND and peer in found[1].network]
 
     def distance(found: tuple[Port, Gid]) -> tuple[bool, float, str, int]:

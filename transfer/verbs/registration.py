@@ -66,7 +66,8 @@ def _define_region() -> Any:
                 except BaseException:
                     super().close()
                     raise
-                field.value, self._field = registered, field
+                field.value = registered
+                self._field = field
                 deregister(placeholder)
 
         def close(self) -> None:

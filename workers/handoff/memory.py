@@ -146,7 +146,8 @@ class StagedMemory:
             pool = arena[: self.layout.pool_bytes]
             self._copier.start_pinning(pool)
             log.info("staging pool ready: %s", logs.shown(blocks=self.layout.blocks, bytes=pool.nbytes))
-            self.pool, self._host = pool, view_slots(pool, self.layout, split_tensors=len(self._pages) > self.layout.layers)
+            self._host = view_slots(pool, self.layout, split_tensors=len(self._pages) > self.layout.layers)
+            self.pool = pool
 
     def close(self) -> None:
         self.use(None)

@@ -71,7 +71,8 @@ class _Cursor:
         later, within = np.divmod(overflow, self._cell_bytes // unit_bytes)
         cells = np.where(overflow < 0, self._cell, self._cell + 1 + later)
         offsets = np.where(overflow < 0, self._used + numbers * unit_bytes, within * unit_bytes)
-        self._cell, self._used = int(cells[-1]), int(offsets[-1]) + unit_bytes
+        self._cell = int(cells[-1])
+        self._used = int(offsets[-1]) + unit_bytes
         return cells, offsets
 
 

@@ -175,7 +175,8 @@ class DoorbellReader:
         try:
             while True:
                 with self._lock:
-                    span, whole = self._announced.first(push), self._announced.is_whole(push)
+                    span = self._announced.first(push)
+                    whole = self._announced.is_whole(push)
                 if span is None:
                     break
                 if not handoff.ready(span):

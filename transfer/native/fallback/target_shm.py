@@ -145,7 +145,8 @@ class ServedShm(ServedLink):
                 if entry[0].kind is Kind.NOTE:
                     self._note(*entry)
         except MalformedError as error:
-            status, why = Status.MALFORMED, str(error)
+            status = Status.MALFORMED
+            why = str(error)
         self.end(status, why)
 
     def _note(self, command: Command, body: bytes) -> None:

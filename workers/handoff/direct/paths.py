@@ -95,7 +95,8 @@ class DirectPaths:
         """
         if not self.caches or self._is_registered:
             return False
-        self._is_registered, self._token = True, 1 + secrets.randbits(62)
+        self._token = 1 + secrets.randbits(62)
+        self._is_registered = True
         if DevicePath.NIXL in self.obstacles:
             try:
                 self.reader = NixlReader(self.copier.device, *self.caches.values())
