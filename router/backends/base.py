@@ -9,7 +9,7 @@ from kvferry.errors import KvferryError
 from kvferry.handoff import HandoffReport
 from kvferry.node import NodeInfo
 from kvferry.router.fleet.instances import Instance, Pair
-from kvferry.router.request.steps import RequestEvent, Part
+from kvferry.router.request.steps import Part, RequestEvent
 from kvferry.router.scheduling.policy import Demand
 
 __all__ = ["Attempt", "Backend", "Ending", "Request"]

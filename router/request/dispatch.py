@@ -402,7 +402,9 @@ class Run(Generic[T]):
     def _start(self, part: Part, work: Callable[[], Awaitable[Ending | None]], done: steps.RequestEvent | None = None) -> None:
         self._steps.start(Step(part, partial(self._run_step, part, work, done), self._report))
 
-    async def _run_step(self, part: Part, work: Callable[[], Awaitable[Ending | None]], done: steps.RequestEvent | None) -> list[Ending]:
+    async def _run_step(
+        self, part: Part, work: Callable[[], Awaitable[Ending | None]], done: steps.RequestEvent | None
+    ) -> list[Ending]:
         """Return the event that ``work`` returns, if any, and then ``done``. If it fails, return only that."""
         started = self._now()
         span = self.timeline.begin(_SPANS[part], started) if part in _SPANS else None

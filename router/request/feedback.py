@@ -47,7 +47,9 @@ class Feedback:
             return steps.Part.PREFILL
         return steps.Part.DECODE if name == flight.pair.decode.name and not self.is_holding_output else None
 
-    def note_event(self, event: steps.RequestEvent, output: object, cached_tokens: int | None, report: HandoffReport | None) -> None:
+    def note_event(
+        self, event: steps.RequestEvent, output: object, cached_tokens: int | None, report: HandoffReport | None
+    ) -> None:
         if (flight := self.flight) is None:
             return
         match event:

@@ -10,7 +10,7 @@ from typing import Any
 import msgspec
 
 from kvferry.router.backends.base import Ending
-from kvferry.router.request.steps import RequestEvent, Part
+from kvferry.router.request.steps import Part, RequestEvent
 
 __all__ = ["Step", "StepTasks"]
 

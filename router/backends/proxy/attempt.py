@@ -305,7 +305,7 @@ class ProxyAttempt(ABC, Generic[M]):
     def _lend(self, connection: Source) -> bool:
         if self._request.native is None or not self._has_token or not self._backlog.is_empty:
             return True
-        return self._request.native.lend(connection, self._recorder)
+        return self._request.native.lend(connection, self._recorder.get_journal())
 
     def _send(self, chunk: bytes) -> bool:
         return self._run.bypass(self._request.forward, chunk)

@@ -18,9 +18,11 @@ from typing import Any
 from aiohttp import web
 
 from kvferry.common.metrics import Metrics
+from kvferry.common.protocol.trails import RECORD_KEY
 from kvferry.router.api.connections import ClientConnection
+from kvferry.router.backends.proxy.failover.journal import Journal
 from kvferry.router.backends.proxy.http.response import Source
-from kvferry.router.backends.proxy.recording import Recorder
+from kvferry.router.backends.proxy.resume.trail import Trail
 from kvferry.router.request.dispatch import Run
 from kvferry.transfer import native
 
@@ -98,7 +100,7 @@ class NativeStream:
         self._end_loan: Callable[[], None] | None = None
         run.recall = self._recall
 
-    def lend(self, engine: Source, recorder: Recorder) -> bool:
+    def lend(self, engine: Source, journal: Journal | Trail | None) -> bool:
         """Hand the stream to a thread if it is at rest. Return False if that will never be possible.
 
         The engine's response must be between two chunks, with all earlier ones handled.
@@ -114,7 +116,7 @@ class NativeStream:
             self._obstacle = "core"
         elif not any(each.get_write_buffer_size() for each in transports):
             try:
-                self._start_loan(engine, self._client, owner, recorder)
+                self._start_loan(engine, self._client, owner, journal)
             except (OSError, RuntimeError) as error:
                 log.warning("cannot hand a stream to the native relay: %s", error)
                 self._obstacle = "core"
@@ -125,12 +127,15 @@ class NativeStream:
         self._relay.count("" if self._has_relayed else self._obstacle or "short")
         self._run.recall = lambda: None  # Breaks the reference cycle.
 
-    def _start_loan(self, engine: Source, client: asyncio.Transport, owner: ClientConnection, recorder: Recorder) -> None:
+    def _start_loan(
+        self, engine: Source, client: asyncio.Transport, owner: ClientConnection, journal: Journal | Trail | None
+    ) -> None:
         def end_loan() -> None:
             unread, unsent, num_sent, seconds_ago, recorded = thread.core.remove(engine_fd)
             del thread.recalls[engine_fd]
             engine.recall = owner.recall = None
-            recorder.add_native_records(recorded)
+            if journal:
+                journal.extend(*recorded)
             self._account(num_sent, seconds_ago, is_futile=bool(unread) and not num_sent)
             if unsent and not client.is_closing():
                 client.write(unsent)
@@ -140,7 +145,10 @@ class NativeStream:
 
         thread = self._relay.choose_thread()
         engine_fd, client_fd = (each.get_extra_info("socket").fileno() for each in (engine.transport, client))
-        thread.core.add(engine_fd, client_fd, *recorder.get_native_arguments())
+        if isinstance(journal, Trail):
+            thread.core.add(engine_fd, client_fd, None, RECORD_KEY)
+        else:
+            thread.core.add(engine_fd, client_fd, journal.describe() if journal else None)
         self._end_loan = end_loan
         thread.recalls[engine_fd] = engine.recall = owner.recall = self._recall
         engine.set_reading(is_reading=False)

@@ -91,12 +91,9 @@ class Recorder:
         """
         return is_ordinary(chunk) and send(chunk)
 
-    def get_native_arguments(self) -> tuple[Any, ...]:
-        """Return the arguments of the native ``Relay.add`` that tell the relay thread what to record."""
-        return (None,)
-
-    def add_native_records(self, recorded: Any) -> None:
-        """Store what the native relay thread has recorded while it relayed the stream."""
+    def get_journal(self) -> Journal | Trail | None:
+        """Return the journal or trail to which the native relay adds the events that it forwards."""
+        return self.trail
 
 
 class Recording:

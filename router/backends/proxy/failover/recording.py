@@ -99,11 +99,8 @@ class _JournalRecorder(Recorder):
             return self._journal.forward(send, chunk)
         return super().forward(chunk, is_ordinary, send)  # The engine sends no token IDs, so there is nothing to record.
 
-    def get_native_arguments(self) -> tuple[Any, ...]:
-        return (self._journal.describe(),)
-
-    def add_native_records(self, recorded: Any) -> None:
-        self._journal.extend(*recorded)
+    def get_journal(self) -> Journal:
+        return self._journal
 
 
 class _ContinuationRecorder(Recorder):

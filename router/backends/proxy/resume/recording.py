@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Any
 
-from kvferry.common.protocol.trails import ACTION_HEADER, RECORD_KEY, Action, Offer, Withheld
+from kvferry.common.protocol.trails import ACTION_HEADER, Action, Offer, Withheld
 from kvferry.router.backends.proxy.recording import Emit, FindFailure, Recorder, Recording, TokenCounts, relay_recorded
 from kvferry.router.backends.proxy.resume.trail import Trail, split_withheld
 
@@ -73,9 +72,3 @@ class _TrailRecorder(Recorder):
 
     def forward(self, chunk: bytes, is_ordinary: Callable[[bytes], bool], send: Callable[[bytes], bool]) -> bool:
         return is_ordinary(chunk) and self.trail.forward(send, chunk)
-
-    def get_native_arguments(self) -> tuple[Any, ...]:
-        return None, RECORD_KEY
-
-    def add_native_records(self, recorded: Any) -> None:
-        self.trail.extend(*recorded)
