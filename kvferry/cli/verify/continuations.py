@@ -131,7 +131,8 @@ def _count_reused(origin: pb.KvOrigin) -> int:
 
 async def _check_interruption(session: Session, check: Check, label: str, pair: Pair, destination: Endpoint) -> list[Row]:
     source = pair[1].name
-    for _ in range(1 if session.engines[source].has_trails else _MAX_TEXT_FAILOVERS):
+    num_tries_left = 1 if session.engines[source].has_trails else _MAX_TEXT_FAILOVERS
+    while True:
         prompt, num_free = _draw_prompt(session, (*pair, destination))
         answer = await session.audit(
             session.instances[source].model,
@@ -140,7 +141,8 @@ async def _check_interruption(session: Session, check: Check, label: str, pair: 
             max_output_tokens=min(num_free, _MAX_STREAM_TOKENS),
             interruption=(check.value, destination),
         )
-        if "failover was not possible" not in answer.reason:
+        num_tries_left -= 1
+        if not num_tries_left or "failover was not possible" not in answer.reason:
             break
     has_moved_kv = was_loaded(answer, destination.name, "hand-off") and answer.origins[0].instance == source
     if check is Check.FAILOVER or has_moved_kv or answer.outcome != "right":

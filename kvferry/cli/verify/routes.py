@@ -113,6 +113,7 @@ def _list_tails(check: Check, instance: pb.Instance) -> tuple[int, ...]:
 
 async def _check_store(session: Session, check: Check, label: str, writer: Endpoint, route: Sequence[Endpoint]) -> list[Row]:
     """Try longer prompts until one is read. A sidecar skips a read that saves little time, and gives up on a slow one."""
+    rows: list[Row] = []
     for num_tokens in _STORED_TOKENS:
         rows = await _read_stored(session, check, label, writer, route, num_tokens)
         if rows[0].detail != _NOT_READ:

@@ -73,8 +73,8 @@ class Order:
     def decode(fields: object, key: str) -> Order | None:
         """Return None unless ``fields`` is an order that is signed with ``key``. An empty key accepts nothing."""
         match fields:
-            case {"action": str(action), "id": str(id_), "signature": str(signature)} if key and action in tuple(Action):
-                version = fields.get("version")
+            case {"action": str(action), "id": str(id_), "signature": str(signature), **rest} if key and action in tuple(Action):
+                version = rest.get("version")
                 order = Order(Action(action), id_, version if type(version) is int else 1)
                 return order if hmac.compare_digest(ascii(signature), ascii(order._sign(key))) else None
             case _:

@@ -246,7 +246,7 @@ class AuditScheduler:
         # The request was preempted after it had output, so there may be no step that ends exactly at the end of its prompt.
         if request.num_tokens > audit.length and not audit.is_first_token_received:
             self._tasks.cancel(audit.results, "the request was preempted")
-        elif audit.is_complete:
+        elif audit.num_scheduled >= audit.length:
             blocks = self._view_blocks(audit, tables)
             spans: list[Span] = list(blocks.list_sketched(audit.length, audit.num_scheduled))
             if audit.order.wants_digests and not audit.order.action.is_background:
