@@ -241,6 +241,20 @@ def test_old_copy_stays_dead_after_its_replacement_has_left_the_log(join, connec
     assert connect(None, here, local_rank=1, **SMALL).get_value("key") is None
 
 
+def test_peer_serves_a_value_that_is_on_a_stalled_disk_and_has_left_the_log(join, connect, monkeypatch):
+    monkeypatch.setattr("kvferry.kvstore.daemon.order.state.Order.find_change", lambda *_: 0)
+    here = join("a")
+    holder = connect(None, join("b"), **SMALL)
+    with connect(None, here, **SMALL) as writer:
+        writer.put_value("key", NEW)
+        wait_until(lambda: holder.get_value("key") == NEW)
+    here.stop()
+    here.start()
+    monkeypatch.setattr("kvferry.kvstore.daemon.tiers.disk.DiskTier._is_stalled", True)
+    reader = connect(None, here, **SMALL)
+    wait_until(lambda: reader.get_value("key") == NEW)
+
+
 def test_remove_all_covers_peers_and_ranks_but_not_leases(join, open_mooncake):
     sidecar = join("a")
     with skewed(HOUR):
