@@ -39,6 +39,7 @@ def list_defined(tree):
 def test_no_private_module_or_name_is_imported():
     names = [alias.name for _, node in walk(ast.Import) for alias in node.names]
     names += [f"{node.module}.{alias.name}" for _, node in walk(ast.ImportFrom) for alias in node.names]
+    names = [name.removeprefix("kvferry._released.") for name in names]  # That package is our own.
     # The submodules of asyncio and uvloop are undocumented.
     assert [name for name in names if any(map(is_private, name.split("."))) or re.match(r"(asyncio|uvloop)\.\w+\.", name)] == []
 

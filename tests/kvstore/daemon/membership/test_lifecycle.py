@@ -85,7 +85,7 @@ def test_nobody_comes_back_from_leaving() -> None:
 
 async def test_a_worker_is_refused_that_was_still_being_attached_when_the_node_left() -> None:
     layout = Layout(layers=1, tensors=2, heads=1, head_dim=1, dtype=DType.FLOAT32, block_tokens=1)
-    ending = threading.NodeEvent()
+    ending = threading.Event()
 
     def new_generation(layout: Layout, fingerprint: Fingerprint, settled: object) -> PoolGeneration:
         """One that takes its time to end."""

@@ -33,7 +33,11 @@ FREEZING_CLIENT = """
 import signal, sys
 import numpy as np
 import kvferry
-from kvferry.workers.client.store import blocks as store
+
+try:
+    from kvferry.workers.client.store import blocks as store
+except ImportError:  # Earlier releases have a single module.
+    from kvferry.workers.client import store
 
 path, num_ranks, call, when = sys.argv[1], int(sys.argv[2]), sys.argv[3], sys.argv[4]
 spec = kvferry.KVSpec("m", layers=1, heads=1, head_dim=4096, dtype="uint8", block_tokens=1, latent=True, tp_size=num_ranks)
