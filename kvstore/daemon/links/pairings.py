@@ -14,9 +14,9 @@ _MIN_RATES = 2
 _MAX_RATES = 15
 # A port that has been down or missing for this long is taken to have been removed on purpose.
 _REMOVED_SECONDS = 600.0
-# How long to stop probing a rail that is not wired to the peer. Each attempt blocks both sidecars' other probes until it times
-# out.
-_UNWIRED_SECONDS = 300.0
+# How long to stop probing a rail that seems not to be wired to the peer, after its first, second and later failures. A busy host
+# can fail a probe of a good rail, so the first pauses are short. Each attempt blocks both sidecars' other probes for seconds.
+_UNWIRED_SECONDS = (5.0, 20.0, 300.0)
 
 
 @dataclass(slots=True)
@@ -32,6 +32,7 @@ class _Peer:
     ports: Collection[str] = ()
     pairings: dict[str, _Pairing] = field(default_factory=dict)
     unwired_until: dict[str, float] = field(default_factory=dict)
+    num_failures: dict[str, int] = field(default_factory=dict)
 
 
 class Pairings:
@@ -49,6 +50,7 @@ class Pairings:
         if rate:
             pairing.rates = [*pairing.rates[1 - _MAX_RATES :], rate]
         known.unwired_until.pop(port, None)
+        known.num_failures.pop(port, None)
 
     def set_incarnation(self, peer: str, incarnation: str) -> None:
         """Forget a peer that has restarted, because it may now have other settings or another host."""
@@ -76,6 +78,7 @@ class Pairings:
         if set(peer_ports or ()) != set(known.ports):
             known.ports = peer_ports or ()
             known.unwired_until.clear()
+            known.num_failures.clear()
         for port, pairing in list(known.pairings.items()):
             if port in ports and (peer_ports is None or pairing.peer_port in peer_ports):
                 pairing.present_at = now
@@ -96,7 +99,9 @@ class Pairings:
             if probe.rail in known.ports and probe.rail not in reached:
                 faults.append(replace(probe, peer_rail=probe.rail))
             elif reached:
-                known.unwired_until[probe.rail] = now + _UNWIRED_SECONDS
+                num_earlier = known.num_failures.get(probe.rail, 0)
+                known.num_failures[probe.rail] = num_earlier + 1
+                known.unwired_until[probe.rail] = now + _UNWIRED_SECONDS[min(num_earlier, len(_UNWIRED_SECONDS) - 1)]
             else:
                 faults.append(probe)
         return faults
