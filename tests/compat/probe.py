@@ -116,9 +116,9 @@ def describe_rpcs():
 
 def describe_metrics():
     """Map each metric that the router, the sidecar or the vLLM connector registers to its type and labels."""
-    from kvferry.metrics import SIDECAR_PREFIX, SIDECAR_TABLE, Metrics
     from prometheus_client import Counter, Gauge, Histogram
 
+    from kvferry.metrics import SIDECAR_PREFIX, SIDECAR_TABLE, Metrics
     from kvferry.workers.vllm import stats
 
     with mock.patch("prometheus_client.CollectorRegistry.register") as register:
@@ -184,9 +184,8 @@ def describe_engine_protocol():
 
 def describe_deployment():
     """Describe the entry points, the pip extras, the variables that have no flag, and the Helm chart's values."""
-    from kvferry.options import PROCESS_VARIABLES
-
     import kvferry
+    from kvferry.options import PROCESS_VARIABLES
 
     root = Path(kvferry.__file__).parents[1]
     project = tomllib.loads((root / "pyproject.toml").read_text())["project"]
@@ -226,9 +225,8 @@ SECTIONS = {
 
 
 def main():
-    from kvferry.aliases import MOVED_NAMES
-
     from kvferry import options
+    from kvferry.aliases import MOVED_NAMES
 
     prepare()
     # Each parse would otherwise repeat this work, which does not depend on the command line.

@@ -8,8 +8,8 @@ from types import SimpleNamespace
 from unittest import mock
 
 import numpy as np
-from kvferry.digest import Field, hash_values, with_field
 
+from kvferry.digest import Field, hash_values, with_field
 from kvferry.keys import Fingerprint, block_keys, derive_namespace
 from kvferry.layout import FUSED, DType, Layout
 from kvferry.workers.client.manifest import Handle

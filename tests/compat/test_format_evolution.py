@@ -6,13 +6,13 @@ import shutil
 from dataclasses import asdict, dataclass, fields, replace
 
 import pytest
-from kvferry.kvstore.placements import InventoryReport
 
 from kvferry.errors import ConfigError, VersionMismatchError
 from kvferry.keys import Fingerprint, block_keys
 from kvferry.kvstore.disk import records
 from kvferry.kvstore.disk.files import DiskFiles, DiskFolder
 from kvferry.kvstore.objects.runs import folder_of
+from kvferry.kvstore.placements import InventoryReport
 from kvferry.kvstore.redis_directory import RedisDirectory
 from kvferry.layout import Layout
 from kvferry.proto import types_pb2

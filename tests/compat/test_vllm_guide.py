@@ -11,9 +11,9 @@ from dataclasses import replace
 from pathlib import Path
 
 import pytest
-from kvferry.workers.vllm.carrier import Carrier
 
 from kvferry.types import Role
+from kvferry.workers.vllm.carrier import Carrier
 from kvferry.workers.vllm.settings import settings_of
 from tests.compat import routes
 from tests.fakes.vllm import free_port

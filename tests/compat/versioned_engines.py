@@ -10,13 +10,13 @@ from importlib import import_module
 from pathlib import Path
 
 import numpy as np
-from kvferry.workers.vllm.params import Source
 
 import kvferry
 from kvferry.keys import Fingerprint
 from kvferry.layout import Axis, DType, Layout
 from kvferry.node import WorkerInfo
 from kvferry.types import Role
+from kvferry.workers.vllm.params import Source
 from kvferry.workers.vllm.settings import Settings
 
 ORDER = (Axis.LAYER, Axis.BLOCK, Axis.HEAD, Axis.TENSOR, Axis.TOKEN)
