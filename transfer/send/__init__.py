@@ -1,6 +1,11 @@
-"""The parts of ``transfer.engine``, which sends KV pages.
+"""The parts of ``transfer.engine``, which sends KV pages. Read ``link`` first.
 
-``connect`` opens a link to a peer, and ``peer_links`` decides when to retry. A ``link`` multiplexes hand-offs, each of which is a
-``session``. ``scheduler`` and ``fair_queue`` choose its next frame and ``frame_size`` sizes it, within the sidecar-wide limits of
-``credit`` and ``rate_limit``. ``doorbell`` has the records through which an engine reports that pages are ready.
+A *link* is the connection to one peer sidecar. It multiplexes *hand-offs*, and sends each as a series of *frames*.
+
+- ``connect`` opens a link, and ``peer_links`` decides when to retry.
+- ``handoff`` is the caller's handle, ``session`` is the state of one hand-off, and ``open_handoffs`` keeps those of a link.
+- ``block_sends`` is a shortcut for pages that fit into one frame. ``checksum_sender`` sends the checksums of either kind.
+- ``transmitter`` submits frames. ``scheduler`` and ``fair_queue`` choose the next one and ``frame_size`` sizes it, within the
+  sidecar-wide limits of ``credit`` and ``rate_limit``.
+- ``doorbell`` has the records through which an engine reports that pages are ready.
 """

@@ -8,37 +8,49 @@ hand-off whose session has that frame in flight. Failures therefore have one imp
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 import numpy as np
 from msgspec import Struct
 
 from kvferry.errors import KvferryError
-from kvferry.handoff import Grant, Ticket
+from kvferry.handoff import Grant, HandoffReport, Ticket
 from kvferry.keys import Namespace
 from kvferry.layout import Layout
 from kvferry.transfer import native
 from kvferry.transfer.integrity.checksummer import RunningChecksums
-from kvferry.transfer.plan import find_block_geometry, find_overlap
+from kvferry.transfer.native.status import Status
+from kvferry.transfer.plan import Plans, find_block_geometry, find_overlap
+from kvferry.transfer.send.checksum_sender import ChecksumSender
 from kvferry.transfer.send.frame_size import choose_oversize
-from kvferry.transfer.send.handoff import Handoff, OnEnd
-from kvferry.transfer.send.session import FRAME_BYTES
+from kvferry.transfer.send.handoff import Handoff, HandoffLink, OnEnd
+from kvferry.transfer.send.open_handoffs import OpenHandoffs
+from kvferry.transfer.send.session import FRAME_BYTES, Session
 from kvferry.transfer.send.transmitter import TAG
-from kvferry.transfer.transport import Batch, Op, Scope
-from kvferry.types import BlockId
-
-if TYPE_CHECKING:
-    from kvferry.transfer.send.link import Link
+from kvferry.transfer.transport import Batch, Completion, Op, Scope, TrafficClass
+from kvferry.types import BlockId, NodeAddress
 
 __all__ = ["BlockPlanner", "BlockSend"]
 
 _INT64 = np.dtype(np.int64)
+_OK = Status.OK
+
+
+class BlockSendLink(HandoffLink, Protocol):
+    """The link on which a :class:`BlockSend` is in flight."""
+
+    target: NodeAddress
+
+    @property
+    def detail(self) -> str: ...
+
+    def promote_sends(self) -> None: ...
 
 
 class BlockSend(Struct, eq=False):
     """A transfer whose only frame is in flight. It has a ``handoff`` once it has been promoted."""
 
-    link: Link
+    link: BlockSendLink
     ticket: Ticket
     blocks: Sequence[BlockId]
     namespace: Namespace
@@ -99,3 +111,113 @@ class BlockPlanner:
             local_steps=self._steps[0],
             remote_steps=self._steps[1],
         )
+
+
+class BlockSender:
+    """Submits, ends and promotes the single-frame transfers of one link.
+
+    Attributes:
+        in_flight: The transfers by batch ID. A link has either these or open hand-offs, never both.
+    """
+
+    def __init__(self, shared: OpenHandoffs, checksum_sender: ChecksumSender, source: NodeAddress, layout: Layout) -> None:
+        self.in_flight: dict[int, BlockSend] = {}
+        self._shared = shared
+        self._checksum_sender = checksum_sender
+        self._source = source
+        self._layout = layout
+        self._planner: BlockPlanner | None = None
+
+    def submit(
+        self,
+        link: BlockSendLink,
+        ticket: Ticket,
+        blocks: Sequence[BlockId],
+        seconds: float,
+        namespace: Namespace,
+        checksums: RunningChecksums | None,
+        on_end: OnEnd,
+    ) -> BlockSend | None:
+        """Submit all of a ticket's pages as one frame, or return None if they need a session."""
+        shared = self._shared
+        transmitter = shared.transmitter
+        planner = self._planner
+        grant = ticket.grant
+        sends = self.in_flight
+        if planner is None or (planner.target is not ticket.layout and planner.target != ticket.layout):
+            planner = self._planner = BlockPlanner(self._layout, ticket.layout)
+        num_blocks = (grant.tokens - grant.cached_tokens) // ticket.layout.block_tokens
+        num_bytes = num_blocks * planner.block_bytes
+        num_pages = num_blocks * planner.block_pages
+        now = shared.clock.now()
+        with shared.lock:
+            if shared.error is not None or (sends and next(iter(sends.values())).namespace != namespace):
+                return None
+            batch_id = transmitter.reserve_unqueued(len(sends))
+            batch = planner.plan(batch_id, blocks, grant) if batch_id else None
+            if batch is not None and checksums is not None:
+                checksums.advance_all()  # Nothing may raise once the frame is in flight.
+            if batch is None or not transmitter.submit_unqueued(batch, num_bytes, now, is_first=not sends):
+                return None
+            deadline = now + seconds
+            shared.last_deadline = deadline
+            send = BlockSend(link, ticket, blocks, namespace, checksums, on_end, now, deadline, num_bytes, num_pages)
+            sends[batch_id] = send
+            if deadline < transmitter.sleeps_until:
+                shared.carrier.wake()
+        return send
+
+    def end(self, completion: Completion) -> bool:
+        """End the transfer that a completion belongs to. Return False if it needs a session to do so."""
+        shared = self._shared
+        transmitter = shared.transmitter
+        batch_id, status, num_bytes, latency = completion
+        with shared.lock:
+            send = self.in_flight.get(batch_id)
+            now = shared.clock.now()
+        if send is None or status is not _OK:
+            return False
+        checksums = send.checksums.finish_inline() if send.checksums else ()
+        with shared.lock:
+            if (on_end := send.on_end) is None or checksums is None:  # Hashing held no lock, so it may have been promoted.
+                return False
+            self._checksum_sender.enqueue(send.ticket, checksums)
+            transmitter.send()
+            transmitter.end_unqueued(send.num_bytes)
+            transmitter.record_rate(num_bytes, latency, now)
+            del self.in_flight[batch_id]
+            shared.used_at = now
+            send.on_end = None  # The callback usually refers to this transfer, which would be a reference cycle.
+        link = send.link
+        grant = send.ticket.grant
+        seconds = now - send.started_at
+        sizes = grant.tokens, send.num_bytes, send.num_pages
+        on_end(HandoffReport(grant.request, self._source, link.target, link.path, *sizes, seconds, seconds, link.detail), None)
+        return True
+
+    def promote(self) -> None:
+        """Turn all transfers in flight into hand-offs. The caller must hold the lock."""
+        for batch_id, send in self.in_flight.items():
+            ticket = send.ticket
+            session = Session(self._layout, ticket, self._source, send.link.path, send.link.detail, send.num_bytes)
+            session.ready_all(send.started_at)
+            session.take(batch_id, send.started_at)
+            plans = Plans(self._layout, send.blocks, ticket.layout, ticket.grant.blocks)
+            handoff = Handoff(
+                send.link,
+                session,
+                ticket,
+                plans,
+                send.started_at,
+                send.deadline,
+                TrafficClass.HANDOFF,
+                send.namespace,
+                None,
+                send.on_end,
+            )
+            handoff.running_checksums = send.checksums
+            send.handoff = handoff
+            send.on_end = None
+            self._shared.handoffs[handoff] = None
+            self._shared.transmitter.adopt(batch_id, handoff, send.num_bytes)
+        self.in_flight.clear()

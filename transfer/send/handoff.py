@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 from kvferry.errors import KvferryError
 from kvferry.handoff import HandoffReport, PagesReady, Ticket
@@ -14,9 +14,6 @@ from kvferry.transfer.plan import Plans
 from kvferry.transfer.send.session import Session
 from kvferry.transfer.transport import TrafficClass
 from kvferry.types import Path
-
-if TYPE_CHECKING:
-    from kvferry.transfer.send.link import Link
 
 __all__ = ["Handoff", "OnEnd", "StartChecksums"]
 
@@ -29,6 +26,24 @@ OnEnd = Callable[[HandoffReport, KvferryError | None], None]
 
 It must not block, because the thread may also serve other links.
 """
+
+
+class HandoffLink(Protocol):
+    """The link that runs a hand-off. The methods of :class:`Handoff` that call it say what each call does."""
+
+    path: Path
+
+    def ready(self, handoff: Handoff, span: PagesReady) -> bool: ...
+
+    def send_all(self, handoff: Handoff) -> None: ...
+
+    def wait_for_room(self, handoff: Handoff, seconds: float) -> bool: ...
+
+    def finish(self, handoff: Handoff) -> None: ...
+
+    def fail(self, handoff: Handoff, error: KvferryError) -> None: ...
+
+    def report(self, handoff: Handoff) -> HandoffReport: ...
 
 
 class _UncancellableFuture(Future[HandoffReport]):
@@ -52,7 +67,7 @@ class Handoff:
 
     def __init__(
         self,
-        link: Link,
+        link: HandoffLink,
         session: Session,
         ticket: Ticket,
         plans: Plans,
@@ -128,9 +143,8 @@ class Handoff:
     def resolve(self) -> None:
         """Complete the future of an ended session. This runs callbacks, so the caller must not hold the link's lock."""
         if self._on_end is not None:
-            # It usually refers to this hand-off.
             on_end = self._on_end
-            self._on_end = None
+            self._on_end = None  # The callback usually refers to this hand-off, which would be a reference cycle.
             on_end(self.session.report(), self.session.error)
         elif self.session.error is not None:
             self._future.set_exception(self.session.error)

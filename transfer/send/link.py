@@ -3,6 +3,9 @@
 The thread that announces pages submits them directly if there is capacity (:mod:`.transmitter`). The process's polling threads
 handle completions, submit queued frames and enforce deadlines.
 
+The link keeps its hand-offs in :mod:`.open_handoffs`, and leaves their checksums to :mod:`.checksum_sender` and single-frame
+transfers to :mod:`.block_sends`.
+
 The link's lock guards its state, its transmitter and the sessions of its hand-offs. Callbacks and futures run outside it.
 """
 
@@ -12,9 +15,8 @@ import copy
 import logging
 import math
 import threading
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from functools import partial
 from itertools import filterfalse
 from types import MappingProxyType
 
@@ -25,19 +27,18 @@ from kvferry.handoff import HandoffReport, PagesReady, Ticket
 from kvferry.keys import NO_NAMESPACE, Namespace
 from kvferry.layout import Layout
 from kvferry.transfer.integrity.checksummer import RunningChecksums
-from kvferry.transfer.integrity.checksums import MAX_CHECKSUMS, checked_blocks
 from kvferry.transfer.native.status import Status
 from kvferry.transfer.plan import Plans
 from kvferry.transfer.polling import start_polling
-from kvferry.transfer.protocol.wire import Fail, encode, encode_checksums
-from kvferry.transfer.send.block_sends import BlockPlanner, BlockSend
+from kvferry.transfer.send.block_sends import BlockSend, BlockSender
+from kvferry.transfer.send.checksum_sender import ChecksumSender
 from kvferry.transfer.send.connect import placed
 from kvferry.transfer.send.credit import Credit
 from kvferry.transfer.send.handoff import Handoff, OnEnd, StartChecksums
+from kvferry.transfer.send.open_handoffs import OpenHandoffs
 from kvferry.transfer.send.rate_limit import RateLimiter
 from kvferry.transfer.send.session import Session, SessionState
-from kvferry.transfer.send.transmitter import Transmitter
-from kvferry.transfer.transport import Completion, TrafficClass, TransportLink, error_of
+from kvferry.transfer.transport import TrafficClass, TransportLink, error_of
 from kvferry.types import BlockId, NodeAddress, Path
 
 __all__ = ["IDLE_SECONDS", "Handoff", "Link", "OnEnd"]
@@ -89,17 +90,13 @@ class Link:
         self._clock = clock
         self._on_closed = told
         self._fallback_reason = missed
-        self._lock = threading.RLock()  # Entering it through the condition would cost two Python calls.
-        self._changed = threading.Condition(self._lock)
-        self._handoffs: dict[Handoff, None] = {}  # ordered set, oldest first
-        self._out = Transmitter(
-            carrier, clock, credit, weights, None if path is Path.SHM else limiter, self._handoffs, self._changed
-        )
-        self._sends: dict[int, BlockSend] = {}  # by batch; a link has either these or hand-offs
-        self._planner: BlockPlanner | None = None
-        self._last_deadline = -math.inf
-        self._used_at = clock.now()
-        self._error: KvferryError | None = None
+        self._shared = OpenHandoffs(carrier, clock, credit, weights, None if path is Path.SHM else limiter)
+        self._checksum_sender = ChecksumSender(self._shared)
+        self._block_sender = BlockSender(self._shared, self._checksum_sender, source, layout)
+        self._lock = self._shared.lock
+        self._handoffs = self._shared.handoffs
+        self._transmitter = self._shared.transmitter
+        self._sends = self._block_sender.in_flight
         self._timer: Callable[[], float] = lambda: math.inf
         self._timer_at = math.inf
         self._polled: threading.Event | None = None  # set after the last turn
@@ -117,12 +114,12 @@ class Link:
 
     @property
     def ended(self) -> bool:
-        return self._error is not None
+        return self._shared.error is not None
 
     @property
     def idle_since(self) -> float | None:
         """The time at which the link became idle, or None while it has hand-offs."""
-        return None if self._handoffs or self._sends else self._used_at
+        return None if self._handoffs or self._sends else self._shared.used_at
 
     @property
     def is_alive(self) -> bool:
@@ -150,7 +147,7 @@ class Link:
 
     def mark_used(self) -> None:
         """Restart the idle timeout."""
-        self._used_at = self._clock.now()
+        self._shared.used_at = self._clock.now()
 
     def open(
         self,
@@ -167,18 +164,18 @@ class Link:
 
         ``summing`` computes the source checksums and is required if the ticket requests any, unless ``running`` does.
         """
-        session = Session(self._layout, ticket, self._source, self.path, self.detail, self._out.get_frame_bytes(traffic))
+        session = Session(self._layout, ticket, self._source, self.path, self.detail, self._transmitter.get_frame_bytes(traffic))
         handoff = Handoff(self, session, ticket, plans, self._clock.now(), deadline, traffic, namespace, summing, on_end)
         handoff.running_checksums = running
         if self.carrier.ended:
             self._handle_disconnect()
         with self._lock:
-            if self._error is not None:
-                raise copy.copy(self._error) from self._error.__cause__
+            if self._shared.error is not None:
+                raise copy.copy(self._shared.error) from self._shared.error.__cause__
             self.promote_sends()
             self._handoffs[handoff] = None
-            self._last_deadline = deadline
-            needs_wakeup = deadline < self._out.sleeps_until
+            self._shared.last_deadline = deadline
+            needs_wakeup = deadline < self._transmitter.sleeps_until
         if needs_wakeup:
             self.carrier.wake()
         return handoff
@@ -193,58 +190,13 @@ class Link:
         on_end: OnEnd,
     ) -> BlockSend | None:
         """Submit all of a ticket's pages as one frame, or return None if they need a session."""
-        planner = self._planner
-        grant = ticket.grant
-        sends = self._sends
-        if planner is None or (planner.target is not ticket.layout and planner.target != ticket.layout):
-            planner = self._planner = BlockPlanner(self._layout, ticket.layout)
-        num_blocks = (grant.tokens - grant.cached_tokens) // ticket.layout.block_tokens
-        num_bytes = num_blocks * planner.block_bytes
-        num_pages = num_blocks * planner.block_pages
-        now = self._clock.now()
-        with self._lock:
-            if self._error is not None or (sends and next(iter(sends.values())).namespace != namespace):
-                return None
-            number = self._out.reserve_unqueued(len(sends))
-            batch = planner.plan(number, blocks, grant) if number else None
-            if batch is not None and checksums is not None:
-                checksums.advance_all()  # Nothing may raise once the frame is in flight.
-            if batch is None or not self._out.submit_unqueued(batch, num_bytes, now, is_first=not sends):
-                return None
-            self._last_deadline = deadline = now + seconds
-            send = sends[number] = BlockSend(
-                self, ticket, blocks, namespace, checksums, on_end, now, deadline, num_bytes, num_pages
-            )
-            if deadline < self._out.sleeps_until:
-                self.carrier.wake()
-        return send
+        return self._block_sender.submit(self, ticket, blocks, seconds, namespace, checksums, on_end)
 
     def promote_sends(self) -> None:
         """Turn the transfers of :meth:`send_blocks` that are in flight into hand-offs."""
         with self._lock:
-            for batch, send in self._sends.items():
-                ticket = send.ticket
-                started_at = send.started_at
-                session = Session(self._layout, ticket, self._source, self.path, self.detail, send.num_bytes)
-                session.ready_all(started_at)
-                session.take(batch, started_at)
-                plans = Plans(self._layout, send.blocks, ticket.layout, ticket.grant.blocks)
-                handoff = Handoff(
-                    self,
-                    session,
-                    ticket,
-                    plans,
-                    started_at,
-                    send.deadline,
-                    TrafficClass.HANDOFF,
-                    send.namespace,
-                    None,
-                    send.on_end,
-                )
-                handoff.running_checksums, send.handoff, send.on_end = send.checksums, handoff, None
-                self._handoffs[handoff] = None
-                self._out.adopt(batch, handoff, send.num_bytes)
-            self._sends.clear()
+            if self._sends:
+                self._block_sender.promote()
 
     def ready(self, handoff: Handoff, span: PagesReady) -> bool:
         with self._lock:
@@ -253,7 +205,7 @@ class Link:
             idle = not session.has_frames
             if not session.ready(span, now):
                 return False
-            self._out.send_announced(handoff, now, was_idle=idle)
+            self._transmitter.send_announced(handoff, now, was_idle=idle)
             if handoff.running_checksums is not None:
                 handoff.running_checksums.advance(session.count_ready_layers())
             return True
@@ -264,39 +216,39 @@ class Link:
         with self._lock:
             session.ready_all(now := self._clock.now())
             if has_frames := session.has_frames:
-                self._out.send_announced(handoff, now, was_idle=True)
-            send_checksums = self._claim_checksums(handoff)
+                self._transmitter.send_announced(handoff, now, was_idle=True)
+            send_checksums = self._checksum_sender.claim(handoff)
         if send_checksums:
-            self._finish_checksums(handoff)
+            self._checksum_sender.finish(handoff)
         if not has_frames:
-            self._resolve_ended([handoff])
+            self._shared.resolve_ended([handoff])
 
     def wait_for_room(self, handoff: Handoff, seconds: float) -> bool:
         session = handoff.session
         with self._lock:
-            self._out.num_blocked += 1
+            self._transmitter.num_blocked += 1
             try:
-                return self._changed.wait_for(lambda: session.has_room or session.error is not None, seconds)
+                return self._shared.changed.wait_for(lambda: session.has_room or session.error is not None, seconds)
             finally:
-                self._out.num_blocked -= 1
+                self._transmitter.num_blocked -= 1
 
     def finish(self, handoff: Handoff) -> None:
         send_checksums = False
         with self._lock:
             if handoff.session.state is SessionState.OPEN:
                 handoff.session.finish()
-                send_checksums = self._claim_checksums(handoff)
-            self._propagate_failure(handoff)
+                send_checksums = self._checksum_sender.claim(handoff)
+            self._shared.propagate_failure(handoff)
         if send_checksums:
-            self._finish_checksums(handoff)
+            self._checksum_sender.finish(handoff)
         if handoff.session.state.ended:
-            self._resolve_ended([handoff])
+            self._shared.resolve_ended([handoff])
 
     def fail(self, handoff: Handoff, error: KvferryError) -> None:
         with self._lock:
             handoff.session.fail(error)
-            self._propagate_failure(handoff)
-        self._resolve_ended([handoff])
+            self._shared.propagate_failure(handoff)
+        self._shared.resolve_ended([handoff])
 
     def report(self, handoff: Handoff) -> HandoffReport:
         with self._lock:
@@ -308,9 +260,9 @@ class Link:
         if has_ended := self.carrier.ended:  # It may have ended since, and its last completions say why.
             done = [*done, *self.carrier.poll(0.0)]
         elif done and not self._handoffs:
-            done = list(filterfalse(self._end_send, done))
+            done = list(filterfalse(self._block_sender.end, done))
         with self._lock:
-            if self._error is not None:
+            if self._shared.error is not None:
                 return
             now = self._clock.now()
             if self._sends and (done or any(now >= send.deadline for send in self._sends.values())):
@@ -319,26 +271,27 @@ class Link:
             nbytes = 0
             latency = 0.0
             for completion in done:
-                touched.append(self._handle_completion(completion, now))
+                error = None if completion.status is _OK else self._error_of(completion.status)
+                touched.append(self._shared.complete(completion.batch, error, now))
                 nbytes = nbytes + completion.bytes
                 latency = max(latency, completion.seconds)
             if done:
-                self._out.record_rate(nbytes, latency, now)
+                self._transmitter.record_rate(nbytes, latency, now)
             for handoff in self._handoffs:
                 if now >= handoff.deadline and not handoff.failing:
                     handoff.session.fail(handoff.session.late(replace(self.where, elapsed=now - handoff.opened_at)))
-                    self._propagate_failure(handoff)
+                    self._shared.propagate_failure(handoff)
                     touched.append(handoff)
-            self._out.send()
-            due = list(filter(self._claim_checksums, touched))
-            is_idle = not self._handoffs and now - self._used_at >= IDLE_SECONDS
+            self._transmitter.send()
+            due = list(filter(self._checksum_sender.claim, touched))
+            is_idle = not self._handoffs and now - self._shared.used_at >= IDLE_SECONDS
         if has_ended:
             fatal = [completion.status for completion in done if completion.status in _FATAL_STATUSES]
             self._handle_disconnect(fatal[0] if fatal else Status.PEER_LOST)
         for handoff in due:
-            self._finish_checksums(handoff)
+            self._checksum_sender.finish(handoff)
         if touched and self._handoffs:
-            self._resolve_ended(touched)
+            self._shared.resolve_ended(touched)
         if now >= self._timer_at:
             self._timer_at = now + self._timer()
         if is_idle:
@@ -351,19 +304,19 @@ class Link:
         """
         with self._lock:
             self.promote_sends()
-            if self._error is not None or (unless_used and self._handoffs):
+            if self._shared.error is not None or (unless_used and self._handoffs):
                 return
-            self._error = error
-            self._out.stop()
-            self._changed.notify_all()
+            self._shared.error = error
+            self._transmitter.stop()
+            self._shared.changed.notify_all()
         self.carrier.end()  # Must precede the end of any hand-off, whose source blocks may then be reused.
         with self._lock:
-            self._out.release()
+            self._transmitter.release()
             lost = list(self._handoffs)
             for handoff in lost:
                 handoff.session.lose(error, self._clock.now())
         log.log(logging.WARNING if lost else logging.DEBUG, "link ended %s", shown(handoffs=len(lost), error=error))
-        self._resolve_ended(lost)
+        self._shared.resolve_ended(lost)
         self._on_closed(self)
 
     def _handle_disconnect(self, status: Status = Status.PEER_LOST) -> None:
@@ -376,139 +329,26 @@ class Link:
         cause = self.carrier.error if status in _FATAL_STATUSES else None
         return placed(cause, self.where) if cause is not None else error_of(status, self.where)
 
-    def _end_send(self, completion: Completion) -> bool:
-        """End the transfer of :meth:`send_blocks` that a completion belongs to. Return False if it needs a session to do so."""
-        batch, status, num_bytes, latency = completion
-        with self._lock:
-            send = self._sends.get(batch)
-            now = self._clock.now()
-        if send is None or status is not _OK:
-            return False
-        checksums = send.checksums.finish_inline() if send.checksums else ()
-        with self._lock:
-            if (on_end := send.on_end) is None or checksums is None:  # Hashing held no lock, so it may have been promoted.
-                return False
-            self._queue_checksums(send.ticket, checksums)
-            self._out.send()
-            self._out.end_unqueued(send.num_bytes)
-            self._out.record_rate(num_bytes, latency, now)
-            del self._sends[batch]
-            # The callback usually refers to this transfer.
-            self._used_at = now
-            send.on_end = None
-        grant = send.ticket.grant
-        seconds = now - send.started_at
-        sizes = grant.tokens, send.num_bytes, send.num_pages
-        on_end(HandoffReport(grant.request, self._source, self.target, self.path, *sizes, seconds, seconds, self.detail), None)
-        return True
-
-    def _handle_completion(self, completion: Completion, now: float) -> Handoff:
-        """Account for a completed batch and return its hand-off. The caller must hold the lock."""
-        handoff = self._out.complete(completion.batch)
-        if completion.status is _OK:
-            handoff.session.landed(completion.batch, None, now)
-        else:
-            handoff.session.landed(completion.batch, self._error_of(completion.status), now)
-            self._propagate_failure(handoff)
-        if completion.batch == handoff.oversized:
-            self._out.end_oversized(handoff)
-        return handoff
-
-    def _claim_checksums(self, handoff: Handoff) -> bool:
-        """Return True once per hand-off, when its checksums are to be sent. The caller must hold the lock.
-
-        Those that are computed in the background are collected with the last frame's completion, which saves a wake-up.
-        """
-        session = handoff.session
-        running = handoff.running_checksums
-        if handoff.has_claimed_checksums or not session.needs_checksums:
-            return False
-        handoff.has_claimed_checksums = running is None or not session.is_sending or not running.advance_all()
-        return handoff.has_claimed_checksums
-
-    def _finish_checksums(self, handoff: Handoff) -> None:
-        """Compute and send the checksums of a hand-off whose pages have all been announced."""
-        send = partial(self._send_checksums, handoff)
-        if handoff.running_checksums is not None:
-            if (checksums := handoff.running_checksums.finish(send, is_awaited=True)) is not None:
-                send(checksums)
-        elif handoff.summing is not None:
-            handoff.summing(send)
-
-    def _send_checksums(self, handoff: Handoff, checksums: Sequence[int]) -> None:
-        """Send the source checksums to the peer, unless the hand-off has failed or ended."""
-        with self._lock:
-            if not handoff.session.needs_checksums:
-                return
-            self._queue_checksums(handoff.ticket, checksums)
-            handoff.session.vouched()
-            self._out.send()
-            if self._out.control_messages:
-                self.carrier.wake()  # The polling thread retries the unsent messages.
-        if handoff.session.state.ended:
-            self._resolve_ended([handoff])
-
-    def _queue_checksums(self, ticket: Ticket, checksums: Sequence[int]) -> None:
-        grant = ticket.grant
-        for first in range(0, len(checksums), MAX_CHECKSUMS):
-            is_placed = getattr(self.carrier, "needs_placed_checksums", False)  # Only links with several streams have it.
-            block = checked_blocks(ticket.layout, grant)[first] if is_placed else None
-            self._out.control_messages.append(
-                encode_checksums(grant.grant, grant.epoch, checksums[first : first + MAX_CHECKSUMS], block)
-            )
-
-    def _propagate_failure(self, handoff: Handoff) -> None:
-        """If ``handoff`` has just failed, cancel its batches and notify the peer once. The caller must hold the lock."""
-        session = handoff.session
-        if session.error is None or handoff.failing or self._error is not None:
-            return
-        handoff.failing = True
-        if (unsent := self._out.withdraw(handoff)) is not None:
-            self._handle_completion(Completion(unsent, Status.CANCELLED, 0, 0.0), self._clock.now())
-        for batch in session.on_way:
-            self.carrier.cancel(batch)
-        grant = handoff.ticket.grant
-        self._out.control_messages.append(encode(Fail(grant.grant, grant.epoch, session.error)))
-        self._out.send()
-        self._changed.notify_all()
-
-    def _resolve_ended(self, handoffs: Iterable[Handoff]) -> None:
-        """Remove any of ``handoffs`` that have ended and resolve their futures."""
-        ended = []
-        with self._lock:
-            for handoff in handoffs:
-                if handoff.session.state.ended and handoff in self._handoffs:
-                    del self._handoffs[handoff]
-                    ended.append(handoff)
-            if ended:
-                self._used_at = self._clock.now()
-            if self._out.num_blocked:
-                self._changed.notify_all()
-        for handoff in ended:
-            handoff.resolve()
-
     def _take_turn(self, seconds: float) -> float | None:
         try:
             self.turn(seconds)
         except Exception as error:  # No caller can report the error.
             log.exception("unexpected error while polling a link %s", shown(peer=self.target))
             self.end(InternalError("sending pages failed", where=self.where, why=f"{type(error).__name__}: {error}"))
-        return None if self._error is not None else self.patience()
+        return None if self._shared.error is not None else self.patience()
 
     def patience(self) -> float:
         """Return the timeout in seconds for the next :meth:`turn`, and record it so that an earlier deadline wakes the link."""
         with self._lock:
             now = self._clock.now()
-            until = min(
-                now + min(_IDLE_POLL_SECONDS, getattr(self.carrier, "max_poll_interval", math.inf)), self._out.get_retry_time(now)
-            )
-            until = min(until, self._timer_at)
-            if now < self._last_deadline < until:  # The next hand-off with as short a timeout then needs no wake-up.
-                until = self._last_deadline
+            interval = min(_IDLE_POLL_SECONDS, getattr(self.carrier, "max_poll_interval", math.inf))
+            until = min(now + interval, self._transmitter.get_retry_time(now), self._timer_at)
+            if now < self._shared.last_deadline < until:  # The next hand-off with as short a timeout then needs no wake-up.
+                until = self._shared.last_deadline
             for handoff in self._handoffs:
                 if handoff.deadline < until and not handoff.failing:
                     until = handoff.deadline
             for send in self._sends.values():
                 until = min(until, send.deadline)
-            self._out.sleeps_until = max(now, until)
-            return self._out.sleeps_until - now
+            self._transmitter.sleeps_until = max(now, until)
+            return self._transmitter.sleeps_until - now

@@ -1,0 +1,64 @@
+"""Sends the checksums of a hand-off's source pages, with which the receiver verifies what has arrived."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+
+from kvferry.handoff import Ticket
+from kvferry.transfer.integrity.checksums import MAX_CHECKSUMS, checked_blocks
+from kvferry.transfer.protocol.wire import encode_checksums
+from kvferry.transfer.send.handoff import Handoff
+from kvferry.transfer.send.open_handoffs import OpenHandoffs
+
+
+class ChecksumSender:
+    """Sends checksums over one link. :meth:`claim` decides under the link's lock, and :meth:`finish` hashes outside it."""
+
+    def __init__(self, shared: OpenHandoffs) -> None:
+        self._shared = shared
+
+    def claim(self, handoff: Handoff) -> bool:
+        """Return True once per hand-off, when its checksums are to be sent. The caller must hold the lock.
+
+        Those that are computed in the background are collected with the last frame's completion, which saves a wake-up.
+        """
+        session = handoff.session
+        running = handoff.running_checksums
+        if handoff.has_claimed_checksums or not session.needs_checksums:
+            return False
+        handoff.has_claimed_checksums = running is None or not session.is_sending or not running.advance_all()
+        return handoff.has_claimed_checksums
+
+    def finish(self, handoff: Handoff) -> None:
+        """Compute and send the checksums of a hand-off whose pages have all been announced."""
+        send = partial(self._send, handoff)
+        if handoff.running_checksums is not None:
+            if (checksums := handoff.running_checksums.finish(send, is_awaited=True)) is not None:
+                send(checksums)
+        elif handoff.summing is not None:
+            handoff.summing(send)
+
+    def enqueue(self, ticket: Ticket, checksums: Sequence[int]) -> None:
+        """Queue the control messages that carry ``checksums``. The caller must hold the lock."""
+        shared = self._shared
+        grant = ticket.grant
+        for first in range(0, len(checksums), MAX_CHECKSUMS):
+            is_placed = getattr(shared.carrier, "needs_placed_checksums", False)  # Only links with several streams have it.
+            block = checked_blocks(ticket.layout, grant)[first] if is_placed else None
+            message = encode_checksums(grant.grant, grant.epoch, checksums[first : first + MAX_CHECKSUMS], block)
+            shared.transmitter.control_messages.append(message)
+
+    def _send(self, handoff: Handoff, checksums: Sequence[int]) -> None:
+        """Send the source checksums to the peer, unless the hand-off has failed or ended."""
+        shared = self._shared
+        with shared.lock:
+            if not handoff.session.needs_checksums:
+                return
+            self.enqueue(handoff.ticket, checksums)
+            handoff.session.vouched()
+            shared.transmitter.send()
+            if shared.transmitter.control_messages:
+                shared.carrier.wake()  # The polling thread retries the unsent messages.
+        if handoff.session.state.ended:
+            shared.resolve_ended([handoff])

@@ -1,0 +1,88 @@
+"""Keeps the hand-offs that are open on one link, and ends each when it has completed or failed."""
+
+from __future__ import annotations
+
+import math
+import threading
+from collections.abc import Iterable, Mapping
+
+from kvferry.clock import Clock
+from kvferry.errors import KvferryError
+from kvferry.keys import Namespace
+from kvferry.transfer.protocol.wire import Fail, encode
+from kvferry.transfer.send.credit import Credit
+from kvferry.transfer.send.handoff import Handoff
+from kvferry.transfer.send.rate_limit import RateLimiter
+from kvferry.transfer.send.transmitter import Transmitter
+from kvferry.transfer.transport import TransportLink
+
+
+class OpenHandoffs:
+    """The state that the parts of a link share.
+
+    Attributes:
+        lock: The link's lock. It guards this object, the transmitter and the sessions of the hand-offs.
+        changed: Notified when a hand-off has room for more pages or has failed.
+        handoffs: An ordered set, oldest first.
+        error: The reason why the link has closed, or None while it is open.
+        used_at: When the link last ended a transfer.
+        last_deadline: The deadline of the transfer that started last.
+    """
+
+    def __init__(
+        self,
+        carrier: TransportLink,
+        clock: Clock,
+        credit: Credit,
+        weights: Mapping[Namespace, float],
+        limiter: RateLimiter | None,
+    ) -> None:
+        self.carrier = carrier
+        self.clock = clock
+        self.lock = threading.RLock()  # Entering it through the condition would cost two Python calls.
+        self.changed = threading.Condition(self.lock)
+        self.handoffs: dict[Handoff, None] = {}
+        self.transmitter = Transmitter(carrier, clock, credit, weights, limiter, self.handoffs, self.changed)
+        self.error: KvferryError | None = None
+        self.used_at = clock.now()
+        self.last_deadline = -math.inf
+
+    def complete(self, batch: int, error: KvferryError | None, now: float) -> Handoff:
+        """Account for a batch that has completed or failed, and return its hand-off. The caller must hold the lock."""
+        handoff = self.transmitter.complete(batch)
+        handoff.session.landed(batch, error, now)
+        if error is not None:
+            self.propagate_failure(handoff)
+        if batch == handoff.oversized:
+            self.transmitter.end_oversized(handoff)
+        return handoff
+
+    def propagate_failure(self, handoff: Handoff) -> None:
+        """If ``handoff`` has just failed, cancel its batches and notify the peer once. The caller must hold the lock."""
+        session = handoff.session
+        if session.error is None or handoff.failing or self.error is not None:
+            return
+        handoff.failing = True
+        if (unsent := self.transmitter.withdraw(handoff)) is not None:
+            self.complete(unsent, session.error, self.clock.now())
+        for batch in session.on_way:
+            self.carrier.cancel(batch)
+        grant = handoff.ticket.grant
+        self.transmitter.control_messages.append(encode(Fail(grant.grant, grant.epoch, session.error)))
+        self.transmitter.send()
+        self.changed.notify_all()
+
+    def resolve_ended(self, handoffs: Iterable[Handoff]) -> None:
+        """Remove any of ``handoffs`` that have ended and resolve their futures. The caller must not hold the lock."""
+        ended = []
+        with self.lock:
+            for handoff in handoffs:
+                if handoff.session.state.ended and handoff in self.handoffs:
+                    del self.handoffs[handoff]
+                    ended.append(handoff)
+            if ended:
+                self.used_at = self.clock.now()
+            if self.transmitter.num_blocked:
+                self.changed.notify_all()
+        for handoff in ended:
+            handoff.resolve()
