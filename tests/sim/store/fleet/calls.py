@@ -84,16 +84,22 @@ class Calls:
         world = self._world
         dead = self._contract.find_dead(item, client.place)
         live = list_live(item)
-        if media is None:
-            num_expected, where = self._copies.find_local(item, client)
-        else:
+        num_local, where = self._copies.find_local(item, client)
+        num_expected = num_local
+        if media is not None:
             num_expected, where = self._copies.find_in_fleet(item, client, media)
-        num_hits = await (self._get_chain if item.tags else self._get_value)(client, item, dead)
+        version = None
+        if item.tags:
+            num_hits = await self._get_chain(client, item, dead)
+        else:
+            num_hits, version = await self._get_value(client, item, dead)
         world.log(f"{item} has {num_hits} blocks, and must have {num_expected} {where}")
-        if num_hits and not item.tags and all(each.is_forgotten for each in live):
-            return  # A whole value is a hit, even if it is an older and shorter version. _get_value has checked that it is alive.
-        if num_hits is not None and num_hits < num_expected and world.is_calm and live == list_live(item):
+        if num_hits is None or not num_expected or not world.is_calm or live != list_live(item):
+            return
+        if version is None and num_hits < num_expected:
             world.violate(f"needless miss: {item} has {num_expected} blocks {where}, but {num_hits} hit on {client.place}")
+        elif version is not None and version not in live and (num_local or not live[0].may_be_unknown_to(client.host.name)):
+            world.violate(f"stale value: {client.place} returns {item} from {version} in spite of {live[0]}, which is {where}")
 
     def _list_other_formats(self, item):
         """Return the same key under other values of ``value_block_bytes``. The values of two models are unrelated."""
@@ -116,20 +122,21 @@ class Calls:
         return num_hits
 
     async def _get_value(self, client, item, dead):
+        """Return the number of blocks that hit, or None after an error, and the write that stored them."""
         found = await self._call(f"get {item}", client.get(item.name))
         if found is _FAILED:
-            return None
+            return None, None
         if found == [None]:
-            return 0
+            return 0, None
         write = next((each for each in item.writes if [each.data] == found), None)
         if write is None:
             self._world.violate(f"wrong bytes: {item} was never put with the content that {client.place} returns")
-            return None
+            return None, None
         if write in dead:
             self._world.violate(f"stale value: {client.place} returns {item} from {write} in spite of {dead[write]}")
         self._contract.observe(write, client.host.name)
         self._copies.add(write, client)
-        return len(write.tags)
+        return len(write.tags), write
 
     async def _call(self, what, call):
         world = self._world

@@ -44,7 +44,7 @@ class Write:
         has_failed_drive: Its sidecar may have been unable to save it.
         reached: The pools that must have dropped what it replaces, by rule 2.
         is_doubtful: Its sidecar may not have heard of an erase yet, and may then drop this too.
-        is_forgotten: It left the change logs while a holder was away, whose clients may therefore get an older version.
+        is_forgotten: It left the change logs while a holder was away.
         doubted_by: The hosts that cannot tell whether a put which they have lost has replaced it.
     """
 
@@ -67,6 +67,10 @@ class Write:
     @property
     def is_floor(self):
         return self.kind in ("remove_all", "erase")
+
+    def may_be_unknown_to(self, host):
+        """Return whether a pool of ``host`` that has no copy of this write may still return an absent holder's older one."""
+        return self.is_forgotten and host != self.host
 
 
 class Contract:
@@ -176,7 +180,8 @@ class Contract:
 
     def forget_changes(self, *, has_deletes):
         """Record that the changes so far leave the logs while a holder is away. They never reach it, and so cast doubt."""
-        self._spreading.clear()
+        for writes in self._spreading.values():
+            writes -= {each for each in writes if has_deletes or each.kind == "put"}
         for write in self._writes:
             write.is_forgotten = True
             if write.data is not None and (has_deletes or write.kind == "put"):

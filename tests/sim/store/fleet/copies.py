@@ -39,8 +39,12 @@ class Copies:
 
     def migrate(self, writes):
         successors = [each for each in self._hosts if each.is_up]
-        if successors and all(each.settings.pool_blocks >= ROOMY_BLOCKS for each in successors):
-            self._migrated = writes
+        if not successors or any(each.settings.pool_blocks < ROOMY_BLOCKS for each in successors):
+            return
+        self._migrated = writes
+        places = [place for host in successors for place in host.list_places()]
+        if len(places) == 1:  # The drained copies have met this pool's own, so the newer ones must have won.
+            self._in_memory[places[0]] |= {each for each in writes if not each.doubted_by}
 
     def lose_memory(self, host):
         self._migrated = set()
