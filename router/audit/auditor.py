@@ -190,13 +190,15 @@ class Auditor:
         return replace(verdict, skipped=served.sketch.skipped + verdict.skipped)
 
     async def _consult_peer(self, audit: Audit, recomputer: Recomputer) -> list[Verdict]:
-        """An SGLang prefill instance has only been compared with itself. Return the verdict of another, if that objects."""
+        """An SGLang prefill instance has only been compared with itself. Return another's verdict, unless that agrees."""
         first = audit.served[0]
         targets = self._list_computers(audit, first)
         if len(targets) < 2:
             return []
         verdict = await recomputer.compare(first.sketch, targets[1], targets[0])
         _note_finding(audit, first, verdict)
+        if verdict.outcome is Outcome.UNTESTED:
+            return [Verdict(Outcome.RIGHT, skipped=(f"a second instance's recomputation ({verdict.reason})",))]
         return [verdict] if verdict.first else []
 
     def _list_computers(self, audit: Audit, served: Served) -> list[Target]:

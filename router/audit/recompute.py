@@ -32,14 +32,19 @@ class Recomputer:
         rounding = choose_rounding(sketch.engine.details)
         comparison = Comparison(_drop_draft(sketch), rounding, sketch.num_cached + sketch.num_loaded)
         length = len(sketch.tokens)
+        obstacle = ""
         try:
             await self._add_references(comparison, sketch, reference, (0, length // 2 + 1))
-            if witness is None or not await self._add_witness(comparison, sketch, witness, (0, length // 3 + 1)):
+            if witness and (obstacle := await self._add_witness(comparison, sketch, witness, (0, length // 3 + 1))):
+                comparison.drop_witness()
+            if witness is None or obstacle:
                 await self._add_references(comparison, sketch, reference, (length // 3 + 1,))
         except KvferryError as error:
             return Verdict(Outcome.UNTESTED, reason=f"the prompt could not be recomputed: {error.what}")
         if witness and comparison.is_witness_wrong and comparison.verdict.first:
             return replace(comparison.verdict, reason=f"{witness.name} and {reference.name} compute different KV")
+        if witness and obstacle and comparison.verdict.first:
+            return replace(comparison.verdict, reason=f"{witness.name} could not confirm it: {obstacle}")
         return comparison.verdict
 
     async def _add_references(self, comparison: Comparison, sketch: Sketch, target: Target, cuts: Sequence[int]) -> None:
@@ -51,18 +56,18 @@ class Recomputer:
                 raise ProtocolError("the weights have changed since the request")
             await asyncio.to_thread(comparison.add_reference, _drop_draft(again))
 
-    async def _add_witness(self, comparison: Comparison, sketch: Sketch, target: Target, cuts: Sequence[int]) -> bool:
-        """Return False if the witness cannot be audited. Its weights are not checked, because their ID depends on sharding."""
+    async def _add_witness(self, comparison: Comparison, sketch: Sketch, target: Target, cuts: Sequence[int]) -> str:
+        """Return why the witness cannot be used, if so. Its weights are not checked, because their ID depends on sharding."""
         for cut in cuts:
             if comparison.is_settled:
                 break
             try:
                 again = await self._recompute(target, sketch.tokens, cut)
-            except ProtocolError:  # If it is only busy or unreachable, the difference stays unconfirmed.
-                return False
+            except ProtocolError as error:  # If it is only busy or unreachable, the difference stays unconfirmed.
+                return error.what
             if not await asyncio.to_thread(comparison.add_witness, _drop_draft(again)):
-                return False
-        return True
+                return "its pages have another size or format"
+        return ""
 
     async def _recompute(self, target: Target, tokens: Sequence[int], cut: int) -> Sketch:
         """Compute a prompt under a new salt, which no cache knows. Its first ``cut`` tokens are computed separately."""

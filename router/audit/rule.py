@@ -2,7 +2,8 @@
 
 One instance is the *reference*. If the KV differs from its first recomputation, it computes the prompt again in other chunks,
 and so does a *witness*: the instance that the KV came from, or another. Their distances are the noise. A witness that is itself
-too far from the reference is left out, because its fault would pass for noise.
+too far from the reference is left out, because its fault would pass for noise. If the witness's pages cannot be compared, the
+noise between two instances is estimated from the reference's own.
 """
 
 from __future__ import annotations
@@ -76,6 +77,7 @@ class Comparison:
         self._rounding = rounding
         self._num_reused = num_reused
         self._skipped: tuple[str, ...] = ()
+        self._widens_noise = False
         self._references: dict[Stack, list[Floats]] = {}
         self._witnesses: dict[Stack, list[Floats]] = {}
 
@@ -106,6 +108,10 @@ class Comparison:
         self._judge()
         return bool(self._witnesses)
 
+    def drop_witness(self) -> None:
+        """Allow for the noise between two instances from now on, if the reference may not have computed all the KV itself."""
+        self._widens_noise = self._num_reused > 0 and not self._witnesses
+
     def _abandon(self, reason: str) -> None:
         self.verdict = Verdict(Outcome.UNTESTED, reason=reason)
         self.is_settled = True
@@ -122,7 +128,7 @@ class Comparison:
         witnesses = [] if self.is_witness_wrong else self._witnesses.get(stack, [])
         recomputed = self._references[stack] + witnesses
         noise = estimate_noise(stack, self._rounding, list(combinations(recomputed, 2)))
-        return _Evidence(stack, stack.values, recomputed, noise)
+        return _Evidence(stack, stack.values, recomputed, widen_noise(stack, noise) if self._widens_noise else noise)
 
     def _judge(self) -> None:
         evidence = [self._weigh(stack) for stack in self._references]

@@ -91,7 +91,7 @@ class ContinuousAudit:
             await self._auditor.check(audit)
         self._budget.spend(audit.num_computed + OVERHEAD_TOKENS)
         self._cluster.metrics.counter("audit_tokens").inc(audit.num_computed)
-        if audit.verdict.reason:
+        if audit.verdict.outcome is Outcome.UNTESTED and audit.verdict.reason:
             log.info("could not audit a request: %s", audit.verdict.reason)
         try:
             if audit.finding:

@@ -11,6 +11,7 @@ from kvferry.cli.verify.jobs import Job
 from kvferry.cli.verify.results import (
     MAX_PAIRS,
     NOT_TESTED,
+    SKIPPED,
     Endpoint,
     Row,
     choose_lengths,
@@ -33,11 +34,13 @@ _MIN_SGLANG_HIT_TOKENS = 320  # HiCache does not fetch fewer than 256 by default
 _OBJECT_TOKENS = 4096  # A sidecar reads objects only if that is faster than computing them.
 _STORED_TOKENS = (1, 512, _OBJECT_TOKENS)
 _DIRECTORY_SECONDS = 2.5  # Sidecars report new blocks to the directory every second.
+_MAX_PEERS = 4
 _NUM_ABORTS = NUM_LOAD_PROMPTS // 3
 _MAX_ABORT_SECONDS = 0.2
 _MAX_LOAD_TAIL_TOKENS = 64  # Engines on CPUs have large blocks, and compute slowly.
 _RECOMPUTED = "the KV did not arrive, so the prompt was recomputed; the decode instance's log names the cause"
 _NOT_READ = "the instance computed the prompt instead, as it does if that is faster; see kvferry blocks explain"
+_OTHER_KEYS = "their stores share no blocks, because their weights, block sizes or KV formats differ"
 
 
 def plan_jobs(session: Session) -> list[Job]:
@@ -64,22 +67,37 @@ def _plan_store_jobs(session: Session, partners: dict[Endpoint, Endpoint]) -> It
         tiers = session.list_tiers(name)
         if instance.engine == "sglang" and instance.role == "decode":  # It only writes to its store.
             continue
-        peers = [each for each in (*stores[index + 1 :], *stores[:index]) if _can_seed(session, each, instance.model)]
-        peers.sort(key=lambda each: session.instances[each].role != instance.role)  # Their formats are more likely to match.
-        writers = {Check.MEMORY: name, Check.DISK: "disk" in tiers and name, Check.OBJECT: "object" in tiers and name}
-        writers[Check.PEER] = peers[0] if peers else ""
-        for check, writer in writers.items():
-            for rank in range(session.engines[name].num_dp_ranks if check is Check.MEMORY else 1) if writer else ():
-                reader = Endpoint(name, rank)
-                route = [reader, partners[reader]] if reader in partners else [reader]
-                label = f"{writer} → {reader}" if check is Check.PEER else str(reader)
-                run = partial(_check_store, session, check, label, Endpoint(str(writer), rank), route)
-                yield Job(check, label, run, num_prompts=2 * len(_list_tails(check, instance)))
+        reads = [(Check.MEMORY, Endpoint(name, rank)) for rank in range(session.engines[name].num_dp_ranks)]
+        reads += [(check, Endpoint(name)) for check in (Check.DISK, Check.OBJECT) if check.value in tiers]
+        for check, reader in reads:
+            run = partial(_check_store, session, check, str(reader), reader, _add_partner(reader, partners))
+            yield Job(check, str(reader), run, num_prompts=2 * len(_list_tails(check, instance)))
+        if peers := _choose_peers(session, name, (*stores[index + 1 :], *stores[:index])):
+            run = partial(_check_peers, session, peers, _add_partner(Endpoint(name), partners))
+            yield Job(Check.PEER, f"{peers[0]} → {name}", run, num_prompts=2)
 
 
-def _can_seed(session: Session, name: str, model: str) -> bool:
-    instance = session.instances[name]
-    return instance.model == model and (instance.engine != "sglang" or instance.role != "decode")
+def _add_partner(reader: Endpoint, partners: dict[Endpoint, Endpoint]) -> list[Endpoint]:
+    return [reader, partners[reader]] if reader in partners else [reader]
+
+
+def _choose_peers(session: Session, reader: str, others: Sequence[str]) -> list[str]:
+    """Return a few instances that can store a prompt for ``reader``, starting with the likeliest to have its block keys."""
+    ours = session.instances[reader]
+
+    def can_seed(name: str) -> bool:
+        theirs = session.instances[name]
+        return (theirs.model, theirs.engine) == (ours.model, ours.engine) and (theirs.engine, theirs.role) != ("sglang", "decode")
+
+    def list_compatible(name: str) -> set[str]:
+        return {name, *session.engines[name].partners}
+
+    def rank(name: str) -> tuple[bool, bool, bool]:
+        theirs = session.instances[name]
+        has_other_blocks = theirs.block_tokens != ours.block_tokens
+        return has_other_blocks, list_compatible(name).isdisjoint(list_compatible(reader)), theirs.role != ours.role
+
+    return sorted(filter(can_seed, others), key=rank)[:_MAX_PEERS]
 
 
 async def _check_pair(session: Session, route: str, pair: Sequence[Endpoint], lengths: Sequence[int]) -> list[Row]:
@@ -109,6 +127,15 @@ def _list_tails(check: Check, instance: pb.Instance) -> tuple[int, ...]:
     if instance.engine == "sglang":  # Its request extends the stored prompt, and is never shortened.
         return (MAX_LOOKAHEAD_TOKENS,)
     return (MAX_LOOKAHEAD_TOKENS, 1) if check is Check.MEMORY else (MAX_LOOKAHEAD_TOKENS,)
+
+
+async def _check_peers(session: Session, peers: Sequence[str], route: Sequence[Endpoint]) -> list[Row]:
+    """Read from the first of ``peers`` that has the reader's block keys."""
+    for peer in peers:
+        rows = await _check_store(session, Check.PEER, f"{peer} → {route[0]}", Endpoint(peer), route)
+        if rows[0].detail != _OTHER_KEYS:
+            return rows
+    return [Row(Check.PEER.value, f"{', '.join(peers)} → {route[0]}", SKIPPED, _OTHER_KEYS)]
 
 
 async def _check_store(session: Session, check: Check, label: str, writer: Endpoint, route: Sequence[Endpoint]) -> list[Row]:
@@ -151,7 +178,10 @@ async def _read_stored(
         if instance.engine == "sglang":  # With one token per page, it stores a recurrent state only at the prompt's very end.
             prompt = stored + session.draw_tokens(reader, 1)
         answers.append(await session.audit(instance.model, route, prompt, skips_cache=True, writer=kept))
-    return [judge_route(check.value, label, answers, "" if was_loaded(answers[0], reader, "store") else _NOT_READ)]
+    if was_loaded(answers[0], reader, "store"):
+        return [judge_route(check.value, label, answers)]
+    has_other_keys = check is Check.PEER and await session.has_other_keys(reader, writer.name, prompt)
+    return [judge_route(check.value, label, answers, _OTHER_KEYS if has_other_keys else _NOT_READ)]
 
 
 async def _isolate(session: Session, check: Check, name: str, tokens: Sequence[int], num_blocks: int) -> str:

@@ -144,6 +144,16 @@ class Session:
             await asyncio.sleep(_POLL_SECONDS)
         return is_batched and previous > 0  # A hybrid model's last pages are not stored without a state.
 
+    async def has_other_keys(self, name: str, peer: str, tokens: Sequence[int]) -> bool:
+        """Return whether an instance that has just computed a prompt stores it under other keys than ``peer`` has done."""
+        await self.wait_for_tier(name, tokens, "host")
+        block = max(self.engines[each].block_tokens for each in (name, peer))
+        keys: set[str] = set()
+        for each in (name, peer):
+            matches = await self._locate(self.instances[each].model, tokens[: block + MAX_LOOKAHEAD_TOKENS], each)
+            keys.update(match.key for match in matches if match.key)
+        return len(keys) > 1
+
     async def evict_whole(self, name: str, tokens: Sequence[int], tier: str) -> None:
         """Evict a prompt from an instance. With SGLang, each eviction removes only its last batch."""
         instance = self.instances[name]

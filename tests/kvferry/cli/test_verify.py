@@ -104,6 +104,36 @@ async def test_tier_is_tried_with_longer_prompts_and_compared_with_their_writers
     assert [row.outcome for row in await job.run()] == [outcome]
 
 
+@pytest.mark.parametrize(
+    ("keys", "reads_peers", "expected"),
+    [
+        ("xyx", True, ("c → a", "right")),
+        ("xyz", True, ("b, c → a", "skipped")),
+        ("xyx", False, ("c → a", "not tested")),
+    ],
+)
+async def test_peer_with_other_block_keys_is_passed_over(monkeypatch, keys, reads_peers, expected):
+    key_of = dict(zip("abc", keys, strict=True))
+
+    async def call(request, response):
+        if isinstance(request, pb.LocatePrefixRequest):
+            return response(matches=[{"key": key_of[request.instance], "tiers": [{"tier": "host", "num_blocks": 1}]}])
+        if request.keep_sketch:
+            return response(outcome="untested", kept={"instance": request.instances[0]}, coverage={})
+        is_hit = reads_peers and key_of[request.writer.instance.name] == key_of["a"]
+        origin = {"instance": "a", "source": "store", "num_loaded_tokens": int(is_hit)}
+        return response(outcome="right", origins=[origin], coverage={})
+
+    monkeypatch.setattr(session_module, "_POLL_SECONDS", 0)
+    monkeypatch.setattr(routes, "_DIRECTORY_SECONDS", 0)
+    session = Session(SimpleNamespace(call=call))
+    for name in key_of:
+        session.instances[name] = pb.Instance(engine="vllm", tiers=[pb.TierUsage(tier="host")])
+        session.engines[name] = pb.EngineDescription(block_tokens=16, max_tokens=8192, vocab_size=1000, num_dp_ranks=1)
+    job = next(each for each in routes.plan_jobs(session) if each.check.value == "peer")
+    assert [(row.route, row.outcome) for row in await job.run()] == [expected]
+
+
 async def test_failover_without_a_trail_draws_another_prompt_if_its_text_cannot_continue():
     reasons = ["an audit has cut the stream: failover was not possible: the streamed text does not end at a token boundary"]
 

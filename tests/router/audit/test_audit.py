@@ -131,6 +131,16 @@ async def test_sampled_request_stays_in_its_namespace_and_is_forgotten(start, de
         assert not fleet.prefill.sketches | fleet.decode.sketches
 
 
+async def test_finding_is_not_logged_as_a_failure_to_audit(start, caplog):
+    caplog.set_level("INFO", "kvferry.router.audit")
+    async with start(1.0, wrong="hand-off") as fleet:
+        fleet.prefill.audit_key = "another key"
+        await fleet.http.post("/v1/completions", json=REQUEST)
+        await wait_for_audit(fleet, "wrong")
+    assert "could not confirm it" in caplog.text
+    assert "could not audit" not in caplog.text
+
+
 async def test_wrong_handoff_suspends_the_pair(start):
     async with start(1.0, wrong="hand-off") as fleet:
         await fleet.http.post("/v1/completions", json=REQUEST)

@@ -1,5 +1,6 @@
 """Which instances the auditor consults, and what it concludes if they fail or disagree."""
 
+from dataclasses import replace
 from types import SimpleNamespace
 
 import pytest
@@ -55,6 +56,30 @@ async def test_sglang_prefill_instance_that_agrees_only_with_itself(wants_second
     peer = FakeTarget("peer", sketch(KV), is_sglang=True)
     audit = await check(prefill, decode, reference=peer, wants_second_opinion=wants_second_opinion)
     assert ("prefill and peer compute different KV" in str(audit.finding)) == wants_second_opinion
+
+
+def double_blocks(original):
+    return replace(original, parts=tuple(replace(part, block_tokens=32) for part in original.parts))
+
+
+@pytest.mark.parametrize(("error", "outcome"), [(0.025, "right"), (0.1, "wrong")])
+async def test_noise_between_instances_is_allowed_for_if_the_witness_has_another_block_size(error, outcome):
+    handed_off = shift(KV, error, 1)
+    handed_off[0] = KV[0]
+    theirs = double_blocks(sketch(handed_off))
+    decode = Served(FakeTarget("decode", sketch(KV)), sketch(handed_off, 32))
+    audit = await check(Served(FakeTarget("prefill", theirs), theirs), decode)
+    assert audit.verdict.outcome == outcome
+    assert ("prefill could not confirm it: its pages have another size" in str(audit.finding)) == (outcome == "wrong")
+
+
+async def test_second_opinion_that_cannot_be_compared_is_reported():
+    prefill = Served(FakeTarget("prefill", sketch(KV), is_sglang=True), sketch(KV))
+    decode = Served(FakeTarget("decode", AssertionError(), is_sglang=True), sketch(KV, 32))
+    peer = FakeTarget("peer", double_blocks(sketch(KV)), is_sglang=True)
+    audit = await check(prefill, decode, reference=peer, wants_second_opinion=True)
+    assert audit.verdict.outcome == "right"
+    assert "a second instance's recomputation (the sketches have no page in common)" in audit.verdict.skipped
 
 
 async def test_released_engine_is_not_judged_by_its_draft_layer():
